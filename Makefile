@@ -41,7 +41,7 @@ ARGS ?=
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help up install deb release build model tools openapi sdk sdk-version test verify-sdk verify-clients verify-engine verify-gemma verify-saturation verify-idle verify-quotas verify-chaos \
-        verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
+        verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit audit-tool clean
 
 help: ## List these commands
@@ -250,8 +250,7 @@ verify-quotas: tools ## Let 50 clients use up a quota for two minutes; expect at
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	cargo test --workspace --locked --test an_idle_cluster_uses_no_cpu -- --nocapture
 
-VLLM        := $(TOOLS)/vllm
-VLLM_FOLDER := $(MODELS)/smollm2
+VLLM := $(TOOLS)/vllm
 
 # The package names a build of torch that PyPI does not have; the ordinary one does as well.
 $(VLLM)/installed:
@@ -262,14 +261,10 @@ $(VLLM)/installed:
 	$(VLLM)/bin/pip install --quiet --disable-pip-version-check --only-binary :all: torch==2.13.0 -r $(VLLM)/needs
 	touch $@
 
-$(VLLM_FOLDER)/config.json: $(VLLM)/installed
-	$(VLLM)/bin/hf download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --local-dir $(VLLM_FOLDER)
-
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: export HELIXFLOW_TEST_FOLDER := $(VLLM_FOLDER)
 verify-vllm: export HELIXFLOW_TEST_MODEL := $(MODEL)
 verify-vllm: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-vllm: release model $(VLLM_FOLDER)/config.json ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: release model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
 	cargo test --workspace --locked --test vllm_computes_for_nodes -- --ignored --nocapture
 
 BROWSER  := $(TOOLS)/browser
@@ -299,20 +294,27 @@ verify-clients verify-sdk: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-clients verify-sdk: export HELIXFLOW_TEST_MODEL := $(MODEL)
 verify-clients verify-sdk: export HELIXFLOW_TEST_NODE := $(NODE)
 verify-clients: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
-verify-clients: release model $(AIPERF)/installed ## Load a cluster for half a minute with AIPerf, of which a gigabyte is installed
-	cargo test --workspace --locked --test http_clients_work_unmodified -- --ignored --nocapture
+verify-clients: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
+	cargo test --workspace --locked --test bench_agrees_with_aiperf -- --ignored --nocapture
 
 verify-sdk: release model tools sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
 	cargo test --workspace --locked --test generated_clients_work -- --ignored
 
 CHAOS := $(CARGO_TARGET_DIR)/chaos
 
-chaos: release model ## Kill each process of a local cluster in turn while requests run; ARGS="--rounds 3" for more
-	rm -rf $(CHAOS)
-	$(RELEASE) chaos kill-each --start --data-dir $(CHAOS) --model $(MODEL) $(ARGS)
+chaos: release model tools ## Run all chaos experiments three times; the report is target/chaos/report.html
+	rm -rf $(CHAOS) && mkdir -p $(CHAOS)
+	printf '%s\n' '[[engines]]' 'name = "llama.cpp"' 'dialect = "llama-server"' 'sequences = 1' \
+	    'command = ["$(PYTHON)", "$(CURDIR)/tests/scripts/llama_server.py", "{model}", "{port}", "{sequences}", "{kv_tokens}", "1"]' \
+	    >$(CHAOS)/engine.toml
+	$(RELEASE) chaos run --all --jobs 3 --model $(MODEL) --engine $(CHAOS)/engine.toml --output $(CHAOS) $(ARGS)
 
-verify-chaos: ARGS := --rounds 10 --clients 6
-verify-chaos: chaos ## Like `make chaos`, for ten rounds with sixty kills
+verify-chaos: release model ## Kill each process of a local cluster in turn while requests run, sixty times in all
+	rm -rf $(CHAOS)-kills
+	$(RELEASE) chaos kill-each --start --data-dir $(CHAOS)-kills --model $(MODEL) $(or $(ARGS),--rounds 10 --clients 6)
+
+verify-cluster-simulation: release ## Simulate 1,000 hours of a cluster with three regions under faults
+	$(RELEASE) chaos simulate --seed $(SEED) --hours 1000
 
 HEAT := $(CARGO_TARGET_DIR)/heat
 

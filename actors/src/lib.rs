@@ -18,6 +18,7 @@ mod board;
 mod certificate;
 mod channel;
 mod coordinators;
+mod fence;
 mod host;
 mod identity;
 mod ledger;
@@ -36,6 +37,7 @@ mod tree;
 
 pub use board::{Board, BoardError, BoardWatch, ClockError};
 pub use certificate::{CertificateKeeper, store_first_certificate};
+pub use fence::find_shard;
 pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, with_causes};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;

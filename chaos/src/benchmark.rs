@@ -2,11 +2,13 @@
 //!
 //! ```text
 //! load          sends the requests and measures each one
+//! energy        reads the power of the boards meanwhile
 //! report        their figures, with confidence intervals, as JSON
 //! comparison    what differs between two reports by more than chance
 //! ```
 
 mod comparison;
+mod energy;
 mod load;
 mod report;
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use helixflow_client::ClientError;
+use helixflow_env::config::ConfigError;
 
 use crate::cluster_file::ClusterFileError;
 
@@ -13,6 +14,9 @@ pub enum ChaosError {
     /// The cluster's record cannot be read.
     #[error(transparent)]
     ClusterFile(#[from] ClusterFileError),
+    /// A configuration cannot be read.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     /// The address of a recorded process is not on the loopback interface.
     #[error(
         "{id} listens at {address}, which is not on this machine: experiments run on local clusters only"
@@ -33,13 +37,14 @@ pub enum ChaosError {
         /// The data directory.
         cluster: PathBuf,
     },
-    /// The system refuses to kill a process of the cluster.
-    #[error("{id} (process {pid}) cannot be killed: run the experiment as the user who started the cluster")]
-    Kill {
+    /// The experiment does not fit the cluster, or cannot be read; the text says what to do.
+    #[error("{0}")]
+    Experiment(String),
+    /// The system refuses to begin or end a fault.
+    #[error("the faults of {id} cannot be changed: run the experiment as the user who started the cluster")]
+    Fault {
         /// The process.
         id: String,
-        /// Its process id.
-        pid: u32,
         /// The system's error.
         source: io::Error,
     },

@@ -1,14 +1,13 @@
-//! Chaos experiments: inject faults into a local cluster under load and check its invariants.
+//! Chaos experiments, simulations and benchmarks.
 //!
 //! ```text
-//! experiments   plans as data: faults, load and the bounds to check
-//!      └─ run         executes a plan and records a history
-//!           ├─ load        closed-loop clients with repeatable prompts
-//!           ├─ faults      kills processes
-//!           └─ target      the cluster: its record, its processes, its coordinators' status
-//! history       what happened, as data
-//! invariants    pure checks of a history against its plan
-//! report        results as a table and as JSON
+//! experiment    faults from a file, a recorder, checks and reports
+//!    ├─ target        real processes on this machine
+//!    └─ simulation    coordinators and nodes in one thread, in simulated time
+//! injection     faults of a process's network, disk and clock, for both
+//! kill_each     kills each process in turn
+//! load          closed-loop clients with repeatable prompts
+//! heat, route   studies on a simulated fleet
 //! ```
 //!
 //! [`benchmark`] measures any running cluster and breaks nothing. An experiment touches only the processes of the cluster in the given
@@ -17,18 +16,25 @@
 pub mod benchmark;
 pub mod cluster_file;
 mod error;
-pub mod experiments;
-pub mod faults;
+pub mod experiment;
 pub mod heat;
-pub mod history;
-pub mod invariants;
+pub mod injection;
+pub mod kill_each;
 pub mod load;
 mod parallel;
-mod report;
 pub mod route;
-mod run;
+pub mod simulation;
 pub mod target;
 
 pub use error::ChaosError;
-pub use report::Report;
-pub use run::{ExperimentProgress, run};
+
+/// The progress of an experiment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExperimentProgress {
+    /// Steps that are done.
+    pub done: usize,
+    /// Steps in all.
+    pub steps: usize,
+    /// The current activity.
+    pub activity: String,
+}

@@ -4,6 +4,7 @@
 //! coordinator, and fails over to the rest like any client of the service.
 
 mod prompts;
+mod record;
 mod request;
 
 use std::sync::Arc;
@@ -16,9 +17,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::history::{RequestOutcome, RequestRecord};
-
 pub use prompts::{Prompt, prompts};
+pub use record::{RequestOutcome, RequestRecord, StreamRecord};
 pub use request::CompleteAnswer;
 pub(crate) use request::{RequestResult, send};
 
@@ -26,7 +26,7 @@ pub(crate) use request::{RequestResult, send};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The load to generate.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LoadSpec {
     /// The number of clients.
     pub clients: u16,
@@ -36,6 +36,8 @@ pub struct LoadSpec {
     pub prompts: Vec<Prompt>,
     /// The deadline of a request, to its last token.
     pub deadline: Duration,
+    /// The pause of a client between two requests.
+    pub pause: Duration,
 }
 
 /// Running clients.
@@ -57,20 +59,26 @@ impl LoadGenerator {
         spec: &LoadSpec,
         origin: Instant,
     ) -> Result<Self, ClientError> {
+        let options = ClientOptions { timeout: Some(spec.deadline) };
+        Ok(Self::with_clients(clients(env, endpoints, spec.clients, options)?, spec, origin))
+    }
+
+    /// Starts these clients.
+    pub(crate) fn with_clients(callers: Vec<Client>, spec: &LoadSpec, origin: Instant) -> Self {
         let (stop, stop_signal) = watch::channel(false);
         let requests = Arc::<Mutex<Vec<RequestRecord>>>::default();
         let mut clients = JoinSet::new();
-        for number in 0..spec.clients {
-            let mut endpoints = endpoints.to_vec();
-            let first = usize::from(number) % endpoints.len().max(1);
-            endpoints.rotate_left(first);
-            let options = ClientOptions { timeout: Some(spec.deadline) };
-            let client = Client::new(env, &endpoints, options)?;
+        for (number, client) in (0..).zip(callers) {
             let client =
                 ClosedLoopClient { number, client, spec: spec.clone(), origin, stop: stop_signal.clone() };
             clients.spawn(client.run(Arc::clone(&requests)));
         }
-        Ok(Self { requests, stop, clients })
+        Self { requests, stop, clients }
+    }
+
+    /// Returns the records of the requests that have ended since the last call.
+    pub(crate) fn take_records(&self) -> Vec<RequestRecord> {
+        std::mem::take(&mut self.requests.lock())
     }
 
     /// Whether each client has completed a request that it started at `since` or later.
@@ -89,6 +97,21 @@ impl LoadGenerator {
     }
 }
 
+/// Returns clients of which each prefers another coordinator.
+pub(crate) fn clients(
+    env: &Env,
+    endpoints: &[String],
+    count: u16,
+    options: ClientOptions,
+) -> Result<Vec<Client>, ClientError> {
+    let client = |number: u16| {
+        let mut rotated = endpoints.to_vec();
+        rotated.rotate_left(usize::from(number) % endpoints.len().max(1));
+        Client::new(env, &rotated, options)
+    };
+    (0..count).map(client).collect()
+}
+
 struct ClosedLoopClient {
     number: u16,
     client: Client,
@@ -105,17 +128,18 @@ impl ClosedLoopClient {
             let request = self.send_one(prompt).await;
             let failed = !matches!(request.outcome, RequestOutcome::Answered(_));
             requests.lock().push(request);
-            if failed {
-                sleep(RETRY_DELAY).await;
+            let pause = if failed { self.spec.pause.max(RETRY_DELAY) } else { self.spec.pause };
+            if !pause.is_zero() {
+                sleep(pause).await;
             }
         }
     }
 
     async fn send_one(&self, prompt: usize) -> RequestRecord {
         let start = self.origin.elapsed();
-        let RequestResult { outcome, longest_gap } =
+        let RequestResult { outcome, longest_gap, stream } =
             send(&self.client, &self.spec.model, &self.spec.prompts[prompt], self.spec.deadline).await;
         let end = self.origin.elapsed();
-        RequestRecord { client: self.number, prompt, start, end, longest_gap, outcome }
+        RequestRecord { client: self.number, prompt, start, end, longest_gap, stream, outcome }
     }
 }

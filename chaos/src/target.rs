@@ -1,5 +1,9 @@
 //! The cluster under test: its record in the data directory, and the status that its coordinators report.
 
+mod faults;
+mod firewall;
+mod pressure;
+mod signals;
 mod snapshot;
 
 use std::net::SocketAddr;
@@ -11,8 +15,9 @@ use helixflow_env::Env;
 
 use crate::cluster_file::{ClusterFile, ProcessRecord};
 use crate::error::ChaosError;
-use crate::faults;
 
+pub use faults::{LocalTestbed, heal};
+pub use firewall::prepare_namespace;
 pub use snapshot::{NodeView, Snapshot};
 
 /// Timeout of a status call. Callers poll, so a coordinator that is still starting is asked again.
@@ -37,7 +42,7 @@ impl LocalCluster {
             if !is_loopback(&process.grpc) {
                 return Err(ChaosError::NotLocal { id: process.id, address: process.grpc });
             }
-            faults::open_verified(&cluster, &process)?;
+            signals::open_verified(&cluster, &process)?;
         }
         Ok(cluster)
     }

@@ -1,18 +1,22 @@
 //! `helixflow chaos`: experiments on a local cluster or in a simulated fleet. They cannot be pointed at a remote
 //! endpoint.
 
+mod experiments;
 mod heat;
+mod named_cluster;
 mod own_cluster;
+mod report;
 mod route;
+mod simulate;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::ValueHint;
-use helixflow_chaos::experiments::kill_each;
+use helixflow_chaos::ExperimentProgress;
+use helixflow_chaos::kill_each::{self, Report, kill_each};
 use helixflow_chaos::target::LocalCluster;
-use helixflow_chaos::{ExperimentProgress, Report};
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 
@@ -28,6 +32,21 @@ const EXPERIMENT: &str = "[{bar:30}] {pos}/{len} {elapsed}, {eta} left: {msg}";
 /// Subcommands of `chaos`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
+    /// List the shipped experiments
+    List {
+        /// Print them as JSON, which scripts may rely on
+        #[arg(long)]
+        json: bool,
+    },
+    /// Run experiments and write a report; fails if one of them does
+    Run(experiments::RunArgs),
+    /// Show the results of an earlier run and write its report again
+    Report(report::ReportArgs),
+    /// Simulate a whole cluster under random faults for hours; fails if an invariant is broken
+    Simulate(simulate::SimulateArgs),
+    /// End all faults in a local cluster once standard input ends
+    #[command(hide = true)]
+    Guard { data_dir: PathBuf },
     /// Kill each process of a local cluster in turn under load; fails if an invariant is broken
     KillEach(KillEachArgs),
     /// Compare routing and clock policies on hot days of a simulated fleet; fails if a requirement is missed
@@ -64,6 +83,11 @@ pub(crate) struct KillEachArgs {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
+        Command::List { json } => experiments::list(json),
+        Command::Run(args) => experiments::run(&args),
+        Command::Report(args) => report::run(&args),
+        Command::Simulate(args) => simulate::run(&args),
+        Command::Guard { data_dir } => named_cluster::guard(&data_dir),
         Command::KillEach(args) => run_kill_each(&args),
         Command::Heat(args) => heat::run(&args),
         Command::Route(args) => route::run(&args),
@@ -85,7 +109,8 @@ async fn start_and_run(args: &KillEachArgs) -> anyhow::Result<Report> {
     if !args.start {
         return run_experiment(&env, &args.data_dir, args).await;
     }
-    let cluster = OwnCluster::start(&env, &args.data_dir, args.model.as_deref()).await?;
+    let options = args.model.iter().flat_map(|model| ["--model".into(), model.into()]).collect();
+    let cluster = OwnCluster::start(&env, &args.data_dir, options).await?;
     let report = run_experiment(&env, &args.data_dir, args).await;
     cluster.stop().await?;
     report
@@ -95,7 +120,7 @@ async fn run_experiment(env: &Env, data_dir: &Path, args: &KillEachArgs) -> anyh
     let env = DataDir::new(data_dir)?.secured(env)?;
     let cluster = LocalCluster::open(&env, data_dir)?;
     let plan = kill_each(&cluster.processes()?, args.rounds, args.clients, args.seed);
-    let history = helixflow_chaos::run(&cluster, &plan, &mut show_progress()).await?;
+    let history = kill_each::run(&cluster, &plan, &mut show_progress()).await?;
     Ok(Report::new(&plan, &history))
 }
 

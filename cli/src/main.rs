@@ -183,7 +183,12 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             | Command::Node { command: node::Command::Run(_) }
     );
     if !is_daemon {
-        telemetry::init_command(verbose)?;
+        // What simulated processes warn of is intended.
+        let is_simulation = matches!(command, Command::Chaos { command: chaos::Command::Simulate(_) });
+        telemetry::init_command(
+            if is_simulation { ["off", "helixflow=info", "debug"] } else { ["warn", "info", "debug"] },
+            verbose,
+        )?;
     }
     match command {
         Command::Up(args) => up::run(args),

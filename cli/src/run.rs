@@ -5,9 +5,11 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::ValueHint;
+use helixflow_chaos::injection::{FAULT_FILE, follow_file};
 use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
+use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_node::NodeConfig;
 use helixflow_node::device::DriverProgram;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -28,11 +30,25 @@ pub(crate) struct DaemonArgs {
     /// Exit when the parent process with this id exits
     #[arg(long, hide = true, value_name = "PID")]
     parent: Option<i32>,
+    /// Let experiments inject faults of network, disk and clock
+    #[arg(long, hide = true)]
+    allow_faults: bool,
+}
+
+impl DaemonArgs {
+    /// Returns the daemon's environment, with the thread that follows its faults if it may have any.
+    fn env(&self) -> anyhow::Result<(Env, Option<DedicatedRuntime>)> {
+        if !self.allow_faults {
+            return Ok((Env::real(), None));
+        }
+        let (env, thread) = follow_file(self.config.with_file_name(FAULT_FILE))?;
+        Ok((env, Some(thread)))
+    }
 }
 
 pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     exit_with_parent(args.parent)?;
-    let env = Env::real();
+    let (env, _faults) = args.env()?;
     let config = CoordinatorConfig::load(env.disk.as_ref(), &args.config)?;
     let instance = config.id.to_string();
     let service =
@@ -44,7 +60,7 @@ pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<Exit
 
 pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
     exit_with_parent(args.parent)?;
-    let env = Env::real();
+    let (env, _faults) = args.env()?;
     let config = NodeConfig::load(env.disk.as_ref(), &args.config)?;
     // The cluster assigns the node's id later; until then its address identifies it.
     let instance = config.grpc.advertise.clone().unwrap_or_else(|| config.grpc.listen.to_string());
@@ -82,7 +98,7 @@ where
 
 /// Makes the system kill this process when its parent exits, even if the parent is killed, so that no process is left
 /// behind. No data is lost by that: it is durable at any moment.
-fn exit_with_parent(parent: Option<i32>) -> anyhow::Result<()> {
+pub(crate) fn exit_with_parent(parent: Option<i32>) -> anyhow::Result<()> {
     let Some(parent) = parent else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::KILL)).context("setting the parent-death signal")?;
     // The parent may have exited before that.

@@ -25,9 +25,9 @@ const BUCKETS: [f64; 16] =
 /// How often samples are aggregated into buckets; until then each one is kept in memory.
 const UPKEEP: Duration = Duration::from_secs(5);
 
-/// Sets up the logs of a command: warnings on standard error, more with `-v`.
-pub(crate) fn init_command(verbose: u8) -> anyhow::Result<()> {
-    let level = ["warn", "info", "debug"][usize::from(verbose.min(2))];
+/// Sets up the logs of a command: on standard error, with the next of these filters for each `-v`.
+pub(crate) fn init_command(filters: [&str; 3], verbose: u8) -> anyhow::Result<()> {
+    let level = filters[usize::from(verbose.min(2))];
     let logs = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .without_time()

@@ -1,7 +1,7 @@
 //! Standard output: text and tables. A command ends quietly when its output is closed.
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use comfy_table::{ContentArrangement, Table, TableComponent, presets};
 use rustix::termios::tcgetwinsize;
@@ -44,6 +44,15 @@ pub(crate) fn line(text: impl fmt::Display) -> anyhow::Result<()> {
 /// Prints a message on standard error. Unlike `eprintln!`, it does not panic when that is closed or its disk is full.
 pub(crate) fn message(text: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "{text}");
+}
+
+/// Asks the user to type a word, and returns whether they did.
+pub(crate) fn confirm(word: &str) -> anyhow::Result<bool> {
+    anyhow::ensure!(io::stdin().is_terminal(), "standard input is not a terminal: confirm with --yes");
+    write!(io::stderr(), "\nType {word} to continue: ")?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(answer.trim() == word)
 }
 
 /// A time in milliseconds since 1970, as people read it.

@@ -90,12 +90,22 @@ pub(crate) struct Args {
     /// Keep a new cluster, or one of an earlier release, open: processes do not encrypt, and everybody who reaches them may do everything
     #[arg(long)]
     no_tls: bool,
+    /// Let `helixflow chaos run --data-dir` inject faults of network, disk and clock, until the cluster is stopped
+    #[arg(long)]
+    allow_faults: bool,
+    /// Replicas of the model [default: one on each node]
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_PROCESSES))]
+    replicas: Option<u16>,
+    /// Exit when the parent process with this id exits
+    #[arg(long, hide = true, value_name = "PID")]
+    parent: Option<i32>,
     /// Life of the certificates of a new cluster
     #[arg(long, hide = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(10..))]
     certificate_life: Option<u64>,
 }
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    crate::run::exit_with_parent(args.parent)?;
     // Single-threaded: the parent-death signal of a child refers to the thread that started it.
     endpoint::runtime()?.block_on(up(args))
 }
@@ -137,7 +147,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));
     let _certificate = tls.map(|tls| keep_certificate(&env, tls, &layout));
 
-    let mut supervisor = Supervisor::new(&env, &dir, &layout)?;
+    let mut supervisor = Supervisor::new(&env, &dir, &layout, args.allow_faults)?;
     let outcome = run_cluster(&env, &args, (model, authority), &mut supervisor, &mut interrupt).await;
     message("stopping the cluster; press Ctrl-C again to kill it");
     tokio::select! {
@@ -213,18 +223,24 @@ async fn wanted_model(
     if args.model.is_none() && !is_new {
         return Ok(None);
     }
-    let mut spec = fetch_model(args.model.as_deref(), dir, layout.nodes.len()).await?;
+    let mut spec =
+        fetch_model(args.model.as_deref(), dir, args.replicas.map_or(layout.nodes.len(), usize::from))
+            .await?;
     if let Some(context) = args.context.filter(|context| *context < spec.context) {
         shorten_context(&mut spec, context);
     }
     Ok(Some(WantedModel { spec, has_context: args.context.is_some() }))
 }
 
-/// Finds a model, fetches its file if necessary, and plans one replica per node.
-async fn fetch_model(name: Option<&str>, dir: &DataDir, nodes: usize) -> anyhow::Result<ModelSpec> {
+/// Finds a model, fetches its file if necessary, and plans its replicas.
+pub(crate) async fn fetch_model(
+    name: Option<&str>,
+    dir: &DataDir,
+    replicas: usize,
+) -> anyhow::Result<ModelSpec> {
     let catalogue = Catalogue::embedded()?;
     let mut model = model::find(name.unwrap_or(catalogue.default_model().as_str())).await?.spec;
-    model.replicas = u32::try_from(nodes)?;
+    model.replicas = u32::try_from(replicas)?;
     let (progress, latest) = watch::channel(FetchProgress::default());
     let (folder, settings) = (dir.models(), FetchSettings::default());
     let fetch = weights::fetch(&model, &folder, &settings, &progress);

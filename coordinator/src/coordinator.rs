@@ -1,13 +1,9 @@
 //! The coordinator process: starts its ports, runtimes and tasks, and stops them in order.
-//!
-//! Raft, its network and its port run on a thread of their own; the log's writer blocks on another. The gateway's threads serve the
-//! connections of clients, nodes and operators. Everything else (commands, digests, the reconcile loop) shares the caller's runtime.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use helixflow_env::disk::Lock;
 use helixflow_env::limits::raise_open_file_limit;
 use helixflow_env::net::{Listener, Tls, grpc};
@@ -48,16 +44,13 @@ use crate::quotas::{QuotaLedger, Quotas, RedisCounters};
 use crate::raft::{Handle, LogSizes, RaftSetup, SlowTickRuntime};
 use crate::reconcile::{LastPlan, Reconciler};
 use crate::telemetry::{MAX_REPORT_BYTES, Telemetry};
+use crate::threads::Threads;
 use crate::{cluster, digests, http, quotas, raft, telemetry};
 
-/// Threads for slow disk work: the log's next segment, and a snapshot at the same time.
-const DISK_THREADS: usize = 2;
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
 /// How long connections and calls other than requests may take to end when the process stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A thread that runs no task for this long makes no progress.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a coordinator until `shutdown` completes or a fatal error.
 ///
@@ -80,8 +73,8 @@ pub struct CoordinatorServer {
     requests: Requests,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), CoordinatorError>>,
-    /// Dropped last: the threads of Raft, of its log, of the disk and of the gateway, and the lock of the data directory.
-    _resources: ([DedicatedRuntime; 3], Vec<DedicatedRuntime>, Lock),
+    /// Dropped last: its threads, and the lock of the data directory.
+    _resources: (Threads, Lock),
 }
 
 impl CoordinatorServer {
@@ -91,32 +84,45 @@ impl CoordinatorServer {
         env: Env,
         metrics: PrometheusHandle,
     ) -> Result<Self, CoordinatorError> {
-        config.check()?;
         raise_file_limit();
+        Self::start_on(Threads::start()?, LogSizes::default(), config, env, metrics).await
+    }
+
+    /// Starts it with a small log and without threads of its own, so that a simulation decides the order of all its tasks.
+    pub fn start_simulated(
+        config: CoordinatorConfig,
+        env: Env,
+        metrics: PrometheusHandle,
+    ) -> BoxFuture<'static, Result<Self, CoordinatorError>> {
+        Box::pin(Self::start_on(Threads::shared(), LogSizes::SIMULATED, config, env, metrics))
+    }
+
+    async fn start_on(
+        threads: Threads,
+        sizes: LogSizes,
+        config: CoordinatorConfig,
+        env: Env,
+        metrics: PrometheusHandle,
+    ) -> Result<Self, CoordinatorError> {
+        config.check()?;
         let tls = open_certificate(&config, &env)?;
         let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));
         let lock = lock_data_dir(&config, &env)?;
-        let threads = |name| move |source| CoordinatorError::Threads { name, source };
-        let raft_runtime = DedicatedRuntime::single_threaded("raft").map_err(threads("raft"))?;
-        let log_runtime = DedicatedRuntime::single_threaded("raft-log").map_err(threads("raft-log"))?;
-        let disk_runtime =
-            DedicatedRuntime::multi_threaded("raft-disk", DISK_THREADS).map_err(threads("raft-disk"))?;
-        let gateway_runtimes = gateway_runtimes().map_err(threads("gateway"))?;
         let Ports { grpc, raft: raft_port, http, api, addresses } =
-            Ports::bind(&config, &env, raft_runtime.handle()).await?;
+            Ports::bind(&config, &env, threads.raft.handle()).await?;
         let about = addresses.coordinator_record(config.region.clone());
         let setup = RaftSetup {
             id: config.id,
             registration: about.clone(),
             hello: Hello::new(config.cluster.clone()),
             timings: config.timings.clone(),
-            sizes: LogSizes::default(),
+            sizes,
             data_dir: config.data_dir.clone(),
             env: env.clone(),
-            log_runtime: log_runtime.handle().clone(),
-            disk_runtime: disk_runtime.handle().clone(),
+            log_runtime: threads.log.handle().clone(),
+            disk_runtime: threads.disk.handle().clone(),
         };
-        let (raft, routes) = start_raft(setup, raft_runtime.handle()).await?;
+        let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
         if tls.is_none() && raft.state().borrow().trust().is_closed() {
             return Err(CoordinatorError::NoCertificate);
         }
@@ -124,9 +130,9 @@ impl CoordinatorServer {
         let (advice, latest_advice) = watch::channel(None);
         let mut tasks = Tasks { config, env, raft, advice: latest_advice, stop, running: JoinSet::new() };
         let trust = tasks.keep_certificate(tls, &addresses);
-        tasks.serve_raft(raft_port, routes, raft_runtime.handle());
+        tasks.serve_raft(raft_port, routes, threads.raft.handle());
         tasks.serve_http(http, metrics);
-        let (routing, requests) = tasks.serve_clients((grpc, api), &gateway_runtimes, trust)?;
+        let (routing, requests) = tasks.serve_clients((grpc, api), &threads.gateways, trust)?;
         let joining = membership_monitor::join(
             tasks.raft.clone(),
             tasks.env.clone(),
@@ -140,15 +146,7 @@ impl CoordinatorServer {
             id = %config.id, cluster = %config.cluster, grpc = %addresses.grpc, raft = %addresses.raft,
             http = %addresses.http, api = addresses.api.map(tracing::field::display), "coordinator is ready"
         );
-        Ok(Self {
-            addresses,
-            raft,
-            routing,
-            requests,
-            stop,
-            tasks: running,
-            _resources: ([raft_runtime, log_runtime, disk_runtime], gateway_runtimes, lock),
-        })
+        Ok(Self { addresses, raft, routing, requests, stop, tasks: running, _resources: (threads, lock) })
     }
 
     /// Returns the addresses at which others reach it, with the actual ports.
@@ -169,11 +167,10 @@ impl CoordinatorServer {
     /// Serves until `shutdown` completes or a fatal error, then stops everything in order.
     pub async fn serve(mut self, shutdown: impl Future<Output = ()>) -> Result<(), CoordinatorError> {
         service::ready();
-        let ([raft, ..], gateways, _) = &self._resources;
-        let threads: Vec<Runtime> = gateways.iter().chain([raft]).map(|own| own.handle().clone()).collect();
+        let (threads, _) = &self._resources;
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
-            () = service::feed_watchdog(|| all_answer(&threads)) => Ok(()),
+            () = service::feed_watchdog(|| threads.all_answer()) => Ok(()),
             ended = self.raft.wait_until_stopped() => Err(ended.into()),
             ended = self.tasks.join_next() => task_result(ended),
         };
@@ -192,12 +189,6 @@ impl CoordinatorServer {
     }
 }
 
-/// Whether the threads of Raft and of the gateway still run tasks.
-fn all_answer(threads: &[Runtime]) -> impl Future<Output = bool> + use<> {
-    let answers = timeout(PROGRESS_TIMEOUT, join_all(threads.iter().map(|thread| thread.spawn(async {}))));
-    async { answers.await.is_ok() }
-}
-
 /// Returns the error that a task ended with, if any.
 fn task_result(
     ended: Option<Result<Result<(), CoordinatorError>, tokio::task::JoinError>>,
@@ -209,15 +200,6 @@ fn task_result(
         }
         None => Ok(()),
     }
-}
-
-/// Starts the threads that serve clients: one for every second core, up to a limit. The more they are, the fewer messages leave with one
-/// system call.
-fn gateway_runtimes() -> io::Result<Vec<DedicatedRuntime>> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (0..(cores / 2).clamp(1, gateway::MAX_THREADS))
-        .map(|_| DedicatedRuntime::single_threaded("gateway"))
-        .collect()
 }
 
 /// Each node has a connection to this process and gets one from the gateway.
@@ -412,7 +394,9 @@ impl Tasks {
         let views = (gateway.routing(), gateway.requests());
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
-            let routes = gateway.add_to(other_routes.clone(), thread);
+            let routes = gateway
+                .add_to(other_routes.clone(), thread)
+                .map_err(|source| server_error("gRPC", source))?;
             let server = grpc::server()
                 .layer(HelloLayer::new(Hello::new(self.config.cluster.clone())))
                 .layer(context_layer(Trust::Clients, Arc::clone(&random)).with_keys(Arc::clone(&find_client)))
@@ -420,8 +404,7 @@ impl Tasks {
                 .max_concurrent_streams(gateway::MAX_STREAMS as u32)
                 .initial_stream_window_size(digests::WINDOW)
                 .initial_connection_window_size(digests::WINDOW)
-                .add_routes(routes.map_err(|source| server_error("gRPC", source))?)
-                .serve_with_incoming_shutdown(incoming, self.stop.clone().cancelled_owned());
+                .serve_with_incoming_shutdown(routes, incoming, self.stop.clone().cancelled_owned());
             let serve = async move { server.await.map_err(|source| server_error("gRPC", source)) };
             self.running.spawn_on(serve, runtime.handle());
         }

@@ -23,6 +23,7 @@ pub mod raft;
 mod reconcile;
 mod request_error;
 mod telemetry;
+mod threads;
 
 pub use access::TokenIssuer;
 pub use certificates::hosts;

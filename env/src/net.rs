@@ -32,7 +32,7 @@ pub use config::{GrpcPort, HttpPort};
 use grpc::ExpectedServer;
 pub use memory::MemoryNetwork;
 pub use ports::pick_free_ports;
-pub use tcp::Tcp;
+pub use tcp::{Tcp, TcpFrom};
 pub use tls::{ClientTls, Revocations, Tls, TlsConfig, TlsError, public_tls};
 pub(crate) use tls::{Encrypted, TlsMode};
 

@@ -28,6 +28,11 @@ impl DedicatedRuntime {
         Self::start(name, builder.worker_threads(threads.max(1)).thread_name(name).enable_all().build()?)
     }
 
+    /// Stands in for one in a simulation, where all tasks run on the caller's runtime.
+    pub fn shared() -> Self {
+        Self { handle: Handle::current(), _shutdown: oneshot::channel().0 }
+    }
+
     /// Returns the handle that spawns tasks on it.
     pub fn handle(&self) -> &Handle {
         &self.handle

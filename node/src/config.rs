@@ -42,7 +42,7 @@ pub struct NodeConfig {
     /// Threads that compute one replica; the number of cores by default.
     #[serde(default)]
     pub threads: Option<u16>,
-    /// Bytes that it offers for weights and KV caches; the machine's memory by default.
+    /// Bytes that it offers for weights and KV caches; by default its boards' memory if it has attached engines, else the machine's.
     #[serde(default)]
     pub memory: Option<Bytes>,
     /// Bytes for the KV cache of one replica; what the model requires by default.

@@ -77,7 +77,7 @@ async fn run_until(
         region: config.region.clone(),
         zone: config.zone.clone(),
         advertise: config.grpc.advertised(grpc.local_addr()),
-        memory: config.memory.unwrap_or_else(device::machine_memory),
+        memory: offered_memory(&config, &boards).await,
         weight_rate: measure_weight_rate(config.threads()).await,
         boards: boards.all.iter().map(|board| traits(board.info(), &config.engines)).collect(),
     };
@@ -119,6 +119,12 @@ async fn run_until(
         tracing::debug!("connections still open after the close timeout were dropped");
     }
     outcome
+}
+
+/// Attached engines keep their models on the boards, the built-in one in the machine's memory.
+async fn offered_memory(config: &NodeConfig, boards: &NodeBoards) -> Bytes {
+    let of_boards = if config.engines.is_empty() { None } else { boards.memory().await };
+    config.memory.or(of_boards).unwrap_or_else(device::machine_memory)
 }
 
 /// Reads the certificate of this node, if it has one.

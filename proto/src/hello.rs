@@ -38,25 +38,28 @@ pub struct Hello {
 
 /// A handshake and its metadata, which are made once because every call contains them.
 #[derive(Debug)]
-struct Handshake {
+pub struct Handshake {
     hello: Hello,
     metadata: HeaderMap,
 }
 
 impl Handshake {
-    fn new(hello: Hello) -> Arc<Self> {
+    /// Prepares the metadata.
+    pub fn new(hello: Hello) -> Arc<Self> {
         let mut metadata = HeaderMap::new();
         hello.write(&mut metadata);
         Arc::new(Self { hello, metadata })
     }
 
-    fn write(&self, headers: &mut HeaderMap) {
+    /// Writes it into the headers of a call or reply.
+    pub fn write(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.metadata {
             headers.insert(name, value.clone());
         }
     }
 
-    fn check(&self, headers: &HeaderMap, side: &'static str) -> Result<(), HelloMismatch> {
+    /// Checks the headers of the other `side`: `caller` or `server`.
+    pub fn check(&self, headers: &HeaderMap, side: &'static str) -> Result<(), HelloMismatch> {
         // Nearly always the other process sends the same.
         if self.metadata.iter().all(|(name, value)| headers.get(name) == Some(value)) {
             return Ok(());

@@ -1,5 +1,7 @@
 //! Measures what HelixFlow costs in front of an attached engine: the same llama.cpp server is called directly and through a
 //! cluster, by turns, by eight clients at a time. Prints a table and writes it as JSON.
+//!
+//! The prompts of the default model take seconds on a CPU, which hides a millisecond. So the first token is measured again with a tiny model.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -10,7 +12,8 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -18,6 +21,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::Table;
 use futures::future::try_join_all;
+use helixflow_env::{Randomness, SeededRandom};
+use helixflow_gguf_reference::byte_model;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
@@ -25,12 +30,13 @@ use helixflow_proto::v1::{GenerateRequest, Sampling, TokenIds};
 use helixflow_tests::bench::{Bench, BenchMachine, BenchRow, Better, median};
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
 use helixflow_tests::{http, model_file, python, workspace_root};
+use tonic::transport::Channel;
 
-const MODEL: &str = "smollm2-135m-instruct";
 const CLIENTS: u32 = 8;
 const CONTEXT: u32 = 512;
 const PROMPT: u32 = 32;
-const TOKENS: u32 = 64;
+/// A round with the tiny model takes milliseconds, so it has this many times as many.
+const TINY_ROUNDS: u32 = 50;
 /// Limit for the engine to start.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
@@ -63,12 +69,12 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    fn start() -> Result<Self> {
+    fn start(model: &Path) -> Result<Self> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let kv_tokens = CONTEXT * CLIENTS;
         let numbers = [u32::from(address.port()), CLIENTS, kv_tokens, 1].map(|number| number.to_string());
         let mut command = Command::new(python()?);
-        command.arg(workspace_root().join("tests/scripts/llama_server.py")).arg(model_file()?).args(numbers);
+        command.arg(workspace_root().join("tests/scripts/llama_server.py")).arg(model).args(numbers);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         let engine = Self { process: command.spawn()?, address: address.to_string() };
         let began = Instant::now();
@@ -80,9 +86,9 @@ impl Engine {
     }
 
     /// Returns the time to the first token of a request.
-    fn ask(address: &str, prompt: &[u32]) -> Result<Duration> {
+    fn ask(address: &str, prompt: &[u32], length: u32) -> Result<Duration> {
         let body = serde_json::json!({
-            "prompt": prompt, "n_predict": TOKENS, "ignore_eos": true, "temperature": 0, "stream": true,
+            "prompt": prompt, "n_predict": length, "ignore_eos": true, "temperature": 0, "stream": true,
         });
         let body = body.to_string();
         let began = Instant::now();
@@ -96,17 +102,21 @@ impl Engine {
                 tokens += 1;
             }
         }
-        ensure!(tokens > TOKENS / 2, "the engine sent {tokens} tokens");
+        ensure!(tokens > length / 2, "the engine sent {tokens} tokens");
         first.context("the engine sent nothing")
     }
 }
 
 /// Returns the time to the first token of a request to the cluster.
-async fn ask(endpoint: String, prompt: Vec<u32>) -> Result<Duration> {
-    let mut client = InferenceServiceClient::connect(format!("http://{endpoint}")).await?;
-    let sampling = Sampling { max_tokens: Some(TOKENS), ignore_eos: true, ..Default::default() };
+async fn ask(
+    mut client: InferenceServiceClient<Channel>,
+    model: &str,
+    prompt: Vec<u32>,
+    length: u32,
+) -> Result<Duration> {
+    let sampling = Sampling { max_tokens: Some(length), ignore_eos: true, ..Default::default() };
     let request = GenerateRequest {
-        model: MODEL.to_owned(),
+        model: model.to_owned(),
         prompt: Some(Prompt::Tokens(TokenIds { ids: prompt })),
         sampling: Some(sampling),
         ..Default::default()
@@ -123,57 +133,92 @@ async fn ask(endpoint: String, prompt: Vec<u32>) -> Result<Duration> {
 }
 
 /// Returns a prompt that no cache knows.
-fn prompt(number: u32) -> Vec<u32> {
-    (0..PROMPT).map(|position| 300 + (number * 7_919 + position * 31) % 20_000).collect()
+fn prompt(number: u32, tokens: &Range<u32>) -> Vec<u32> {
+    let random = SeededRandom::new(number.into());
+    (0..PROMPT).map(|_| tokens.start + (random.next_u64() % tokens.len() as u64) as u32).collect()
 }
 
 /// Tokens a second, and the median time to the first one in milliseconds.
-fn figures(began: Instant, firsts: &[Duration]) -> Result<(f64, f64)> {
-    let speed = f64::from(CLIENTS * TOKENS) / began.elapsed().as_secs_f64();
+fn figures(began: Instant, firsts: &[Duration], length: u32) -> Result<(f64, f64)> {
+    let speed = f64::from(CLIENTS * length) / began.elapsed().as_secs_f64();
     let firsts: Vec<f64> = firsts.iter().map(|first| first.as_secs_f64() * 1e3).collect();
     Ok((speed, median(&firsts).context("times")?))
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let options = Options::parse();
-    let engine = Engine::start()?;
+/// Starts a cluster in front of the engine.
+fn start_cluster(engine: &Engine, path: &Path, model: &str) -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let file = data_dir.path().join("engine.toml");
     let config = format!(
-        "[[engines]]\nname = \"llama.cpp\"\ndialect = \"llama-server\"\naddress = {:?}\nmodels = [{MODEL:?}]\nsequences = {CLIENTS}\n",
+        "[[engines]]\nname = \"llama.cpp\"\ndialect = \"llama-server\"\naddress = {:?}\nmodels = [{model:?}]\nsequences = {CLIENTS}\n",
         engine.address
     );
     std::fs::write(&file, config)?;
     let (file, context) = (file.to_string_lossy().into_owned(), CONTEXT.to_string());
-    let up =
-        ["--coordinators", "1", "--nodes", "1", "--model", MODEL, "--context", &context, "--engine", &file];
-    let cluster = TestCluster::start_in(data_dir, &up, &[])?;
+    let up = [
+        "--coordinators",
+        "1",
+        "--nodes",
+        "1",
+        "--model",
+        &path.to_string_lossy(),
+        "--context",
+        &context,
+        "--engine",
+        &file,
+    ];
+    TestCluster::start_in(data_dir, &up, &[])
+}
+
+/// Returns the rows of the speed and of the first token, with prompts of these tokens and answers of this length.
+async fn compare(path: &Path, tokens: Range<u32>, length: u32, rounds: u32) -> Result<[BenchRow; 2]> {
+    let model = path.file_stem().context("a file name")?.to_string_lossy();
+    eprintln!("{rounds} rounds with {model}");
+    let engine = Engine::start(path)?;
+    let cluster = start_cluster(&engine, path, &model)?;
     let endpoint = cluster.endpoints()?.pop().context("a coordinator")?;
+    let client = InferenceServiceClient::connect(format!("http://{endpoint}")).await?;
     let (mut ours, mut theirs) = ((Vec::new(), Vec::new()), (Vec::new(), Vec::new()));
-    for round in 0..options.rounds {
-        eprintln!("round {} of {}", round + 1, options.rounds);
-        let prompts =
-            |side: u32| (0..CLIENTS).map(move |client| prompt((round * 2 + side) * CLIENTS + client));
+    // Half of the tiny model's tokens are no text by themselves, and the engine holds those back.
+    let is_answered = |prompt: &Vec<u32>| length > 1 || Engine::ask(&engine.address, prompt, 1).is_ok();
+    let count = 2 * CLIENTS * rounds;
+    let all: Vec<_> = (0..10 * count)
+        .map(|number| prompt(number, &tokens))
+        .filter(is_answered)
+        .take(count as usize)
+        .collect();
+    for round in all.chunks_exact(2 * CLIENTS as usize) {
+        let prompts = |side: usize| round.iter().skip(side).step_by(2).cloned();
         let began = Instant::now();
-        let calls = prompts(0).map(|prompt| ask(endpoint.clone(), prompt));
-        let (speed, first) = figures(began, &try_join_all(calls).await?)?;
+        let calls = prompts(0).map(|prompt| ask(client.clone(), &model, prompt, length));
+        let (speed, first) = figures(began, &try_join_all(calls).await?, length)?;
         ours.0.push(speed);
         ours.1.push(first);
         let began = Instant::now();
         let calls = prompts(1).map(|prompt| {
             let address = engine.address.clone();
-            tokio::task::spawn_blocking(move || Engine::ask(&address, &prompt))
+            tokio::task::spawn_blocking(move || Engine::ask(&address, &prompt, length))
         });
         let firsts: Vec<Duration> = try_join_all(calls).await?.into_iter().collect::<Result<_>>()?;
-        let (speed, first) = figures(began, &firsts)?;
+        let (speed, first) = figures(began, &firsts, length)?;
         theirs.0.push(speed);
         theirs.1.push(first);
     }
-    let rows = vec![
+    Ok([
         BenchRow::new("tokens".to_owned(), "tokens/s", Better::Higher, ours.0, theirs.0),
         BenchRow::new("first-token".to_owned(), "ms", Better::Lower, ours.1, theirs.1),
-    ];
+    ])
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let (options, folder) = (Options::parse(), tempfile::tempdir()?);
+    let tiny = folder.path().join("tiny.gguf");
+    std::fs::write(&tiny, byte_model::gguf_file())?;
+    let [_, first_token] =
+        compare(&tiny, byte_model::FIRST_BYTE..128, 1, options.rounds * TINY_ROUNDS).await?;
+    let mut rows = Vec::from(compare(&model_file()?, 300..20_000, 64, options.rounds).await?);
+    rows.push(BenchRow { name: "first-token-tiny".to_owned(), ..first_token });
     let mut table = Table::new();
     table.set_header(["", "through HelixFlow", "engine alone", "ratio"]);
     for row in &rows {

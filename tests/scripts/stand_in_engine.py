@@ -6,6 +6,7 @@ that comes to the place of the fault removes the file and has the fault. Usage: 
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -81,10 +82,15 @@ class Handler(BaseHTTPRequestHandler):
             tokens = [FIRST_BYTE + byte for byte in constant.encode()]
             choice = {"index": 0, "text": constant, "token_ids": tokens, "finish_reason": "stop"}
             return self.send(json.dumps({"choices": [choice]}))
+        # This fault stays, for every engine, until the test ends it.
+        seed = request["seed"] + (FOLDER / "other-tokens").exists()
         for position in range(request["max_tokens"]):
             if position == MIDDLE:
                 if has_fault("exit"):
                     os._exit(0)
+                if has_fault("error-then-other-tokens"):
+                    (FOLDER / "other-tokens").touch()
+                    (FOLDER / "error").touch()
                 if has_fault("error"):
                     return self.send(json.dumps({"error": {"message": "EngineCore encountered an issue"}}))
                 if has_fault("wedge"):
@@ -93,7 +99,7 @@ class Handler(BaseHTTPRequestHandler):
                 time.sleep(1)
             time.sleep(0.005)
             end = "length" if position + 1 == request["max_tokens"] else None
-            choice = {"index": 0, "text": "?", "token_ids": [token(request["seed"], position)], "finish_reason": end}
+            choice = {"index": 0, "text": "?", "token_ids": [token(seed, position)], "finish_reason": end}
             self.send(json.dumps({"choices": [choice]}))
         self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
 
@@ -106,6 +112,8 @@ def main() -> None:
         sys.exit("CUDA out of memory")
     if has_fault("never-ready"):
         time.sleep(600)
+    if has_fault("port-taken"):
+        _taken = socket.create_server(("127.0.0.1", PORT))
     ThreadingHTTPServer(("127.0.0.1", PORT), Handler).serve_forever()
 
 

@@ -263,6 +263,7 @@ fn a_benchmark_counts_every_request_and_finds_what_has_become_worse() -> Result<
     let requests = report["requests"].as_u64().context("a number of requests")?;
     assert!(requests > 5 && report["failed"] == json!({}), "{report}");
     assert_eq!(report["answer_tokens"], requests * 4);
+    assert!(report["figures"]["energy_per_token"]["value"].as_f64() > Some(0.0), "{report}");
     // Other tests may keep the cluster busy.
     report["figures"]["tokens"] = json!({ "value": 20, "low": 15, "high": 25 });
     RealDisk.write_durably(before.as_ref(), report.to_string().as_bytes())?;

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_chaos::history::RequestOutcome;
-use helixflow_chaos::load::{LoadGenerator, LoadSpec, prompts};
+use helixflow_chaos::load::{LoadGenerator, LoadSpec, RequestOutcome, prompts};
 use helixflow_chaos::target::{LocalCluster as Target, Snapshot};
 use helixflow_env::Env;
 use helixflow_tests::cluster::TestCluster;
@@ -45,7 +44,8 @@ async fn a_saturated_cluster_holds_no_election_and_loses_no_node() -> Result<()>
     let origin = Instant::now();
     let loads = [(LONG, 64), (SHORT, 1)].map(|(clients, tokens)| {
         let prompts = prompts(u64::from(tokens), 16, tokens);
-        let spec = LoadSpec { clients, model: model.clone(), prompts, deadline: DEADLINE };
+        let spec =
+            LoadSpec { clients, model: model.clone(), prompts, deadline: DEADLINE, ..LoadSpec::default() };
         LoadGenerator::start(target.env(), &target.endpoints()?, &spec, origin)
             .context("starting the clients")
     });

@@ -10,9 +10,12 @@ use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_gguf_reference::byte_model;
+use helixflow_proto::context::ANY_NUMERICS;
 use helixflow_proto::v1::generate_request::Prompt;
-use helixflow_proto::v1::{GenerateRequest, Sampling};
+use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
+use helixflow_proto::v1::{GenerateRequest, ModelSpec, Sampling};
 use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
+use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::stream::Answer;
 use helixflow_tests::{python, workspace_root};
 use tempfile::TempDir;
@@ -31,6 +34,10 @@ struct Fleet {
 
 impl Fleet {
     async fn start() -> Result<Self> {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_with(variables: &[(&str, &str)]) -> Result<Self> {
         let (data_dir, faults) = (new_data_dir()?, tempfile::tempdir()?);
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
@@ -38,7 +45,7 @@ impl Fleet {
         std::fs::write(&engine, configuration(faults.path())?)?;
         let [model, engine] = [&model, &engine].map(|path| path.to_string_lossy().into_owned());
         let options = ["--coordinators", "1", "--nodes", "2", "--model", &model, "--engine", &engine];
-        let cluster = TestCluster::start_in(data_dir, &options, &[])?;
+        let cluster = TestCluster::start_in(data_dir, &options, variables)?;
         let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
         let model = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
         Ok(Self { cluster, faults, model: model.id })
@@ -46,16 +53,23 @@ impl Fleet {
 
     /// Reads one answer, the same each time.
     async fn read(&self) -> Result<Answer> {
-        let client = Client::new(&Env::real(), &self.cluster.endpoints()?, ClientOptions::default())?;
+        let client = self.client()?;
+        Ok(timeout(ANSWER_LIMIT, Answer::read(&client, self.request(), |_, _| ())).await??.0)
+    }
+
+    fn client(&self) -> Result<Client> {
+        Ok(Client::new(&Env::real(), &self.cluster.endpoints()?, ClientOptions::default())?)
+    }
+
+    fn request(&self) -> GenerateRequest {
         let sampling = Sampling { temperature: Some(1.0), max_tokens: Some(TOKENS), ..Default::default() };
-        let request = GenerateRequest {
+        GenerateRequest {
             model: self.model.clone(),
             prompt: Some(Prompt::Text("a".to_owned())),
             sampling: Some(sampling),
             seed: Some(7),
             ..Default::default()
-        };
-        Ok(timeout(ANSWER_LIMIT, Answer::read(&client, request, |_, _| ())).await??.0)
+        }
     }
 
     fn order(&self, fault: &str) -> Result<PathBuf> {
@@ -79,10 +93,13 @@ impl Fleet {
     }
 
     /// Waits for a text in the replicas' details, then for both replicas.
+    #[expect(clippy::print_stderr, reason = "the time is told, not asserted")]
     fn recover(&self, reason: &str) -> Result<()> {
-        let what = format!("the reason {reason:?}");
+        let (what, began) = (format!("the reason {reason:?}"), Instant::now());
         self.cluster.wait_for(&what, |_| self.details().contains(reason))?;
-        self.cluster.wait_for("both replicas", |_| self.is_complete())
+        self.cluster.wait_for("both replicas", |_| self.is_complete())?;
+        eprintln!("after {reason:?}, the engine served again within {:.1?}", began.elapsed());
+        Ok(())
     }
 
     /// Returns the processes that engines have started beside their group.
@@ -153,10 +170,11 @@ async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
     let expected = fleet.read().await?;
     let before = fleet.workers()?;
     assert!(before.iter().all(|pid| is_alive(*pid)) && before.len() == 2, "{before:?}");
+    fleet.order("port-taken")?;
     let node = fleet.cluster.kill("node-1")?;
     let is_replaced = |cluster: &TestCluster| cluster.process("node-1").is_ok_and(|new| new.pid != node.pid);
     fleet.cluster.wait_for("the node's restart", is_replaced)?;
-    fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())?;
+    fleet.recover("Address already in use")?;
     assert_eq!(fleet.read().await?, expected);
     let left = |_: &TestCluster| before.iter().filter(|pid| is_alive(**pid)).count() == 1;
     fleet.cluster.wait_for("the end of the old engine's worker", left)?;
@@ -168,4 +186,53 @@ async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_is_not_repeated_ends_or_goes_on_and_says_so() -> Result<()> {
+    let fleet = Fleet::start().await?;
+    let expected = fleet.read().await?;
+    let order = || {
+        // There is none at first.
+        let _ = std::fs::remove_file(fleet.faults.path().join("other-tokens"));
+        fleet.order("error-then-other-tokens")
+    };
+    order()?;
+    let refusal = format!("{:?}", fleet.read().await.expect_err("another answer"));
+    assert!(refusal.contains("did not repeat"), "{refusal}");
+
+    order()?;
+    let (answer, _) = Answer::read(&fleet.client()?.with_any_numerics(), fleet.request(), |_, _| ()).await?;
+    assert_eq!((answer.token_count(), answer.generated), (TOKENS as usize, TOKENS));
+    assert!(answer.tokens[&0][..20] == expected.tokens[&0][..20] && answer != expected, "{answer:?}");
+
+    order()?;
+    let mut client =
+        InferenceServiceClient::connect(format!("http://{}", fleet.cluster.endpoints()?[0])).await?;
+    let mut request = tonic::Request::new(fleet.request());
+    request.metadata_mut().insert(ANY_NUMERICS, "true".parse()?);
+    let trailers = client.generate(request).await?.into_inner().trailers().await?.context("trailers")?;
+    assert_eq!(trailers.get("helixflow-other-numerics-from").context("a position")?, "20");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_an_engine_offers_the_memory_of_its_boards() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let script = folder.path().join("nvml.json");
+    let board = |uuid| serde_json::json!({ "uuid": uuid, "total": 1_u64 << 42 });
+    std::fs::write(&script, serde_json::json!({ "boards": [board("GPU-0"), board("GPU-1")] }).to_string())?;
+    let [library, script] = [nvml_stub()?, script].map(|path| path.to_string_lossy().into_owned());
+    let fleet =
+        Fleet::start_with(&[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)]).await?;
+    let client = fleet.client()?;
+    let small = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
+    // More than one board has, and more than any test machine.
+    client.add_model(ModelSpec { id: "large".to_owned(), memory_bytes: 7 << 40, ..small }).await?;
+    let is_placed = |cluster: &TestCluster| {
+        let status = cluster.status().unwrap_or_default();
+        let mut models = status["models"].as_array().into_iter().flatten();
+        models.any(|model| model["id"] == "large" && !model["replicas"][1].is_null())
+    };
+    fleet.cluster.wait_for("both replicas of the large model", is_placed)
 }

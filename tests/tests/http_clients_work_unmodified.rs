@@ -316,7 +316,7 @@ fn start_litellm(cluster: &TestCluster, key: &str) -> Result<(TestProcess, Strin
 fn installed(variable: &str) -> Result<PathBuf> {
     std::env::var_os(variable)
         .map(PathBuf::from)
-        .with_context(|| format!("{variable} is not set: use `make test`, or `make verify-clients`"))
+        .with_context(|| format!("{variable} is not set: use `make test`"))
 }
 
 #[test]
@@ -329,30 +329,5 @@ fn a_proxy_passes_everything_on() -> Result<()> {
     check_chats(&results);
     assert_eq!(results["stopped_reading"], true, "the coordinator goes on for a client that has gone");
     check_calls(&ask_from_node(&address, &key, "caller", "tools")?);
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs AIPerf: make verify-clients"]
-fn a_load_generator_sees_no_request_fail() -> Result<()> {
-    let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1"])?;
-    let api = cluster.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
-    let load =
-        ["--streaming", "--concurrency", "8", "--benchmark-duration", "30", "--isl", "64", "--osl", "32"];
-    let status = Command::new("timeout")
-        .arg("300")
-        .arg(installed("HELIXFLOW_TEST_AIPERF")?)
-        .args(["profile", "--endpoint-type", "chat", "--url", &api, "--model", MODEL])
-        .args(["--tokenizer", "HuggingFaceTB/SmolLM2-135M-Instruct"])
-        .args(load)
-        // It would look for metrics of GPUs and servers at ports that may belong to others.
-        .args(["--no-gpu-telemetry", "--no-server-metrics", "--ui", "none", "--output-artifact-dir"])
-        .arg(cluster.data_dir())
-        .status()?;
-    ensure!(status.success(), "AIPerf failed: see above");
-    let report = Env::real().disk.read(&cluster.data_dir().join("profile_export_aiperf.json"))?;
-    let report: Value = serde_json::from_slice(&report)?;
-    assert_eq!(report["error_summary"], json!([]));
-    assert!(report["request_count"]["avg"].as_f64() > Some(0.0), "{report}");
     Ok(())
 }

@@ -81,6 +81,10 @@ async fn answers_have_every_token_and_obey_the_request(cluster: &TestCluster) ->
     let endpoint = cluster.endpoints()?.pop().context("a coordinator")?;
     let triton = Command::new(python()?).arg(script).args([&endpoint, MODEL, "20"]).output()?;
     assert!(triton.status.success() && triton.stdout.len() > 20, "{triton:?}");
+    let script = workspace_root().join("tests/scripts/openai_stream.py");
+    let api = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    let openai = Command::new(python()?).arg(script).args([&api, MODEL, "20"]).output()?;
+    assert!(openai.status.success() && openai.stdout.len() > 20, "{openai:?}");
     Ok(())
 }
 

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use helixflow_chaos::history::{RequestOutcome, RequestRecord};
-use helixflow_chaos::load::{CompleteAnswer, LoadGenerator, LoadSpec, prompts};
+use helixflow_chaos::load::{
+    CompleteAnswer, LoadGenerator, LoadSpec, RequestOutcome, RequestRecord, prompts,
+};
 use helixflow_env::Env;
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::full_counts;
@@ -25,6 +26,7 @@ fn start_load(endpoints: &[String], origin: Instant) -> Result<LoadGenerator> {
         model: MODEL.to_owned(),
         prompts: prompts(1, 8, 16),
         deadline: Duration::from_secs(30),
+        ..LoadSpec::default()
     };
     Ok(LoadGenerator::start(&Env::real(), endpoints, &spec, origin)?)
 }

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::BenchmarkReport;
+use super::energy::measure_power;
 use crate::ExperimentProgress;
 
 /// The words of the prompts.
@@ -92,20 +93,34 @@ pub async fn run_benchmark(
     let first = GenerateRequest { sampling: Some(sampling(1)), ..request(options, &random, unique) };
     read(client, first, Instant::now(), |_, _| {}).await?;
 
-    let (began, warm_up) = (Instant::now(), f64::from(options.warm_up));
-    let start = began + Duration::from_secs(options.warm_up.into());
+    let start = Instant::now() + Duration::from_secs(options.warm_up.into());
     let shared = Arc::new(Shared {
         client: client.clone(),
         options: options.clone(),
         start,
         tokens: Default::default(),
     });
+    let power = measure_power(client, &options.model, start, Duration::from_secs(options.duration.into()));
+    let (outcomes, watts) = tokio::join!(send_all(&shared, &random, unique, on_progress), Box::pin(power));
+    let tokens = shared.tokens.each_ref().map(|tokens| tokens.load(Relaxed));
+    Ok(BenchmarkReport::new(options.clone(), outcomes, tokens).with_energy(watts, tokens))
+}
+
+async fn send_all(
+    shared: &Arc<Shared>,
+    random: &SeededRandom,
+    unique: &dyn Randomness,
+    on_progress: &mut dyn FnMut(ExperimentProgress),
+) -> Vec<Outcome> {
+    let options = &shared.options;
+    let (began, warm_up) =
+        (shared.start - Duration::from_secs(options.warm_up.into()), f64::from(options.warm_up));
     let steps = options.warm_up as usize + options.duration as usize;
     let (mut open, mut outcomes, mut awaited) = (JoinSet::new(), Vec::new(), 0);
-    let mut at = next_arrival(0.0, options.rate, &random);
+    let mut at = next_arrival(0.0, options.rate, random);
     'arrivals: while at < steps as f64 || awaited > 0 {
         let due = began + Duration::from_secs_f64(at);
-        let request = request(options, &random, unique);
+        let request = request(options, random, unique);
         while let Some(outcome) = next_finished(&mut open, due).await {
             awaited -= outcome.iter().len();
             outcomes.extend(outcome);
@@ -118,15 +133,14 @@ pub async fn run_benchmark(
         let is_measured = at >= warm_up && at < steps as f64;
         if open.len() < MAX_OPEN {
             awaited += usize::from(is_measured);
-            let shared = Arc::clone(&shared);
+            let shared = Arc::clone(shared);
             open.spawn(async move { Some(shared.measure(request, due).await).filter(|_| is_measured) });
         } else if is_measured {
             outcomes.push(Err(format!("not sent, because {MAX_OPEN} requests were open")));
         }
-        at = next_arrival(at, options.rate, &random);
+        at = next_arrival(at, options.rate, random);
     }
-    let tokens = shared.tokens.each_ref().map(|tokens| tokens.load(Relaxed));
-    Ok(BenchmarkReport::new(options.clone(), outcomes, tokens))
+    outcomes
 }
 
 /// Waits for the next request that ends, and returns its outcome if it is measured; `None` once `due` has come.

@@ -31,6 +31,8 @@ pub enum FigureKind {
     Tokens,
     /// Requests per second whose answers kept both limits.
     GoodRequests,
+    /// Joules that the boards of the model drew for each token that arrived.
+    EnergyPerToken,
 }
 
 impl FigureKind {
@@ -46,6 +48,7 @@ impl FigureKind {
             Self::CompletionP99 => "completion, p99 (ms)",
             Self::Tokens => "tokens per second",
             Self::GoodRequests => "good requests per second",
+            Self::EnergyPerToken => "energy per token (J)",
         }
     }
 
@@ -107,6 +110,22 @@ impl BenchmarkReport {
             figures: if answers.is_empty() { BTreeMap::new() } else { figures(&options, &answers, tokens) },
             options,
         }
+    }
+
+    /// Adds the energy of a token, from the power and the tokens in each part of the measured time.
+    pub(super) fn with_energy(mut self, watts: Option<[f64; PARTS]>, tokens: [u64; PARTS]) -> Self {
+        let mean_tokens = tokens.iter().sum::<u64>() as f64 / PARTS as f64;
+        let Some(watts) = watts.filter(|_| mean_tokens > 0.0) else { return self };
+        let joules = watts.map(|watts| watts * f64::from(self.options.duration) / PARTS as f64);
+        let value = joules.iter().sum::<f64>() / PARTS as f64 / mean_tokens;
+        // The interval of a ratio by the delta method, since a part may have no token.
+        let linearised =
+            |(joules, tokens): (&f64, u64)| value + (joules - value * tokens as f64) / mean_tokens;
+        let Interval { low, high, .. } =
+            Interval::of(&Vec::from_iter(joules.iter().zip(tokens).map(linearised)));
+        self.figures
+            .insert(FigureKind::EnergyPerToken, Figure { value, low: Some(low.max(0.0)), high: Some(high) });
+        self
     }
 
     /// The number of requests that failed.
@@ -213,6 +232,16 @@ pub(super) mod tests {
         assert_eq!(quantile(&sorted, 0.99), Figure { value: 990.0, low: Some(983.0), high: Some(997.0) });
         assert_eq!(quantile(&sorted[..100], 0.99).high, None);
         assert_eq!(quantile(&[7.0], 0.5), Figure { value: 7.0, low: None, high: None });
+    }
+
+    #[test]
+    fn the_energy_of_idle_times_counts_for_the_tokens_of_the_others() {
+        let tokens = std::array::from_fn(|part| part as u64 % 2 * 200);
+        let report =
+            |watts| BenchmarkReport::new(options(), outcomes(1.0), tokens).with_energy(watts, tokens);
+        let Figure { value, low, high } = report(Some([50.0; PARTS])).figures[&FigureKind::EnergyPerToken];
+        assert!(value == 5.0 && low < Some(5.0) && high > Some(5.0), "{value}");
+        assert!(!report(None).figures.contains_key(&FigureKind::EnergyPerToken));
     }
 
     #[test]

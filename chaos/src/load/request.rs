@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use helixflow_client::{Client, ClientError, TokenStream};
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::GenerateRequest;
 use helixflow_proto::v1::generate_request::Prompt as PromptField;
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{Fence, GenerateRequest, StreamStart};
 use tokio::time::{Instant, timeout};
 
-use super::Prompt;
-use crate::history::RequestOutcome;
+use super::{Prompt, RequestOutcome, StreamRecord};
 
 /// Slack after the deadline, for a machine whose cores are all busy.
 const GRACE: Duration = Duration::from_secs(5);
@@ -29,6 +28,7 @@ pub struct CompleteAnswer {
 pub(crate) struct RequestResult {
     pub(crate) outcome: RequestOutcome,
     pub(crate) longest_gap: Duration,
+    pub(crate) stream: StreamRecord,
 }
 
 /// Sends a prompt and reads the response.
@@ -39,13 +39,14 @@ pub(crate) async fn send(client: &Client, model: &str, prompt: &Prompt, deadline
         Ok(Err(error)) => failure(&error, response.started),
         Err(_) => RequestOutcome::Hung,
     };
-    RequestResult { outcome, longest_gap: response.longest_gap }
+    RequestResult { outcome, longest_gap: response.longest_gap, stream: response.stream }
 }
 
 #[derive(Default)]
 struct ResponseReader {
     answer: CompleteAnswer,
     started: bool,
+    stream: StreamRecord,
     last_chunk: Option<Instant>,
     longest_gap: Duration,
 }
@@ -59,13 +60,24 @@ impl ResponseReader {
             seed: Some(prompt.seed),
             ..GenerateRequest::default()
         };
+        let sent = Instant::now();
         let mut stream: TokenStream = client.generate(request).await?;
         self.started = true;
         while let Some(event) = stream.next().await? {
-            if let Event::Chunk(chunk) = event {
-                self.record_gap(Instant::now());
-                self.answer.tokens.extend(chunk.token_ids);
-                self.answer.text.push_str(&chunk.text);
+            match event {
+                Event::Start(StreamStart { replica, generation, .. }) => {
+                    self.stream.fence = Some(Fence { replica, generation }.into());
+                }
+                Event::Chunk(chunk) => {
+                    self.record_gap(Instant::now());
+                    self.stream.token_times.extend(chunk.token_ids.iter().map(|_| sent.elapsed()));
+                    self.answer.tokens.extend(chunk.token_ids);
+                    self.answer.text.push_str(&chunk.text);
+                }
+                Event::End(end) => {
+                    self.stream.was_continued = end.usage.is_some_and(|usage| usage.replayed_tokens > 0);
+                }
+                Event::ChoiceEnd(_) => {}
             }
         }
         Ok(())

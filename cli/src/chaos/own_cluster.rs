@@ -1,5 +1,6 @@
 //! A cluster that an experiment starts with `helixflow up` in its data directory, and stops afterwards.
 
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -18,14 +19,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Limit for the shutdown of nodes and coordinators.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running `helixflow up`. Dropping it kills it and its processes.
+/// A running `helixflow up`. Dropping it kills it and its processes, and so does the death of this process.
 pub(super) struct OwnCluster {
     up: Child,
 }
 
 impl OwnCluster {
     /// Starts the cluster and waits until it is ready. Its output goes to `up.log` in the data directory.
-    pub(super) async fn start(env: &Env, data_dir: &Path, model: Option<&str>) -> anyhow::Result<Self> {
+    pub(super) async fn start(env: &Env, data_dir: &Path, options: Vec<OsString>) -> anyhow::Result<Self> {
         if LocalCluster::open(env, data_dir).is_ok() {
             bail!(
                 "a cluster is already running in {}: omit --start, or stop the cluster with Ctrl-C",
@@ -39,7 +40,7 @@ impl OwnCluster {
         let program = std::env::current_exe().context("finding the path of this program")?;
         let mut command = Command::new(program);
         command.args(["up", "--no-example", "--data-dir"]).arg(data_dir);
-        command.args(model.into_iter().flat_map(|model| ["--model", model]));
+        command.args(options).arg(format!("--parent={}", std::process::id()));
         command.stdin(Stdio::null()).stdout(output).stderr(errors).kill_on_drop(true);
         let mut up = command.spawn().context("starting `helixflow up`")?;
         tokio::select! {
@@ -52,6 +53,12 @@ impl OwnCluster {
             }
         }
         Ok(Self { up })
+    }
+
+    /// Ends a cluster that nobody needs again.
+    pub(super) async fn kill(mut self) {
+        // It may have ended already.
+        let _ = self.up.kill().await;
     }
 
     /// Stops the cluster like Ctrl-C.

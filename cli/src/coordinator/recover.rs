@@ -1,11 +1,9 @@
 //! `helixflow coordinator recover`: recovers a cluster that has lost its majority, after a warning about possible data
 //! loss.
 
-use std::io::{self, BufRead, IsTerminal};
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::bail;
 use helixflow_coordinator::raft::Survivor;
 use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
 use helixflow_env::Env;
@@ -24,7 +22,7 @@ pub(crate) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
     let survivor = runtime.block_on(offline.survivor())?;
     terminal::line(warning(&config, &survivor))?;
-    if !yes && !confirm()? {
+    if !yes && !terminal::confirm(CONFIRMATION)? {
         eprintln!("nothing was changed");
         return Ok(ExitCode::FAILURE);
     }
@@ -51,14 +49,4 @@ fn warning(config: &CoordinatorConfig, survivor: &Survivor) -> String {
         uncertain = survivor.uncommitted_entries,
         others = if others.is_empty() { "none known".to_owned() } else { others.join(", ") },
     )
-}
-
-fn confirm() -> anyhow::Result<bool> {
-    if !io::stdin().is_terminal() {
-        bail!("standard input is not a terminal: confirm with --yes");
-    }
-    terminal::write(format_args!("\nType {CONFIRMATION} to continue: "))?;
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    Ok(answer.trim() == CONFIRMATION)
 }

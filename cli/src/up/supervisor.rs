@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use helixflow_chaos::cluster_file::{ClusterFile, ProcessRecord, ProcessRole};
+use helixflow_chaos::injection::FAULT_FILE;
 use helixflow_env::{Env, disk};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -59,12 +60,15 @@ struct SupervisorTask {
 
 impl Supervisor {
     /// Prepares all processes without starting them.
-    pub(crate) fn new(env: &Env, dir: &DataDir, layout: &Layout) -> anyhow::Result<Self> {
+    pub(crate) fn new(env: &Env, dir: &DataDir, layout: &Layout, allow_faults: bool) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("finding the path of this program")?;
         let logs = dir.logs();
         env.disk.create_dir_all(&logs).with_context(|| format!("creating {}", logs.display()))?;
         let child = |process: ProcessRecord| {
-            let spec = spec(&program, dir, &process);
+            let mut spec = spec(&program, dir, &process);
+            spec.arguments.extend(allow_faults.then(|| "--allow-faults".into()));
+            // There is none, unless the cluster has ended during an experiment.
+            let _ = env.disk.remove_file(&dir.process_dir(&process.id).join(FAULT_FILE));
             Child { process, spec, crashes: 0, task: None }
         };
         let (sender, events) = mpsc::channel(EVENT_BACKLOG);

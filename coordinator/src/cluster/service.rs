@@ -34,7 +34,7 @@ use helixflow_proto::v1::{
     TransferLeaderResponse, WatchNodeRequest,
 };
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -55,8 +55,6 @@ use crate::certificates::{check_node, check_region};
 use crate::raft::{AppliedWrite, Consistency, CoordinatorIdentity, Handle, ProposeError};
 use crate::telemetry::Reports;
 
-/// Time limit for replicating a node that joined at another coordinator.
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Progress messages of an addition that may wait to be read.
 const PROGRESS_BUFFER: usize = 4;
 /// The incarnation of a new cluster.
@@ -242,13 +240,10 @@ impl ClusterService for Service {
         request: Request<WatchNodeRequest>,
     ) -> Result<Response<Self::WatchNodeStream>, Status> {
         let peer = CallContext::of(&request)?.peer.clone();
-        let node = NodeId(request.into_inner().node);
-        let mut state = self.state.clone();
-        let replicated = state.wait_for(|state| state.nodes().contains_key(&node));
-        let uuid = match timeout(REPLICATION_TIMEOUT, replicated).await {
-            Ok(Ok(state)) => state.nodes().get(&node).map(|node| node.uuid),
-            _ => None,
-        };
+        let node = NodeId(request.get_ref().node);
+        // The node ignores a state that is older than its own, and a later one with the same content would not be sent.
+        let reading = self.raft.read(Consistency::Confirmed, context(&request)?).await?;
+        let uuid = reading.state.nodes().get(&node).map(|node| node.uuid);
         let unknown = || status(Reason::Refused, CommandRefusal::UnknownNode { node }.to_string());
         check_node(&peer, &uuid.ok_or_else(unknown)?.to_string())?;
         let updates = desired_states(self.state.clone(), node);

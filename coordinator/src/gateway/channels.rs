@@ -1,78 +1,212 @@
-//! Channels to the nodes: opened by the first call, opened again after a loss, shared by all requests.
+//! gRPC calls to nodes: directly within the region, and through the gateways of any other.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bytes::{BufMut, Bytes};
 use helixflow_env::Network;
-use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive, Windows};
-use helixflow_model::Role;
-use helixflow_policy::state::NodeUuid;
-use helixflow_proto::hello::{Hello, HelloClient};
-use tonic::transport::Channel;
+use helixflow_env::net::check_address;
+use helixflow_env::net::grpc::ExpectedServer;
+use helixflow_model::{Identity, NodeId, Region};
+use helixflow_policy::state::{ClusterState, NodeUuid};
+use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::hello::{Handshake, Hello};
+use helixflow_proto::v1::{
+    GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
+    TokenizeResponse,
+};
+use http::header::{CONTENT_TYPE, TE};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use prost::Message;
+use tokio::time::Instant;
+use tonic::codec::BufferSettings;
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Code, Status, Streaming};
+use tonic_prost::ProstDecoder;
 
-/// The most threads of a gateway. Each has a connection of its own to every node that it calls.
-pub(crate) const MAX_THREADS: usize = 4;
-
-/// The most requests that one gateway serves at once; each costs some 20 KiB. More are refused with RESOURCE_EXHAUSTED.
-pub(crate) const MAX_STREAMS: usize = 10_000;
+use super::upstream::{ReplyBody, Upstream};
 
 /// The largest message to and from a node: a prompt of four million bytes as token ids, and its framing.
 pub(super) const MAX_MESSAGE: usize = 8 << 20;
+/// The bytes before each gRPC message: whether it is compressed, and its length.
+pub(super) const FRAME_HEADER: usize = 5;
+/// Tells another region's gateway which node a call is for.
+pub(super) const NODE: HeaderName = HeaderName::from_static("helixflow-node");
+/// The first size of the buffer for replies, most of which are one token.
+const REPLY_BUFFER: usize = 512;
+/// Room for the headers of a call.
+const HEADERS: usize = 12;
 
-/// Bytes of one stream that wait here for a slow client, about a hundred tokens; the rest waits on the node.
-const STREAM_WINDOW: u32 = 16 * 1024;
+/// The request of a method of `ShardService`.
+pub(super) trait NodeRequest: Message {
+    const PATH: &'static str;
+    type Reply: Message + Default + 'static;
+}
 
-const OPTIONS: ChannelOptions = ChannelOptions {
-    // A node on the same network connects within this time; otherwise another replica is tried.
-    connect_timeout: Some(Duration::from_secs(1)),
-    // Detects a machine that vanished while calls wait on it.
-    keep_alive: Some(KeepAlive {
-        interval: Duration::from_secs(1),
-        // A busy node answers from its network threads.
-        timeout: Duration::from_secs(2),
-        while_idle: false,
-    }),
-    // Enough for all streams at once, so that slow clients never hold back others on the same connection.
-    windows: Some(Windows { stream: STREAM_WINDOW, connection: STREAM_WINDOW * MAX_STREAMS as u32 }),
-    server: ExpectedServer::Role(Role::Node),
-};
+impl NodeRequest for ShardGenerateRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Generate";
+    type Reply = GenerateResponse;
+}
 
-/// A channel to one node, which must belong to the same cluster.
-pub(super) type NodeChannel = HelloClient<Channel>;
+impl NodeRequest for ShardTokenizeRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Tokenize";
+    type Reply = TokenizeResponse;
+}
 
-/// Opens channels to nodes.
+impl NodeRequest for ShardEmbedRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Embed";
+    type Reply = ShardEmbedResponse;
+}
+
+/// The gateways of each other region.
+pub(super) type RegionGateways = BTreeMap<Region, Arc<[Upstream]>>;
+
+/// Makes the upstreams of a gateway.
 #[derive(Debug)]
 pub(super) struct Channels {
     network: Arc<dyn Network>,
-    hello: Hello,
+    pub(super) handshake: Arc<Handshake>,
+    region: Region,
 }
 
 impl Channels {
-    pub(super) fn new(network: Arc<dyn Network>, hello: Hello) -> Self {
-        Self { network, hello }
+    pub(super) fn new(network: Arc<dyn Network>, hello: Hello, region: Region) -> Self {
+        Self { network, handshake: Handshake::new(hello), region }
     }
 
-    /// Opens a channel to the node with this uuid at `host:port`; `None` when the address is invalid.
-    pub(super) fn open(&self, node: NodeUuid, address: &str) -> Option<NodeChannel> {
-        let options = ChannelOptions { server: ExpectedServer::node(node), ..OPTIONS };
-        let channel = grpc::dial(&self.network, address, &options)
-            .inspect_err(
-                |error| tracing::warn!(%error, "node reports an invalid address; correct its grpc.advertise"),
-            )
-            .ok()?;
-        Some(HelloClient::new(channel, self.hello.clone()))
+    /// Returns the node with this uuid at `host:port`; `None` when the address is invalid.
+    pub(super) fn node(&self, node: NodeUuid, address: &str) -> Option<Upstream> {
+        self.upstream(address, ExpectedServer::node(node))
     }
+
+    /// Returns the coordinators of the other regions.
+    pub(super) fn gateways(&self, state: &ClusterState) -> RegionGateways {
+        let mut regions: BTreeMap<Region, Vec<Upstream>> = BTreeMap::new();
+        for (id, other) in state.coordinators().iter().filter(|(_, other)| other.region != self.region) {
+            let server = ExpectedServer::Holder(Identity::coordinator(*id, other.region.clone()));
+            regions.entry(other.region.clone()).or_default().extend(self.upstream(&other.grpc, server));
+        }
+        regions.into_iter().map(|(region, gateways)| (region, gateways.into())).collect()
+    }
+
+    fn upstream(&self, address: &str, server: ExpectedServer) -> Option<Upstream> {
+        let authority = check_address(address).ok().and_then(|_| address.parse().ok());
+        if authority.is_none() {
+            tracing::warn!(address, "member has an invalid address; correct its grpc.advertise");
+        }
+        Some(Upstream::new(Arc::clone(&self.network), authority?, server))
+    }
+}
+
+/// The ways from one thread of the gateway to a node, which must belong to the same cluster.
+pub(super) struct NodeChannel {
+    pub(super) id: NodeId,
+    pub(super) node: Arc<Upstream>,
+    /// Those of its region, unless that is this gateway's.
+    pub(super) gateways: Option<Arc<[Upstream]>>,
+    pub(super) handshake: Arc<Handshake>,
+    pub(super) thread: usize,
+}
+
+impl NodeChannel {
+    /// Calls the node with a request in two parts, that for all replicas and that for this one: protobuf merges the fields of messages that
+    /// follow each other.
+    pub(super) async fn call<M: NodeRequest>(
+        &self,
+        parts: [&M; 2],
+        context: &CallContext,
+    ) -> Result<Streaming<M::Reply>, Status> {
+        let (path, body) = (PathAndQuery::from_static(M::PATH), encode(parts)?);
+        let forwarded = match &self.gateways {
+            Some(gateways) => Box::pin(self.call_through(gateways, &path, &body, context)).await,
+            None => None,
+        };
+        let reply = match forwarded {
+            Some(reply) => reply,
+            None => {
+                self.node.post(self.thread, path, self.headers(context), body).await.map_err(unreachable)?
+            }
+        };
+        let (head, body) = reply.into_parts();
+        self.handshake.check(&head.headers, "server")?;
+        if let Some(refusal) = Status::from_header_map(&head.headers) {
+            return Err(refusal);
+        }
+        let decoder = ProstDecoder::new(BufferSettings::new(REPLY_BUFFER, REPLY_BUFFER));
+        Ok(Streaming::new_response(decoder, body, head.status, None, Some(MAX_MESSAGE)))
+    }
+
+    /// Returns the reply through the first gateway that passes the call on. If none does, the node itself may still be within reach.
+    async fn call_through(
+        &self,
+        gateways: &[Upstream],
+        path: &PathAndQuery,
+        body: &Bytes,
+        context: &CallContext,
+    ) -> Option<Response<ReplyBody>> {
+        let (last, first) = gateways.split_at((self.id.0 as usize).checked_rem(gateways.len())?);
+        for gateway in first.iter().chain(last) {
+            if gateway.silence().lasts() {
+                continue;
+            }
+            let mut headers = self.headers(context);
+            headers.insert(NODE, self.id.0.into());
+            let (open_call, began) = (gateway.silence().begin_call(), Instant::now());
+            let reply = gateway.post(self.thread, path.clone(), headers, body.clone()).await;
+            open_call.end(reply.is_ok(), began.elapsed());
+            let Ok(reply) = reply else { continue };
+            // Coordinators of the first release answer so as well.
+            if Status::from_header_map(reply.headers())
+                .is_none_or(|status| status.code() != Code::Unimplemented)
+            {
+                return Some(reply);
+            }
+        }
+        None
+    }
+
+    fn headers(&self, context: &CallContext) -> HeaderMap {
+        let mut metadata = MetadataMap::with_capacity(HEADERS);
+        attach(context, &mut metadata);
+        let mut headers = metadata.into_headers();
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        self.handshake.write(&mut headers);
+        headers
+    }
+}
+
+fn encode(parts: [&impl Message; 2]) -> Result<Bytes, Status> {
+    let length: usize = parts.iter().map(|part| part.encoded_len()).sum();
+    if length > MAX_MESSAGE {
+        return Err(Status::out_of_range("the request is too large for a node"));
+    }
+    let mut frame = Vec::with_capacity(FRAME_HEADER + length);
+    frame.put_u8(0);
+    frame.put_u32(length as u32);
+    for part in parts {
+        part.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
+    }
+    Ok(frame.into())
+}
+
+/// Returns the status of a call whose connection has failed. It has no reason, since only a node gives one.
+pub(super) fn unreachable(error: io::Error) -> Status {
+    let mut status = Status::unavailable(error.to_string());
+    status.set_source(Arc::new(error));
+    status
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use helixflow_env::Env;
     use helixflow_env::certificates::{CertificateAuthority, Subject};
-    use helixflow_env::net::{Tls, TlsConfig};
-    use helixflow_model::{ClusterId, Identity, Region};
-    use helixflow_proto::v1::ShardGenerateRequest;
-    use helixflow_proto::v1::shard_service_client::ShardServiceClient;
-    use tonic::Code;
+    use helixflow_env::net::{Tls, TlsConfig, grpc};
+    use helixflow_model::{ClusterId, RequestId};
 
     use super::*;
 
@@ -97,11 +231,15 @@ mod tests {
         let server = grpc::server().add_routes(tonic::service::Routes::default());
         tokio::spawn(server.serve_with_incoming(grpc::incoming(listener)));
 
-        let gateway = Channels::new(certified(NodeUuid(3))?.network, Hello::new(cluster.clone()));
+        let gateway =
+            Channels::new(certified(NodeUuid(3))?.network, Hello::new(cluster.clone()), Region::new("eu-1")?);
+        let (request, context) = (ShardGenerateRequest::default(), CallContext::new(RequestId::new("r")?));
         // This server has no methods, so an answer of its own is an error too.
         for (expected, code) in [(NodeUuid(1), Code::FailedPrecondition), (NodeUuid(2), Code::Unavailable)] {
-            let channel = gateway.open(expected, &address).ok_or("an address")?;
-            let answer = ShardServiceClient::new(channel).generate(ShardGenerateRequest::default()).await;
+            let node = Arc::new(gateway.node(expected, &address).ok_or("an address")?);
+            let handshake = Arc::clone(&gateway.handshake);
+            let channel = NodeChannel { id: NodeId(1), node, gateways: None, handshake, thread: 0 };
+            let answer = channel.call([&request; 2], &context).await;
             assert_eq!(answer.map(drop).map_err(|status| status.code()), Err(code));
         }
         Ok(())

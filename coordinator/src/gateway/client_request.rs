@@ -5,21 +5,14 @@ use std::sync::Arc;
 
 use helixflow_model::{Fence, ModelId, TenantId};
 use helixflow_policy::routing::PrefixHashes;
-use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES, attach};
+use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{GenerateResponse, ShardGenerateRequest, TokenIds};
-use prost::Message;
-use tonic::codec::{Codec, EncodeBuf, Encoder};
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::{ProstCodec, ProstDecoder};
+use tonic::{Request, Status, Streaming};
 
-use super::channels::{MAX_MESSAGE, NodeChannel};
+use super::channels::NodeChannel;
 use super::request_log::RequestRecord;
 use super::transcript::Transcript;
-
-/// The path of the call that [`ClientRequest::send`] makes.
-const GENERATE: &str = "/helixflow.v1.ShardService/Generate";
 
 /// The number of token ids that are hashed together.
 const IDS_AT_ONCE: usize = 64;
@@ -38,7 +31,7 @@ pub(super) struct Target {
 pub(super) struct ClientRequest {
     pub(super) target: Target,
     /// What all replicas get.
-    pub(super) message: Arc<ShardGenerateRequest>,
+    pub(super) message: ShardGenerateRequest,
     /// The beginnings of its prompt, which replicas may have in their caches.
     pub(super) prefix: PrefixHashes,
     pub(super) context: CallContext,
@@ -84,6 +77,7 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
 #[derive(Clone, Default)]
 pub(super) struct Received {
     generated: Vec<TokenIds>,
+    extends_prompt: bool,
     pub(super) numerics_class: String,
     pub(super) version: Option<String>,
 }
@@ -93,6 +87,7 @@ impl Received {
         let start = transcript.start();
         Self {
             generated: transcript.generated(),
+            extends_prompt: transcript.extends_prompt(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
         }
@@ -110,77 +105,17 @@ impl ClientRequest {
         &self,
         channel: NodeChannel,
         (fence, incarnation): (Fence, u64),
-        Received { generated, numerics_class, .. }: Received,
-    ) -> Result<Response<Streaming<GenerateResponse>>, Status> {
+        Received { generated, extends_prompt, numerics_class, .. }: Received,
+    ) -> Result<Streaming<GenerateResponse>, Status> {
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
             generated,
             numerics_class,
+            extends_prompt,
             heartbeats: true,
             incarnation,
             ..Default::default()
         };
-        let mut request = Request::new(SharedRequest { shared: Arc::clone(&self.message), own });
-        attach(&self.context, request.metadata_mut());
-        let mut client = tonic::client::Grpc::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE);
-        client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        client.server_streaming(request, PathAndQuery::from_static(GENERATE), SharedCodec).await
-    }
-}
-
-/// A message in two parts: protobuf merges the fields of messages that follow each other.
-struct SharedRequest {
-    shared: Arc<ShardGenerateRequest>,
-    own: ShardGenerateRequest,
-}
-
-struct SharedCodec;
-
-impl Codec for SharedCodec {
-    type Encode = SharedRequest;
-    type Decode = GenerateResponse;
-    type Encoder = Self;
-    type Decoder = ProstDecoder<GenerateResponse>;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstCodec::<ShardGenerateRequest, GenerateResponse>::default().decoder()
-    }
-}
-
-impl Encoder for SharedCodec {
-    type Item = SharedRequest;
-    type Error = Status;
-
-    fn encode(&mut self, item: SharedRequest, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let encoded = item.shared.encode(to).and_then(|()| item.own.encode(to));
-        encoded.map_err(|error| Status::internal(error.to_string()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_two_parts_of_a_request_are_one_message() {
-        let shared = ShardGenerateRequest {
-            prompt: Some(Prompt::Text("once".to_owned())),
-            seed: 7,
-            ..Default::default()
-        };
-        let own = ShardGenerateRequest {
-            generated: vec![TokenIds { ids: vec![1, 2] }],
-            numerics_class: "cpu".to_owned(),
-            ..Default::default()
-        };
-        let bytes = [shared.encode_to_vec(), own.encode_to_vec()].concat();
-        let whole = ShardGenerateRequest { prompt: shared.prompt.clone(), seed: 7, ..own };
-        assert_eq!(ShardGenerateRequest::decode(&bytes[..]).ok(), Some(whole));
+        channel.call([&self.message, &own], &self.context).await
     }
 }

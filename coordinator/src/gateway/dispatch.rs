@@ -5,19 +5,17 @@ use std::time::Duration;
 
 use helixflow_model::{Fence, Region, ReplicaId};
 use helixflow_policy::routing::PrefixMemory;
-use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::shard_service_client::ShardServiceClient;
 use helixflow_proto::v1::{ReceivedChoice, ShardTokenizeRequest, StreamStart, TokenIds, TokenizeResponse};
 use prost::Message;
 use tokio::sync::futures::Notified;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::Request;
 
-use super::channels::{MAX_MESSAGE, MAX_STREAMS};
+use super::channels::MAX_MESSAGE;
 use super::client_request::{ClientRequest, Received, Target};
 use super::meter::Meter;
 use super::refusal::{is_retryable, lost};
@@ -28,6 +26,7 @@ use super::snapshot::CurrentSnapshot;
 use super::stream::{DRAIN_PERIOD, Relay, StreamDeadline};
 use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
+use super::upstream::MAX_STREAMS;
 use crate::quotas::{Admission, Quotas};
 use crate::request_error::RequestError;
 
@@ -159,7 +158,7 @@ impl Dispatch {
             }
             let (id, incarnation) = (candidate.node, snapshot.incarnation());
             async move {
-                let mut rest = request.send(channel, (fence, incarnation), received).await?.into_inner();
+                let mut rest = request.send(channel, (fence, incarnation), received).await?;
                 let first = rest.message().await?.ok_or_else(|| lost(id))?;
                 Ok(ReplicaStream::new(first, rest, (id, fence), node, in_flight))
             }
@@ -249,7 +248,7 @@ impl Dispatch {
     pub(super) async fn tokenize(
         &self,
         target: &Target,
-        request: ShardTokenizeRequest,
+        request: &ShardTokenizeRequest,
         context: &CallContext,
     ) -> Result<TokenizeResponse, RequestError> {
         let _permit = self.admit()?;
@@ -257,12 +256,14 @@ impl Dispatch {
         // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
             let (fence, incarnation) = (Some(candidate.fence.into()), snapshot.incarnation());
-            let request = ShardTokenizeRequest { fence, incarnation, ..request.clone() };
-            let request = with_context(request, context);
-            let client = ShardServiceClient::new(channel);
-            let mut client =
-                client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
-            async move { Ok(client.tokenize(request).await?.into_inner()) }
+            let (own, node) =
+                (ShardTokenizeRequest { fence, incarnation, ..Default::default() }, candidate.node);
+            async move {
+                let mut reply = channel.call([request, &own], context).await?;
+                let answer = reply.message().await?.ok_or_else(|| lost(node))?;
+                reply.trailers().await?;
+                Ok(answer)
+            }
         };
         Search::new(self, (target, context), None, tokens, call).run().await
     }
@@ -284,7 +285,8 @@ impl Dispatch {
         Ok(Permits { admission, _place: place, _prompt: prompt })
     }
 
-    fn admit(&self) -> Result<OwnedSemaphorePermit, RequestError> {
+    /// Takes one of the places for requests.
+    pub(super) fn admit(&self) -> Result<OwnedSemaphorePermit, RequestError> {
         if self.stop.is_cancelled() {
             return Err(RequestError::new(
                 Reason::Draining,
@@ -319,10 +321,4 @@ fn prompt_tokens(prompt: Option<&Prompt>) -> u32 {
 
 pub(super) fn text_tokens(text: &str) -> u32 {
     u32::try_from(text.len() / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
-}
-
-pub(super) fn with_context<T>(message: T, context: &CallContext) -> Request<T> {
-    let mut request = Request::new(message);
-    attach(context, request.metadata_mut());
-    request
 }

@@ -8,7 +8,6 @@ use futures::Stream;
 use helixflow_model::{NodeId, ReplicaId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
-use helixflow_proto::v1::shard_service_client::ShardServiceClient;
 use helixflow_proto::v1::{
     EmbedResponse, EmbedStart, Embedding, ShardEmbedRequest, ShardEmbedResponse, TokenIds, Usage,
 };
@@ -16,9 +15,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Extensions, Response, Status, Streaming};
 
-use super::channels::MAX_MESSAGE;
 use super::client_request::Target;
-use super::dispatch::{Dispatch, text_tokens, with_context};
+use super::dispatch::{Dispatch, text_tokens};
 use super::meter::Meter;
 use super::refusal::{is_retryable, lost, node_error};
 use super::search::{Call, Search};
@@ -115,14 +113,10 @@ impl Dispatch {
         let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
             let in_flight = snapshot.count_request(candidate, tokens);
             let (fence, incarnation) = (candidate.fence, snapshot.incarnation());
-            let request = ShardEmbedRequest { fence: Some(fence.into()), incarnation, ..message.clone() };
-            let request = with_context(request, context);
+            let own = ShardEmbedRequest { fence: Some(fence.into()), incarnation, ..Default::default() };
             let (id, node, timer) = (fence.replica, candidate.node, SilenceTimer::start(node.clone()));
-            let client = ShardServiceClient::new(channel);
-            let mut client =
-                client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
             async move {
-                let mut rest = client.embed(request).await.map_err(from_older_node)?.into_inner();
+                let mut rest = channel.call([message, &own], context).await.map_err(from_older_node)?;
                 let start = rest.message().await?.and_then(|first| first.start).ok_or_else(|| lost(node))?;
                 let mut replica = EmbeddingReplica { id, node, rest, timer, _in_flight: in_flight };
                 replica.timer.restart(true);

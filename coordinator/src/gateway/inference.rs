@@ -105,7 +105,7 @@ impl ClientPrompt {
         Ok(ClientRequest {
             record,
             target: self.target,
-            message: Arc::new(message),
+            message,
             prefix,
             context: context.clone(),
             after_loss: self.after_loss,
@@ -192,13 +192,13 @@ impl InferenceService for Inference {
 
     async fn tokenize(
         &self,
-        request: Request<TokenizeRequest>,
+        mut request: Request<TokenizeRequest>,
     ) -> Result<Response<TokenizeResponse>, Status> {
-        let context = CallContext::of(&request)?.clone();
-        let TokenizeRequest { model, version, text, parse_special } = request.into_inner();
+        let TokenizeRequest { model, version, text, parse_special } = std::mem::take(request.get_mut());
+        let context = CallContext::of(&request)?;
         let target = target(model, version, "")?;
         let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
-        Ok(Response::new(self.dispatch.tokenize(&target, request, &context).await?))
+        Ok(Response::new(self.dispatch.tokenize(&target, &request, context).await?))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {

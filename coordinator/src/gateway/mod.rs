@@ -2,7 +2,7 @@
 //! a quorum.
 //!
 //! ```text
-//! inference, open_inference   the two gRPC services for clients
+//! inference, open_inference   the two gRPC services for clients, found by `routes`
 //! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
 //!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
@@ -15,7 +15,8 @@
 //! own_requests                how many requests were at each replica when it reported
 //! snapshot                    the current table, channels to nodes, requests in flight
 //! silence                     which nodes did not answer lately
-//! channels                    opens channels to nodes
+//! channels, upstream          calls to nodes, and the connections that they go over
+//! forward                     passes calls from other regions on to the nodes of this one
 //! health                      follows the snapshot
 //! ```
 //!
@@ -31,6 +32,7 @@ mod client_request;
 mod dispatch;
 mod embeddings;
 mod explain;
+mod forward;
 mod health;
 mod http_api;
 mod inference;
@@ -41,6 +43,7 @@ mod reflection;
 mod refusal;
 mod replica_stream;
 mod request_log;
+mod routes;
 mod search;
 mod silence;
 mod snapshot;
@@ -51,6 +54,7 @@ mod tags;
 #[cfg(test)]
 mod tests;
 mod transcript;
+mod upstream;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,17 +79,19 @@ use crate::quotas::Quotas;
 use crate::telemetry::Reports;
 use channels::Channels;
 use dispatch::{Dispatch, MAX_REQUEST};
+use forward::Forwarder;
 use health::{HealthService, statuses};
 use http_api::{Bodies, HttpApi};
 use inference::Inference;
 use open_inference::OpenInference;
+use routes::GatewayRoutes;
 use snapshot::{CurrentSnapshot, Snapshot};
 pub(crate) use stream::DRAIN_PERIOD;
 
-pub(crate) use channels::{MAX_STREAMS, MAX_THREADS};
 pub(crate) use explain::explain_reply;
 pub(crate) use http_api::translate_refusal;
 pub use snapshot::RoutingView;
+pub(crate) use upstream::{MAX_STREAMS, MAX_THREADS};
 
 /// What the gateway needs.
 pub(crate) struct Inputs {
@@ -149,20 +155,23 @@ impl Gateway {
         Requests(Arc::clone(&self.streams))
     }
 
-    /// Adds the services of one thread: native, Open Inference Protocol, health, and reflection unless it is off.
-    pub(crate) fn add_to(&self, routes: Routes, thread: usize) -> Result<Routes, ReflectionError> {
+    /// Adds the services of one thread: native, Open Inference Protocol, calls from other regions, health, and reflection unless it is off.
+    pub(crate) fn add_to(&self, routes: Routes, thread: usize) -> Result<GatewayRoutes, ReflectionError> {
         let Inputs { env, stop, .. } = &self.inputs;
-        let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), env.clone());
+        let dispatch = Arc::new(self.dispatch.on_thread(thread));
+        let native = Inference::new(Arc::clone(&dispatch), env.clone());
         let (current, health) = (Arc::clone(&self.current), self.health.subscribe());
         let open = OpenInference::new(native.clone(), current, health, stop.clone());
         let native = InferenceServiceServer::new(native).max_decoding_message_size(MAX_REQUEST);
         let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
         // Answers are not compressed: a token is shorter than the header of its compressed form.
         let routes = routes
-            .add_service(native.accept_compressed(Gzip).accept_compressed(Deflate))
             .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
+            .add_service(Forwarder(dispatch))
             .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
-        if self.inputs.reflection { reflection::add_to(routes) } else { Ok(routes) }
+        let others = if self.inputs.reflection { reflection::add_to(routes)? } else { routes };
+        let native = native.accept_compressed(Gzip).accept_compressed(Deflate);
+        Ok(GatewayRoutes { native, others: others.prepare() })
     }
 
     /// Returns the HTTP interface of one thread, which asks `cluster` for the status.
@@ -173,8 +182,8 @@ impl Gateway {
 
     /// Keeps snapshot and health current until the process stops, and then sets the health status to not serving.
     pub(crate) async fn keep_current(self) {
-        let Inputs { env, hello, state, quorum_age, reports, stop, .. } = self.inputs;
-        let channels = Arc::new(Channels::new(env.network, hello));
+        let Inputs { env, hello, region, state, quorum_age, reports, stop, .. } = self.inputs;
+        let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
         let keep = table::keep_current(state, reports, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, (state, quorum_age()), &channels);

@@ -244,7 +244,9 @@ where
         node: &Arc<NodeLink>,
     ) -> Result<T, RequestError> {
         let id = candidate.node;
-        let Some(channel) = node.channel(self.dispatch.thread) else { return Err(lost(id)) };
+        let Some(channel) = snapshot.channel(candidate, node, self.dispatch.thread) else {
+            return Err(lost(id));
+        };
         let started = Instant::now();
         let latest = started + START_TIMEOUT;
         let until = self.context.deadline.map_or(latest, |deadline| deadline.min(latest));

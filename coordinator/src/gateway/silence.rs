@@ -77,7 +77,7 @@ impl Silence {
     }
 
     /// Records that a stream was lost after this time without a message.
-    fn record_loss(&self, silent_for: Duration) {
+    pub(super) fn record_loss(&self, silent_for: Duration) {
         self.avoid_for((silent_for * COST_FACTOR).clamp(MIN_AVOIDED, MAX_AVOIDED));
     }
 

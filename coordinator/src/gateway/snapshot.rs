@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -15,12 +15,14 @@ use helixflow_model::{ModelId, NodeId, Region, ReplicaId, TenantId};
 use helixflow_policy::routing::{Candidate, InFlight, NoReplica, RoutingTable};
 use helixflow_policy::state::{ClusterState, Node, NodeUuid};
 use helixflow_proto::error::Reason;
+use helixflow_proto::hello::Handshake;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use super::channels::{Channels, MAX_THREADS, NodeChannel};
+use super::channels::{Channels, NodeChannel, RegionGateways};
 use super::refusal;
 use super::silence::Silence;
+use super::upstream::Upstream;
 use crate::request_error::RequestError;
 
 /// The gateway is ready while a replica's report is no older than this. Nodes report several times a second, and report a
@@ -87,6 +89,7 @@ pub(super) struct Snapshot {
     /// How long this coordinator has had no contact with a majority; `None` if it has had none since it started.
     pub(super) quorum_age: Option<Duration>,
     connections: Arc<Connections>,
+    gateways: RegionGateways,
 }
 
 /// The links to the nodes of a table, and the requests in flight at its replicas.
@@ -101,26 +104,21 @@ struct Connections {
 pub(super) struct NodeLink {
     uuid: NodeUuid,
     address: String,
-    opener: Arc<Channels>,
-    /// One for each thread of the gateway; `None` for an invalid address.
-    channels: [OnceLock<Option<NodeChannel>>; MAX_THREADS],
+    /// `None` for an invalid address.
+    upstream: Option<Arc<Upstream>>,
+    handshake: Arc<Handshake>,
     pub(super) silence: Silence,
 }
 
 impl NodeLink {
-    fn new(uuid: NodeUuid, address: &str, opener: &Arc<Channels>) -> Self {
+    fn new(uuid: NodeUuid, address: &str, opener: &Channels) -> Self {
         Self {
             uuid,
             address: address.to_owned(),
-            opener: Arc::clone(opener),
-            channels: Default::default(),
+            upstream: opener.node(uuid, address).map(Arc::new),
+            handshake: Arc::clone(&opener.handshake),
             silence: Silence::default(),
         }
-    }
-
-    /// Returns the channel of a thread of the gateway, which has to call this itself: the first call opens it there.
-    pub(super) fn channel(&self, thread: usize) -> Option<NodeChannel> {
-        self.channels.get(thread)?.get_or_init(|| self.opener.open(self.uuid, &self.address)).clone()
     }
 }
 
@@ -145,7 +143,7 @@ struct Counts {
 
 impl Connections {
     /// Returns what another table needs, reusing what `before` has.
-    fn next(before: &Self, table: &RoutingTable, state: &ClusterState, opener: &Arc<Channels>) -> Self {
+    fn next(before: &Self, table: &RoutingTable, state: &ClusterState, opener: &Channels) -> Self {
         let mut nodes: BTreeMap<NodeId, Arc<NodeLink>> = BTreeMap::new();
         // A replica that is not ready for a moment still runs its requests.
         let is_in_use = |(_, link): &(&ReplicaId, &ReplicaLink)| Arc::strong_count(&link.counts) > 1;
@@ -178,7 +176,7 @@ impl Snapshot {
         before: &Self,
         table: RoutingTable,
         (state, quorum_age): (Arc<ClusterState>, Option<Duration>),
-        opener: &Arc<Channels>,
+        opener: &Channels,
     ) -> Self {
         let is_same =
             state.identity() == before.state.identity() && endpoints(&table).eq(endpoints(&before.table));
@@ -187,7 +185,9 @@ impl Snapshot {
         } else {
             Arc::new(Connections::next(&before.connections, &table, &state, opener))
         };
-        Self { table, state, quorum_age, connections }
+        let has_same_gateways = state.coordinators() == before.state.coordinators();
+        let gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
+        Self { table, state, quorum_age, connections, gateways }
     }
 
     /// The incarnation of this coordinator's cluster; 0 if it belongs to none.
@@ -227,6 +227,28 @@ impl Snapshot {
     /// Returns the link to a candidate's node.
     pub(super) fn node(&self, candidate: &Candidate) -> Option<&Arc<NodeLink>> {
         self.connections.nodes.get(&candidate.node)
+    }
+
+    /// Returns the ways to a candidate's node for a thread of the gateway, which has to make the calls itself.
+    pub(super) fn channel(
+        &self,
+        candidate: &Candidate,
+        link: &NodeLink,
+        thread: usize,
+    ) -> Option<NodeChannel> {
+        Some(NodeChannel {
+            id: candidate.node,
+            node: link.upstream.clone()?,
+            gateways: self.gateways.get(candidate.region()).cloned(),
+            handshake: Arc::clone(&link.handshake),
+            thread,
+        })
+    }
+
+    /// Returns a node if it is in this region and has a ready replica.
+    pub(super) fn node_in_region(&self, id: NodeId, region: &Region) -> Option<Arc<Upstream>> {
+        self.state.nodes().get(&id).filter(|node| node.region == *region)?;
+        self.connections.nodes.get(&id)?.upstream.clone()
     }
 
     /// Returns the memory of a replica's failures.

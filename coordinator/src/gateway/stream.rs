@@ -203,8 +203,22 @@ impl Relay {
                 self.find_next(fence.replica);
                 Poll::Ready(Ok(None))
             }
-            Err(error) => Poll::Ready(Err(error)),
+            Err(error) => Poll::Ready(self.continue_inexactly(error, fence.replica).map(|()| None)),
         }
+    }
+
+    /// Goes on after an attached engine has not repeated the answer, if the client prefers that to the error.
+    fn continue_inexactly(&mut self, error: RequestError, leaving: ReplicaId) -> Result<(), RequestError> {
+        // An engine would begin a new JSON document in the middle of the first.
+        let is_allowed = self.request.after_loss.any_numerics && self.request.message.json_schema.is_empty();
+        if !(error.reason == Reason::CannotResume && is_allowed && self.transcript.record_divergence()) {
+            return Err(error);
+        }
+        self.tell(format!("the stream goes on inexactly: {error}"));
+        self.left.extend(self.current.take().map(|current| current.node));
+        self.next = None;
+        self.find_next(leaving);
+        Ok(())
     }
 
     /// Goes on at a replica that was found, or lets it take over from one that still sends.

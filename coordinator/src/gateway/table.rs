@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{NodeId, ReplicaId};
-use helixflow_policy::routing::{RoutingTable, TimedReport};
+use helixflow_policy::routing::{RoutingTable, SlowStart, TimedReport};
 use helixflow_policy::state::ClusterState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -31,13 +31,15 @@ pub(super) async fn keep_current(
     requests: impl Fn() -> Vec<(ReplicaId, u32)>,
     mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
 ) {
-    let mut own = OwnRequests::default();
+    let (mut own, mut slow_start, origin) = (OwnRequests::default(), SlowStart::default(), Instant::now());
     loop {
         let started = Instant::now();
         own.record(started, requests());
         let current = Arc::clone(&state.borrow_and_update());
         let latest = Arc::clone(&reports.borrow_and_update());
-        publish(build(&current, &latest, &own, started), current);
+        let mut table = build(&current, &latest, &own, started);
+        slow_start.apply(&mut table, &current, started - origin);
+        publish(table, current);
         let took = started.elapsed();
         metrics::histogram!("helixflow_routing_table_seconds").record(took.as_secs_f64());
         sleep(took * PAUSE_FACTOR).await;

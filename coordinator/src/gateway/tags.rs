@@ -70,8 +70,6 @@ impl StreamTags {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use helixflow_model::{Epoch, ModelId, RequestId, TenantId};
     use helixflow_policy::routing::PrefixHashes;
     use helixflow_policy::state::{ClusterState, Command, StreamSecret};
@@ -94,7 +92,7 @@ mod tests {
         let request = ClientRequest {
             prefix: PrefixHashes::new(&target.model, ""),
             target,
-            message: Arc::default(),
+            message: Default::default(),
             context,
             after_loss: AfterLoss::default(),
             record,

@@ -21,6 +21,8 @@ pub(super) struct Transcript {
     replayed: u32,
     /// The number of tokens after which a replica of another numerics class has gone on.
     other_numerics_from: Option<u32>,
+    /// Whether an attached engine has generated other tokens than were sent.
+    has_diverged: bool,
     /// The numerics class of the current replica.
     numerics_class: String,
 }
@@ -60,6 +62,7 @@ impl Transcript {
             replaying: 0,
             replayed: 0,
             other_numerics_from: None,
+            has_diverged: false,
             numerics_class: String::new(),
         }
     }
@@ -126,6 +129,17 @@ impl Transcript {
         let twice = self.sent_tokens().saturating_sub(replaying);
         let earlier = std::mem::replace(&mut self.replaying, replaying);
         self.replayed = self.replayed.saturating_add(earlier).saturating_add(twice);
+    }
+
+    /// Records that an engine has not repeated the tokens. Returns whether the stream can go on in another way than it has just tried.
+    pub(super) fn record_divergence(&mut self) -> bool {
+        self.other_numerics_from.get_or_insert(self.sent_tokens());
+        !std::mem::replace(&mut self.has_diverged, true) && self.extends_prompt()
+    }
+
+    /// Whether attached engines get the tokens as a part of the prompt. They would go on with a choice that has ended.
+    pub(super) fn extends_prompt(&self) -> bool {
+        self.has_diverged && self.ended.is_empty()
     }
 
     /// The number of tokens after which a replica of another numerics class has gone on, if one has.

@@ -10,9 +10,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_env::Randomness;
+use helixflow_env::{OsRandom, Randomness};
 use openraft::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 
 /// A delay is at least one heartbeat, or every second tick would find none due, and at most this share longer.
 const JITTER: f64 = 0.25;
@@ -55,7 +57,7 @@ impl AsyncRuntime for SlowTickRuntime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = SmallRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -95,7 +97,9 @@ impl AsyncRuntime for SlowTickRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        TokioRuntime::thread_rng()
+        // From the environment, so that a seed decides the election timeouts of a simulation.
+        let seed = TICK_DELAY.with_borrow(|delay| delay.as_ref().map(|delay| delay.random.next_u64()));
+        SmallRng::seed_from_u64(seed.unwrap_or_else(|| OsRandom.next_u64()))
     }
 
     fn new(threads: usize) -> Self {

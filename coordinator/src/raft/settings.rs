@@ -16,6 +16,12 @@ pub(crate) struct LogSizes {
     pub(crate) keep_behind_snapshot: u64,
 }
 
+impl LogSizes {
+    /// A log so small that a short simulation purges it and sends snapshots.
+    pub(crate) const SIMULATED: Self =
+        Self { segment_bytes: 16 << 10, snapshot_every: 60, keep_behind_snapshot: 15 };
+}
+
 impl Default for LogSizes {
     fn default() -> Self {
         Self { segment_bytes: SEGMENT_BYTES, snapshot_every: 5_000, keep_behind_snapshot: 2_000 }

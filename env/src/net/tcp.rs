@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_types, reason = "this is the one place that opens sockets")]
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::IntoRawFd;
 
 use futures::future::BoxFuture;
@@ -47,6 +47,27 @@ impl Network for Tcp {
 
     fn connect(&self, address: String) -> BoxFuture<'_, io::Result<Connection>> {
         Box::pin(async move { wrap(TcpStream::connect(address).await?) })
+    }
+}
+
+/// The same, but connections within this machine come from this loopback address, so that a firewall can tell processes apart.
+#[derive(Clone, Copy, Debug)]
+pub struct TcpFrom(pub Ipv4Addr);
+
+impl Network for TcpFrom {
+    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Listener>> {
+        Tcp.bind(address)
+    }
+
+    fn connect(&self, address: String) -> BoxFuture<'_, io::Result<Connection>> {
+        match address.parse() {
+            Ok(SocketAddr::V4(target)) if target.ip().is_loopback() => Box::pin(async move {
+                let socket = TcpSocket::new_v4()?;
+                socket.bind((self.0, 0).into())?;
+                wrap(socket.connect(target.into()).await?)
+            }),
+            _ => Tcp.connect(address),
+        }
     }
 }
 

@@ -32,6 +32,8 @@ pub(super) struct ChoiceOptions {
     pub(super) ends: Vec<TokenId>,
     /// What the client has already.
     pub(super) generated: Vec<TokenId>,
+    /// The place of the engine's first token in the answer.
+    pub(super) first_index: u32,
 }
 
 /// Reads one choice.
@@ -124,7 +126,7 @@ impl ChoiceState {
             Some(earlier) if *earlier != token => Err(EngineError::Differs { position: index }),
             Some(_) => Ok(()),
             None => {
-                let index = u32::try_from(index).unwrap_or(u32::MAX);
+                let index = u32::try_from(index).unwrap_or(u32::MAX).saturating_add(self.options.first_index);
                 self.ready.push_back(Step::Token { index, token, logprobs });
                 Ok(())
             }
@@ -157,6 +159,7 @@ mod tests {
             traffic: Arc::new(Traffic::new(1)),
             logprobs: None,
             ends: vec![END],
+            first_index: 0,
             generated: generated.iter().copied().map(TokenId).collect(),
         })
     }

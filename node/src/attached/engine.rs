@@ -8,7 +8,6 @@ use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRe
 use helixflow_engine::{EngineProgress, check_texts};
 use helixflow_model::{FinishReason, LoadReport, Sampling, TokenId, Usage};
 use helixflow_proto::error::{Reason, invalid_argument, status};
-use serde_json::Value;
 use tokio_stream::StreamMap;
 use tonic::Status;
 
@@ -19,8 +18,8 @@ use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
 use super::traffic::{OpenSequences, Rejection, Traffic};
 use crate::shard::{
-    Backend, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest, generates_nothing, refusal_status,
-    text_status,
+    AttachedOptions, Backend, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest,
+    generates_nothing, refusal_status, text_status,
 };
 
 /// Texts that an engine embeds in one call: an answer of any model stays within its limit.
@@ -57,8 +56,8 @@ pub(super) struct Calls {
     pub(super) model: String,
     pub(super) partial: Arc<PartialTokens>,
     pub(super) traffic: Arc<Traffic>,
-    /// What the answers of this request must match.
-    pub(super) json_schema: Option<Arc<Value>>,
+    /// Those of this request.
+    pub(super) options: Arc<AttachedOptions>,
 }
 
 impl Backend for AttachedEngine {
@@ -77,7 +76,7 @@ impl Backend for AttachedEngine {
     fn submit(
         &self,
         request: Request,
-        json_schema: Option<Value>,
+        options: AttachedOptions,
         sink: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status> {
         if self.only_embeds {
@@ -95,7 +94,7 @@ impl Backend for AttachedEngine {
         }
         let is_check = request.priority == PROBE_PRIORITY;
         let place = self.enter(request.sampling.choices, is_check)?;
-        let calls = Calls { json_schema: json_schema.map(Arc::new), ..self.calls.clone() };
+        let calls = Calls { options: Arc::new(options), ..self.calls.clone() };
         let task = tokio::spawn(serve(calls, self.context, request, sink, place));
         Ok(Box::new(AbortOnDrop(task.abort_handle())))
     }
@@ -182,7 +181,7 @@ async fn serve(
         Ok(None) => {}
         Err(error) => {
             let is_continued = request.generated.iter().any(|tokens| !tokens.is_empty());
-            let field = if calls.json_schema.is_some() { "response_format" } else { "prompt" };
+            let field = if calls.options.json_schema.is_some() { "response_format" } else { "prompt" };
             sink.fail(error_status(&error, field, is_continued));
         }
     }
@@ -248,15 +247,26 @@ impl Calls {
     fn choice(&self, context: usize, request: &Request, number: u32) -> Steps {
         let Request { prompt, generated, sampling, seed, eos, .. } = request;
         let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
+        let earlier = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
+        let (appended, repeated) =
+            earlier.split_at(if self.options.extends_prompt { earlier.len() } else { 0 });
+        let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
+        let max_tokens = sampling.max_tokens.min(room).saturating_sub(first_index);
+        if max_tokens == 0 {
+            return once(async { Ok(Step::End { finish: FinishReason::Length, cached: 0 }) }).boxed();
+        }
         let mut body = self.dialect.body(&ChoiceRequest {
             model: &self.model,
-            prompt,
-            sampling,
-            max_tokens: sampling.max_tokens.min(room),
+            prompt: &[prompt, appended].concat(),
+            sampling: &Sampling {
+                min_tokens: sampling.min_tokens.saturating_sub(first_index),
+                ..sampling.clone()
+            },
+            max_tokens,
             seed: choice_seed(*seed, number),
             ends: eos,
         });
-        if let Some(schema) = &self.json_schema {
+        if let Some(schema) = &self.options.json_schema {
             let (field, value) = self.dialect.schema_field(schema);
             body[field] = value;
         }
@@ -266,7 +276,8 @@ impl Calls {
             traffic: Arc::clone(&self.traffic),
             logprobs: sampling.logprobs,
             ends: if sampling.ignore_eos { Vec::new() } else { eos.clone() },
-            generated: generated.get(number as usize).cloned().unwrap_or_default(),
+            generated: repeated.to_vec(),
+            first_index,
         };
         let (client, path) = (self.client.clone(), self.dialect.path());
         let begun = once(async move {

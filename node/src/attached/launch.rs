@@ -126,7 +126,7 @@ impl AttachedEngines {
             model: spec.id.to_string(),
             partial: Arc::new(PartialTokens::new(&shard.text.tokenizer)),
             traffic: Arc::new(Traffic::new(config.sequences)),
-            json_schema: None,
+            options: Arc::default(),
         };
         let first = shard.text.tokenizer.bos().unwrap_or_default();
         let only_embeds =

@@ -1,6 +1,5 @@
 //! The gRPC server of a node, which gateways call to generate and to tokenize, and other nodes to compute layers and to read model files.
 
-mod fence;
 mod pipeline;
 mod service;
 mod weights;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_actors::{BoardWatch, ShardTable};
+use helixflow_actors::{BoardWatch, ShardTable, find_shard};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::LayerBatch;
 use helixflow_proto::v1::pipeline_service_server::PipelineService;
@@ -10,7 +10,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::fence::find_shard;
 use crate::shard::{LayerStream, NodeShard};
 
 /// Time limit for the first message, which is sent with the call.

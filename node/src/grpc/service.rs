@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{BoardWatch, RunningShard, ShardTable};
+use helixflow_actors::{BoardWatch, RunningShard, ShardTable, find_shard};
 use helixflow_model::{NumericsClass, Sampling, StreamId, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::fence::find_shard;
 use crate::shard::{
     EmbeddingStream, NodeShard, Prompt, ResponseStream, Texts, ValidatedRequest, read_schema,
 };
@@ -56,6 +55,7 @@ impl ShardService for ShardGrpcService {
         let stream = shard.submit(ValidatedRequest {
             prompt,
             generated,
+            extends_prompt: request.extends_prompt,
             sampling,
             json_schema: read_schema(&request.json_schema)?,
             seed: request.seed,

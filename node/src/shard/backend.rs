@@ -26,6 +26,15 @@ pub(crate) trait RequestSink: Sink {
     fn fail(&mut self, status: Status);
 }
 
+/// What only attached engines need to know of a request.
+#[derive(Default)]
+pub(crate) struct AttachedOptions {
+    /// What the answers must match.
+    pub(crate) json_schema: Option<Value>,
+    /// Whether the tokens of a continuation become a part of the prompt, instead of being generated again and compared.
+    pub(crate) extends_prompt: bool,
+}
+
 /// Computes the tokens of one replica.
 pub(crate) trait Backend: Send + Sync {
     /// Returns the name that all backends share which compute the same tokens from the same model.
@@ -37,11 +46,11 @@ pub(crate) trait Backend: Send + Sync {
     /// Returns whether it makes answers match a schema by itself, without the constraints of a [`Request`].
     fn takes_schemas(&self) -> bool;
 
-    /// Starts a request, whose events are sent to `sink`. The answers must match the schema, if there is one.
+    /// Starts a request, whose events are sent to `sink`.
     fn submit(
         &self,
         request: Request,
-        json_schema: Option<Value>,
+        options: AttachedOptions,
         sink: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status>;
 
@@ -95,7 +104,7 @@ impl Backend for Engine {
     fn submit(
         &self,
         request: Request,
-        _: Option<Value>,
+        _: AttachedOptions,
         sink: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status> {
         let handle = Self::submit(self, request, sink).map_err(|error| submit_status(&error))?;

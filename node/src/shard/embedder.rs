@@ -8,11 +8,11 @@ use helixflow_engine::schedule::Request;
 use helixflow_engine::{Embedder, EngineProgress, KernelSet};
 use helixflow_model::{Bytes, LoadReport, ModelSpec, TokenId};
 use helixflow_proto::error::{Reason, status};
-use serde_json::Value;
 use tonic::Status;
 
 use super::backend::{
-    Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, generates_nothing, submit_status,
+    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, generates_nothing,
+    submit_status,
 };
 use super::loader::ModelLoadError;
 use super::text::ModelText;
@@ -53,7 +53,7 @@ impl Backend for Embedder {
     fn submit(
         &self,
         _: Request,
-        _: Option<Value>,
+        _: AttachedOptions,
         _: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status> {
         Err(generates_nothing())

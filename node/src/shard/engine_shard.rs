@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::{Backend, generates_nothing};
+use super::backend::{AttachedOptions, Backend, generates_nothing};
 use super::choice::Choice;
 use super::embedding::{self, EmbeddingStream, Texts};
 use super::health_check::HealthCheck;
@@ -52,6 +52,7 @@ pub(crate) struct EngineShard {
 pub(crate) struct ValidatedRequest {
     pub(crate) prompt: Vec<TokenId>,
     pub(crate) generated: Vec<Vec<TokenId>>,
+    pub(crate) extends_prompt: bool,
     pub(crate) sampling: Sampling,
     /// What the text of each choice must match; any text if there is none.
     pub(crate) json_schema: Option<Value>,
@@ -139,6 +140,7 @@ impl EngineShard {
             priority,
             deadline,
             json_schema,
+            extends_prompt,
             ..
         } = request;
         let choices = self.choices(&sampling, &generated)?;
@@ -155,7 +157,11 @@ impl EngineShard {
             salt: cache_salt(&tenant),
             priority: engine_priority(priority),
         };
-        let handle = self.engine.submit(engine_request, json_schema, Box::new(sink))?;
+        let handle = self.engine.submit(
+            engine_request,
+            AttachedOptions { json_schema, extends_prompt },
+            Box::new(sink),
+        )?;
         self.request_notifier.send_replace(());
         Ok(ResponseStream::new(start, receiver, overflowed, deadline, handle))
     }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::{Backend, RequestSink};
+use super::backend::{AttachedOptions, Backend, RequestSink};
 
 /// An engine without progress for this long gets a probe request. It costs one step, some hundredths of a second of
 /// one core.
@@ -93,7 +93,8 @@ async fn probe(engine: &dyn Backend, token: TokenId, tokens: u32) -> Result<(), 
     } else {
         let (done, end) = oneshot::channel();
         let sink = Box::new(ProbeSink(Some(done)));
-        let handle = engine.submit(probe_request(token, tokens), None, sink).map_err(refused)?;
+        let handle =
+            engine.submit(probe_request(token, tokens), AttachedOptions::default(), sink).map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
     let (limit, before) = (engine.stall_limit(), engine.progress());

@@ -35,7 +35,8 @@ mod stream;
 mod text;
 
 pub(crate) use backend::{
-    Backend, EmbeddingSender, RequestSink, RunningRequest, generates_nothing, refusal_status, text_status,
+    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, generates_nothing,
+    refusal_status, text_status,
 };
 pub(crate) use embedding::{EmbeddingStream, Texts};
 pub(crate) use engine_shard::ValidatedRequest;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 use super::trace::inject_current_span;
-use super::{CallContext, MAX_DEADLINE};
+use super::{CallContext, MAX_DEADLINE, Priority};
 
 const REQUEST_ID: &str = "x-request-id";
 const TENANT: &str = "helixflow-tenant";
@@ -38,7 +38,9 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
 pub fn attach(context: &CallContext, metadata: &mut MetadataMap) {
     put(metadata, REQUEST_ID, context.request_id.as_str());
     put(metadata, TENANT, context.tenant.as_str());
-    put(metadata, PRIORITY, context.priority.into());
+    if context.priority != Priority::default() {
+        put(metadata, PRIORITY, context.priority.into());
+    }
     if let Some(traceparent) = &context.traceparent {
         put(metadata, TRACEPARENT, traceparent);
     }
@@ -84,7 +86,6 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt;
 
     use super::*;
-    use crate::context::Priority;
 
     fn new_id() -> RequestId {
         RequestId::new("new").expect("a valid name")

@@ -17,6 +17,9 @@ pub fn set_parent(span: &Span, traceparent: Option<&str>) {
 
 /// Makes the span that the headers of a call name the parent of `span`.
 pub(super) fn set_parent_from(headers: &HeaderMap, span: &Span) {
+    if !headers.contains_key(TRACEPARENT) {
+        return;
+    }
     let parent = opentelemetry::global::get_text_map_propagator(|p| p.extract(&Headers(headers)));
     // Fails only without a subscriber that exports traces, when no parent is needed.
     let _ = span.set_parent(parent);

@@ -11,6 +11,7 @@
 //! pool          draws candidates in constant time
 //! prefix        hashes the beginning of a prompt
 //! prefix_memory which replicas got the latest prompts with a beginning
+//! slow_start    lets requests return gradually to a region that was lost
 //! ```
 //!
 //! The gateway builds a [`RoutingTable`] whenever state or reports change, and at least once a second because ages grow.
@@ -45,6 +46,7 @@ mod pick;
 mod pool;
 mod prefix;
 mod prefix_memory;
+mod slow_start;
 mod table;
 
 use std::{sync::Arc, time::Duration};
@@ -57,6 +59,7 @@ pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;
 pub use prefix_memory::{KnownPrefix, PrefixMemory};
+pub use slow_start::SlowStart;
 pub use table::{RoutingTable, ServedVersion};
 
 /// One, in thousandths.

@@ -22,9 +22,15 @@ use super::{
 /// A request goes to another region only if it would take this many times as long in its own, as it does behind a queue
 /// of three batches. A ratio works for fast and for slow models.
 const SPILL_RATIO: u32 = 4;
+/// For a request beyond its share, a returning region counts as this many times slower. That turns the preference for the gateway's own region
+/// around: it takes the request only if the others are overloaded.
+const RETURNING_RATIO: u32 = SPILL_RATIO * SPILL_RATIO;
 /// The number of compared candidates. In simulations with 64 replicas, equal and unequal, four were faster than three for a
 /// single gateway, and five were slower than four for several gateways with new reports.
 const CHOICES: usize = 4;
+/// The same where reports are older than this. They count for little then, so gateways go by their own requests and do not follow each other.
+const CHOICES_WITH_OLD_REPORTS: usize = 12;
+const OLD_REPORT: Duration = Duration::from_millis(750);
 
 /// The constraints of a pick.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +61,7 @@ pub struct ComparedReplica {
 /// The candidates that a pick has compared: a few of the gateway's region, and a few of the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Compared {
-    replicas: [Option<ComparedReplica>; 2 * CHOICES],
+    replicas: [Option<ComparedReplica>; 3 * CHOICES],
 }
 
 impl Compared {
@@ -111,7 +117,14 @@ pub fn pick<'a>(
             !context.exclude.contains(&candidate.fence.replica)
                 && (answers(candidate) || (may_be_silent && is_permitted(candidate)))
         };
-        let expected = |candidate: &Candidate| candidate.expected_with_own(own(candidate.fence.replica));
+        let expected = |candidate: &Candidate| {
+            let time = candidate.expected_with_own(own(candidate.fence.replica));
+            if is_beyond_share(table, candidate, context) {
+                time.saturating_mul(RETURNING_RATIO)
+            } else {
+                time
+            }
+        };
         let (candidate, compared) = choose(version, context, is_eligible, expected)?;
         Some(Pick { candidate, version: &version.name, compared })
     };
@@ -133,6 +146,12 @@ pub fn pick<'a>(
         }
         newest.or_else(ready).or(versions.first()).map_or_else(unknown, |v| no_replica(v, model))
     })
+}
+
+/// Whether the candidate's region is returning, and this request is not one of those that it gets already.
+fn is_beyond_share(table: &RoutingTable, candidate: &Candidate, context: &PickContext<'_>) -> bool {
+    let drawn = || Draws::from(context.random.rotate_left(32)).percent();
+    table.returning.get(candidate.region()).is_some_and(|share| drawn() >= *share)
 }
 
 fn choose<'a>(
@@ -205,15 +224,21 @@ fn best_of_few<'a>(
     mut see: impl FnMut(&Sample<'a>),
 ) -> Option<Sample<'a>> {
     let mut best: Option<Sample<'a>> = None;
-    for _ in 0..CHOICES {
+    for drawn in 0..CHOICES_WITH_OLD_REPORTS {
+        if drawn >= CHOICES && best.as_ref().is_some_and(|best| best.candidate.age < OLD_REPORT) {
+            break;
+        }
         // Drawing the best one again would waste a choice.
         let current = best.as_ref().map(|best| best.index);
         let is_new = |index: usize| Some(index) != current && candidates.get(index).is_some_and(&is_eligible);
         let Some(index) = pool.draw(draws, is_new) else { break };
         let Some(candidate) = candidates.get(index) else { break };
         let sample = Sample { index, candidate, expected: expected(candidate) };
-        see(&sample);
-        if best.as_ref().is_none_or(|best| sample.expected < best.expected) {
+        let is_better = best.as_ref().is_none_or(|best| sample.expected < best.expected);
+        if drawn < CHOICES || is_better {
+            see(&sample);
+        }
+        if is_better {
             best = Some(sample);
         }
     }

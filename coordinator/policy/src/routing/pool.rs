@@ -63,7 +63,8 @@ impl Pool {
     /// Draws an eligible candidate, each with the same probability; `None` if none is eligible. After several
     /// ineligible draws, all candidates are scanned.
     pub(super) fn draw(&self, random: &mut Draws, is_eligible: impl Fn(usize) -> bool) -> Option<usize> {
-        let drawn = (0..MAX_DRAWS).map(|_| random.below(self.len()));
+        // Where a pool has one candidate, every pick asks in vain for a second.
+        let drawn = (0..if self.len() > 1 { MAX_DRAWS } else { 0 }).map(|_| random.below(self.len()));
         let found = drawn.map_while(|n| n.map(|n| self.nth(n))).find(|index| is_eligible(*index));
         found.or_else(|| {
             let eligible = || self.indexes().filter(|index| is_eligible(*index));

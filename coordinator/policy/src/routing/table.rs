@@ -32,6 +32,8 @@ pub struct RoutingTable {
     models: BTreeMap<ModelId, Vec<Version>>,
     /// The replicas that finish their streams before they end.
     draining: BTreeSet<Fence>,
+    /// The regions that get only a share of their requests yet, in percent.
+    pub(super) returning: BTreeMap<Region, u8>,
 }
 
 /// A version of a model, and its number of ready replicas.
@@ -101,7 +103,7 @@ impl RoutingTable {
         }
         let shards = reports.values().flat_map(|node| &node.report.replicas);
         let draining = shards.filter(|shard| shard.phase == ShardPhase::Draining).map(|shard| shard.fence);
-        Self { models: Self::collect(drafts, &own), draining: draining.collect() }
+        Self { models: Self::collect(drafts, &own), draining: draining.collect(), returning: BTreeMap::new() }
     }
 
     fn collect(

@@ -7,11 +7,12 @@ use std::{
 };
 
 use helixflow_model::{
-    Epoch, Fence, Generation, LoadReport, ModelSpec, NodeId, Region, ReplicaId, ShardPhase,
+    Epoch, Fence, Generation, LoadReport, ModelSpec, NodeId, Region, RegionStatus, ReplicaId, ShardPhase,
 };
 use helixflow_policy::{
     routing::{
-        InFlight, KnownPrefix, NoReplica, PickContext, PrefixHashes, PrefixMemory, RoutingTable, pick,
+        InFlight, KnownPrefix, NoReplica, PickContext, PrefixHashes, PrefixMemory, RoutingTable, SlowStart,
+        pick,
     },
     state::{ClusterState, Command, CommandOutcome, MoveReason, NodeHealth},
 };
@@ -85,6 +86,17 @@ fn the_busiest_replica_is_picked_least() {
     load_of(&mut reports, 3).queued = 10;
     let shares = shares(&table(&state, &reports), "a");
     assert!(shares[&1] > shares[&2] && !shares.contains_key(&3), "{shares:?}");
+}
+
+#[test]
+fn of_equally_busy_replicas_the_one_with_the_faster_engine_is_picked() {
+    let state = served(&["a", "a"]);
+    let mut reports = all_ready(&state);
+    for (node, millitokens_per_second) in [(1, 60_000), (2, 240_000)] {
+        let load = load_of(&mut reports, node);
+        *load = LoadReport { active: 4, busy_milli: 4000, millitokens_per_second, ..*load };
+    }
+    assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
 }
 
 #[test]
@@ -252,6 +264,28 @@ fn the_own_region_is_preferred_until_its_queue_is_too_long() {
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&1]);
     load_of(&mut reports, 1).queued = 50;
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2, &3]);
+}
+
+#[test]
+fn requests_return_gradually_to_a_region_unless_the_others_are_overloaded() {
+    let mut state = served(&["a", "b"]);
+    let (reports, mut slow_start) = (all_ready(&state), SlowStart::default());
+    let mut tenths = |state: &ClusterState, reports: &_, seconds| {
+        let mut table = table(state, reports);
+        slow_start.apply(&mut table, state, Duration::from_secs(seconds));
+        (shares(&table, "a").get(&1).copied().unwrap_or_default() + 150) / 300
+    };
+    assert_eq!(tenths(&state, &reports, 0), 10);
+    let (mut without_it, mut overloaded) = (reports.clone(), reports.clone());
+    without_it.remove(&NodeId(1));
+    for (status, seconds) in [(RegionStatus::Failed, 1), (RegionStatus::Healthy, 2)] {
+        apply(&mut state, Command::SetRegionStatus { region: region("a"), status, expected: None });
+        assert_eq!(tenths(&state, &without_it, seconds), 0);
+    }
+    load_of(&mut overloaded, 2).active = 1;
+    load_of(&mut overloaded, 2).queued = 50;
+    assert_eq!(tenths(&state, &overloaded, 100), 10);
+    assert_eq!([100, 110, 120, 130].map(|seconds| tenths(&state, &reports, seconds)), [1, 4, 7, 10]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod health;
 mod moves;
 mod node;
 mod open_inference;
+mod regions;
 mod resume;
 mod slow_clients;
 
@@ -46,7 +47,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tower::Layer;
 use tower::util::MapResponseLayer;
 
-use super::{Gateway, Inputs, Requests, explain_reply};
+use super::{Gateway, GatewayRoutes, Inputs, Requests, explain_reply};
 use crate::quotas::Quotas;
 use crate::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
@@ -64,7 +65,7 @@ struct TestGateway {
     env: Env,
     address: String,
     channel: Channel,
-    routes: Routes,
+    routes: GatewayRoutes,
 }
 
 impl TestGateway {
@@ -89,13 +90,18 @@ impl TestGateway {
             nodes.push(FakeNode::start(&env, behavior).await);
         }
         let state = if is_member { state(&nodes) } else { ClusterState::default() };
-        let state = watch::channel(Arc::new(state)).1;
+        Self { nodes, ..Self::in_region(env, region(), Arc::new(state), reflection).await }
+    }
+
+    /// Starts a gateway without nodes of its own.
+    async fn in_region(env: Env, region: Region, state: Arc<ClusterState>, reflection: bool) -> Self {
+        let state = watch::channel(state).1;
         let (telemetry, stop) = (Telemetry::new(), CancellationToken::new());
         tokio::spawn(telemetry.clone().publish());
         let gateway = Gateway::new(Inputs {
             env: env.clone(),
             hello: hello(),
-            region: region(),
+            region,
             reflection,
             quotas: Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None).0,
             state,
@@ -108,7 +114,7 @@ impl TestGateway {
         tokio::spawn(gateway.keep_current());
         let (address, server) = serve(&env, routes.clone(), stop.clone()).await;
         let channel = connect(&env, &address);
-        Self { nodes, telemetry, stop, requests, server, env, address, channel, routes }
+        Self { nodes: Vec::new(), telemetry, stop, requests, server, env, address, channel, routes }
     }
 
     /// Sends a report of each node, with its replica in this phase.
@@ -141,7 +147,7 @@ impl TestGateway {
     }
 
     /// Returns a client without a transport, which would enforce the deadline itself.
-    fn client_without_transport(&self) -> InferenceServiceClient<ContextService<Routes>> {
+    fn client_without_transport(&self) -> InferenceServiceClient<ContextService<GatewayRoutes>> {
         InferenceServiceClient::new(context_layer(Trust::Clients).layer(self.routes.clone()))
     }
 
@@ -160,15 +166,14 @@ impl TestGateway {
     }
 }
 
-async fn serve(env: &Env, routes: Routes, stop: CancellationToken) -> (String, JoinHandle<()>) {
+async fn serve(env: &Env, routes: GatewayRoutes, stop: CancellationToken) -> (String, JoinHandle<()>) {
     let port = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
     let address = port.local_addr().to_string();
     let server = Server::builder()
         .layer(HelloLayer::new(hello()))
         .layer(context_layer(Trust::Clients))
         .layer(MapResponseLayer::new(explain_reply))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(grpc::incoming(port), stop.cancelled_owned());
+        .serve_with_incoming_shutdown(routes, grpc::incoming(port), stop.cancelled_owned());
     let server = tokio::spawn(async { server.await.expect("a server") });
     (address, server)
 }

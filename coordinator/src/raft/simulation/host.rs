@@ -40,8 +40,6 @@ pub(super) const CLIENT_PORT: u16 = 7100;
 pub(super) const RAFT_PORT: u16 = 7200;
 /// The time between two observations of a coordinator.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(10);
-/// A log so small that a simulation of a few seconds purges it and sends snapshots.
-const SIZES: LogSizes = LogSizes { segment_bytes: 16 << 10, snapshot_every: 60, keep_behind_snapshot: 15 };
 
 /// A coordinator's machine.
 #[derive(Clone)]
@@ -182,7 +180,7 @@ impl Host {
             registration: about.clone(),
             hello: hello.clone(),
             timings: timings(),
-            sizes: SIZES,
+            sizes: LogSizes::SIMULATED,
             data_dir: "/data".into(),
             env: env.clone(),
             log_runtime: Runtime::current(),

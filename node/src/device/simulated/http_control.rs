@@ -3,8 +3,8 @@
 //! `GET /simulated` returns the true state of each board as JSON, which no driver knows. `PUT /simulated/<board>` with
 //! `{"inlet_celsius": 48, "fans": 0.5, "faults": ["fan"]}` sets the air and the faults of one board, and turns it on
 //! again if it has turned itself off. A missing key gives the default: the configured air, all fans, no faults. Faults
-//! are `bus`, `ecc`, `stuck`, `lying:DEGREES`, `blocked`, `inlet`, `fan`, `memory` and `brake`. The response is the
-//! board's true state, 400 with what is wrong, or 404 with the names of the boards.
+//! are `bus`, `ecc`, `stuck`, `lying:DEGREES`, `blocked`, `inlet`, `fan`, `memory` and `brake`. `locked_clock_mhz` locks the
+//! clock as another program would. The response is the board's true state, 400 with what is wrong, or 404 with the names of the boards.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, put};
 use axum::{Json, Router};
 use helixflow_actors::Board;
+use helixflow_model::MegaHertz;
 use helixflow_physics::{Airflow, BoardFault};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -28,6 +29,7 @@ type Boards = Arc<[Arc<SimulatedBoard>]>;
 struct BoardUpdate {
     inlet_celsius: Option<f64>,
     fans: Option<f64>,
+    locked_clock_mhz: Option<u32>,
     #[serde(default)]
     faults: Vec<String>,
 }
@@ -78,16 +80,17 @@ async fn update(
         let message = format!("no simulated board is named {name:?}; use one of {}\n", known.join(", "));
         return Err((StatusCode::NOT_FOUND, message));
     };
-    let (air, faults) = parse(&body, board.default_air)
+    let (air, faults, clock) = parse(&body, board.default_air)
         .map_err(|message| (StatusCode::BAD_REQUEST, format!("{message}\n")))?;
     tracing::info!(board = name, ?air, ?faults, "simulated board updated");
     let now = Instant::now();
     board.update(air, &faults, now);
+    board.lock_clock(clock, now);
     Ok(Json(board_state(board, now)))
 }
 
 /// Parses a body. `default` is the air for missing keys.
-fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>), String> {
+fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>, Option<MegaHertz>), String> {
     let update: BoardUpdate = serde_json::from_str(body).map_err(|error| {
         format!("invalid body: {error}; send JSON like {{\"inlet_celsius\": 48, \"faults\": [\"fan\"]}}")
     })?;
@@ -104,7 +107,11 @@ fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>), Str
         return Err(format!("fans: {fans} is not from 0 to 1"));
     }
     let faults: Result<_, _> = update.faults.iter().map(|name| name.parse::<BoardFault>()).collect();
-    Ok((Airflow { inlet, fans }, faults.map_err(|error| format!("faults: {error}"))?))
+    Ok((
+        Airflow { inlet, fans },
+        faults.map_err(|error| format!("faults: {error}"))?,
+        update.locked_clock_mhz.map(MegaHertz),
+    ))
 }
 
 fn board_state(board: &SimulatedBoard, now: Instant) -> BoardState {
@@ -137,8 +144,8 @@ mod tests {
 
     #[test]
     fn missing_keys_give_the_configured_air_and_no_faults() {
-        assert_eq!(parse("{}", CONFIGURED), Ok((CONFIGURED, Vec::new())));
-        let (air, faults) = parse(r#"{"inlet_celsius": 48, "faults": ["fan", "lying:-20"]}"#, CONFIGURED)
+        assert_eq!(parse("{}", CONFIGURED), Ok((CONFIGURED, Vec::new(), None)));
+        let (air, faults, _) = parse(r#"{"inlet_celsius": 48, "faults": ["fan", "lying:-20"]}"#, CONFIGURED)
             .expect("a valid body");
         assert_eq!(air, Airflow { inlet: 48.0, fans: 1.0 });
         assert_eq!(faults, [BoardFault::FailedFan, BoardFault::SensorOffset(-20.0)]);

@@ -13,6 +13,7 @@ mod pace;
 mod real_time;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures::future::BoxFuture;
 use helixflow_actors::{Board, BoardError, ClockError};
@@ -39,6 +40,8 @@ pub(crate) struct SimulatedBoard {
     /// The configured air.
     default_air: Airflow,
     model: Mutex<RealTimeBoard>,
+    /// Whether an experiment has locked its clock.
+    is_locked: AtomicBool,
 }
 
 /// Returns the configured boards, named `simulated-0` and so on.
@@ -65,6 +68,7 @@ impl SimulatedBoard {
             boards: u64::from(config.boards),
             default_air: air,
             model: Mutex::new(RealTimeBoard::new(BoardModel::new(product, air, seed))),
+            is_locked: AtomicBool::new(false),
         })
     }
 
@@ -78,6 +82,13 @@ impl SimulatedBoard {
         faults.iter().for_each(|fault| model.inject_fault(*fault));
         if model.true_state().turned_off {
             model.power_cycle();
+        }
+    }
+
+    /// Locks the clock behind the node's back, or ends such a lock.
+    fn lock_clock(&self, clock: Option<MegaHertz>, now: Instant) {
+        if self.is_locked.swap(clock.is_some(), Relaxed) || clock.is_some() {
+            self.model.lock().catch_up(now).set_clock_limit(clock);
         }
     }
 

@@ -1,0 +1,162 @@
+//! Checks a request's fence: whether this node runs the requested generation of the replica and can serve it now.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use helixflow_model::{BoardId, Fence, Incarnation, ShardPhase};
+use helixflow_proto::error::{Reason, invalid_argument, status, with_metadata};
+use helixflow_proto::v1;
+use tonic::Status;
+
+use crate::{RunningShard, ShardSlot, ShardTable};
+
+/// Returns the shard that a request's fence names, unless the caller belongs to an earlier incarnation of the cluster, whose
+/// fences may name other replicas; 0 is a caller that does not say. If the generation is another one, the error's metadata holds the
+/// current one. `unavailable_reason` returns why the given boards take no requests, or `None` if they do.
+pub fn find_shard<R: RunningShard>(
+    roster: &ShardTable<R>,
+    fence: Option<v1::Fence>,
+    incarnation: u64,
+    unavailable_reason: impl FnOnce(&[BoardId]) -> Option<String>,
+) -> Result<Arc<R>, Status> {
+    let fence: Fence = fence
+        .ok_or_else(|| invalid_argument("fence", "the fence is missing; set replica and generation"))?
+        .into();
+    let slot = roster.get(&fence.replica).ok_or_else(|| unknown_replica(fence))?;
+    if incarnation > 0 && Incarnation(incarnation) < slot.incarnation {
+        let text = "the cluster was restored or recovered since; send the request to one of its coordinators";
+        return Err(status(Reason::StaleGeneration, text));
+    }
+    if slot.desired.fence() != fence {
+        return Err(stale_generation(fence, slot));
+    }
+    let shard = slot.running.as_ref().map(Arc::clone);
+    let refuse = |reason, problem: &str| Err(status(reason, format!("{} {problem}", fence.replica)));
+    match (slot.phase, shard) {
+        (ShardPhase::Ready, Some(shard)) => match unavailable_reason(&shard.boards()) {
+            None => Ok(shard),
+            Some(cause) => {
+                refuse(Reason::NoReplica, &format!("takes no requests now: {cause}; try another replica"))
+            }
+        },
+        (ShardPhase::Draining, _) => refuse(Reason::Draining, "takes no new requests; try another replica"),
+        (ShardPhase::Failed, _) => refuse(Reason::NoReplica, "has failed on this node; try another replica"),
+        _ => refuse(Reason::ModelLoading, "is still loading; try another replica, or retry shortly"),
+    }
+}
+
+fn unknown_replica(fence: Fence) -> Status {
+    let metadata = BTreeMap::from([("replica".to_owned(), fence.replica.0.to_string())]);
+    let text = format!("this node does not run {}; refresh the routing table", fence.replica);
+    with_metadata(Reason::StaleGeneration, text, metadata)
+}
+
+fn stale_generation<R>(fence: Fence, slot: &ShardSlot<R>) -> Status {
+    let current = &slot.desired.replica;
+    let metadata = BTreeMap::from([
+        ("replica".to_owned(), current.fence.replica.0.to_string()),
+        ("generation".to_owned(), current.fence.generation.0.to_string()),
+        ("epoch".to_owned(), current.epoch.0.to_string()),
+    ]);
+    let text = format!(
+        "{} is at generation {} on this node, not {}; refresh the routing table",
+        fence.replica, current.fence.generation, fence.generation
+    );
+    with_metadata(Reason::StaleGeneration, text, metadata)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{ShardError, ShardStatusText};
+    use helixflow_control::DesiredShard;
+    use helixflow_model::{
+        Epoch, Generation, LayerRange, LoadReport, ModelId, NumericsClass, ReplicaId, ShardAssignment,
+    };
+    use tokio::sync::watch;
+    use tonic::Code;
+
+    use super::*;
+
+    const FENCE: Fence = Fence { replica: ReplicaId(1), generation: Generation(2) };
+
+    struct IdleShard;
+
+    impl RunningShard for IdleShard {
+        fn numerics(&self) -> NumericsClass {
+            NumericsClass("fake-1".to_owned())
+        }
+
+        fn load(&self) -> LoadReport {
+            LoadReport::default()
+        }
+
+        fn requests(&self) -> watch::Receiver<()> {
+            watch::Sender::default().subscribe()
+        }
+
+        fn progress(&self) -> u64 {
+            0
+        }
+
+        async fn check(&self) -> Result<(), ShardError> {
+            Ok(())
+        }
+
+        async fn wait_until_idle(&self) {}
+    }
+
+    fn roster() -> ShardTable<IdleShard> {
+        let spec = v1::ModelSpec {
+            id: "m".to_owned(),
+            version: "1".to_owned(),
+            architecture: "llama".to_owned(),
+            layers: 2,
+            context: 64,
+            sha256: "0".repeat(64),
+            ..Default::default()
+        };
+        let replica = ShardAssignment {
+            fence: FENCE,
+            epoch: Epoch(7),
+            model: ModelId::new("m").expect("a valid name"),
+            version: "1".to_owned(),
+            layers: LayerRange { first: 0, end: 2 },
+            peers: Vec::new(),
+            peer_uuids: Vec::new(),
+            chunks: Vec::new(),
+            holders: Vec::new(),
+        };
+        let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
+        let slot = ShardSlot {
+            desired: Arc::new(assignment),
+            incarnation: Incarnation(5),
+            phase: ShardPhase::Ready,
+            status_text: ShardStatusText::default(),
+            running: Some(Arc::new(IdleShard)),
+        };
+        ShardTable::from([(FENCE.replica, slot)])
+    }
+
+    #[test]
+    fn a_replica_on_an_unavailable_board_refuses_requests_and_names_the_cause() {
+        let fence = || Some(v1::Fence::from(FENCE));
+        assert!(find_shard(&roster(), fence(), 5, |_| None).is_ok());
+        let result = find_shard(&roster(), fence(), 5, |_| Some("its board is on fire".to_owned())).map(drop);
+        let status = result.expect_err("a refusal");
+        assert_eq!(status.code(), Code::Unavailable);
+        assert_eq!(Reason::of(&status).as_deref(), Some("NO_REPLICA"));
+        assert!(
+            status.message().contains("on fire") && status.message().contains("another replica"),
+            "{status}"
+        );
+    }
+
+    #[test]
+    fn a_gateway_of_an_earlier_incarnation_is_refused() {
+        for (incarnation, is_served) in [(0, true), (4, false), (5, true), (6, true)] {
+            let found = find_shard(&roster(), Some(FENCE.into()), incarnation, |_| None).map(drop);
+            let reason = found.err().as_ref().and_then(Reason::of);
+            assert_eq!(reason, (!is_served).then(|| "STALE_GENERATION".to_owned()), "{incarnation}");
+        }
+    }
+}

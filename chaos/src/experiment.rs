@@ -1,0 +1,36 @@
+//! Experiments: a steady state, faults at given times, and what must hold meanwhile.
+//!
+//! ```text
+//! definition, fault   an experiment as its file has it; `catalogue` has those that are shipped
+//! selection           which processes a fault hits
+//! runner              begins and ends the faults on a testbed, while the `recorder` calls the cluster
+//! recording           what clients and coordinators have seen
+//! checks, measures    pure: what must never happen, and the figures that have bounds
+//! results             the runs of each experiment, their statistics and the verdict
+//! report              the same as HTML, Markdown and JUnit XML
+//! ```
+
+mod catalogue;
+mod checks;
+mod definition;
+mod fault;
+mod measures;
+mod recorder;
+mod recording;
+mod report;
+mod results;
+mod runner;
+mod selection;
+#[cfg(test)]
+mod tests;
+
+pub use catalogue::{shipped, shipped_baseline};
+pub use definition::{BlastRadius, Bound, ClusterDefinition, Experiment, LoadDefinition, SteadyState};
+pub(crate) use fault::{ActiveFault, injected};
+pub use fault::{Direction, Fault, FaultKind};
+pub use measures::Measure;
+pub use report::report_files;
+pub use results::{Baseline, ExperimentResult, RunResult};
+pub(crate) use runner::{Testbed, pin_targets, run};
+pub use selection::FaultTarget;
+pub(crate) use selection::Member;

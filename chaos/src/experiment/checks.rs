@@ -1,0 +1,155 @@
+//! What must hold in every experiment, whatever its faults and bounds.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use helixflow_linearizability::RegisterAction;
+use helixflow_model::Fence;
+
+use super::Experiment;
+use super::recording::{Disruption, Recording};
+use crate::load::{RequestOutcome, RequestRecord};
+
+/// A promise, and how its first violation is found.
+pub(super) struct Invariant {
+    pub(super) name: &'static str,
+    pub(super) promise: &'static str,
+    pub(super) violation: fn(&Experiment, &Recording) -> Option<String>,
+}
+
+#[rustfmt::skip]
+pub(super) const INVARIANTS: [Invariant; 8] = [
+    Invariant { name: "exact streams", violation: exact_streams, promise: "every complete answer equals the one to the same request before the faults" },
+    Invariant { name: "availability", violation: availability, promise: "no request hangs, and none fails before a fault or after the recovery from it" },
+    Invariant { name: "linearizable writes", violation: linearizable, promise: "reads and writes of the replicated state have one order, in which no acknowledged write is lost" },
+    Invariant { name: "fencing", violation: fencing, promise: "no request begins at a replica after it was removed and its node has stopped it" },
+    Invariant { name: "residency", violation: residency, promise: "no replica is placed, and no request begins, in a region that is not permitted for it" },
+    Invariant { name: "memory", violation: memory, promise: "no node gets more replicas than it has memory for" },
+    Invariant { name: "valid state", violation: valid_state, promise: "no coordinator finds a violated invariant in its state" },
+    Invariant { name: "recovery", violation: recovery, promise: "the steady state returns in time, and writes succeed again" },
+];
+
+fn exact_streams(_: &Experiment, recording: &Recording) -> Option<String> {
+    recording.requests.iter().find_map(|request| {
+        let RequestOutcome::Answered(answer) = &request.outcome else { return None };
+        let expected = recording.references.get(request.prompt);
+        (expected != Some(answer))
+            .then(|| format!("the request of {:.1?} got {answer:?}, not {expected:?}", request.start))
+    })
+}
+
+fn availability(_: &Experiment, recording: &Recording) -> Option<String> {
+    let disruptions = recording.disruptions();
+    let is_wrong = |request: &&RequestRecord| {
+        let overlaps = |Disruption { faults, recovered }: &Disruption| {
+            request.end >= faults.start && recovered.is_none_or(|at| request.start <= at)
+        };
+        match request.outcome {
+            RequestOutcome::Answered(_) => false,
+            RequestOutcome::Hung => true,
+            _ => !disruptions.iter().any(overlaps),
+        }
+    };
+    let request = recording.requests.iter().find(is_wrong)?;
+    Some(format!("the request of {:.1?} ended as {:?}", request.start, request.outcome))
+}
+
+fn linearizable(_: &Experiment, recording: &Recording) -> Option<String> {
+    helixflow_linearizability::check(&recording.operations).err().map(|violation| violation.to_string())
+}
+
+/// A node that is cut off may serve a removed replica until it learns of that, so the node's own report counts.
+fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
+    let (mut running, mut fenced) = (BTreeMap::new(), BTreeMap::<Fence, Duration>::new());
+    for sample in &recording.samples {
+        for shard in &sample.shards {
+            if sample.nodes.get(&shard.node).is_some_and(|node| node.ready.contains(&shard.fence)) {
+                running.insert(shard.fence, (shard.node, sample));
+            }
+        }
+        running.retain(|fence, (node, seen)| {
+            let is_removed =
+                sample.applied > seen.applied && sample.shards.iter().all(|shard| shard.fence != *fence);
+            let node = sample.nodes.get(node).filter(|node| node.reported > Some(seen.at));
+            let is_fenced = is_removed && node.is_some_and(|node| !node.running.contains(fence));
+            fenced.extend(is_fenced.then_some((*fence, sample.at)));
+            !is_fenced
+        });
+    }
+    recording.requests.iter().find_map(|request| {
+        let fence = request.stream.fence?;
+        let since = fenced.get(&fence).filter(|since| request.start > **since)?;
+        Some(format!(
+            "{} was fenced at {since:.1?}, and served the request of {:.1?}",
+            fence.replica, request.start
+        ))
+    })
+}
+
+fn residency(experiment: &Experiment, recording: &Recording) -> Option<String> {
+    let mut regions = BTreeMap::new();
+    for sample in &recording.samples {
+        for shard in &sample.shards {
+            let Some(node) = sample.nodes.get(&shard.node) else { continue };
+            if !shard.regions.is_empty() && !shard.regions.contains(&node.region) {
+                return Some(format!(
+                    "{} is placed in {} at {:.1?}",
+                    shard.fence.replica, node.region, sample.at
+                ));
+            }
+            regions.insert(shard.fence, node.region.as_str());
+        }
+    }
+    let permitted = &experiment.load.regions;
+    recording.requests.iter().find_map(|request| {
+        let region = *regions.get(&request.stream.fence?)?;
+        let is_outside = !permitted.is_empty() && permitted.iter().all(|one| one.as_str() != region);
+        is_outside.then(|| format!("the request of {:.1?} was served in {region}", request.start))
+    })
+}
+
+/// Where the experiment does not set the nodes' memory, the coordinators' own check of their state has to do.
+fn memory(experiment: &Experiment, recording: &Recording) -> Option<String> {
+    let offered = u64::from(experiment.cluster.memory_mib?) << 20;
+    recording.samples.iter().find_map(|sample| {
+        sample.nodes.keys().find_map(|node| {
+            let used: u64 =
+                sample.shards.iter().filter(|shard| shard.node == *node).map(|shard| shard.memory).sum();
+            (used > offered).then(|| {
+                format!("node {node} has replicas of {used} bytes in {offered} at {:.1?}", sample.at)
+            })
+        })
+    })
+}
+
+fn valid_state(_: &Experiment, recording: &Recording) -> Option<String> {
+    recording
+        .samples
+        .iter()
+        .find_map(|sample| Some(format!("at {:.1?}, {}", sample.at, sample.violations.first()?)))
+}
+
+fn recovery(experiment: &Experiment, recording: &Recording) -> Option<String> {
+    let (limit, (took, from)) = (experiment.steady_state.within_s, recording.longest_recovery());
+    if took.as_secs_f64() > limit {
+        return Some(format!(
+            "the cluster was not steady within {limit} s after the fault that ended at {from:.1?}"
+        ));
+    }
+    (!has_recovered(recording))
+        .then(|| format!("the cluster was not steady and writable within {limit} s after the last fault"))
+}
+
+/// Whether the cluster is steady after its last fault, and has served a write and then a read.
+pub(super) fn has_recovered(recording: &Recording) -> bool {
+    let Some(Disruption { faults, recovered }) = recording.disruptions().pop() else { return true };
+    let later = recording
+        .operations
+        .iter()
+        .filter(|operation| u128::from(operation.invoked) > faults.end.as_micros());
+    let mut served =
+        later.filter(|operation| operation.returned.is_some()).map(|operation| &operation.action);
+    recovered.is_some()
+        && served.any(|action| matches!(action, RegisterAction::Write(_)))
+        && served.any(|action| matches!(action, RegisterAction::Read(_)))
+}

@@ -1,0 +1,150 @@
+//! The figures of a run, for which an experiment sets bounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use helixflow_linearizability::RegisterAction;
+use serde::{Deserialize, Serialize};
+
+use super::recording::{NodeSample, Recording};
+use crate::load::{RequestOutcome, RequestRecord};
+
+/// A figure of a run. Reports show what stands here.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::Display,
+    strum::EnumMessage,
+    strum::VariantArray,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Measure {
+    /// Requests with a complete answer
+    AnsweredRequests,
+    /// Requests that failed
+    FailedRequests,
+    /// Streams that went on at another node or coordinator
+    ContinuedStreams,
+    /// Tokens a second, over the whole run
+    TokensPerSecond,
+    /// Longest wait of a client for its first or next token, in milliseconds
+    LongestPauseMs,
+    /// Writes to the replicated state that were acknowledged
+    AcknowledgedWrites,
+    /// Writes that were refused or got no answer
+    FailedWrites,
+    /// Slowest acknowledged write, in milliseconds
+    LongestWriteMs,
+    /// Seconds from the end of the faults to the steady state
+    RecoveryS,
+    /// Raft terms that began
+    Elections,
+    /// Processes that were started again
+    Restarts,
+    /// Nodes that were declared lost
+    LostNodes,
+    /// Regions that were declared lost
+    FailedRegions,
+    /// Replicas that were placed anew
+    PlacedReplicas,
+    /// Nodes with a board that got less work because of its health
+    RestrictedNodes,
+    /// Highest temperature of a board, in °C
+    PeakCelsius,
+    /// Median clock of the slowest board while it computed during a fault, in MHz
+    SlowestClockMhz,
+}
+
+impl Measure {
+    pub(super) fn of(self, recording: &Recording) -> f64 {
+        let Recording { requests, operations, samples, .. } = recording;
+        let writes = || operations.iter().filter(|one| matches!(one.action, RegisterAction::Write(_)));
+        let write_times = || writes().filter_map(|write| Some(write.returned? - write.invoked));
+        let nodes = || samples.iter().flat_map(|sample| &sample.nodes);
+        let nodes_that = |holds: fn(&NodeSample) -> bool| {
+            distinct(nodes().filter(|(_, node)| holds(node)).map(|(id, _)| id))
+        };
+        let replicas =
+            |count| distinct(samples.iter().take(count).flat_map(|one| &one.shards).map(|shard| shard.fence));
+        let terms = || samples.iter().map(|sample| sample.term);
+        match self {
+            Self::AnsweredRequests => requests.iter().filter_map(tokens).count() as f64,
+            Self::FailedRequests => {
+                requests.iter().filter(|request| tokens(request).is_none()).count() as f64
+            }
+            Self::ContinuedStreams => {
+                requests.iter().filter(|request| request.stream.was_continued).count() as f64
+            }
+            Self::TokensPerSecond => {
+                let end = requests.iter().map(|request| request.end).max().unwrap_or(Duration::MAX);
+                (requests.iter().filter_map(tokens).sum::<usize>() as f64 / end.as_secs_f64()).round()
+            }
+            Self::LongestPauseMs => {
+                requests.iter().map(longest_pause).max().unwrap_or_default().as_millis() as f64
+            }
+            Self::AcknowledgedWrites => write_times().count() as f64,
+            Self::FailedWrites => recording.failed_writes as f64,
+            Self::LongestWriteMs => (write_times().max().unwrap_or_default() / 1000) as f64,
+            Self::RecoveryS => (recording.longest_recovery().0.as_secs_f64() * 10.0).round() / 10.0,
+            Self::Elections => {
+                (terms().max().unwrap_or_default() - terms().next().unwrap_or_default()) as f64
+            }
+            Self::Restarts => recording.restarts as f64,
+            Self::LostNodes => nodes_that(|node| node.is_lost),
+            Self::FailedRegions => distinct(samples.iter().flat_map(|sample| &sample.failed_regions)),
+            Self::PlacedReplicas => replicas(samples.len()) - replicas(1),
+            Self::RestrictedNodes => nodes_that(|node| node.is_restricted),
+            Self::PeakCelsius => nodes().filter_map(|(_, node)| node.celsius).fold(0.0, f64::max),
+            Self::SlowestClockMhz => slowest_clock(recording).into(),
+        }
+    }
+
+    /// Whether more is better; `None` for a measure that only tells what has happened.
+    pub(super) const fn is_better_higher(self) -> Option<bool> {
+        match self {
+            Self::TokensPerSecond => Some(true),
+            Self::FailedRequests | Self::LongestPauseMs | Self::LongestWriteMs | Self::RecoveryS => {
+                Some(false)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A median, since a board that has just begun to compute still shows its idle clock.
+fn slowest_clock(Recording { samples, faults, .. }: &Recording) -> u32 {
+    let mut clocks: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+    let during = samples.iter().filter(|sample| faults.iter().any(|fault| fault.during.contains(&sample.at)));
+    for (id, node) in during.flat_map(|sample| &sample.nodes).filter(|(_, node)| node.is_busy) {
+        clocks.entry(*id).or_default().extend(node.clock_mhz);
+    }
+    clocks.values_mut().for_each(|clocks| clocks.sort_unstable());
+    clocks.values().filter_map(|clocks| clocks.get(clocks.len() / 2).copied()).min().unwrap_or_default()
+}
+
+fn distinct(values: impl Iterator<Item = impl Ord>) -> f64 {
+    values.collect::<BTreeSet<_>>().len() as f64
+}
+
+/// Returns the number of tokens of a complete answer.
+pub(super) fn tokens(request: &RequestRecord) -> Option<usize> {
+    if let RequestOutcome::Answered(answer) = &request.outcome { Some(answer.tokens.len()) } else { None }
+}
+
+pub(super) fn longest_pause(request: &RequestRecord) -> Duration {
+    request
+        .stream
+        .token_times
+        .first()
+        .copied()
+        .unwrap_or(request.end - request.start)
+        .max(request.longest_gap)
+}

@@ -1,0 +1,120 @@
+//! A whole cluster in one thread and in simulated time: three regions of coordinators and nodes, under faults that a seed draws.
+//!
+//! Coordinators are the product's, from Raft to the gateway; nodes are its actors, without boards and with a stand-in for the engine.
+//! Network, disks, clocks and random numbers are simulated, so a seed repeats its run. Runner, recorder and checks are those of
+//! [experiments](crate::experiment); in addition, every state that a coordinator publishes is checked.
+//!
+//! ```text
+//! schedule   draws the experiment        machine   starts a process again whenever it ends
+//! cluster    the testbed                 crash     cuts a process off from its network and disk
+//! node       the actors of a node        states    checks the replicated state
+//! ```
+
+mod cluster;
+mod crash;
+mod machine;
+mod node;
+mod schedule;
+mod states;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use tokio::runtime::{Builder, RngSeed};
+
+use crate::experiment::{self, Experiment, Measure, RunResult};
+use crate::parallel::run_parallel;
+use crate::{ChaosError, ExperimentProgress};
+use cluster::SimulatedCluster;
+
+/// The measures that are added up over all runs.
+const COUNTS: [Measure; 9] = [
+    Measure::AnsweredRequests,
+    Measure::FailedRequests,
+    Measure::ContinuedStreams,
+    Measure::AcknowledgedWrites,
+    Measure::FailedWrites,
+    Measure::Elections,
+    Measure::Restarts,
+    Measure::FailedRegions,
+    Measure::PlacedReplicas,
+];
+
+/// A mistake that is built in on purpose, to show that the checks find it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PlantedBug {
+    /// A replica continues a stream without regard to its earlier tokens.
+    WrongContinuation,
+    /// A process that has ended is not started again.
+    NoRestart,
+    /// Nodes offer twice the memory that they have, for a model that needs it.
+    OverstatedMemory,
+}
+
+/// What has happened in all simulated hours. JSON keys are added, never renamed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct SimulationSummary {
+    /// The simulated time.
+    pub hours: f64,
+    /// The number of faults.
+    pub faults: usize,
+    /// The number of replicated states that were checked.
+    pub checked_states: usize,
+    /// The sums of some measures.
+    pub counts: BTreeMap<Measure, f64>,
+    /// What went wrong, by seed and by invariant.
+    pub failures: BTreeMap<u64, BTreeMap<String, String>>,
+}
+
+/// Simulates a new cluster for each hour, with the seeds from `first_seed` on.
+pub fn simulate(
+    first_seed: u64,
+    hours: f64,
+    on_progress: &mut dyn FnMut(ExperimentProgress),
+) -> SimulationSummary {
+    let runs: Vec<u64> = (0..hours.ceil() as u64).collect();
+    let run = |hour: &u64| {
+        let seed = first_seed.wrapping_add(*hour);
+        let outcome =
+            simulate_one(&schedule::draw(seed, (hours - *hour as f64).min(1.0) * 3600.0), seed, None);
+        let (result, states) = outcome.unwrap_or_else(|error| (RunResult::error(seed, error.to_string()), 0));
+        let RunResult { measures, failures, timeline, .. } = result;
+        (seed, measures, failures, (timeline.seconds, timeline.faults.len(), states))
+    };
+    let (threads, mut done) = (std::thread::available_parallelism().map_or(1, usize::from), 0);
+    let results = run_parallel(&runs, threads, run, &mut |_| {
+        done += 1;
+        on_progress(ExperimentProgress { done, steps: runs.len(), activity: "simulating".to_owned() });
+    });
+    let mut summary = SimulationSummary::default();
+    for (seed, measures, failures, (seconds, faults, states)) in results {
+        summary.hours += seconds / 3600.0;
+        summary.faults += faults;
+        summary.checked_states += states;
+        for (measure, value) in measures.into_iter().filter(|(measure, _)| COUNTS.contains(measure)) {
+            *summary.counts.entry(measure).or_default() += value;
+        }
+        summary.failures.extend((!failures.is_empty()).then_some((seed, failures)));
+    }
+    summary
+}
+
+/// Returns the run with the number of checked states.
+fn simulate_one(
+    experiment: &Experiment,
+    seed: u64,
+    bug: Option<PlantedBug>,
+) -> Result<(RunResult, usize), ChaosError> {
+    let mut runtime = Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = runtime.build().map_err(|error| ChaosError::Experiment(error.to_string()))?;
+    runtime.block_on(Box::pin(async {
+        let mut cluster = SimulatedCluster::start(experiment, seed, bug).await?;
+        let mut result = Box::pin(experiment::run(&mut cluster, experiment, seed)).await?;
+        let (checked, violation) = cluster.states().outcome();
+        result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
+        Ok((result, checked))
+    }))
+}

@@ -1,0 +1,155 @@
+//! The simulated cluster as the testbed of an experiment. Its addresses exist only in the simulated network.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use helixflow_client::{Client, ClientOptions};
+use helixflow_env::{Env, ManualClock, WallClock};
+use helixflow_proto::v1::ModelSpec;
+use metrics_exporter_prometheus::PrometheusBuilder;
+use tokio::time::{Instant, sleep};
+
+use super::PlantedBug;
+use super::machine::{Machine, World};
+use super::schedule::MEMORY_MIB;
+use super::states::StateChecker;
+use crate::ChaosError;
+use crate::experiment::{ActiveFault, ClusterDefinition, Experiment, FaultKind, Member, Testbed, injected};
+
+/// The network between two regions without a fault.
+const DISTANCE: FaultKind = FaultKind::Delay { ms: 15, jitter_ms: 5 };
+/// Time limit of an operator's command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time in which all processes start, or join.
+const START: Duration = Duration::from_secs(10);
+
+pub(super) struct SimulatedCluster {
+    world: Arc<World>,
+    members: Vec<Member>,
+    machines: Vec<Arc<Machine>>,
+    /// The delays between the regions.
+    distances: Vec<ActiveFault>,
+}
+
+/// Calendar time that follows the simulated one.
+#[derive(Debug)]
+struct SimulatedClock(Instant);
+
+impl WallClock for SimulatedClock {
+    fn now_unix_ms(&self) -> i64 {
+        ManualClock::default().now_unix_ms() + self.0.elapsed().as_millis() as i64
+    }
+}
+
+/// Returns the processes, each with its number.
+fn layout(cluster: &ClusterDefinition) -> Vec<(u16, Member)> {
+    let of_role = |role: &'static str, count: u16, port: u16, raft_port: Option<u16>| {
+        (1..=count).zip(cluster.regions.iter().cycle()).map(move |(number, region)| {
+            let address = |port: u16| format!("127.0.0.1:{}", port + number);
+            let (id, region) = (format!("{role}-{number}"), region.to_string());
+            (number, Member { id, region, grpc: address(port), raft: raft_port.map(address) })
+        })
+    };
+    let coordinators = of_role("coordinator", cluster.coordinators, 7100, Some(7200));
+    coordinators.chain(of_role("node", cluster.nodes, 7300, None)).collect()
+}
+
+fn model(replicas: u16) -> ModelSpec {
+    ModelSpec {
+        id: "simulated".to_owned(),
+        version: "1".to_owned(),
+        architecture: "llama".to_owned(),
+        layers: 1,
+        context: 4096,
+        memory_bytes: u64::from(MEMORY_MIB) << 20,
+        sha256: "0".repeat(64),
+        size_bytes: 1 << 20,
+        replicas: replicas.into(),
+        ..ModelSpec::default()
+    }
+}
+
+impl SimulatedCluster {
+    /// Starts all processes, forms the cluster and adds a model.
+    pub(super) async fn start(
+        experiment: &Experiment,
+        seed: u64,
+        bug: Option<PlantedBug>,
+    ) -> Result<Self, ChaosError> {
+        let env = Env { wall_clock: Arc::new(SimulatedClock(Instant::now())), ..Env::simulated(!seed) };
+        let (numbers, members): (Vec<_>, Vec<_>) = layout(&experiment.cluster).into_iter().unzip();
+        let (endpoints, raft): (Vec<_>, Vec<_>) =
+            members.iter().filter_map(|member| Some((member.grpc.clone(), member.raft.clone()?))).unzip();
+        let world = Arc::new(World {
+            operator: Client::new(&env, &endpoints, ClientOptions { timeout: Some(COMMAND_TIMEOUT) })?,
+            last_id: (endpoints.len() as u64).into(),
+            metrics: PrometheusBuilder::new().build_recorder().handle(),
+            states: StateChecker::default(),
+            restarts: 0.into(),
+            replacement: ().into(),
+            env,
+            endpoints,
+            bug,
+        });
+        let start = |(member, number): (&Member, u16)| Machine::start(member.clone(), number.into(), &world);
+        let distances = experiment.cluster.regions.iter().map(|region| {
+            let inside = members.iter().filter(|member| member.region == region.as_str());
+            ActiveFault { kind: DISTANCE, targets: inside.map(|member| member.id.clone()).collect() }
+        });
+        let (machines, distances) = (members.iter().zip(numbers).map(start).collect(), distances.collect());
+        let mut cluster = Self { world, members, machines, distances };
+        cluster.apply(&[]).await?;
+        sleep(START).await;
+        cluster.world.operator.bootstrap(raft).await?;
+        sleep(START).await;
+        let mut model = model(experiment.cluster.replicas);
+        model.memory_bytes <<= u8::from(bug == Some(PlantedBug::OverstatedMemory));
+        cluster.world.operator.add_model(model).await?;
+        Ok(cluster)
+    }
+
+    pub(super) fn states(&self) -> &StateChecker {
+        &self.world.states
+    }
+}
+
+impl Testbed for SimulatedCluster {
+    fn env(&self) -> &Env {
+        &self.world.env
+    }
+
+    fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    async fn trigger(&mut self, fault: &ActiveFault) -> Result<(), ChaosError> {
+        for machine in self.machines.iter().filter(|machine| fault.targets.contains(&machine.member.id)) {
+            match fault.kind {
+                FaultKind::Kill {} | FaultKind::CrashLoop { .. } | FaultKind::PowerLoss => {
+                    machine.kill.notify_waiters();
+                }
+                FaultKind::Terminate {} => machine.terminate.notify_waiters(),
+                FaultKind::Replace => drop(tokio::spawn(Arc::clone(machine).replace())),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
+        let all = [&self.distances, active].concat();
+        for machine in &self.machines {
+            let is_off = |fault: &ActiveFault| {
+                fault.kind == FaultKind::PowerLoss && fault.targets.contains(&machine.member.id)
+            };
+            machine.has_power.send_replace(!active.iter().any(is_off));
+            machine.faults.send_replace(injected(&machine.member, &self.members, &all));
+        }
+        Ok(())
+    }
+
+    fn restarts(&mut self) -> usize {
+        self.world.restarts.load(Relaxed)
+    }
+}

@@ -1,0 +1,154 @@
+//! A simulated machine: its disk outlives its process, which is started again whenever it ends.
+
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use helixflow_client::Client;
+use helixflow_coordinator::CoordinatorServer;
+use helixflow_env::Env;
+use helixflow_env::disk::MemoryDisk;
+use helixflow_proto::v1::StatusResponse;
+use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::crash::CrashGuard;
+use super::states::StateChecker;
+use super::{PlantedBug, node};
+use crate::experiment::Member;
+use crate::injection::{InjectedFaults, inject};
+
+pub(super) const CLUSTER: &str = "simulated";
+/// The pause before a process is started again, and before an operator repeats a command.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long the tasks of a crashed process get to end.
+const WIND_DOWN: Duration = Duration::from_secs(15);
+
+pub(super) type ProcessError = Box<dyn Error + Send + Sync>;
+
+/// What all machines share.
+pub(super) struct World {
+    pub(super) env: Env,
+    /// The gRPC addresses of the coordinators.
+    pub(super) endpoints: Vec<String>,
+    pub(super) operator: Client,
+    pub(super) metrics: PrometheusHandle,
+    pub(super) states: StateChecker,
+    pub(super) bug: Option<PlantedBug>,
+    pub(super) restarts: AtomicUsize,
+    /// The highest id of a coordinator so far.
+    pub(super) last_id: AtomicU64,
+    /// Held while a coordinator is replaced: operators replace one at a time.
+    pub(super) replacement: tokio::sync::Mutex<()>,
+}
+
+pub(super) struct Machine {
+    pub(super) member: Member,
+    pub(super) world: Arc<World>,
+    /// The number of its coordinator or node, and the disk that belongs to it.
+    installation: Mutex<(u64, MemoryDisk)>,
+    pub(super) faults: watch::Sender<InjectedFaults>,
+    pub(super) has_power: watch::Sender<bool>,
+    pub(super) kill: Notify,
+    pub(super) terminate: Notify,
+}
+
+impl Machine {
+    pub(super) fn start(member: Member, number: u64, world: &Arc<World>) -> Arc<Self> {
+        let machine = Arc::new(Self {
+            member,
+            world: Arc::clone(world),
+            installation: Mutex::new((number, MemoryDisk::default())),
+            faults: watch::Sender::default(),
+            has_power: watch::Sender::new(true),
+            kill: Notify::new(),
+            terminate: Notify::new(),
+        });
+        tokio::spawn(Arc::clone(&machine).supervise());
+        machine
+    }
+
+    async fn supervise(self: Arc<Self>) {
+        while self.has_power.subscribe().wait_for(|has_power| *has_power).await.is_ok() {
+            self.run_process().await;
+            if self.world.bug == Some(PlantedBug::NoRestart) {
+                return;
+            }
+            sleep(PAUSE).await;
+            self.world.restarts.fetch_add(1, Relaxed);
+        }
+    }
+
+    async fn run_process(&self) {
+        let (number, disk) = self.installation.lock().clone();
+        let env =
+            inject(Env { disk: Arc::new(disk.clone()), ..self.world.env.clone() }, self.faults.subscribe());
+        let ((alive, env), stop) = (CrashGuard::new(&env), CancellationToken::new());
+        let mut process = Box::pin(async {
+            match &self.member.raft {
+                Some(raft) => self.run_coordinator(number, raft, env, &stop).await,
+                None => node::run(self, number, env, &stop).await,
+            }
+        });
+        let mut killed = pin!(self.kill.notified());
+        loop {
+            tokio::select! {
+                () = &mut killed => break,
+                () = self.terminate.notified() => stop.cancel(),
+                outcome = &mut process => return tracing::info!(process = self.member.id, ?outcome, "process has ended"),
+            }
+        }
+        drop(alive);
+        if !*self.has_power.borrow() {
+            disk.crash(self.world.env.random.as_ref());
+        }
+        stop.cancel();
+        // Nobody sees how it ends.
+        let _ = timeout(WIND_DOWN, process).await;
+    }
+
+    async fn run_coordinator(
+        &self,
+        id: u64,
+        raft: &str,
+        env: Env,
+        stop: &CancellationToken,
+    ) -> Result<(), ProcessError> {
+        let (Member { region, grpc, .. }, world) = (&self.member, Arc::clone(&self.world));
+        let is_founder = id <= world.endpoints.len() as u64;
+        let config = serde_json::from_value(json!({
+            "cluster": CLUSTER, "id": id, "region": region, "data_dir": "/data", "reflection": false,
+            "grpc": { "listen": grpc }, "raft": { "listen": raft }, "http": { "listen": "127.0.0.1:0" },
+            "join": Vec::from_iter(world.endpoints.iter().filter(|other| !is_founder && *other != grpc)),
+            // As for regions that are far apart.
+            "timings": { "heartbeat_ms": 400, "election_min_ms": 1200, "election_max_ms": 1800 },
+        }))?;
+        let server = CoordinatorServer::start_simulated(config, env, world.metrics.clone()).await?;
+        let states = server.raft().state();
+        tokio::spawn(async move { world.states.follow(states).await });
+        Ok(server.serve(stop.cancelled()).await?)
+    }
+
+    /// Removes its coordinator from the cluster, and lets it join as a new one with an empty disk.
+    pub(super) async fn replace(self: Arc<Self>) {
+        let World { operator, replacement, last_id, .. } = &*self.world;
+        let Ok(_only_one) = replacement.try_lock() else { return };
+        let old = self.installation.lock().0;
+        while let Err(error) = operator.remove_coordinator(old).await {
+            tracing::info!(%error, "coordinator is not removed yet");
+            sleep(PAUSE).await;
+        }
+        *self.installation.lock() = (last_id.fetch_add(1, Relaxed) + 1, MemoryDisk::default());
+        self.kill.notify_waiters();
+        let is_complete = |status: StatusResponse| status.coordinators.len() == self.world.endpoints.len();
+        while !operator.confirmed_status().await.is_ok_and(is_complete) {
+            sleep(PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! A simulated node: the product's actors, ledger and fencing around an engine whose tokens are a hash of the seed and the token before.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, StreamExt};
+use helixflow_actors::{
+    BoardWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
+    ShardTable, find_shard,
+};
+use helixflow_control::DesiredShard;
+use helixflow_env::net::grpc;
+use helixflow_env::{Env, Randomness, SeededRandom};
+use helixflow_model::{Bytes, ClusterId, LoadReport, NumericsClass, Region, ShardAssignment};
+use helixflow_proto::hello::{Hello, HelloLayer};
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
+use helixflow_proto::v1::{
+    ChoiceEnd, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
+    ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
+};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Request, Response, Status};
+
+use super::PlantedBug;
+use super::machine::{CLUSTER, Machine, ProcessError};
+use super::schedule::MEMORY_MIB;
+
+const LOAD_TIME: Duration = Duration::from_secs(2);
+/// Shorter than the interval of heartbeats, so that none is needed between two tokens.
+const TOKEN_TIME: Duration = Duration::from_millis(200);
+
+/// Runs a node until `stop` is cancelled, and then drains it.
+pub(super) async fn run(
+    machine: &Machine,
+    number: u64,
+    env: Env,
+    stop: &CancellationToken,
+) -> Result<(), ProcessError> {
+    let (cluster, bug) = (ClusterId::new(CLUSTER)?, machine.world.bug);
+    let port = env.network.bind(machine.member.grpc.parse()?).await?;
+    let identity = NodeIdentity {
+        cluster: cluster.clone(),
+        uuid: format!("{number:032x}"),
+        region: Region::new(machine.member.region.as_str())?,
+        zone: None,
+        advertise: machine.member.grpc.clone(),
+        memory: Bytes(u64::from(MEMORY_MIB) << 20 << u8::from(bug == Some(PlantedBug::OverstatedMemory))),
+        weight_rate: Bytes(0),
+        boards: [].into(),
+    };
+    let (coordinators, host) = (machine.world.endpoints.clone(), Arc::new(Host));
+    let plan = NodePlan { identity, coordinators, folder: "/data".into(), boards: Vec::new(), host, env };
+    let mut actors = NodeActors::start(plan).await?;
+    let service = ShardServiceServer::new(Service { shards: actors.shards(), bug });
+    let server = grpc::server().layer(HelloLayer::new(Hello::new(cluster)));
+    let _server =
+        AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(service, grpc::incoming(port))));
+    stop.run_until_cancelled(actors.wait_until_ended()).await;
+    actors.shut_down();
+    actors.wait_until_ended().await;
+    Ok(())
+}
+
+struct Host;
+
+impl ShardHost for Host {
+    type Weights = ();
+    type RunningShard = Shard;
+
+    async fn fetch(&self, _: &DesiredShard, _: &ShardStatusText) -> Result<(), ShardError> {
+        Ok(())
+    }
+
+    async fn load(
+        &self,
+        desired: &DesiredShard,
+        (): (),
+        _: &BoardWatch,
+        _: &ShardStatusText,
+    ) -> Result<Shard, ShardError> {
+        sleep(LOAD_TIME).await;
+        Ok(Shard {
+            assignment: desired.replica.clone(),
+            streams: watch::Sender::new(()),
+            requests: watch::Sender::new(()),
+        })
+    }
+}
+
+struct Shard {
+    assignment: ShardAssignment,
+    /// Each stream holds a receiver.
+    streams: watch::Sender<()>,
+    requests: watch::Sender<()>,
+}
+
+impl RunningShard for Shard {
+    fn numerics(&self) -> NumericsClass {
+        NumericsClass("simulated".to_owned())
+    }
+
+    fn load(&self) -> LoadReport {
+        LoadReport { active: self.streams.receiver_count() as u32, ..LoadReport::default() }
+    }
+
+    fn requests(&self) -> watch::Receiver<()> {
+        self.requests.subscribe()
+    }
+
+    /// Only boards ask for it.
+    fn progress(&self) -> u64 {
+        0
+    }
+
+    async fn check(&self) -> Result<(), ShardError> {
+        Ok(())
+    }
+
+    async fn wait_until_idle(&self) {
+        self.streams.closed().await;
+    }
+}
+
+impl Shard {
+    /// Returns the events of an answer after the tokens that it has already.
+    fn answer(&self, request: ShardGenerateRequest, bug: Option<PlantedBug>) -> Vec<Event> {
+        let ShardGenerateRequest { stream_id, seed, render_time_unix_ms, sampling, mut generated, .. } =
+            request;
+        let ShardAssignment { fence, model, version, .. } = &self.assignment;
+        let mut events = vec![Event::Start(StreamStart {
+            stream_id,
+            seed,
+            render_time_unix_ms,
+            model: model.to_string(),
+            model_version: version.clone(),
+            numerics_class: self.numerics().0,
+            replica: fence.replica.0,
+            generation: fence.generation.0,
+            ..StreamStart::default()
+        })];
+        let (earlier, count) =
+            (generated.pop().unwrap_or_default().ids, sampling.unwrap_or_default().max_tokens());
+        let mut token = earlier
+            .last()
+            .copied()
+            .filter(|_| bug != Some(PlantedBug::WrongContinuation))
+            .unwrap_or_default();
+        for index in earlier.len() as u32..count {
+            token = SeededRandom::new(seed ^ u64::from(token)).next_u64() as u32;
+            let (token_ids, text, text_offset) = (vec![token], (token % 10).to_string(), index.into());
+            events.push(Event::Chunk(TokenChunk {
+                index,
+                token_ids,
+                text,
+                text_offset,
+                ..TokenChunk::default()
+            }));
+        }
+        let usage =
+            Usage { generated_tokens: count, replayed_tokens: earlier.len() as u32, ..Usage::default() };
+        events.extend([Event::ChoiceEnd(ChoiceEnd::default()), Event::End(StreamEnd { usage: Some(usage) })]);
+        events
+    }
+}
+
+struct Service {
+    shards: watch::Receiver<ShardTable<Shard>>,
+    bug: Option<PlantedBug>,
+}
+
+#[tonic::async_trait]
+impl ShardService for Service {
+    type GenerateStream = BoxStream<'static, Result<GenerateResponse, Status>>;
+    type EmbedStream = BoxStream<'static, Result<ShardEmbedResponse, Status>>;
+
+    async fn generate(
+        &self,
+        request: Request<ShardGenerateRequest>,
+    ) -> Result<Response<Self::GenerateStream>, Status> {
+        let request = request.into_inner();
+        let shard = find_shard(&self.shards.borrow(), request.fence, request.incarnation, |_| None)?;
+        shard.requests.send_replace(());
+        let mut events: Vec<_> = shard.answer(request, self.bug).into_iter().map(Some).collect();
+        // One heartbeat tells the gateway that silence means a loss.
+        events.insert(1, None);
+        let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {
+            let event = events.next()?;
+            if matches!(event, Some(Event::Chunk(_))) {
+                sleep(TOKEN_TIME).await;
+            }
+            Some((Ok(GenerateResponse { event }), (events, running)))
+        };
+        Ok(Response::new(stream::unfold((events.into_iter(), shard.streams.subscribe()), send).boxed()))
+    }
+
+    async fn tokenize(&self, _: Request<ShardTokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {
+        Err(Status::unimplemented("simulated clients only generate"))
+    }
+
+    async fn embed(&self, _: Request<ShardEmbedRequest>) -> Result<Response<Self::EmbedStream>, Status> {
+        Err(Status::unimplemented("simulated clients only generate"))
+    }
+}

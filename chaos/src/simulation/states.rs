@@ -1,0 +1,65 @@
+//! Checks every state that a coordinator publishes: it is valid, and equals that of the others at the same log index.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use helixflow_model::Epoch;
+use helixflow_policy::check::check;
+use helixflow_policy::state::ClusterState;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+#[derive(Debug, Default)]
+pub(super) struct StateChecker(Mutex<Seen>);
+
+#[derive(Debug, Default)]
+struct Seen {
+    states: BTreeMap<Epoch, Arc<ClusterState>>,
+    checked: usize,
+    violation: Option<String>,
+}
+
+impl StateChecker {
+    /// Checks the states of one coordinator until it ends.
+    pub(super) async fn follow(&self, mut states: watch::Receiver<Arc<ClusterState>>) {
+        while states.changed().await.is_ok() {
+            self.add(&states.borrow_and_update());
+        }
+    }
+
+    fn add(&self, state: &Arc<ClusterState>) {
+        let mut seen = self.0.lock();
+        let differs = seen.states.entry(state.epoch()).or_insert_with(|| Arc::clone(state)) != state;
+        let difference = differs.then(|| format!("two coordinators differ at log index {}", state.epoch().0));
+        seen.violation = seen.violation.take().or(difference).or_else(|| Some(check(state).pop()?.0));
+        seen.checked += 1;
+    }
+
+    /// Returns the number of checked states, and the first violation.
+    pub(super) fn outcome(&self) -> (usize, Option<String>) {
+        let seen = self.0.lock();
+        (seen.checked, seen.violation.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_model::{ClusterId, Incarnation};
+    use helixflow_policy::state::Command;
+
+    use super::*;
+
+    #[test]
+    fn coordinators_that_have_applied_different_entries_are_found() {
+        let checker = StateChecker::default();
+        for (name, differs) in [("a", false), ("a", false), ("b", true)] {
+            let mut state = ClusterState::default();
+            state.apply(
+                1,
+                Command::Bootstrap { cluster: ClusterId::new(name).unwrap(), incarnation: Incarnation(1) },
+            );
+            checker.add(&Arc::new(state));
+            assert_eq!(checker.outcome().1.is_some(), differs);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Pressure on the machine. It comes from threads of the harness, so it cannot outlive it.
+
+use std::hint::{black_box, spin_loop};
+use std::io;
+use std::sync::Arc;
+use std::thread::Builder;
+
+use helixflow_env::Disk;
+
+use crate::experiment::FaultKind;
+
+/// The threads end once this is dropped.
+#[derive(Debug)]
+pub(super) struct Pressure(Arc<()>);
+
+impl Pressure {
+    pub(super) fn start(kind: FaultKind) -> io::Result<Self> {
+        let (threads, mib) = match kind {
+            FaultKind::CpuPressure { threads } => (threads, 0),
+            FaultKind::MemoryPressure { mib } => (1, mib),
+            _ => (0, 0),
+        };
+        let pressure = Self(Arc::new(()));
+        for _ in 0..threads {
+            let lasts = Arc::downgrade(&pressure.0);
+            Builder::new().name("pressure".to_owned()).spawn(move || {
+                let mut memory = vec![0_u8; (mib as usize) << 20];
+                while lasts.strong_count() > 0 {
+                    // Pages that are written again and again are not swapped out.
+                    black_box(&mut memory).fill(1);
+                    spin_loop();
+                }
+            })?;
+        }
+        Ok(pressure)
+    }
+}
+
+/// The memory that the machine can give without killing a process.
+pub(super) fn available_mib(disk: &dyn Disk) -> Option<u64> {
+    let text = String::from_utf8(disk.read("/proc/meminfo".as_ref()).ok()?).ok()?;
+    let kib = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.split_whitespace().next())?;
+    Some(kib.parse::<u64>().ok()? >> 10)
+}

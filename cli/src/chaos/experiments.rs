@@ -1,0 +1,289 @@
+//! `helixflow chaos list` and `run`: experiments on clusters that are started for them.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, ensure};
+use clap::ValueHint;
+use futures::{StreamExt, stream};
+use helixflow_chaos::ExperimentProgress;
+use helixflow_chaos::experiment::{
+    Baseline, ClusterDefinition, Experiment, ExperimentResult, FaultKind, RunResult, shipped,
+    shipped_baseline,
+};
+use helixflow_chaos::target::{LocalCluster, LocalTestbed, prepare_namespace};
+use helixflow_env::Env;
+use helixflow_env::config::{self, expand_path};
+use serde_json::json;
+use tokio::sync::RwLock;
+
+use super::own_cluster::OwnCluster;
+use super::{named_cluster, report};
+use crate::data_dir::DataDir;
+use crate::interrupt::Interrupt;
+use crate::{INTERRUPTED, endpoint, terminal, up};
+
+/// Set for this command when it is started again in a network namespace.
+const IN_NAMESPACE: &str = "HELIXFLOW_CHAOS_IN_NAMESPACE";
+
+/// Options of `chaos run`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RunArgs {
+    /// Names from `helixflow chaos list`, or files
+    #[arg(value_name = "NAME|FILE", required_unless_present = "all", value_hint = ValueHint::FilePath)]
+    experiments: Vec<String>,
+    /// Run all shipped experiments
+    #[arg(long, conflicts_with_all = ["experiments", "data_dir"])]
+    all: bool,
+    /// Number of runs of each experiment, each with the next seed [default: 3, with --data-dir 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    runs: Option<u16>,
+    /// Seed of the first run: it draws prompts and targets
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u32,
+    /// Number of clusters that run at the same time
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "data_dir",
+        value_parser = clap::value_parser!(u16).range(1..=64))]
+    jobs: u16,
+    /// Model of the started clusters [default: the catalogue's default]
+    #[arg(long, value_name = "ID|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
+    model: Option<String>,
+    /// Engine for experiments that wedge one, as for `helixflow up`; they are skipped without it
+    #[arg(long, value_name = "NAME|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
+    engine: Option<PathBuf>,
+    /// Let the kernel cut links and lose packets, in a network namespace of its own; needs root, iproute2 and nftables
+    #[arg(long, conflicts_with = "data_dir")]
+    nftables: bool,
+    /// Whether this process is in that namespace already
+    #[arg(long, hide = true, env = IN_NAMESPACE)]
+    in_namespace: bool,
+    /// Use the running local cluster in this directory, after a confirmation, instead of starting one for each run
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
+    data_dir: Option<PathBuf>,
+    /// Only say what would be done, and to which processes
+    #[arg(long, conflicts_with = "json")]
+    pub(super) dry_run: bool,
+    /// Do not ask for the confirmation
+    #[arg(long, requires = "data_dir")]
+    pub(super) yes: bool,
+    /// Folder for the report, and for the logs of runs that fail
+    #[arg(long, value_name = "DIR", default_value = report::FOLDER, value_hint = ValueHint::DirPath, value_parser = expand_path)]
+    output: PathBuf,
+    /// The baseline.toml of an earlier report [default: the shipped one]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    baseline: Option<PathBuf>,
+    /// Print the results as JSON, which scripts may rely on
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn list(as_json: bool) -> anyhow::Result<ExitCode> {
+    let (mut table, mut entries) = (terminal::table(&["experiment", "hypothesis"]), Vec::new());
+    for ExperimentResult { name, hypothesis, faults, bounds, .. } in
+        shipped()?.iter().map(ExperimentResult::new)
+    {
+        entries.push(json!({ "name": name, "hypothesis": hypothesis, "faults": faults, "bounds": bounds }));
+        table.add_row([name, hypothesis]);
+    }
+    terminal::line(if as_json { format!("{:#}", json!(entries)) } else { table.to_string() })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let experiments = args.find_experiments(&env)?;
+    let mut baseline: Baseline = match &args.baseline {
+        Some(path) => config::read(env.disk.as_ref(), path)?,
+        None => shipped_baseline()?,
+    };
+    if !args.dry_run {
+        report::create_folder(&env, &args.output)?;
+    }
+    let mut results: Vec<ExperimentResult> = experiments.iter().map(ExperimentResult::new).collect();
+    for result in &mut results {
+        result.baseline = baseline.remove(&result.name).unwrap_or_default();
+    }
+    // Single-threaded: the parent-death signal of a child refers to the thread that started it.
+    let runtime = endpoint::runtime()?;
+    let is_complete = match &args.data_dir {
+        Some(dir) => {
+            runtime.block_on(Box::pin(named_cluster::run(&env, dir, args, &experiments, &mut results)))?
+        }
+        None if args.dry_run => {
+            let describe = |one: &ExperimentResult| {
+                format!("{}, on a cluster of its own:\n  {}", one.name, one.faults.join("\n  "))
+            };
+            results.iter().map(describe).try_for_each(terminal::line).map(|()| true)?
+        }
+        None => {
+            runtime.block_on(unless_interrupted(Box::pin(args.run_all(&env, &experiments, &mut results))))?
+        }
+    };
+    if args.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    for result in results.iter_mut().filter(|result| result.runs.is_empty()) {
+        result.skipped.get_or_insert_with(|| "the command was interrupted".to_owned());
+    }
+    let code = report::write(&env, &args.output, &results, args.json)?;
+    Ok(if is_complete { code } else { ExitCode::from(INTERRUPTED) })
+}
+
+/// Returns false after Ctrl-C.
+pub(super) async fn unless_interrupted(
+    work: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<bool> {
+    let mut interrupt = Interrupt::listen()?;
+    tokio::select! {
+        outcome = work => outcome.map(|()| true),
+        () = interrupt.requested() => Ok(false),
+    }
+}
+
+fn needs_engine(experiment: &Experiment) -> bool {
+    experiment.faults.iter().any(|fault| matches!(fault.kind, FaultKind::WedgedEngine {}))
+}
+
+impl RunArgs {
+    pub(super) fn seeds(&self) -> impl Iterator<Item = u64> + use<> {
+        (u64::from(self.seed)..)
+            .take(self.runs.map_or(if self.data_dir.is_some() { 1 } else { 3 }, usize::from))
+    }
+
+    fn find_experiments(&self, env: &Env) -> anyhow::Result<Vec<Experiment>> {
+        let shipped = shipped()?;
+        let mut found = if self.all { shipped.clone() } else { Vec::new() };
+        for name in &self.experiments {
+            let experiment = match shipped.iter().find(|known| known.name == *name) {
+                Some(known) => known.clone(),
+                None => {
+                    let path = Path::new(name);
+                    ensure!(
+                        env.disk.exists(path),
+                        "{name} is neither a file nor an experiment: see `helixflow chaos list`"
+                    );
+                    Experiment::read(env.disk.as_ref(), path)
+                        .with_context(|| format!("{name} is no valid experiment"))?
+                }
+            };
+            let is_new = found.iter().all(|other| other.name != experiment.name);
+            ensure!(
+                is_new,
+                "two experiments are named {}: rename one, or repeat it with --runs",
+                experiment.name
+            );
+            found.push(experiment);
+        }
+        Ok(found)
+    }
+
+    async fn run_all(
+        &self,
+        env: &Env,
+        experiments: &[Experiment],
+        results: &mut [ExperimentResult],
+    ) -> anyhow::Result<()> {
+        let shared = DataDir::new(&self.output)?;
+        up::fetch_model(self.model.as_deref(), &shared, 1).await?;
+        self.enter_namespace().await?;
+        let mut runs = Vec::new();
+        for (index, experiment) in experiments.iter().enumerate() {
+            if needs_engine(experiment) && self.engine.is_none() {
+                results[index].skipped =
+                    Some("it needs an attached engine: name one with --engine".to_owned());
+            } else {
+                runs.extend(self.seeds().map(|seed| (index, seed)));
+            }
+        }
+        let (steps, machine, mut show) = (runs.len(), RwLock::new(()), super::show_progress());
+        let run = async |(index, seed): (usize, u64)| {
+            let experiment = &experiments[index];
+            let is_alone = experiment.faults.iter().any(|fault| fault.kind.is_pressure());
+            let _turn = if is_alone {
+                (Some(machine.write().await), None)
+            } else {
+                (None, Some(machine.read().await))
+            };
+            (index, seed, Box::pin(self.run_once(env, &shared, experiment, seed)).await)
+        };
+        show(ExperimentProgress { done: 0, steps, activity: "starting".to_owned() });
+        let mut ended = stream::iter(runs).map(run).buffer_unordered(self.jobs.into()).enumerate();
+        while let Some((done, (index, seed, outcome))) = ended.next().await {
+            let result = &mut results[index];
+            result.runs.push(outcome.unwrap_or_else(|error| RunResult::error(seed, format!("{error:#}"))));
+            result.runs.sort_by_key(|run| run.seed);
+            show(ExperimentProgress {
+                done: done + 1,
+                steps,
+                activity: format!("{} {}", result.name, result.verdict()),
+            });
+        }
+        Ok(())
+    }
+
+    /// With `--nftables`, starts this command again in a network namespace. Nothing can be downloaded there.
+    async fn enter_namespace(&self) -> anyhow::Result<()> {
+        if !self.nftables {
+            return Ok(());
+        }
+        if self.in_namespace {
+            return Ok(prepare_namespace().await?);
+        }
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "only root may make a network namespace: omit --nftables"
+        );
+        let mut again = Command::new("unshare");
+        again.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+        Err(again.env(IN_NAMESPACE, "true").exec()).context("`unshare` cannot be started: install util-linux")
+    }
+
+    /// The cluster's directory stays if the run fails.
+    async fn run_once(
+        &self,
+        env: &Env,
+        shared: &DataDir,
+        experiment: &Experiment,
+        seed: u64,
+    ) -> anyhow::Result<RunResult> {
+        let name = format!("{}-{seed}-{:04x}", experiment.name, env.random.next_u64() as u16);
+        let dir = DataDir::new(&shared.path().join(report::CLUSTERS).join(name))?;
+        report::create_folder(env, dir.path())?;
+        report::create_folder(env, &shared.models())?;
+        std::os::unix::fs::symlink(shared.models(), dir.models()).context("sharing the model's file")?;
+        let cluster = OwnCluster::start(env, dir.path(), self.up_options(experiment)).await?;
+        let result = LocalTestbed::new(LocalCluster::open(env, dir.path())?)?
+            .with_nftables(self.nftables)
+            .run(experiment, seed)
+            .await?;
+        cluster.kill().await;
+        if result.failures.is_empty() {
+            // What a dying process still writes may stay.
+            let _ = std::fs::remove_dir_all(dir.path());
+        }
+        Ok(result)
+    }
+
+    fn up_options(&self, experiment: &Experiment) -> Vec<OsString> {
+        let ClusterDefinition { coordinators, nodes, replicas, regions, memory_mib, certificate_life_s } =
+            &experiment.cluster;
+        let mut options = vec![
+            "--allow-faults".to_owned(),
+            format!("--coordinators={coordinators}"),
+            format!("--nodes={nodes}"),
+            format!("--replicas={replicas}"),
+        ];
+        options.extend(regions.iter().map(|region| format!("--regions={region}")));
+        options.extend(memory_mib.map(|mib| format!("--memory={mib}")));
+        options.extend(certificate_life_s.map(|life| format!("--certificate-life={life}")));
+        options.extend(self.model.iter().map(|model| format!("--model={model}")));
+        let engine = self.engine.iter().filter(|_| needs_engine(experiment));
+        options
+            .into_iter()
+            .map(OsString::from)
+            .chain(engine.flat_map(|engine| ["--engine".into(), engine.into()]))
+            .collect()
+    }
+}

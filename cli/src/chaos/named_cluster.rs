@@ -1,0 +1,134 @@
+//! Experiments on a running local cluster that the operator names: a plan, its confirmation, and a guard.
+//!
+//! The guard is a process of its own. It ends all faults when its input ends, which happens also when the harness is killed.
+
+use std::io::{self, Read};
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+
+use anyhow::{Context, ensure};
+use helixflow_chaos::ExperimentProgress;
+use helixflow_chaos::experiment::{Experiment, ExperimentResult, FaultKind, RunResult};
+use helixflow_chaos::target::{LocalCluster, LocalTestbed, heal};
+use helixflow_env::Env;
+use tokio::process::{Child, Command};
+
+use super::experiments::{RunArgs, unless_interrupted};
+use crate::interrupt::Interrupt;
+use crate::{endpoint, terminal};
+
+/// One run: the index of its experiment, its seed, and the experiment with the processes that it hits.
+type PlannedRun = (usize, u64, Experiment);
+
+/// Returns false if it was interrupted.
+pub(super) async fn run(
+    env: &Env,
+    dir: &Path,
+    args: &RunArgs,
+    experiments: &[Experiment],
+    results: &mut [ExperimentResult],
+) -> anyhow::Result<bool> {
+    let cluster = LocalCluster::open(env, dir)?;
+    let _lock = env
+        .disk
+        .lock(&dir.join("chaos.lock"))
+        .context("another experiment runs on this cluster: wait for its end")?;
+    let runs = plan(&cluster, args, experiments).await?;
+    let mut text = format!(
+        "In the cluster in {}, with requests and writes of the tenant helixflow-chaos:",
+        dir.display()
+    );
+    for (_, seed, experiment) in &runs {
+        text += &format!(
+            "\n{}, seed {seed}:\n  {}",
+            experiment.name,
+            ExperimentResult::new(experiment).faults.join("\n  ")
+        );
+    }
+    if args.dry_run {
+        return terminal::line(text).map(|()| true);
+    }
+    terminal::message(text);
+    ensure!(args.yes || terminal::confirm("inject")?, "not confirmed; nothing was changed");
+    let mut guard = start_guard(dir)?;
+    let is_complete = unless_interrupted(Box::pin(run_in_turn(&cluster, &runs, results))).await;
+    // This closes its input.
+    let healed = guard.wait().await.context("waiting for the guard")?;
+    ensure!(healed.success(), "some faults may be left: start the cluster again");
+    is_complete
+}
+
+async fn plan(
+    cluster: &LocalCluster,
+    args: &RunArgs,
+    experiments: &[Experiment],
+) -> anyhow::Result<Vec<PlannedRun>> {
+    let (testbed, mut runs) = (LocalTestbed::new(cluster.clone())?, Vec::new());
+    for (index, experiment) in experiments.iter().enumerate() {
+        let is_final =
+            experiment.faults.iter().any(|fault| matches!(fault.kind, FaultKind::RevokeCertificate {}));
+        ensure!(
+            !is_final,
+            "{} revokes a certificate, which cannot be undone: omit --data-dir",
+            experiment.name
+        );
+        // Its section on the cluster describes another one.
+        let experiment = Experiment { cluster: Default::default(), ..experiment.clone() };
+        for seed in args.seeds() {
+            let mut pinned = testbed.plan(&experiment, seed).await?;
+            // Roles change with each run, so only a single one is held to the processes that have them now.
+            if experiments.len() * args.seeds().count() > 1 {
+                pinned.faults.clone_from(&experiment.faults);
+            }
+            runs.push((index, seed, pinned));
+        }
+    }
+    Ok(runs)
+}
+
+/// Stops at the first run that fails: the cluster is somebody's.
+async fn run_in_turn(
+    cluster: &LocalCluster,
+    runs: &[PlannedRun],
+    results: &mut [ExperimentResult],
+) -> anyhow::Result<()> {
+    let (mut show, mut has_failed) = (super::show_progress(), false);
+    for (done, (index, seed, experiment)) in runs.iter().enumerate() {
+        let result = &mut results[*index];
+        if has_failed {
+            result.skipped = result.runs.is_empty().then(|| "an earlier experiment has failed".to_owned());
+            continue;
+        }
+        show(ExperimentProgress { done, steps: runs.len(), activity: experiment.name.clone() });
+        let outcome = LocalTestbed::new(cluster.clone())?.run(experiment, *seed).await;
+        let run = outcome
+            .unwrap_or_else(|error| RunResult::error(*seed, format!("{:#}", anyhow::Error::from(error))));
+        has_failed = !run.failures.is_empty();
+        result.runs.push(run);
+    }
+    Ok(())
+}
+
+fn start_guard(dir: &Path) -> anyhow::Result<Child> {
+    let mut guard = Command::new(std::env::current_exe().context("finding the path of this program")?);
+    // A process group of its own: Ctrl-C and the end of a terminal reach only the harness.
+    guard
+        .args(["chaos", "guard", "--"])
+        .arg(dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .process_group(0);
+    guard.spawn().context("starting the guard")
+}
+
+/// The guard's own process.
+pub(super) fn guard(dir: &Path) -> anyhow::Result<ExitCode> {
+    endpoint::runtime()?.block_on(async {
+        // A signal to every process of the harness must not end this one first.
+        let _ignored = Interrupt::listen()?;
+        // Nothing is sent, and an error means the same as the end.
+        let _ = io::stdin().read_to_end(&mut Vec::new());
+        heal(&Env::real(), dir).await?;
+        Ok(ExitCode::SUCCESS)
+    })
+}

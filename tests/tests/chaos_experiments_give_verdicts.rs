@@ -1,0 +1,149 @@
+//! `helixflow chaos run` on real processes: it passes what holds, fails what does not, and leaves no fault behind when it is killed.
+//!
+//! `make chaos` runs all shipped experiments.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+use helixflow_gguf_reference::byte_model;
+use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::program::{TestProcess, check_refusal, run, stderr_of, stdout_of};
+use helixflow_tests::{binary, http};
+use serde_json::Value;
+
+fn write(folder: &Path, name: &str, content: impl AsRef<[u8]>) -> Result<String> {
+    fs::write(folder.join(name), content)?;
+    Ok(folder.join(name).to_string_lossy().into_owned())
+}
+
+/// Returns an experiment with these further keys, whose faults begin at once and last this long.
+fn experiment(keys: &str, seconds: u32, faults: &[(&str, &str)]) -> String {
+    let fault = |(kind, target): &(&str, &str)| {
+        format!("[[faults]]\nkind = \"{kind}\"\ntarget = \"{target}\"\nat_s = 0.5\nfor_s = {seconds}\n")
+    };
+    format!(
+        "hypothesis = \"a < b\"\nload = {{ pause_s = 0.1 }}\n{keys}\n{}",
+        String::from_iter(faults.iter().map(fault))
+    )
+}
+
+#[test]
+fn what_holds_passes_and_what_does_not_is_aborted_and_fails() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (dir, output) = (folder.path(), folder.path().to_string_lossy());
+    let model = write(dir, "tiny.gguf", byte_model::gguf_file())?;
+    let sound = experiment("bounds = { elections = { min = 1 } }", 4, &[("partition", "leader")]);
+    // As an editor on Windows saves it.
+    let sound = write(dir, "sound.toml", format!("\u{feff}{}", sound.replace('\n', "\r\n")))?;
+    let keys = "cluster = { coordinators = 1, nodes = 1, replicas = 1 }\n\
+                bounds = { failed_requests = { max = 0 } }\nabort = { failed_requests = 0 }";
+    let alone = write(dir, "alone.toml", experiment(keys, 3600, &[("pause", "node")]))?;
+    let ran = run(&[
+        "chaos",
+        "run",
+        &sound,
+        &alone,
+        "engine-wedged",
+        "--runs",
+        "1",
+        "--model",
+        &model,
+        "--output",
+        &output,
+        "--json",
+    ])?;
+    let results: Value = serde_json::from_slice(&ran.stdout).with_context(|| stderr_of(&ran))?;
+    let failures = |index: usize| results[index]["runs"][0]["failures"].as_object().context("failures");
+    assert!(failures(0)?.is_empty(), "{:?}", failures(0));
+    assert_eq!(Vec::from_iter(failures(1)?.keys()), ["aborted", "failed_requests"]);
+    assert_eq!(ran.status.code(), Some(1));
+
+    fs::remove_file(dir.join("report.html"))?;
+    assert_eq!(run(&["chaos", "report", &output])?.status.code(), Some(1));
+    let (page, junit) =
+        (fs::read_to_string(dir.join("report.html"))?, fs::read_to_string(dir.join("junit.xml"))?);
+    assert!(
+        page.matches("<svg").count() == 2 && page.contains("a &lt; b") && page.contains("an election begins")
+    );
+    assert!(junit.contains(r#"tests="3" failures="1" errors="0" skipped="1""#), "{junit}");
+    Ok(())
+}
+
+/// Returns which of the four faults of the next test the cluster has.
+fn faults(cluster: &TestCluster) -> Result<[bool; 4]> {
+    let proc =
+        |id, file| anyhow::Ok(fs::read_to_string(format!("/proc/{}/{file}", cluster.process(id)?.pid))?);
+    let limits = proc("coordinator-1", "limits")?;
+    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).context("a limit")?;
+    let (_, boards) = http::get(&cluster.process("node-2")?.http.context("an HTTP port")?, "/simulated")?;
+    Ok([
+        proc("node-1", "status")?.contains("(stopped)"),
+        serde_json::from_str::<Value>(&boards)?[0]["faults"][0] == "fan",
+        cluster.data_dir().join("node-2/faults.json").exists(),
+        files.trim_start().starts_with("0 "),
+    ])
+}
+
+#[test]
+fn a_running_cluster_is_touched_only_after_a_confirmation_and_keeps_no_fault_of_a_killed_harness()
+-> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (dir, output) = (folder.path(), folder.path().to_string_lossy());
+    let model = write(dir, "tiny.gguf", byte_model::gguf_file())?;
+    let cluster =
+        TestCluster::start(&["--coordinators", "1", "--nodes", "2", "--model", &model, "--allow-faults"])?;
+    let all = [
+        ("pause", "node-1"),
+        ("failed-fan", "node-2"),
+        ("partition", "node-2"),
+        ("no-file-descriptors", "leader"),
+    ];
+    let file = write(dir, "all.toml", experiment("blast_radius = { processes = 3 }", 3600, &all))?;
+    let plan = stdout_of(cluster.run(&["chaos", "run", &file, "--dry-run"])?)?;
+    assert!(plan.contains("no-file-descriptors of coordinator-1"), "{plan}");
+    let too_wide = write(dir, "wide.toml", experiment("", 1, &all))?;
+    for (name, hint) in [
+        (&*file, "--yes"),
+        (&too_wide, "blast radius is 1"),
+        ("certificate-revoked", "cannot be undone"),
+        ("region-lost", "region a"),
+    ] {
+        check_refusal(&cluster.run(&["chaos", "run", name, "--output", &output])?, 1, &[hint])?;
+    }
+    assert_eq!(faults(&cluster)?, [false; 4]);
+
+    let mut command = Command::new(binary()?);
+    command.args(["chaos", "run", &file, "--yes", "--output", &output, "--data-dir"]).arg(cluster.data_dir());
+    let harness = TestProcess::start(command.stderr(Stdio::null()))?;
+    cluster.wait_for("all faults", |cluster| faults(cluster).is_ok_and(|faults| faults == [true; 4]))?;
+    drop(harness);
+    cluster.wait_for("their end", |cluster| faults(cluster).is_ok_and(|faults| faults == [false; 4]))?;
+    let next = write(dir, "next.toml", experiment("", 1, &[("stuck-sensor", "node")]))?;
+    stdout_of(cluster.run(&["chaos", "run", &next, "--yes", "--output", &output])?).map(drop)
+}
+
+#[test]
+fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
+    let (folder, valid) = (tempfile::tempdir()?, experiment("", 1, &[("pause", "node")]));
+    for (text, hint) in [
+        (valid.replace("\"pause\"", "\"freeze\""), "`pause`"),
+        (valid.replace("\"node\"", "\"gpu\""), "region:NAME"),
+        (valid.replace("for_s = 1", "for_s = nan"), "faults.for_s"),
+        (valid.replace("for_s = 1", ""), "faults.for_s"),
+        (valid.replace("for_s", "during"), "unknown field `during`"),
+        (format!("bounds = {{ errors = {{ max = 0 }} }}\n{valid}"), "failed_requests"),
+        (format!("bounds = {{ elections = 0 }}\n{valid}"), "{ max = 0 }"),
+        (format!("bounds = {{ elections = {{ min = 2, max = 1 }} }}\n{valid}"), "in this order"),
+        (String::new(), "hypothesis"),
+    ] {
+        check_refusal(
+            &run(&["chaos", "run", &write(folder.path(), "wrong.toml", text)?, "--dry-run"])?,
+            1,
+            &[hint],
+        )?;
+    }
+    check_refusal(&run(&["chaos", "run", "node-kiled"])?, 1, &["helixflow chaos list"])
+}
