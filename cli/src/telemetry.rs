@@ -30,6 +30,7 @@ pub(crate) fn init_command(filters: [&str; 3], verbose: u8) -> anyhow::Result<()
     let level = filters[usize::from(verbose.min(2))];
     let logs = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
         .without_time()
         .with_filter(filter(level)?);
     tracing_subscriber::registry().with(logs).try_init().context("starting the logs")

@@ -7,15 +7,20 @@ use std::time::Duration;
 
 use helixflow_model::LoadReport;
 
-/// The time after which half of a change is visible: a few decoding steps of a large batch, and short against the
-/// second between digests.
+/// The time after which half of a change is visible while a replica is idle or has just begun to work: a few decoding steps of a large batch.
 const HALF_TIME: Duration = Duration::from_millis(500);
+/// It grows to this while the replica stays busy. Over less time, a long prompt looks like a slow board.
+const LONGEST_HALF_TIME: Duration = Duration::from_secs(10);
+/// In between, it is this fraction of the busy time.
+const BUSY_TIME_DIVISOR: u32 = 4;
 
 /// The smoothed load of one replica.
 #[derive(Clone, Debug, Default)]
 pub struct LoadEstimate {
     /// The last smoothed report, and its time.
     last: Option<(LoadReport, Duration)>,
+    /// How long the replica has had requests without a break.
+    busy_time: Duration,
 }
 
 impl LoadEstimate {
@@ -28,8 +33,11 @@ impl LoadEstimate {
             None => (busy, report.millitokens_per_second),
             Some((last, at)) => {
                 let step = now.saturating_sub(at);
-                let speed = smooth(last.millitokens_per_second, report.millitokens_per_second, step);
-                (smooth(u64::from(last.busy_milli), busy, step), speed)
+                self.busy_time = if busy == 0 { Duration::ZERO } else { self.busy_time.saturating_add(step) };
+                let half_time = (self.busy_time / BUSY_TIME_DIVISOR).clamp(HALF_TIME, LONGEST_HALF_TIME);
+                let speed =
+                    smooth(last.millitokens_per_second, report.millitokens_per_second, step, half_time);
+                (smooth(u64::from(last.busy_milli), busy, step, half_time), speed)
             }
         };
         let smoothed = LoadReport {
@@ -42,10 +50,10 @@ impl LoadEstimate {
     }
 }
 
-/// Returns `last`, moved towards `value` by `step / (step + HALF_TIME)` of the difference. The division rounds the move
+/// Returns `last`, moved towards `value` by `step / (step + half_time)` of the difference. The division rounds the move
 /// up, so that a constant value is reached in the end.
-fn smooth(last: u64, value: u64, step: Duration) -> u64 {
-    let (step, half_time) = (step.as_nanos(), HALF_TIME.as_nanos());
+fn smooth(last: u64, value: u64, step: Duration, half_time: Duration) -> u64 {
+    let (step, half_time) = (step.as_nanos(), half_time.as_nanos());
     let difference = u128::from(last.abs_diff(value));
     let change = difference.saturating_mul(step).div_ceil(step.saturating_add(half_time));
     // No more than the difference, which is a `u64`.
@@ -69,8 +77,16 @@ mod tests {
         assert_eq!(estimate.update(queue(0), Duration::ZERO).busy_milli, 0);
         let half = estimate.update(queue(8), HALF_TIME);
         assert_eq!((half.busy_milli, half.queued, half.kv_pages_free), (4000, 8, 7));
-        let settled = (2..200).map(|n| estimate.update(queue(8), HALF_TIME * n)).last();
+        let settled = (2..400).map(|n| estimate.update(queue(8), HALF_TIME * n)).last();
         assert_eq!(settled.map(|load| load.busy_milli), Some(8000));
+    }
+
+    #[test]
+    fn a_replica_that_stays_busy_is_smoothed_over_more_time_until_it_is_idle() {
+        let mut estimate = LoadEstimate::default();
+        let mut busy = |queued, step| estimate.update(queue(queued), HALF_TIME * step).busy_milli;
+        assert!((0..100).all(|step| busy(8, step) == 8000));
+        assert_eq!([busy(29, 100), busy(0, 101)], [9000, 4500]);
     }
 
     proptest! {
@@ -78,7 +94,7 @@ mod tests {
         fn smoothed_values_stay_between_the_last_and_the_new_one_at_any_size(
             last: u64, value: u64, millis: u64,
         ) {
-            let smoothed = smooth(last, value, Duration::from_millis(millis));
+            let smoothed = smooth(last, value, Duration::from_millis(millis), HALF_TIME);
             prop_assert!((last.min(value)..=last.max(value)).contains(&smoothed));
         }
     }

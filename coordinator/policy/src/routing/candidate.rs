@@ -88,6 +88,11 @@ impl Candidate {
         self.estimate.queue_time(own)
     }
 
+    /// Whether it is busy, and with no request of another gateway.
+    pub(super) const fn has_only_own_requests(&self) -> bool {
+        self.load.active > 0 && self.estimate.others == 0
+    }
+
     /// The time that it saves if it has this many tokens of a prompt in its cache.
     pub(super) fn time_saved(&self, tokens: u32) -> Duration {
         self.estimate.saved(tokens)

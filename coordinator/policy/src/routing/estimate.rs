@@ -14,15 +14,19 @@ const TOKENS_PER_REQUEST: u64 = 64;
 /// The number of prompt tokens that a replica computes in the time of one generated token: about a dozen on a CPU, and some
 /// hundreds on a large GPU.
 const PREFILL_SPEEDUP: u64 = 64;
+/// The time for prompts counts this many times: it delays the first token, on which clients wait most, and every other answer in the batch.
+const PREFILL_WEIGHT: u64 = 3;
 /// The least that a prompt counts for: even the shortest one takes part in a few steps before its first token.
 const PROMPT_TOKENS: u32 = 512;
 /// At this age, half of a reported value is replaced by the mean of all replicas: twice the longest report interval.
 const HALF_LIFE_MS: u64 = 2000;
 /// The same for the number of requests. While a batch of thirty answers several requests a second, the count of a moment ago
-/// says little about one of several replicas between which requests are spread.
+/// says little about one of several replicas between which requests are spread. So its weight falls with the square of its age.
 const COUNT_HALF_LIFE_MS: u64 = 500;
-/// The same for a replica's own slowness, which changes with the clocks of its boards.
-const SPEED_HALF_LIFE_MS: u64 = 20_000;
+/// The same for a replica's own slowness: other gateways prefer the fast ones too, and an old report does not show by how much.
+const SPEED_HALF_LIFE_MS: u64 = 800;
+/// Slowness ages no further, since a slow board stays slow.
+const MAX_SPEED_AGE_MS: u64 = 2000;
 /// A report may be this much older than the newest one without a penalty: a few intervals, so that a hiccup moves no load.
 const GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of requests at a replica, in thousandths: it keeps the arithmetic far from overflow.
@@ -34,7 +38,7 @@ const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Estimate {
     /// The requests of other gateways, in thousandths.
-    others: u64,
+    pub(super) others: u64,
     /// The requests that fit into the batch, in thousandths.
     slots: u64,
     /// The prompt tokens that the report still leaves to compute.
@@ -56,7 +60,12 @@ impl Estimate {
         let computed = micros_of(age.min(MAX_AGE)).saturating_mul(1000) * PREFILL_SPEEDUP
             / curve.time_per_token(PERMILLE).max(1);
         let backlog = u64::from(load.prefill_backlog).saturating_sub(computed);
-        let slowness = mix(slowness, PERMILLE, SPEED_HALF_LIFE_MS, SPEED_HALF_LIFE_MS + millis(age));
+        let slowness = mix(
+            slowness,
+            PERMILLE,
+            SPEED_HALF_LIFE_MS,
+            SPEED_HALF_LIFE_MS + millis(age).min(MAX_SPEED_AGE_MS),
+        );
         Self {
             others: others.min(MAX_REQUESTS),
             slots: slots(load, age),
@@ -84,7 +93,7 @@ impl Estimate {
         let time_per_token = self.time_per_token(own);
         let own_backlog = own.prompt_tokens.max(own.awaiting_first_token.saturating_mul(PROMPT_TOKENS));
         let backlog = self.backlog.max(u64::from(own_backlog));
-        let prefilling = u128::from(backlog) * u128::from(time_per_token) / u128::from(PREFILL_SPEEDUP);
+        let prefilling = prefill_time(backlog, time_per_token);
         let generating = answer_time(time_per_token);
         let waiting = match self.queued(own) {
             Some(queued) => generating + generating * u128::from(queued) / u128::from(self.slots),
@@ -118,10 +127,14 @@ impl Estimate {
 
     /// The time that a cached prefix of this length saves.
     pub(super) fn saved(&self, tokens: u32) -> Duration {
-        let computing = u128::from(tokens) * u128::from(self.curve.time_per_token(PERMILLE))
-            / u128::from(PREFILL_SPEEDUP);
+        let computing = prefill_time(tokens.into(), self.curve.time_per_token(PERMILLE));
         Duration::from_micros(micros(computing, self.slowness))
     }
+}
+
+/// The weighted time that these prompt tokens take, in nanoseconds.
+fn prefill_time(tokens: u64, time_per_token: u64) -> u128 {
+    u128::from(tokens * PREFILL_WEIGHT) * u128::from(time_per_token) / u128::from(PREFILL_SPEEDUP)
 }
 
 /// The time that the tokens of a request take, in nanoseconds.
@@ -144,7 +157,7 @@ fn slots(load: &LoadReport, age: Duration) -> u64 {
 /// The number of requests of other gateways at a replica, in thousandths: the reported one of this age, and the mean of all
 /// replicas.
 pub(super) fn aged_count(reported: u64, mean: u64, age: Duration) -> u64 {
-    mix(reported, mean, COUNT_HALF_LIFE_MS, COUNT_HALF_LIFE_MS + millis(age))
+    mix(reported, mean, COUNT_HALF_LIFE_MS.pow(2), COUNT_HALF_LIFE_MS.pow(2) + millis(age).pow(2))
 }
 
 fn micros(nanos: u128, slowness: u64) -> u64 {

@@ -25,12 +25,12 @@ const SPILL_RATIO: u32 = 4;
 /// For a request beyond its share, a returning region counts as this many times slower. That turns the preference for the gateway's own region
 /// around: it takes the request only if the others are overloaded.
 const RETURNING_RATIO: u32 = SPILL_RATIO * SPILL_RATIO;
-/// The number of compared candidates. In simulations with 64 replicas, equal and unequal, four were faster than three for a
-/// single gateway, and five were slower than four for several gateways with new reports.
+/// The number of compared candidates. In simulations with several gateways and new reports, five were slower than four.
 const CHOICES: usize = 4;
-/// The same where reports are older than this. They count for little then, so gateways go by their own requests and do not follow each other.
-const CHOICES_WITH_OLD_REPORTS: usize = 12;
-const OLD_REPORT: Duration = Duration::from_millis(750);
+/// The same where gateways do not follow each other: there is only one, or reports are so old that each goes by its own requests.
+const MAX_CHOICES: usize = 12;
+/// One more is compared for each such age of the reports.
+const AGE_PER_CHOICE_MS: u128 = 500;
 
 /// The constraints of a pick.
 #[derive(Clone, Copy, Debug)]
@@ -224,8 +224,8 @@ fn best_of_few<'a>(
     mut see: impl FnMut(&Sample<'a>),
 ) -> Option<Sample<'a>> {
     let mut best: Option<Sample<'a>> = None;
-    for drawn in 0..CHOICES_WITH_OLD_REPORTS {
-        if drawn >= CHOICES && best.as_ref().is_some_and(|best| best.candidate.age < OLD_REPORT) {
+    for drawn in 0..MAX_CHOICES {
+        if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate)) {
             break;
         }
         // Drawing the best one again would waste a choice.
@@ -243,6 +243,12 @@ fn best_of_few<'a>(
         }
     }
     best
+}
+
+/// The number of candidates that this one must be the best of.
+fn choices(candidate: &Candidate) -> usize {
+    let by_age = usize::try_from(candidate.age.as_millis() / AGE_PER_CHOICE_MS).unwrap_or(usize::MAX);
+    if candidate.has_only_own_requests() { MAX_CHOICES } else { CHOICES.saturating_add(by_age) }
 }
 
 fn no_replica(version: &Version, model: &ModelId) -> NoReplica {

@@ -15,17 +15,24 @@ const SETS: usize = 1 << 16;
 const ENTRIES: usize = 8;
 /// The most replicas that a pick considers for a beginning: it is in the caches of the latest ones most likely.
 const MAX_HOLDERS: usize = 2;
+/// So many known beginnings among the last 64 prompts show that conversations go on, although most turns reach other gateways.
+const ENOUGH_HITS: u32 = 16;
 
 /// The replicas that got the latest prompts, by the beginnings of these.
 #[derive(Debug)]
 pub struct PrefixMemory {
     /// In each set, the latest entry comes first.
     sets: Box<[[AtomicU64; ENTRIES]]>,
+    /// A bit for each of the last prompts that had a hash: whether its beginning was known.
+    hits: AtomicU64,
 }
 
 impl Default for PrefixMemory {
     fn default() -> Self {
-        Self { sets: (0..SETS).map(|_| [const { AtomicU64::new(0) }; ENTRIES]).collect() }
+        Self {
+            sets: (0..SETS).map(|_| [const { AtomicU64::new(0) }; ENTRIES]).collect(),
+            hits: AtomicU64::new(u64::MAX),
+        }
     }
 }
 
@@ -46,7 +53,7 @@ pub struct KnownPrefix {
 pub(super) struct Elsewhere {
     /// The hash of the beginning up to the first length beyond that point: it selects the same replica everywhere.
     pub(super) hash: u64,
-    /// The length of the prompt in tokens.
+    /// The length of the prompt in tokens, or less if it is unlikely to come again.
     pub(super) tokens: u32,
 }
 
@@ -67,8 +74,13 @@ impl PrefixMemory {
         let (count, (holders, is_shared)) = known.unwrap_or((0, ([None; MAX_HOLDERS], true)));
         // A conversation that has only grown since is known here.
         let next = hashes.get(count).filter(|_| is_shared);
-        let elsewhere =
-            next.map(|hash| Elsewhere { hash: *hash, tokens: PrefixHashes::tokens(hashes.len()) });
+        let hits = self.hits.load(Relaxed);
+        if !hashes.is_empty() {
+            self.hits.store(hits << 1 | u64::from(count > 0), Relaxed);
+        }
+        // Where prompts do not repeat here, they do not elsewhere, and a replica that a hash selects is only slower than the best.
+        let tokens = PrefixHashes::tokens(hashes.len()) * hits.count_ones().min(ENOUGH_HITS) / ENOUGH_HITS;
+        let elsewhere = next.map(|hash| Elsewhere { hash: *hash, tokens });
         KnownPrefix { holders, tokens: PrefixHashes::tokens(count), elsewhere }
     }
 
@@ -179,6 +191,16 @@ mod tests {
         memories[0].record(&turns[0], ReplicaId(2));
         let grown = memories[0].find(&turns[1]);
         assert_eq!((grown.holders[0], grown.elsewhere), (Some(ReplicaId(2)), None), "it is known here");
+    }
+
+    #[test]
+    fn no_cache_hit_is_expected_elsewhere_while_no_prompt_comes_again() {
+        let (memory, known) = (PrefixMemory::default(), prompt(&[("a", 4096)]));
+        let expected = || memory.find(&prompt(&[("b", 4096)])).elsewhere.unwrap().tokens;
+        assert_eq!((expected(), (0..64).map(|_| expected()).min()), (1024, Some(0)));
+        memory.record(&known, ReplicaId(1));
+        assert!((0..ENOUGH_HITS).all(|_| memory.find(&known).tokens == 1024));
+        assert_eq!(expected(), 1024);
     }
 
     #[test]
