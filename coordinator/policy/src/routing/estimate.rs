@@ -22,11 +22,11 @@ const PROMPT_TOKENS: u32 = 512;
 const HALF_LIFE_MS: u64 = 2000;
 /// The same for the number of requests. While a batch of thirty answers several requests a second, the count of a moment ago
 /// says little about one of several replicas between which requests are spread. So its weight falls with the square of its age.
-const COUNT_HALF_LIFE_MS: u64 = 500;
+const COUNT_HALF_LIFE_MS: u64 = 300;
 /// The same for a replica's own slowness: other gateways prefer the fast ones too, and an old report does not show by how much.
-const SPEED_HALF_LIFE_MS: u64 = 800;
+const SPEED_HALF_LIFE_MS: u64 = 300;
 /// Slowness ages no further, since a slow board stays slow.
-const MAX_SPEED_AGE_MS: u64 = 2000;
+const MAX_SPEED_AGE_MS: u64 = 1000;
 /// A report may be this much older than the newest one without a penalty: a few intervals, so that a hiccup moves no load.
 const GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of requests at a replica, in thousandths: it keeps the arithmetic far from overflow.
@@ -284,7 +284,8 @@ mod tests {
         assert_eq!(blend(100, 900, PERMILLE / 2, Duration::ZERO), 500);
         assert_eq!(blend(100, 900, 0, Duration::ZERO), 900);
         assert_eq!(aged_count(100, 900, Duration::ZERO), 100);
-        assert_eq!(aged_count(100, 900, Duration::from_millis(500)), 500);
+        assert_eq!(aged_count(100, 900, Duration::from_millis(300)), 500);
+        assert_eq!(aged_count(100, 900, Duration::from_millis(900)), 820);
     }
 
     #[test]
