@@ -230,12 +230,15 @@ impl<R: Platform> Group<R> {
     }
 
     /// Returns the member with the lowest feature level, if that is below `needed`. A member that is not registered yet
-    /// counts as having the lowest one.
+    /// counts as having the lowest one. One that is being removed does not count: it would block the command that finishes its removal.
     fn member_below(&self, needed: FeatureLevel) -> Option<(CoordinatorId, FeatureLevel)> {
         let metrics = self.raft.metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
         let state = self.state.borrow();
-        let levels = membership.nodes().map(|(id, _)| (*id, state.level_of(*id)));
+        let levels = membership
+            .nodes()
+            .filter(|(id, _)| !state.is_removed(**id))
+            .map(|(id, _)| (*id, state.level_of(*id)));
         levels.min_by_key(|(id, level)| (*level, *id)).filter(|(_, level)| *level < needed)
     }
 

@@ -34,6 +34,11 @@ impl ClusterState {
         self
     }
 
+    /// Whether a coordinator's id is used up. If its removal was interrupted, Raft still has it as a member.
+    pub fn is_removed(&self, id: CoordinatorId) -> bool {
+        id.0 <= self.last_coordinator && !self.coordinators.contains_key(&id) && !self.trust.is_joining(id)
+    }
+
     pub(super) fn register_coordinator(
         &mut self,
         id: CoordinatorId,
@@ -88,7 +93,7 @@ impl ClusterState {
         match self.coordinators.get(&id) {
             Some(known) if *known == coordinator => return Ok(false),
             Some(_) => {}
-            None if id.0 <= self.last_coordinator && !self.trust.is_joining(id) => {
+            None if self.is_removed(id) => {
                 return Err(CommandRefusal::IdUsed { id, next: self.next_coordinator() });
             }
             None => check_limit(self.coordinators.len(), MAX_COORDINATORS, Resource::Coordinators)?,

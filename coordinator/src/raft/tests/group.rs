@@ -388,3 +388,14 @@ async fn a_refusal_takes_every_acknowledged_registration_into_account() {
         assert!(puts.iter().all(|put| matches!(put, CommandOutcome::Put { .. })), "round {round}: {puts:?}");
     }
 }
+
+/// Found by the simulation of a cluster, seeds 26, 37, 42 and 48.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_removal_blocks_no_write_and_can_be_repeated() {
+    let three = Three::bootstrapped().await;
+    three.register(FEATURE_LEVEL).await;
+    let removal = || Command::RemoveCoordinator { id: CoordinatorId(3) };
+    three.write(1, removal()).await;
+    assert!(matches!(three.propose(1, None, put("acme")).await, CommandOutcome::Put { .. }));
+    three.write(1, removal()).await;
+}
