@@ -25,8 +25,9 @@ const HALF_LIFE_MS: u64 = 2000;
 const COUNT_HALF_LIFE_MS: u64 = 300;
 /// The same for a replica's own slowness: other gateways prefer the fast ones too, and an old report does not show by how much.
 const SPEED_HALF_LIFE_MS: u64 = 300;
-/// Slowness ages no further, since a slow board stays slow.
-const MAX_SPEED_AGE_MS: u64 = 1000;
+/// From this age on, slowness ages so many times more slowly: a slow board stays slow.
+const SETTLED_SPEED_MS: u64 = 1000;
+const SETTLED_SPEED_DIVISOR: u64 = 64;
 /// A report may be this much older than the newest one without a penalty: a few intervals, so that a hiccup moves no load.
 const GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of requests at a replica, in thousandths: it keeps the arithmetic far from overflow.
@@ -60,12 +61,8 @@ impl Estimate {
         let computed = micros_of(age.min(MAX_AGE)).saturating_mul(1000) * PREFILL_SPEEDUP
             / curve.time_per_token(PERMILLE).max(1);
         let backlog = u64::from(load.prefill_backlog).saturating_sub(computed);
-        let slowness = mix(
-            slowness,
-            PERMILLE,
-            SPEED_HALF_LIFE_MS,
-            SPEED_HALF_LIFE_MS + millis(age).min(MAX_SPEED_AGE_MS),
-        );
+        let speed_age = millis(age).min(SETTLED_SPEED_MS + millis(age) / SETTLED_SPEED_DIVISOR);
+        let slowness = mix(slowness, PERMILLE, SPEED_HALF_LIFE_MS, SPEED_HALF_LIFE_MS + speed_age);
         Self {
             others: others.min(MAX_REQUESTS),
             slots: slots(load, age),
