@@ -21,7 +21,7 @@ MIDDLE = 20
 # The token of byte 0 in the test's model, and that of the letter `a`.
 FIRST_BYTE = 3
 LETTER_A = FIRST_BYTE + ord("a")
-wedged = threading.Event()
+wedged, slow = threading.Event(), threading.Event()
 
 
 def has_fault(name: str) -> bool:
@@ -95,9 +95,11 @@ class Handler(BaseHTTPRequestHandler):
                     return self.send(json.dumps({"error": {"message": "EngineCore encountered an issue"}}))
                 if has_fault("wedge"):
                     wedged.set()
+                if has_fault("slow"):
+                    slow.set()
             while wedged.is_set():
                 time.sleep(1)
-            time.sleep(0.005)
+            time.sleep(0.03 if slow.is_set() else 0.005)
             end = "length" if position + 1 == request["max_tokens"] else None
             choice = {"index": 0, "text": "?", "token_ids": [token(seed, position)], "finish_reason": end}
             self.send(json.dumps({"choices": [choice]}))

@@ -236,3 +236,34 @@ async fn a_node_with_an_engine_offers_the_memory_of_its_boards() -> Result<()> {
     };
     fleet.cluster.wait_for("both replicas of the large model", is_placed)
 }
+
+/// Each engine has one long answer under way, so only their speeds differ.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()> {
+    let fleet = Fleet::start().await?;
+    let of_length = |tokens| GenerateRequest {
+        sampling: Some(Sampling { max_tokens: Some(tokens), ..Default::default() }),
+        ..fleet.request()
+    };
+    fleet.order("slow")?;
+    let (mut replicas, mut streams) = (Vec::new(), tokio::task::JoinSet::new());
+    for measured_after in [80, 400] {
+        let (client, request, (progress, mut seen)) =
+            (fleet.client()?, of_length(8000), tokio::sync::watch::channel((0, 0)));
+        let tell = move |answer: &Answer, replica| {
+            progress.send_modify(|latest| *latest = (answer.token_count(), replica))
+        };
+        streams.spawn(async move { Answer::read(&client, request, tell).await });
+        replicas.push(seen.wait_for(|(tokens, _)| *tokens >= measured_after).await?.1);
+    }
+    assert_ne!(replicas[0], replicas[1]);
+    let (client, mut at_the_faster) = (fleet.client()?, 0);
+    for _ in 0..40 {
+        let mut picked = 0;
+        Answer::read(&client, of_length(1), |_, replica| picked = replica).await?;
+        at_the_faster += usize::from(picked == replicas[1]);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(at_the_faster >= 30, "{at_the_faster} of 40");
+    Ok(())
+}

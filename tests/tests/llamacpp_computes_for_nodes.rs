@@ -18,6 +18,10 @@ use tempfile::TempDir;
 
 const MODEL: &str = "smollm2-135m-instruct";
 const TOKENS: u32 = 60;
+const ANTHROPIC_CLIENT: &str = "import anthropic, sys
+client = anthropic.Anthropic(base_url='http://' + sys.argv[1], api_key='none')
+question = {'role': 'user', 'content': sys.argv[3]}
+print(client.messages.create(model=sys.argv[2], max_tokens=30, messages=[question], extra_body={'temperature': 0}).content[0].text)";
 
 /// Starts two nodes that compute with llama.cpp.
 fn start() -> Result<TestCluster> {
@@ -85,6 +89,9 @@ async fn answers_have_every_token_and_obey_the_request(cluster: &TestCluster) ->
     let api = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     let openai = Command::new(python()?).arg(script).args([&api, MODEL, "20"]).output()?;
     assert!(openai.status.success() && openai.stdout.len() > 20, "{openai:?}");
+    let anthropic =
+        stdout_of(Command::new(python()?).args(["-c", ANTHROPIC_CLIENT, &api, MODEL, chat[1]]).output()?)?;
+    assert!(anthropic.contains("Paris"), "{anthropic}");
     Ok(())
 }
 
