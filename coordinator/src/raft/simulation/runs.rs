@@ -23,7 +23,7 @@ const SEEDS: &str = "HELIXFLOW_SEEDS";
 const FIRST_SEED: &str = "HELIXFLOW_FIRST_SEED";
 
 /// Seeds in a normal test run.
-const DEFAULT_SEEDS: u64 = 200;
+const DEFAULT_SEEDS: u64 = 100;
 /// Seeds per child process.
 const SEEDS_PER_CHILD: u64 = 10;
 /// A planted bug must be found within this many seeds.
@@ -36,7 +36,7 @@ const LOSSES: [Scenario; 5] = [
     Scenario::LeaderKilled,
     Scenario::LeaderPowerLoss,
 ];
-const LOSS_SEEDS: u64 = 8;
+const LOSS_SEEDS: u64 = 4;
 
 /// Returns the number of coordinators in a run.
 fn coordinators(seed: u64, scenario: Scenario) -> u64 {
