@@ -40,7 +40,7 @@ ARGS ?=
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help up install deb release build model tools openapi sdk sdk-version test verify-sdk verify-clients verify-engine verify-gemma verify-saturation verify-idle verify-quotas verify-chaos \
+.PHONY: help up install deb release build model tools openapi sdk sdk-version test verify-sdk verify-clients verify-engine verify-gemma verify-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
         verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit audit-tool clean
 
@@ -165,6 +165,30 @@ verify-gemma: export HELIXFLOW_TEST_MODEL := $(GEMMA)
 verify-gemma: export HELIXFLOW_TEST_PYTHON := $(PYTHON)
 verify-gemma: $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 activations and with llama.cpp
 	cargo test --workspace --locked --test engine_keeps_the_quality_of_f32 -- --nocapture
+
+KERNELS      := node/gpu/generated
+RECEIPTS     := node/gpu/receipts.txt
+KERNELS_HASH  = $$(cat $(sort $(wildcard $(KERNELS)/*)) | sha256sum | cut -c 1-16)
+
+kernels: ## Compile the kernels for GPUs into node/gpu/generated
+	node/gpu/generate.sh $(TOOLS)/gpu $(KERNELS)
+
+check-kernels: ## Check that those files are current, and say whether they have run on a board
+	node/gpu/generate.sh $(TOOLS)/gpu $(CARGO_TARGET_DIR)/kernels
+	@diff --brief --recursive $(CARGO_TARGET_DIR)/kernels $(KERNELS) || { echo "The kernels have changed: run make kernels"; exit 1; }
+	@for device in cuda hip; do grep "^$(KERNELS_HASH) $$device " $(RECEIPTS) || \
+	    echo "NOT CHECKED: these kernels on a board; make verify-gpu DEVICE=$$device does that"; done
+
+# The name has no default, and must not come from the environment.
+DEVICE :=
+ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE)) cargo test --workspace --locked
+GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
+
+verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a board
+	$(ON_DEVICE) --test computing gpu::
+	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test gpus_answer_as_cpus_do
+	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test gpus_answer_as_cpus_do real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
+	@echo "$(KERNELS_HASH) $(or $(DEVICE),emulated) $$(date -I) $$(sed -n 's/^device: //p' $(GPU_LOG))" | tee --append $(if $(DEVICE),$(RECEIPTS))
 
 # The simulation run: a seed, a scenario from simulation/world.rs, and a planted bug from simulation/planted/mod.rs or none.
 SEED      ?= 1
@@ -312,6 +336,10 @@ chaos: release model tools ## Run all chaos experiments three times; the report 
 verify-chaos: release model ## Kill each process of a local cluster in turn while requests run, sixty times in all
 	rm -rf $(CHAOS)-kills
 	$(RELEASE) chaos kill-each --start --data-dir $(CHAOS)-kills --model $(MODEL) $(or $(ARGS),--rounds 10 --clients 6)
+
+verify-nftables: release model ## As root, let the kernel drop the packets of a partition and of packet loss
+	rm -rf $(CHAOS)-nftables
+	$(RELEASE) chaos run node-partitioned packet-loss --nftables --runs 1 --model $(MODEL) --output $(CHAOS)-nftables
 
 verify-cluster-simulation: release ## Simulate 1,000 hours of a cluster with three regions under faults
 	$(RELEASE) chaos simulate --seed $(SEED) --hours 1000

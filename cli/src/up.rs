@@ -17,13 +17,16 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::ValueHint;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use helixflow_chaos::cluster_file::ClusterFile;
 use helixflow_env::Env;
 use helixflow_env::disk::Lock;
 use helixflow_env::net::Tls;
 use helixflow_model::{Bytes, ModelSpec, Region};
 use helixflow_node::weights::{self, Catalogue, FetchProgress, FetchSettings};
-use helixflow_node::{CertificateKeeper, EngineConfig, NodeConfig, SimulatedConfig, shorten_context};
+use helixflow_node::{
+    CertificateKeeper, EngineConfig, NodeConfig, Processor, SimulatedConfig, shorten_context,
+};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -67,6 +70,9 @@ pub(crate) struct Args {
     context: Option<u32>,
     #[command(flatten)]
     data_dir: DataDirOption,
+    /// What the built-in engine computes on; `emulated` runs the kernels for GPUs on the CPU, slowly [default: as before, at first cpu]
+    #[arg(long, value_parser = PossibleValuesParser::new(["cpu", "gpu", "emulated"]).try_map(|name| serde_json::from_value::<Processor>(name.into())))]
+    processor: Option<Processor>,
     /// Compute threads per node [default: cores / nodes, at least 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
@@ -141,7 +147,9 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let threads = threads.unwrap_or_else(|| default_threads(layout.nodes.len()));
     let memory = args.memory.map(|mib| Bytes(mib << 20)).or_else(|| earlier.as_ref()?.memory);
     let authority = LocalAuthority::open(&env, &dir, &layout, &args).await?;
-    let options = NodeOptions { threads, memory, engines, simulated, is_secure: authority.is_some() };
+    let processor = args.processor.or(earlier.map(|config| config.processor)).unwrap_or_default();
+    let options =
+        NodeOptions { processor, threads, memory, engines, simulated, is_secure: authority.is_some() };
     configs::write(&env, &dir, &layout, &options)?;
     let tls = authority.as_ref().map(|authority| authority.issue_all(&env, &dir, &layout)).transpose()?;
     let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));

@@ -8,13 +8,26 @@ use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_address};
 use helixflow_model::{Bytes, ClusterId, Region, Zone};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::attached::{EngineConfig, check_engines, read_engines};
 use crate::device::SimulatedConfig;
 
 /// The most threads that one engine accepts.
 const MAX_THREADS: u16 = 256;
+
+/// What the built-in engine computes on. The results are the same.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Processor {
+    /// The machine's cores.
+    #[default]
+    Cpu,
+    /// Its boards.
+    Gpu,
+    /// The kernels for boards on one core, for tests.
+    Emulated,
+}
 
 /// The configuration of one node.
 #[derive(Clone, Debug, Deserialize)]
@@ -39,10 +52,13 @@ pub struct NodeConfig {
     /// used for the longest time are removed first.
     #[serde(default)]
     pub weights_limit: Option<Bytes>,
+    /// What the built-in engine computes on.
+    #[serde(default)]
+    pub processor: Processor,
     /// Threads that compute one replica; the number of cores by default.
     #[serde(default)]
     pub threads: Option<u16>,
-    /// Bytes that it offers for weights and KV caches; by default its boards' memory if it has attached engines, else the machine's.
+    /// Bytes that it offers for weights and KV caches; by default its boards' memory if it computes there, else the machine's.
     #[serde(default)]
     pub memory: Option<Bytes>,
     /// Bytes for the KV cache of one replica; what the model requires by default.

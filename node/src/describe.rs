@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use helixflow_engine::compute::PAGE_POSITIONS;
-use helixflow_engine::compute::cpu::{CpuModel, Encoder, EncoderParameters, LoadError};
+use helixflow_engine::compute::cpu::{CpuModel, Encoder, EncoderParameters};
+use helixflow_engine::compute::{LoadError, PAGE_POSITIONS};
 use helixflow_engine::gguf::{GgufError, GgufFile};
 use helixflow_model::{Architecture, Bytes, ModelSpec};
 use tokio::sync::watch;

@@ -19,11 +19,12 @@ mod shard;
 pub mod weights;
 
 pub use attached::{Dialect, EngineConfig, GUARD_ARGUMENTS, run_engine_guard};
-pub use config::NodeConfig;
+pub use config::{NodeConfig, Processor};
 pub use describe::{DescribeError, describe, shorten_context};
 pub use device::SimulatedConfig;
 pub use error::NodeError;
 pub use helixflow_actors::{ActorKind, ActorReport, ActorState, CertificateKeeper, Restarts};
+pub use helixflow_gpu::serve_device;
 pub use identity::{IdentityError, machine_uuid};
 pub use release::release_clocks;
 pub use run::run;

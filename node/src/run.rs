@@ -14,7 +14,8 @@ use helixflow_env::disk::Lock;
 use helixflow_env::limits::raise_open_file_limit;
 use helixflow_env::net::{Listener, Tls};
 use helixflow_env::{Env, service};
-use helixflow_model::{BoardInfo, BoardTraits, Bytes, Identity, engine_feature};
+use helixflow_gpu::GpuError;
+use helixflow_model::{BoardInfo, BoardTraits, Bytes, Identity, Requirements, engine_feature};
 use helixflow_proto::hello::Hello;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::task::{JoinError, JoinSet};
@@ -22,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::attached::{AttachedEngines, EngineConfig};
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, Gpus, NodeBoards, Timeouts};
 use crate::error::NodeError;
 use crate::gauges::NodeMetrics;
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
-use crate::shard::ShardLoader;
+use crate::shard::{ShardDevices, ShardLoader};
 use crate::weights::{FetchSettings, WeightCache};
 use crate::{device, grpc, http, identity};
 
@@ -36,6 +37,8 @@ use crate::{device, grpc, http, identity};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has built no report for this long makes no progress. Usually there is one each second.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The built-in engine leaves this part of a board's memory to the driver and to the buffers of steps.
+const RESERVED_MEMORY_DIVISOR: u64 = 10;
 
 /// Runs a node until `shutdown` completes, then drains it. `/metrics` serves `metrics`. `gpus` is the program that
 /// reads the machine's GPUs; without it the node has none.
@@ -78,7 +81,7 @@ async fn run_until(
         zone: config.zone.clone(),
         advertise: config.grpc.advertised(grpc.local_addr()),
         memory: offered_memory(&config, &boards).await,
-        weight_rate: measure_weight_rate(config.threads()).await,
+        weight_rate: measure_weight_rate(&config, &boards).await?,
         boards: boards.all.iter().map(|board| traits(board.info(), &config.engines)).collect(),
     };
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, "listening");
@@ -121,9 +124,13 @@ async fn run_until(
     outcome
 }
 
-/// Attached engines keep their models on the boards, the built-in one in the machine's memory.
+/// Models are on the boards, unless the built-in engine computes them on the CPU.
 async fn offered_memory(config: &NodeConfig, boards: &NodeBoards) -> Bytes {
-    let of_boards = if config.engines.is_empty() { None } else { boards.memory().await };
+    let of_boards = match config.processor {
+        Processor::Gpu => boards.memory().await.map(|all| Bytes(all.0 - all.0 / RESERVED_MEMORY_DIVISOR)),
+        _ if config.engines.is_empty() => None,
+        _ => boards.memory().await,
+    };
     config.memory.or(of_boards).unwrap_or_else(device::machine_memory)
 }
 
@@ -166,9 +173,19 @@ fn traits(board: &BoardInfo, engines: &[EngineConfig]) -> BoardTraits {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the engine computes on threads of its own")]
-async fn measure_weight_rate(threads: usize) -> Bytes {
-    let measured = tokio::task::spawn_blocking(move || cpu::measure_weight_rate(threads)).await;
-    measured.unwrap_or(Bytes(0))
+async fn measure_weight_rate(config: &NodeConfig, boards: &NodeBoards) -> Result<Bytes, NodeError> {
+    let board = boards.allocator().allocate(&Requirements::default(), 1, Bytes(0), |_| true);
+    let (devices, threads) = (ShardDevices::of(config.processor, board.as_ref())?, config.threads());
+    let measure =
+        move || devices.map_or_else(|| Ok(cpu::measure_weight_rate(threads)), |devices| devices.measure());
+    match tokio::task::spawn_blocking(measure).await.unwrap_or(Ok(Bytes(0))) {
+        // One faulty board must not keep the others out of service.
+        Err(error @ (GpuError::Call(..) | GpuError::Process(_) | GpuError::OutOfMemory)) => {
+            tracing::warn!(%error, "speed of the first board could not be measured");
+            Ok(Bytes(0))
+        }
+        measured => Ok(measured?),
+    }
 }
 
 /// Returns the error for a server that stopped before the shutdown.
@@ -237,7 +254,9 @@ fn node_plan(
                 hello: Hello::new(config.cluster.clone()),
             },
         },
+        processor: config.processor,
         threads: config.threads(),
+        board_memory: Bytes(identity.memory.0 / boards.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
         engines: AttachedEngines::new(config, Arc::clone(&env.network)),
         boards: boards.allocator(),

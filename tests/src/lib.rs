@@ -19,7 +19,6 @@ pub mod http;
 pub mod key_client;
 pub mod llamacpp;
 pub mod nvml_stub;
-pub mod pipeline;
 pub mod program;
 pub mod rust_file;
 pub mod scrape;

@@ -1,8 +1,10 @@
 //! The engine's logits at every position of a given sequence.
 
 use anyhow::{Context, Result};
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Hyperparameters};
-use helixflow_engine::compute::{Batch, BatchRow, Compute, Input, Output, PAGE_POSITIONS, PageId};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{
+    Batch, BatchRow, Compute, Hyperparameters, Input, Output, PAGE_POSITIONS, PageId,
+};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_model::TokenId;
 

@@ -21,9 +21,11 @@ const MEANINGLESS_NAMES: [&str; 6] = ["common", "helper", "helpers", "manager", 
 const UNFINISHED: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
 /// The extensions of files that must not contain such a marker; documents and test data may use the words.
 const SOURCE_EXTENSIONS: [&str; 5] = ["rs", "proto", "toml", "py", "sh"];
-/// The only files that may contain unsafe code: hand-written kernels, the memory they read, the calls into NVIDIA's
-/// driver library, and the stub that replaces that library in tests.
-const UNSAFE_FILES: [&str; 4] = [
+/// The only files that may contain unsafe code: hand-written kernels, the memory they read, the calls into the
+/// drivers of GPUs, and the stub that replaces NVML in tests.
+const UNSAFE_FILES: [&str; 6] = [
+    "node/gpu/src/api.rs",
+    "node/gpu/src/driver.rs",
     "node/engine/src/kernels/",
     "node/engine/src/memory.rs",
     "node/src/device/nvml/ffi.rs",

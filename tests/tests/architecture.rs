@@ -26,7 +26,8 @@ struct Row {
 const IMPURE: &[&str] = &["tokio", "tonic", "ractor", "openraft", "rand"];
 
 /// The libraries that the engine may use: for computing, memory mapping and thread priorities.
-const ENGINE_LIBRARIES: &[&str] = &["half", "libm", "memmap2", "parking_lot", "rustix", "thiserror"];
+const ENGINE_LIBRARIES: &[&str] =
+    &["bytemuck", "half", "libm", "memmap2", "parking_lot", "rustix", "thiserror"];
 
 /// The libraries that the text crate may use: for tokenizing, rendering templates and formatting dates.
 const TEXT_LIBRARIES: &[&str] = &[
@@ -50,11 +51,12 @@ const TABLE: &[Row] = &[
     Row { name: "client",      folder: "proto/client",       ours: &["proto", "model", "env"], pure: false, only: &[] },
     Row { name: "control",     folder: "actors/control",     ours: &["model"], pure: true, only: &[] },
     Row { name: "policy",      folder: "coordinator/policy", ours: &["model"], pure: true, only: &[] },
-    Row { name: "engine",      folder: "node/engine",        ours: &["model"], pure: true, only: ENGINE_LIBRARIES },
+    Row { name: "gpu",         folder: "node/gpu",           ours: &[], pure: false, only: &[] },
+    Row { name: "engine",      folder: "node/engine",        ours: &["gpu", "model"], pure: true, only: ENGINE_LIBRARIES },
     Row { name: "text",        folder: "node/text",          ours: &["model"], pure: true, only: TEXT_LIBRARIES },
     Row { name: "physics",     folder: "node/physics",       ours: &["model"], pure: true, only: &["thiserror"] },
     Row { name: "actors",      folder: "actors",             ours: &["control", "model", "proto", "env"], pure: false, only: &[] },
-    Row { name: "node",        folder: "node",               ours: &["actors", "control", "engine", "physics", "text", "model", "proto", "env"], pure: false, only: &[] },
+    Row { name: "node",        folder: "node",               ours: &["actors", "control", "engine", "gpu", "physics", "text", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "linearizability", folder: "chaos/linearizability", ours: &[], pure: true, only: &["thiserror"] },
     Row { name: "simulator",   folder: "chaos/simulator",    ours: &["model", "control", "policy", "physics"], pure: true, only: &[] },
     Row { name: "gguf-reference", folder: "tests/gguf-reference", ours: &[], pure: true, only: &["half"] },
@@ -63,7 +65,7 @@ const TABLE: &[Row] = &[
     Row { name: "coordinator", folder: "coordinator",        ours: &["policy", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "chaos",       folder: "chaos",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator"], pure: false, only: &[] },
     Row { name: "cli",         folder: "cli",                ours: &["coordinator", "node", "client", "env", "proto", "model", "chaos"], pure: false, only: &[] },
-    Row { name: "tests",       folder: "tests",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator", "chaos", "cli"], pure: false, only: &[] },
+    Row { name: "tests",       folder: "tests",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator", "chaos", "cli", "gpu"], pure: false, only: &[] },
 ];
 
 /// Crates that check others or simulate their environment, with the crates whose production code may use them. The tests
@@ -78,7 +80,7 @@ const TEST_SUPPORT: &[(&str, &[&str])] = &[
 /// Libraries that only certain crates may use; the tests of other crates may use them too.
 const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["coordinator"]),
-    ("bincode", &["coordinator"]),
+    ("bincode", &["coordinator", "gpu"]),
     ("redb", &["coordinator"]),
     ("ractor", &["actors", "node"]),
     ("nvml-wrapper", &["node", "nvml-stub"]),

@@ -6,14 +6,14 @@
 #![expect(clippy::print_stdout, reason = "a test prints the comparisons it made")]
 
 use anyhow::{Context, Result};
-use helixflow_engine::compute::cpu::CpuOptions;
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{LocalLayers, Pipeline};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::Request;
 use helixflow_engine::{Engine, EngineOptions, KernelSet};
-use helixflow_model::{Sampling, TokenId};
+use helixflow_model::{LayerRange, Sampling, TokenId};
 use helixflow_tests::answers::{Answer, run_requests};
-use helixflow_tests::pipeline::Pipeline;
 use helixflow_tests::{default_model, full_counts};
 use helixflow_text::Tokenizer;
 
@@ -61,10 +61,18 @@ fn options(kernels: KernelSet, threads: usize, rows: usize) -> CpuOptions {
 
 /// Starts an engine that may fill whole steps with prompts, so that all requests soon generate concurrently.
 fn start(file: &GgufFile, cuts: &[u32], options: &CpuOptions) -> Result<Engine> {
-    let model = Pipeline::load(file, cuts, options)?;
+    let load = |cut: &[u32]| -> Result<Box<dyn LocalLayers>> {
+        Ok(Box::new(CpuModel::load(
+            file,
+            LayerRange { first: cut[0], end: cut[1] },
+            options,
+            &mut |_, _| {},
+        )?))
+    };
+    let model = Pipeline::join(cuts.windows(2).map(load).collect::<Result<_>>()?).context("a range")?;
     let engine =
         EngineOptions { sequences: REQUESTS, prefill_rows: options.rows, ..EngineOptions::default() };
-    Ok(Engine::start(Box::new(model), &engine)?)
+    Ok(Engine::start(model, &engine)?)
 }
 
 /// The statistics of a run.

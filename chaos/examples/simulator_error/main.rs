@@ -16,8 +16,8 @@ mod real;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-use helixflow_engine::compute::Compute;
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Hyperparameters};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{Compute, Hyperparameters};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_simulator::{
     Arrivals, CompletedRequest, Curve, EngineSpec, Lengths, Requests, SimulatedEngine, SimulatedRequest,

@@ -17,7 +17,7 @@ use clap::ValueHint;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_node::device::{DriverPaths, run_driver_process};
-use helixflow_node::{NodeConfig, run_engine_guard};
+use helixflow_node::{NodeConfig, run_engine_guard, serve_device};
 use helixflow_proto::v1::Duty;
 
 use crate::run::{self, DaemonArgs};
@@ -44,6 +44,9 @@ pub(crate) enum Command {
     /// Read devices for the parent node
     #[command(hide = true)]
     ReadDevices,
+    /// Compute on a board for the parent node
+    #[command(hide = true)]
+    RunDevice,
     /// Run an inference engine for the parent node, and end what it leaves behind
     #[command(hide = true)]
     RunEngine {
@@ -65,6 +68,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             run_driver_process(DriverPaths::from_environment())?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
         Command::RunEngine { command } => run_engine(command),
     }
 }

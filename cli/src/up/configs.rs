@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use helixflow_env::Env;
 use helixflow_env::net::TlsConfig;
 use helixflow_model::Bytes;
-use helixflow_node::{EngineConfig, SimulatedConfig};
+use helixflow_node::{EngineConfig, Processor, SimulatedConfig};
 use serde_json::{Value, json};
 
 use super::layout::Layout;
@@ -12,6 +12,7 @@ use crate::data_dir::DataDir;
 
 /// The options that all nodes have in common.
 pub(crate) struct NodeOptions {
+    pub(crate) processor: Processor,
     pub(crate) threads: u16,
     pub(crate) memory: Option<Bytes>,
     pub(crate) engines: Vec<EngineConfig>,
@@ -44,13 +45,14 @@ pub(crate) fn write(env: &Env, dir: &DataDir, layout: &Layout, options: &NodeOpt
         write_config(env, dir, &process.name(), &file)?;
     }
     for process in &layout.nodes {
-        let NodeOptions { threads, memory, engines, simulated, is_secure } = options;
+        let NodeOptions { processor, threads, memory, engines, simulated, is_secure } = options;
         let mut file = json!({
             "cluster": layout.cluster,
             "region": process.region,
             "coordinators": layout.endpoints(),
             "data_dir": dir.process_dir(&process.name()),
             "weights_dir": dir.models(),
+            "processor": processor,
             "threads": threads,
             "engines": engines,
             "grpc": port(&process.grpc),
@@ -93,6 +95,7 @@ mod tests {
         let options = NodeOptions {
             threads: 1,
             memory: Some(Bytes(1 << 30)),
+            processor: Processor::Cpu,
             engines: Vec::new(),
             simulated: hot.clone(),
             is_secure: false,

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use helixflow_engine::KernelSet;
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Hyperparameters};
-use helixflow_engine::compute::{Batch, BatchRow, Compute, Input, Output, PageId};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{Batch, BatchRow, Compute, Hyperparameters, Input, Output, PageId};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_model::TokenId;
 

@@ -1,21 +1,21 @@
-//! Assigns replicas to boards: each replica runs on those with the fewest, unless they are hot or to be emptied.
+//! Assigns replicas to boards: each replica runs on those with the most free memory, unless they are hot or to be emptied.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use helixflow_engine::Throttle;
-use helixflow_model::{BoardId, BoardTraits, DeviceKind, Requirements};
+use helixflow_model::{BoardId, BoardTraits, Bytes, DeviceKind, Requirements};
 
 use super::simulated::{BoardPace, SimulatedBoard};
 
-/// A board, and how many replicas run on it.
+/// A board, and the memory that its replicas use.
 #[derive(Clone)]
 struct SharedBoard {
     board: BoardId,
     traits: BoardTraits,
     /// The model of a simulated board, whose clock sets the replicas' pace.
     simulated: Option<Arc<SimulatedBoard>>,
-    replicas: Arc<AtomicUsize>,
+    used: Arc<AtomicU64>,
 }
 
 /// Assigns replicas to the boards of a node.
@@ -26,6 +26,8 @@ pub(crate) struct DeviceAllocator(Vec<SharedBoard>);
 pub(crate) struct DeviceAllocation {
     first: SharedBoard,
     others: Vec<SharedBoard>,
+    /// The memory that it uses of each.
+    share: u64,
 }
 
 impl DeviceAllocator {
@@ -34,31 +36,36 @@ impl DeviceAllocator {
         boards: impl IntoIterator<Item = (BoardId, BoardTraits, Option<Arc<SimulatedBoard>>)>,
     ) -> Self {
         let idle =
-            |(board, traits, simulated)| SharedBoard { board, traits, simulated, replicas: Arc::default() };
+            |(board, traits, simulated)| SharedBoard { board, traits, simulated, used: Arc::default() };
         Self(boards.into_iter().map(idle).collect())
     }
 
-    /// Allocates this many boards with the fewest replicas, if possible such that meet the requirements and take new ones. There are fewer if
+    /// Allocates memory on this many of the least used boards, if possible such that meet the requirements and take new ones. There are fewer if
     /// the node has not enough of that kind; `None` if it has no boards.
     pub(crate) fn allocate(
         &self,
         requires: &Requirements,
         count: usize,
+        memory: Bytes,
         takes_shards: impl Fn(&BoardId) -> bool,
     ) -> Option<DeviceAllocation> {
         let load = |known: &&SharedBoard| {
-            let replicas = known.replicas.load(Ordering::Relaxed);
-            (!requires.is_met_by(&known.traits), !takes_shards(&known.board), replicas)
+            let used = known.used.load(Ordering::Relaxed);
+            (!requires.is_met_by(&known.traits), !takes_shards(&known.board), used)
         };
         let mut least_used: Vec<&SharedBoard> = self.0.iter().collect();
         least_used.sort_by_key(load);
         let (first, others) = least_used.split_first()?;
         let alike = others.iter().filter(|other| other.traits.kind == first.traits.kind);
         let others = alike.take(count.saturating_sub(1)).map(|other| (*other).clone()).collect();
-        let allocation = DeviceAllocation { first: (*first).clone(), others };
+        let allocation = DeviceAllocation {
+            first: (*first).clone(),
+            others,
+            share: (memory.0 / count.max(1) as u64).max(1),
+        };
         // Two concurrent calls may get the same boards, which is only less than ideal.
         for board in allocation.all() {
-            board.replicas.fetch_add(1, Ordering::Relaxed);
+            board.used.fetch_add(allocation.share, Ordering::Relaxed);
         }
         Some(allocation)
     }
@@ -81,21 +88,23 @@ impl DeviceAllocation {
 
     /// Returns the environment variable that limits a program to these boards; `None` for simulated ones.
     pub(crate) fn visible_devices(&self) -> Option<(String, String)> {
-        let (variable, names): (_, Option<Vec<String>>) = match self.first.traits.kind {
-            DeviceKind::Nvidia => {
-                ("CUDA_VISIBLE_DEVICES", self.all().map(|known| Some(known.board.to_string())).collect())
-            }
+        let (variables, names): (Vec<_>, Vec<_>) =
+            self.each_visible_device().into_iter().collect::<Option<_>>()?;
+        Some((variables.into_iter().next()?, names.join(",")))
+    }
+
+    /// Returns the same for each board alone.
+    pub(crate) fn each_visible_device(&self) -> Vec<Option<(String, String)>> {
+        let visible = |known: &SharedBoard| match known.traits.kind {
+            DeviceKind::Nvidia => Some(("CUDA_VISIBLE_DEVICES".to_owned(), known.board.to_string())),
             // ROCm names a board by its unique id. A board without one has the address of its slot here.
             DeviceKind::Amd => {
-                let unique = |known: &SharedBoard| {
-                    let id = known.board.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
-                    Some(format!("GPU-{id}"))
-                };
-                ("ROCR_VISIBLE_DEVICES", self.all().map(unique).collect())
+                let id = known.board.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
+                Some(("ROCR_VISIBLE_DEVICES".to_owned(), format!("GPU-{id}")))
             }
-            DeviceKind::Simulated => return None,
+            DeviceKind::Simulated => None,
         };
-        Some((variable.to_owned(), names?.join(",")))
+        self.all().map(visible).collect()
     }
 
     /// Returns the pace that the clock of a simulated board sets; `None` for a real board.
@@ -108,7 +117,7 @@ impl DeviceAllocation {
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         for board in self.all() {
-            board.replicas.fetch_sub(1, Ordering::Relaxed);
+            board.used.fetch_sub(self.share, Ordering::Relaxed);
         }
     }
 }
@@ -129,7 +138,7 @@ mod tests {
         };
         let any = Requirements::default();
         let allocator = DeviceAllocator::new([id(0), id(1)]);
-        let allocate = || allocator.allocate(&any, 1, |_| true).expect("a board");
+        let allocate = || allocator.allocate(&any, 1, Bytes(1), |_| true).expect("a board");
         let board_of = |allocation: &DeviceAllocation| allocation.boards()[0].to_string();
         let (first, second, third) = (allocate(), allocate(), allocate());
         assert_eq!([board_of(&first), board_of(&second), board_of(&third)], ["GPU-0", "GPU-1", "GPU-0"]);
@@ -137,12 +146,17 @@ mod tests {
         drop((first, third));
         assert_eq!(board_of(&allocate()), "GPU-0");
         let hot = id(0).0;
-        assert_eq!(board_of(&allocator.allocate(&any, 1, |board| *board != hot).expect("a board")), "GPU-1");
-        assert!(DeviceAllocator::default().allocate(&any, 1, |_| true).is_none());
+        assert_eq!(
+            board_of(&allocator.allocate(&any, 1, Bytes(1), |board| *board != hot).expect("a board")),
+            "GPU-1"
+        );
+        assert!(DeviceAllocator::default().allocate(&any, 1, Bytes(1), |_| true).is_none());
 
-        let both = allocator.allocate(&any, 2, |_| true).expect("two boards");
+        let both = allocator.allocate(&any, 2, Bytes(1), |_| true).expect("two boards");
         let visible = both.visible_devices().expect("real boards");
         assert_eq!(visible, ("CUDA_VISIBLE_DEVICES".to_owned(), "GPU-0,GPU-1".to_owned()));
-        assert_eq!(allocator.allocate(&any, 3, |_| true).expect("the boards").boards().len(), 2);
+        assert_eq!(allocator.allocate(&any, 3, Bytes(1), |_| true).expect("the boards").boards().len(), 2);
+        let large = allocator.allocate(&any, 1, Bytes(100), |_| true).expect("a board");
+        assert!([allocate(), allocate(), allocate()].iter().all(|small| small.boards() != large.boards()));
     }
 }

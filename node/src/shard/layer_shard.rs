@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::ShardError;
-use helixflow_engine::compute::cpu::CpuModel;
+use helixflow_engine::compute::Compute;
 use helixflow_engine::{LayerWorker, Throttle};
 use helixflow_model::BoardId;
 use helixflow_proto::error::{Reason, status};
@@ -48,11 +48,11 @@ struct Serving {
 
 impl LayerShard {
     pub(super) fn start(
-        model: CpuModel,
+        model: Box<dyn Compute>,
         pace: Option<Box<dyn Throttle>>,
         board: Option<DeviceAllocation>,
     ) -> Result<Arc<Self>, ShardError> {
-        let worker = LayerWorker::start(Box::new(model), pace).map_err(ShardError::transient)?;
+        let worker = LayerWorker::start(model, pace).map_err(ShardError::transient)?;
         Ok(Arc::new(Self {
             worker,
             board,

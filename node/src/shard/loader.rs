@@ -4,27 +4,30 @@ use std::sync::Arc;
 
 use helixflow_actors::{BoardWatch, ShardError, ShardHost, ShardStatusText};
 use helixflow_control::DesiredShard;
-use helixflow_engine::compute::Compute;
-use helixflow_engine::compute::cpu::{
-    CpuModel, CpuOptions, Encoder, Hyperparameters, LoadError, OutputLayer,
-};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
+use helixflow_engine::compute::{Compute, Hyperparameters, LoadError, LocalLayers, OutputLayer};
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError};
 use helixflow_model::{Architecture, Bytes, LayerRange};
 use tokio::sync::watch;
 
 use super::embedder;
 use super::engine_shard::EngineShard;
+use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
 use super::node_shard::NodeShard;
 use super::text::{ModelText, TextError};
 use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
+use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
 use crate::weights::{FetchError, FetchProgress, FetchStage, ShardFiles, WeightCache};
 
 /// Loads shards with the resources that this machine gives them.
 pub(crate) struct ShardLoader {
     pub(crate) weights: WeightCache,
+    pub(crate) processor: Processor,
     pub(crate) threads: usize,
+    /// What each board offers.
+    pub(crate) board_memory: Bytes,
     /// `None` for the size in the model's description.
     pub(crate) kv_memory: Option<Bytes>,
     /// The engines that can compute in place of the built-in one.
@@ -60,7 +63,7 @@ impl From<ModelLoadError> for ShardError {
     fn from(error: ModelLoadError) -> Self {
         match error {
             // Memory and threads may be available later; a defective file stays defective.
-            ModelLoadError::Load(LoadError::Resources { .. })
+            ModelLoadError::Load(LoadError::Resources { .. } | LoadError::Gpu(_))
             | ModelLoadError::File(FetchError::File { .. })
             | ModelLoadError::Start(_)
             | ModelLoadError::Panicked => Self::transient(error),
@@ -100,9 +103,10 @@ impl ShardHost for ShardLoader {
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
-        let count = engine.map_or(1, |config| config.boards);
-        let board =
-            self.boards.allocate(&assignment.spec.requires, count, |board| boards.takes_shards(board));
+        let (count, memory) = self.board_demand(assignment, engine);
+        let board = self
+            .boards
+            .allocate(&assignment.spec.requires, count, memory, |board| boards.takes_shards(board));
         if let Some(config) = engine {
             return self.attach(config, assignment, weights, board, notes).await;
         }
@@ -115,15 +119,19 @@ impl ShardHost for ShardLoader {
             let shard = EngineShard::start(assignment.clone(), engine, text, board).await?;
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
-        let (model, text) = self.load_layers(assignment.clone(), weights, notes.clone()).await?;
+        let devices = ShardDevices::of(self.processor, board.as_ref()).map_err(ShardError::permanent)?;
+        let options = EngineOptions {
+            context,
+            ..devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default()
+        };
+        let (model, text) = self.load_layers(assignment.clone(), weights, devices, notes.clone()).await?;
         let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, board)?)) };
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
-            Box::new(model)
+            model
         } else {
             Box::new(self.weights.peers.join(model, assignment, notes).await?)
         };
         notes.set("starting the engine");
-        let options = EngineOptions { context, ..EngineOptions::default() };
         let engine = match pace {
             Some(pace) => Engine::start_throttled(model, &options, pace),
             None => Engine::start(model, &options),
@@ -134,6 +142,15 @@ impl ShardHost for ShardLoader {
 }
 
 impl ShardLoader {
+    /// Returns the number of boards that a shard needs, and its memory.
+    fn board_demand(&self, shard: &DesiredShard, engine: Option<&EngineConfig>) -> (usize, Bytes) {
+        let memory = shard.spec.memory.0 / u64::from(shard.spec.layers.max(1))
+            * u64::from(shard.replica.layers.count());
+        let own =
+            if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.board_memory.0.max(1)) };
+        (engine.map_or(own as usize, |config| config.boards), Bytes(memory))
+    }
+
     /// Starts an attached engine for the shard, or connects to one.
     async fn attach(
         &self,
@@ -174,15 +191,17 @@ impl ShardLoader {
         &self,
         assignment: DesiredShard,
         weights: ShardFiles,
+        devices: Option<ShardDevices>,
         notes: ShardStatusText,
-    ) -> Result<(CpuModel, Option<ModelText>), ModelLoadError> {
+    ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
         let (threads, kv_memory) = (self.threads, self.kv_memory);
         #[expect(
             clippy::disallowed_methods,
             reason = "reads a whole model into memory; simulation has a model of the engine instead"
         )]
-        let load_task =
-            tokio::task::spawn_blocking(move || load(&weights, &assignment, threads, kv_memory, &notes));
+        let load_task = tokio::task::spawn_blocking(move || {
+            load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
+        });
         load_task.await.map_err(|_| ModelLoadError::Panicked)?
     }
 }
@@ -212,10 +231,11 @@ async fn report_progress(mut latest: watch::Receiver<FetchProgress>, notes: &Sha
 fn load(
     files: &ShardFiles,
     assignment: &DesiredShard,
+    devices: Option<&ShardDevices>,
     threads: usize,
     kv_memory: Option<Bytes>,
     notes: &ShardStatusText,
-) -> Result<(CpuModel, Option<ModelText>), ModelLoadError> {
+) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
     let (spec, layers) = (&assignment.spec, assignment.replica.layers);
     if files.whole_file().is_dir() {
         return Err(ModelLoadError::Folder);
@@ -232,10 +252,18 @@ fn load(
         None => kv_pages(&hyper, hyper.all_layers(), Bytes(spec.memory.0.saturating_sub(spec.size.0))),
     };
     let options = CpuOptions { threads, pages, ..CpuOptions::default() };
-    let output = if is_first { OutputLayer::Here } else { OutputLayer::Elsewhere };
+    let output = match (is_first, layers.end == spec.layers) {
+        (true, true) => OutputLayer::WithLastLayer,
+        (true, false) => OutputLayer::Here,
+        (false, _) => OutputLayer::Elsewhere,
+    };
     let mut progress =
         |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)));
-    Ok((CpuModel::load_with(&file, layers, output, &options, &mut progress)?, text))
+    let model = match devices {
+        Some(devices) => devices.load(&file, (layers, output), options.limits(), &mut progress)?,
+        None => Box::new(CpuModel::load_with(&file, layers, output, &options, &mut progress)?),
+    };
+    Ok((model, text))
 }
 
 /// Returns how many KV pages of these layers fit into the memory; at least one, since the engine cannot serve without any.

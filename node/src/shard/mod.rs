@@ -4,6 +4,7 @@
 //! loader        fetches weights, loads them and probes the engine
 //! engine_shard  a loaded model: engine, tokenizer, health check
 //! backend       what computes: the built-in engine, or an attached one
+//! gpu           puts the built-in engine's layers on boards
 //! embedder      the built-in engine for models that compute embeddings
 //! embedding     a request for embeddings
 //! prompt        turns a request's prompt into token ids
@@ -20,6 +21,7 @@ mod choice;
 mod embedder;
 mod embedding;
 mod engine_shard;
+mod gpu;
 mod health_check;
 mod layer_batch;
 mod layer_shard;
@@ -40,6 +42,7 @@ pub(crate) use backend::{
 };
 pub(crate) use embedding::{EmbeddingStream, Texts};
 pub(crate) use engine_shard::ValidatedRequest;
+pub(crate) use gpu::ShardDevices;
 pub(crate) use health_check::PROBE_PRIORITY;
 pub(crate) use layer_shard::LayerStream;
 pub(crate) use loader::ShardLoader;

@@ -14,8 +14,9 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, ready};
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
-use helixflow_engine::compute::cpu::CpuModel;
-use helixflow_engine::compute::{Batch, Compute, ComputeError, Input, Limits, Output, Shape};
+use helixflow_engine::compute::{
+    Batch, Compute, ComputeError, Input, Limits, LocalLayers, Output, Shape, TokenDraw,
+};
 use helixflow_env::net::grpc::{ChannelOptions, ExpectedServer, KeepAlive, Windows};
 use helixflow_model::{LayerRange, Role, ShardAssignment};
 use helixflow_proto::error::{Reason, status};
@@ -55,7 +56,7 @@ const OPTIONS: ChannelOptions = ChannelOptions {
 
 /// The first layers and the output layer on this node, and the streams through the others.
 pub(super) struct SplitModel {
-    own: CpuModel,
+    own: Box<dyn LocalLayers>,
     shape: Shape,
     limits: Limits,
     depth: usize,
@@ -77,7 +78,7 @@ impl PeerNetwork {
     /// Waits until the other nodes have loaded their layers, and joins them with this node's.
     pub(super) async fn join(
         &self,
-        own: CpuModel,
+        own: Box<dyn LocalLayers>,
         desired: &DesiredShard,
         notes: &ShardStatusText,
     ) -> Result<SplitModel, ShardError> {
@@ -198,11 +199,16 @@ impl Compute for SplitModel {
     }
 
     fn forward(&mut self, batch: &Batch<'_>, _: Input<'_>, output: &mut Output) -> Result<(), ComputeError> {
-        self.begin(batch, output)?;
+        self.begin(batch, &[], output)?;
         self.finish(output)
     }
 
-    fn begin(&mut self, batch: &Batch<'_>, _: &mut Output) -> Result<(), ComputeError> {
+    fn begin(
+        &mut self,
+        batch: &Batch<'_>,
+        _: &[Option<TokenDraw>],
+        _: &mut Output,
+    ) -> Result<(), ComputeError> {
         self.own.forward(batch, Input::Tokens, &mut self.output)?;
         // The channel has room for every batch that may be under way.
         let sent = self.peers.batches.try_send(encode(batch, &self.output.hidden));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use helixflow_control::DesiredShard;
-use helixflow_engine::compute::cpu::reads_tensor;
+use helixflow_engine::compute::reads_tensor;
 use helixflow_engine::gguf::GgufFile;
 use helixflow_model::{Bytes, LayerRange, WeightChunk};
 use tokio::sync::watch;

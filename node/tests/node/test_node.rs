@@ -122,6 +122,7 @@ pub(crate) fn metrics() -> PrometheusHandle {
 
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
+        processor: Default::default(),
         zone: None,
         cluster: cluster(),
         region: helixflow_model::Region::new("eu-1").expect("a valid name"),

@@ -59,7 +59,7 @@ impl fmt::Display for Architecture {
 
 /// A numerics class: replicas of one class compute exactly the same results, so a stream can continue on another one.
 ///
-/// `cpu-2-` and the first digits of the model file's hash is the class of the CPU kernels at revision 2 of their arithmetic.
+/// `cpu-3-` and the first digits of the model file's hash is the class of the built-in engine at revision 3 of its arithmetic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NumericsClass(pub String);

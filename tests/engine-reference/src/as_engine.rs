@@ -42,11 +42,15 @@ impl Arithmetic for AsEngine {
     fn normalize(&self, rows: &Rows, weight: &[f32], epsilon: f32) -> Rows {
         let mut normal = rows.clone();
         for row in normal.iter_mut() {
-            let mut squares = [0.0; PARTIAL_SUMS];
-            for (index, x) in row.iter().enumerate() {
-                squares[index % PARTIAL_SUMS] = x.mul_add(*x, squares[index % PARTIAL_SUMS]);
-            }
-            let scale = 1.0 / (tree_sum(squares) / row.len() as f32 + epsilon).sqrt();
+            let of_chain = |chain: &[f32]| {
+                let mut squares = [0.0; PARTIAL_SUMS];
+                for (index, x) in chain.iter().enumerate() {
+                    squares[index % PARTIAL_SUMS] = x.mul_add(*x, squares[index % PARTIAL_SUMS]);
+                }
+                tree_sum(squares)
+            };
+            let squares: f32 = row.chunks(CHAIN_BLOCKS * BLOCK).map(of_chain).sum();
+            let scale = 1.0 / (squares / row.len() as f32 + epsilon).sqrt();
             for (x, weight) in row.iter_mut().zip(weight) {
                 *x = *x * scale * weight;
             }
@@ -120,13 +124,13 @@ impl Arithmetic for AsEngine {
     }
 }
 
-/// Quantizes each block to integer multiples of a 127th of its largest magnitude; ties round to even.
+/// Quantizes each block to integer multiples of a 127th of its largest magnitude, cut to 22 bits; ties round to even.
 fn quantize(row: &[f32]) -> Vec<Activations> {
     let round = |block: &[f32; BLOCK]| {
         let largest = block.iter().fold(0.0_f32, |largest, x| largest.max(x.abs()));
         let inverse = if largest > 0.0 { 127.0 / largest } else { 0.0 };
         let numbers = block.map(|x| (x * inverse).round_ties_even() as i16);
-        let scale = largest / 127.0;
+        let scale = f32::from_bits((largest / 127.0).to_bits() / 4 * 4);
         let sum: i16 = numbers.iter().sum();
         Activations { numbers, scale, scaled_sum: scale * f32::from(sum) }
     };

@@ -1,11 +1,25 @@
 //! The interface between scheduling and the computation of layers.
 //!
 //! A scheduler builds a [`Batch`] of rows; a [`Compute`] runs its range of layers over them. A row's result only depends
-//! on its own sequence, not on the batch, the chunk size, page numbers, the number of threads or the split of layers.
+//! on its own sequence, not on the batch, the chunk size, page numbers, the number of threads, the split of layers or the device.
 
+mod architecture;
 pub mod cpu;
+mod error;
+pub mod gpu;
+mod hyperparameters;
+mod pipeline;
+mod rotation;
+mod step;
+mod weights;
 
+use helixflow_gpu::GpuError;
 use helixflow_model::{LayerRange, TokenId};
+
+pub use self::error::LoadError;
+pub use self::hyperparameters::Hyperparameters;
+pub use self::pipeline::Pipeline;
+pub use self::weights::reads_tensor;
 
 /// Positions per KV page. A multiple of the block size of attention.
 pub const PAGE_POSITIONS: usize = 64;
@@ -52,6 +66,30 @@ pub struct Output {
     pub hidden: Vec<f32>,
     /// `vocabulary` logits for each row that needs them, in the order of the rows; empty without last layer and output layer.
     pub logits: Vec<f32>,
+    /// For each row that needs logits, the token that a GPU has chosen in their place: one beyond the vocabulary if none was finite.
+    pub tokens: Vec<Option<TokenId>>,
+}
+
+/// How a token is chosen, where that depends on nothing else but its logits.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct TokenDraw {
+    /// The random number, in [0, 1).
+    pub uniform: f64,
+    /// 0 for the likeliest token.
+    pub temperature: f32,
+    /// The least probability beside that of the likeliest token.
+    pub min_p: f32,
+}
+
+/// Where the output layer is loaded, which turns activations into logits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutputLayer {
+    /// With the model's last layer.
+    WithLastLayer,
+    /// With this range, whichever it is: see [`LocalLayers::logits`].
+    Here,
+    /// Not with this range.
+    Elsewhere,
 }
 
 /// The dimensions of a model and its loaded layers.
@@ -114,6 +152,9 @@ pub enum ComputeError {
     /// A compute thread has failed. The model must be loaded again.
     #[error("a compute thread has failed; load the model again")]
     Lost,
+    /// The GPU has failed. The model must be loaded again.
+    #[error(transparent)]
+    Gpu(#[from] GpuError),
     /// Another machine, which has some of the layers, did not compute them.
     #[error("the other layers of the model cannot be reached ({reason}); load the model again")]
     Unreachable {
@@ -140,15 +181,26 @@ pub trait Compute: Send {
         output: &mut Output,
     ) -> Result<(), ComputeError>;
 
-    /// How many batches may be under way at the same time: more than one if the layers are on several machines.
+    /// How many batches may be under way at the same time: more than one if the layers are on a GPU or on several machines.
     fn depth(&self) -> usize {
+        1
+    }
+
+    /// The fewest rows for which a batch begins while another one is under way.
+    fn overlap_rows(&self) -> usize {
         1
     }
 
     /// Begins a batch of tokens through all layers. Batches are computed in the order in which they begin.
     ///
-    /// A model on a single machine computes the batch here and fills `output` already.
-    fn begin(&mut self, batch: &Batch<'_>, output: &mut Output) -> Result<(), ComputeError> {
+    /// The CPU computes the batch here and fills `output` already. `draws` has an entry for each row with logits; where that is a
+    /// draw, the output may have the token instead.
+    fn begin(
+        &mut self,
+        batch: &Batch<'_>,
+        _draws: &[Option<TokenDraw>],
+        output: &mut Output,
+    ) -> Result<(), ComputeError> {
         self.forward(batch, Input::Tokens, output)
     }
 
@@ -156,4 +208,10 @@ pub trait Compute: Send {
     fn finish(&mut self, _output: &mut Output) -> Result<(), ComputeError> {
         Ok(())
     }
+}
+
+/// Layers that are all on this machine.
+pub trait LocalLayers: Compute {
+    /// Computes the logits of rows that other machines have brought through the last layers.
+    fn logits(&mut self, hidden: &[f32], output: &mut Output) -> Result<(), ComputeError>;
 }

@@ -1,8 +1,9 @@
 //! Activation rows prepared for a multiplication: as floats, and quantized to signed bytes in blocks of 32.
 //!
-//! Quantization is the same for all types of weights. In each block of 32, `scale = largest / 127`, and each value is
+//! Quantization is the same for all types of weights. In each block of 32, `scale = largest / 127` without its last two bits, and each value is
 //! multiplied by `127 / largest` and rounded to even. A block whose largest magnitude is below [`SMALLEST`] becomes
-//! 0; one with an infinity or a NaN gets a scale of NaN, so that all results become NaN.
+//! 0; one with a NaN or from [`TOO_LARGE`] on gets a scale of NaN, so that all results become NaN. Such a scale times 1.5 · 2²³ is exact,
+//! which saves a GPU one operation for each product.
 
 use std::ops::Range;
 
@@ -17,6 +18,8 @@ const LARGEST_QUANT: f32 = 127.0;
 
 /// Blocks below this magnitude, 2⁻¹²⁰, are treated as 0, so that 127 divided by the magnitude is finite.
 const SMALLEST: f32 = f32::from_bits(7 << 23);
+/// 2¹⁰⁰.
+const TOO_LARGE: f32 = f32::from_bits(227 << 23);
 
 /// The quantized activations of one block, with their scale and sums.
 #[derive(Clone, Copy, Debug, Default)]
@@ -119,7 +122,7 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
         largest = isa.max_int(largest, isa.absolute_bits(isa.load(lanes)));
     }
     let largest = f32::from_bits(isa.max_lanes(largest).cast_unsigned());
-    if !largest.is_finite() {
+    if largest.is_nan() || largest >= TOO_LARGE {
         *block = QuantBlock { scale: f32::NAN, scaled_sum: f32::NAN, ..QuantBlock::default() };
         return;
     }
@@ -138,6 +141,6 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
     }
     block.first_half = isa.sum_lanes(halves[0]);
     block.sum = block.first_half + isa.sum_lanes(halves[1]);
-    block.scale = largest / LARGEST_QUANT;
+    block.scale = f32::from_bits((largest / LARGEST_QUANT).to_bits() & !3);
     block.scaled_sum = block.scale * block.sum as f32;
 }

@@ -1,7 +1,7 @@
 //! Multiplies groups of sixteen rows of a packed matrix by rows of activations.
 //!
 //! For one weight row and one activation row the order of operations is fixed and independent of other rows.
-//! Its columns are summed in chains of [`CHAIN`], so that a GPU can compute them at the same time. Their results are added in order, to the
+//! Its columns are summed in chains of [`CHAIN_COLUMNS`], so that a GPU can compute them at the same time. Their results are added in order, to the
 //! old value if there is one. Within a chain of a quantized type, for each block of 32 columns in order, from `sum = 0`:
 //!
 //! ```text
@@ -21,11 +21,8 @@ use std::ops::Range;
 use super::activation::{ActivationRow, BLOCK, QuantBlock};
 use super::format::{F16, F32, PlainFormat, Q4_0, Q4_1, Q4K, Q5_0, Q5_1, Q5K, Q6K, Q8_0, QuantFormat};
 use super::isa::{Isa, Pair, prefetch};
-use super::{Kernel, LANES, PackedMatrix};
+use super::{CHAIN_COLUMNS, Kernel, LANES, PackedMatrix};
 use crate::gguf::TensorType;
-
-/// The columns that are summed in one chain.
-const CHAIN: usize = 1024;
 
 /// How the products are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +72,8 @@ impl MatMul<'_> {
         let packed = &self.weights[self.matrix.range.clone()];
         for (index, group) in self.groups.clone().enumerate() {
             let group = &packed[group * group_bytes..(group + 1) * group_bytes];
-            for (chain, packed) in group.chunks(CHAIN / T::COLUMNS * T::BYTES).enumerate() {
-                let chain = Chain { packed, first: chain * CHAIN, part: 0 };
+            for (chain, packed) in group.chunks(CHAIN_COLUMNS / T::COLUMNS * T::BYTES).enumerate() {
+                let chain = Chain { packed, first: chain * CHAIN_COLUMNS, part: 0 };
                 // A single row has registers to spare: both parts together read the memory once, without a pause.
                 if I::PARTS == 2 && self.rows.len() == 1 {
                     self.tiles_of::<Pair<I>, T, 1>(Pair(isa), chain, index * LANES, 0);

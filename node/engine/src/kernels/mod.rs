@@ -34,6 +34,8 @@ pub use set::{KernelSet, KernelsUnavailable};
 
 /// Rows of a matrix that are packed together, and partial sums of a reduction.
 pub(crate) const LANES: usize = 16;
+/// The columns that are summed in one chain.
+pub(crate) const CHAIN_COLUMNS: usize = 1024;
 
 /// A computation that can run on any instruction set. Implementations are `#[inline(always)]`, so that the whole of it
 /// is compiled for the instructions of its caller.

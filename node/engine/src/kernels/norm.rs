@@ -1,9 +1,9 @@
 //! Normalization of one row: by its root mean square, or by mean and variance.
 //!
-//! Element `i` is squared into partial sum `i % 16`; the sixteen are added in a fixed tree.
+//! In each chain of columns, element `i` is squared into partial sum `i % 16`, and the sixteen are added in a fixed tree. The chains are added in order.
 
 use super::isa::{Isa, tree_sum};
-use super::{Kernel, LANES};
+use super::{CHAIN_COLUMNS, Kernel, LANES};
 
 /// `out = x / sqrt(mean(x²) + epsilon) · weight`, for a length that is a multiple of 16.
 pub(crate) struct RmsNorm<'a> {
@@ -60,14 +60,18 @@ impl Kernel for LayerNorm<'_> {
 /// Returns `1 / sqrt(mean(x²) + epsilon)`.
 #[inline(always)]
 fn inverse_rms<I: Isa>(isa: I, x: &[f32], epsilon: f32) -> f32 {
-    let mut sums = [isa.splat(0.0); 2];
-    for lanes in x.as_chunks::<LANES>().0 {
-        for (part, x) in lanes.chunks_exact(I::LANES).enumerate() {
-            let x = isa.load(x);
-            sums[part] = isa.fma(x, x, sums[part]);
+    let mut squares = 0.0;
+    for chain in x.chunks(CHAIN_COLUMNS) {
+        let mut sums = [isa.splat(0.0); 2];
+        for lanes in chain.as_chunks::<LANES>().0 {
+            for (part, x) in lanes.chunks_exact(I::LANES).enumerate() {
+                let x = isa.load(x);
+                sums[part] = isa.fma(x, x, sums[part]);
+            }
         }
+        squares += add_parts(isa, sums);
     }
-    let mean = add_parts(isa, sums) / x.len() as f32;
+    let mean = squares / x.len() as f32;
     1.0 / (mean + epsilon).sqrt()
 }
 

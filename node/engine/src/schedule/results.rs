@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::FinishReason;
+use helixflow_model::{FinishReason, Sampling};
 
 use super::event::{RequestEvent, RequestFailure, SinkResponse};
 use super::plan::Span;
 use super::request::RequestNumber;
 use super::scheduler::{Deliver, Scheduler, count};
 use super::sequence::SequenceKey;
-use crate::sampling::{RandomKey, SampledToken, SamplingContext};
+use crate::compute::TokenDraw;
+use crate::sampling::{NoFiniteLogit, RandomKey, SampledToken, SamplingContext};
 
 impl Scheduler {
     /// Samples a token for each complete sequence. Returns the number of new tokens.
@@ -17,8 +18,15 @@ impl Scheduler {
         let output = std::mem::take(&mut self.output);
         let complete = spans.iter().filter(|span| span.complete);
         let mut tokens = 0;
-        for (span, logits) in complete.zip(output.logits.chunks_exact(self.bounds.vocabulary)) {
-            match self.sample(span.key, logits) {
+        let vocabulary = self.bounds.vocabulary;
+        let mut logits = output.logits.chunks_exact(vocabulary);
+        for (row, span) in complete.enumerate() {
+            let sampled = match output.tokens.get(row).copied().flatten() {
+                Some(token) if token.0 as usize >= vocabulary => Err(NoFiniteLogit.into()),
+                Some(token) => Ok(Some(SampledToken { token, logprobs: None })),
+                None => self.sample(span.key, logits.next().unwrap_or_default()),
+            };
+            match sampled {
                 Ok(Some(sampled)) => tokens += usize::from(self.append_token(span.key, sampled, deliver)),
                 // Another choice has just ended the whole request.
                 Ok(None) => {}
@@ -27,6 +35,20 @@ impl Scheduler {
         }
         self.output = output;
         tokens
+    }
+
+    /// Returns how the next token of a sequence is chosen, unless that needs the sampler.
+    pub(super) fn draw(&self, key: SequenceKey) -> Option<TokenDraw> {
+        let (request, history) = (self.requests.get(&key.request)?, &self.running.get(&key)?.history);
+        let Sampling { temperature, min_p, top_k, top_p, repetition_penalty, logprobs, .. } =
+            request.sampling;
+        let is_ranked = temperature > 0.0 && (top_k > 0 || top_p < 1.0);
+        let is_masked =
+            history.is_constrained() || !request.stop_conditions.masked(history.generated()).is_empty();
+        let uniform =
+            RandomKey { seed: request.seed, choice: key.choice, index: count(history.generated()) }.uniform();
+        let is_plain = !is_ranked && !is_masked && repetition_penalty == 1.0 && logprobs.is_none();
+        is_plain.then_some(TokenDraw { uniform, temperature, min_p })
     }
 
     fn sample(&mut self, key: SequenceKey, logits: &[f32]) -> Result<Option<SampledToken>, RequestFailure> {

@@ -186,15 +186,16 @@ impl Scheduler {
         Ok(StepStats { rows: spans.iter().map(|span| span.rows).sum(), tokens })
     }
 
-    /// Begins a batch with a fair share of the sequences. Returns false if no sequence has rows to compute.
+    /// Begins a batch with a fair share of the sequences. Returns false if there are too few rows to compute.
     ///
     /// The rows count as computed from now on: whatever reads their pages is in a later batch, or in this one.
     fn begin(&mut self, compute: &mut dyn Compute) -> Result<bool, StepError> {
-        let share = self.running.len().div_ceil(compute.depth().max(1));
+        let share = self.running.len().div_ceil(compute.depth().max(1)).max(compute.overlap_rows());
         let pending = self.running.iter().map(|(&key, running)| (key, running.pending()));
         let pending: Vec<(SequenceKey, usize)> = pending.filter(|(_, rows)| *rows > 0).take(share).collect();
         let spans = plan(&pending, self.budget);
-        if spans.is_empty() {
+        let fewest = if self.under_way.is_empty() { 1 } else { compute.overlap_rows() };
+        if spans.iter().map(|span| span.rows).sum::<usize>() < fewest {
             return Ok(false);
         }
         self.begin_rows(&spans, compute)?;
@@ -239,7 +240,9 @@ impl Scheduler {
             tables.push(running.pages());
         }
         let batch = Batch { rows: &rows, tables: &tables };
-        compute.begin(&batch, &mut self.output)?;
+        let draws: Vec<_> =
+            spans.iter().filter(|span| span.complete).map(|span| self.draw(span.key)).collect();
+        compute.begin(&batch, &draws, &mut self.output)?;
         Ok(())
     }
 }

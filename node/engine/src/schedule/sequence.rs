@@ -66,6 +66,10 @@ impl TokenHistory {
         self.distinct.as_ref()
     }
 
+    pub(super) fn is_constrained(&self) -> bool {
+        self.constraint.is_some()
+    }
+
     /// Returns the tokens that may come next; `None` for all.
     pub(super) fn allowed(&mut self) -> Result<Option<Vec<u32>>, ConstraintFailure> {
         self.constraint.as_mut().map(|constraint| constraint.allowed()).transpose()

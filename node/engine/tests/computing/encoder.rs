@@ -1,7 +1,8 @@
 //! The embedding of a text is the same in any step, with any number of threads and any kernel set. What cannot be loaded is refused.
 
 use helixflow_engine::KernelSet;
-use helixflow_engine::compute::cpu::{CpuModel, Encoder, LoadError};
+use helixflow_engine::compute::LoadError;
+use helixflow_engine::compute::cpu::{CpuModel, Encoder};
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::TokenId;
@@ -22,7 +23,7 @@ const LAST: u32 = 3;
 
 /// The hash of the embedding of 75 tokens, for weights with and without blocks. If it must change, increase `ARITHMETIC_REVISION`.
 const GOLDEN: [(TensorType, u64); 2] =
-    [(TensorType::F16, 0x906c_0c21_24ca_91b6), (TensorType::Q8_0, 0x20ea_b25c_b8a8_e172)];
+    [(TensorType::F16, 0x906c_0c21_24ca_91b6), (TensorType::Q8_0, 0xe05c_2baa_0dac_50e7)];
 
 /// Writes the tensors of a synthetic model.
 struct Tensors<'a> {

@@ -1,7 +1,7 @@
 //! The GGUF reader: returns what was written, and handles arbitrary bytes without panics or large allocations.
 
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Hyperparameters};
-use helixflow_engine::compute::{Batch, Compute, Input, Output, PageId};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{Batch, Compute, Hyperparameters, Input, Output, PageId};
 use helixflow_engine::gguf::{GgufError, GgufFile, Segment, TensorType, split_file};
 use helixflow_gguf_reference::GgufWriter;
 use proptest::prelude::*;

@@ -7,18 +7,18 @@ use helixflow_engine::gguf::TensorType;
 use crate::run::{bits, in_chunks, load, options, tokens};
 use crate::synthetic::SyntheticModel;
 
-/// The hash of the logits of 300 positions in revision 2, for each type of weights.
+/// The hash of the logits of 300 positions in revision 3, for each type of weights.
 const GOLDEN: [(TensorType, u64); 10] = [
     (TensorType::F32, 0x60d0_efa9_bf3d_08a1),
     (TensorType::F16, 0xff5a_8d12_1705_6662),
-    (TensorType::Q4_0, 0x8be0_5644_a233_93a9),
-    (TensorType::Q4_1, 0x3093_d22f_d8ab_0102),
-    (TensorType::Q5_0, 0x07ec_8db0_dbf4_cb9c),
-    (TensorType::Q5_1, 0x4644_743d_a404_f7fb),
-    (TensorType::Q8_0, 0x9106_7ceb_6c69_529a),
-    (TensorType::Q4K, 0x9218_ec6d_0e68_a6a7),
-    (TensorType::Q5K, 0x7f3d_dfdf_43a4_62cd),
-    (TensorType::Q6K, 0x40fe_82f5_a4d1_d37d),
+    (TensorType::Q4_0, 0xa146_bcbe_4e63_b347),
+    (TensorType::Q4_1, 0x2c1c_bd02_94b5_c2b6),
+    (TensorType::Q5_0, 0x61ee_5167_1dc9_82ab),
+    (TensorType::Q5_1, 0xed52_d945_acb8_3784),
+    (TensorType::Q8_0, 0xed6e_213f_83cb_6c67),
+    (TensorType::Q4K, 0x26b4_5485_d8d3_e82c),
+    (TensorType::Q5K, 0xde59_df10_cde3_26c4),
+    (TensorType::Q6K, 0x7f61_a8be_7c7e_1378),
 ];
 
 /// FNV-1a over the bytes of each word.
@@ -31,7 +31,7 @@ pub(crate) fn hash(words: &[u32]) -> u64 {
 
 #[test]
 fn the_results_have_the_golden_bits_of_this_revision() {
-    assert_eq!((ARITHMETIC_REVISION, NUMERICS_CLASS), (2, "cpu-2"));
+    assert_eq!((ARITHMETIC_REVISION, NUMERICS_CLASS), (3, "cpu-3"));
     for kernels in KernelSet::available() {
         let found = GOLDEN.map(|(kind, _)| {
             let model_spec = SyntheticModel {

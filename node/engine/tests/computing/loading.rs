@@ -1,7 +1,9 @@
 //! Unsupported models and invalid batches are refused with an error that names the cause.
 
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Hyperparameters, LoadError};
-use helixflow_engine::compute::{Batch, BatchRow, Compute, ComputeError, Input, Output, PageId};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{
+    Batch, BatchRow, Compute, ComputeError, Hyperparameters, Input, LoadError, Output, PageId,
+};
 use helixflow_engine::gguf::{GgufError, GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::{LayerRange, TokenId};

@@ -7,6 +7,7 @@ mod encoder;
 mod exactness;
 mod files;
 mod golden;
+mod gpu;
 mod loading;
 mod models;
 mod run;

@@ -1,6 +1,6 @@
 //! Compares the features of the `llama` architecture with a simple implementation in 64-bit floats.
 
-use helixflow_engine::compute::cpu::Hyperparameters;
+use helixflow_engine::compute::Hyperparameters;
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::dequantize;
 

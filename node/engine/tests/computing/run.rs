@@ -30,7 +30,7 @@ pub(crate) fn row(sequence: u32, position: usize, token: u32) -> BatchRow {
 }
 
 /// Runs one step on all stages of a model, each a range of its layers. Returns the requested logits.
-pub(crate) fn step(stages: &mut [CpuModel], rows: &[BatchRow]) -> Vec<f32> {
+pub(crate) fn step(stages: &mut [impl Compute], rows: &[BatchRow]) -> Vec<f32> {
     let tables: Vec<Vec<PageId>> = (0..SEQUENCES).map(pages).collect();
     let tables: Vec<&[PageId]> = tables.iter().map(Vec::as_slice).collect();
     let batch = Batch { rows, tables: &tables };
@@ -45,7 +45,7 @@ pub(crate) fn step(stages: &mut [CpuModel], rows: &[BatchRow]) -> Vec<f32> {
 }
 
 /// Returns the logits of all positions of sequence 0, computed in chunks of `chunk` rows.
-pub(crate) fn in_chunks(stages: &mut [CpuModel], tokens: &[u32], chunk: usize) -> Vec<f32> {
+pub(crate) fn in_chunks(stages: &mut [impl Compute], tokens: &[u32], chunk: usize) -> Vec<f32> {
     let mut logits = Vec::new();
     for (index, tokens) in tokens.chunks(chunk).enumerate() {
         let rows = tokens.iter().enumerate().map(|(at, &token)| row(0, index * chunk + at, token));
@@ -55,7 +55,7 @@ pub(crate) fn in_chunks(stages: &mut [CpuModel], tokens: &[u32], chunk: usize) -
 }
 
 /// Returns the logits of the last position only, as for a prompt.
-pub(crate) fn last_of_prompt(stages: &mut [CpuModel], tokens: &[u32], chunk: usize) -> Vec<f32> {
+pub(crate) fn last_of_prompt(stages: &mut [impl Compute], tokens: &[u32], chunk: usize) -> Vec<f32> {
     let mut logits = Vec::new();
     for (index, chunk_tokens) in tokens.chunks(chunk).enumerate() {
         let rows = chunk_tokens.iter().enumerate().map(|(at, &token)| {
@@ -68,7 +68,7 @@ pub(crate) fn last_of_prompt(stages: &mut [CpuModel], tokens: &[u32], chunk: usi
 }
 
 /// Returns the logits of all positions, computed in batches with changing other sequences.
-pub(crate) fn in_mixed_batches(stages: &mut [CpuModel], tokens: &[u32], vocabulary: usize) -> Vec<f32> {
+pub(crate) fn in_mixed_batches(stages: &mut [impl Compute], tokens: &[u32], vocabulary: usize) -> Vec<f32> {
     let mut logits = Vec::new();
     let mut lengths = [0; SEQUENCES as usize];
     for (position, &token) in tokens.iter().enumerate() {

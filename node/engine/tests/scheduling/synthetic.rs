@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, OutputLayer};
-use helixflow_engine::compute::{Batch, Compute, ComputeError, Input, Limits, Output, Shape};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::{
+    Batch, Compute, ComputeError, Input, Limits, LocalLayers, Output, OutputLayer, Shape, TokenDraw,
+};
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::LayerRange;
@@ -133,7 +135,12 @@ impl Compute for Split {
         2
     }
 
-    fn begin(&mut self, batch: &Batch<'_>, _: &mut Output) -> Result<(), ComputeError> {
+    fn begin(
+        &mut self,
+        batch: &Batch<'_>,
+        _: &[Option<TokenDraw>],
+        _: &mut Output,
+    ) -> Result<(), ComputeError> {
         let (mut first, mut last) = (Output::default(), Output::default());
         self.front.forward(batch, Input::Tokens, &mut first)?;
         self.back.forward(batch, Input::Hidden(&first.hidden), &mut last)?;

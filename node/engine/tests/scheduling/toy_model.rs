@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use helixflow_engine::compute::{
-    Batch, BatchRow, Compute, ComputeError, Input, Limits, Output, PAGE_POSITIONS, PageId, Shape,
+    Batch, BatchRow, Compute, ComputeError, Input, Limits, Output, PAGE_POSITIONS, PageId, Shape, TokenDraw,
 };
 use helixflow_model::{LayerRange, TokenId};
 
@@ -171,7 +171,12 @@ impl Compute for PipelinedModel {
         self.depth
     }
 
-    fn begin(&mut self, batch: &Batch<'_>, _: &mut Output) -> Result<(), ComputeError> {
+    fn begin(
+        &mut self,
+        batch: &Batch<'_>,
+        _: &[Option<TokenDraw>],
+        _: &mut Output,
+    ) -> Result<(), ComputeError> {
         assert!(self.under_way.len() < self.depth, "too many batches are under way");
         let mut output = Output::default();
         self.model.forward(batch, Input::Tokens, &mut output)?;

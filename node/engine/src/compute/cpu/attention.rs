@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use super::barrier::TeamFailed;
 use super::forward_pass::{AttentionBuffers, ForwardPass, Layers};
-use super::step::Step;
 use super::strips::write;
-use super::weights::LayerWeights;
+use crate::compute::step::Step;
+use crate::compute::weights::LayerWeights;
 use crate::kernels::{Attend, HeadShape, LANES, Needs, RmsNorm, Rotate};
 
 impl ForwardPass<'_> {

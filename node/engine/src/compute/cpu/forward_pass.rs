@@ -6,10 +6,10 @@ use parking_lot::RwLock;
 use super::Hyperparameters;
 use super::barrier::TeamFailed;
 use super::cache::Cache;
-use super::step::Step;
 use super::strips::{Strips, write};
 use super::team::TeamMember;
-use super::weights::Weights;
+use crate::compute::step::Step;
+use crate::compute::weights::Weights;
 use crate::kernels::{Activations, Kernels, LANES, Needs, RmsNorm};
 
 /// With fewer rows, every thread prepares all rows itself. Measured on two threads.

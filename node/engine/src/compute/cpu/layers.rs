@@ -21,7 +21,7 @@ use super::barrier::TeamFailed;
 use super::forward_pass::{ForwardPass, Layers, ThreadBuffers};
 use super::strips::{Strips, read};
 use super::team::{Program, TeamMember};
-use super::weights::{Head, LayerWeights, needs};
+use crate::compute::weights::{Head, LayerWeights, needs};
 use crate::kernels::{
     ActivationRow, Activations, GeluMultiply, LANES, MatMul, PackedMatrix, RmsNorm, SiluMultiply, Write,
 };

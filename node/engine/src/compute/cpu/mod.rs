@@ -1,4 +1,4 @@
-//! Computes layers on the CPU: the first implementation of [`Compute`].
+//! Computes layers on the CPU.
 //!
 //! ```text
 //! CpuModel::load   GGUF → hyperparameters → packed weights, KV cache, threads
@@ -8,44 +8,38 @@
 //! The threads exchange rows through `strips` and synchronize at a `barrier`. All arithmetic is in `kernels`; this module
 //! distributes it over the threads, which does not change the results. `encoder` does the same for models that compute embeddings.
 
-mod architecture;
 mod attention;
 mod barrier;
 mod cache;
 mod encoder;
-mod error;
 mod forward_pass;
-mod hyperparameters;
 mod layers;
-mod rotation;
-mod step;
 mod strips;
 mod team;
 mod weight_rate;
-mod weights;
 
 pub(crate) use encoder::STEP_TEXTS;
 pub use encoder::{Encoder, EncoderParameters};
-pub use error::LoadError;
 use helixflow_model::LayerRange;
-pub use hyperparameters::Hyperparameters;
 
 use self::barrier::TeamFailed;
 use self::cache::Cache;
 use self::forward_pass::Layers;
 use self::team::Team;
 pub use self::weight_rate::measure_weight_rate;
-use self::weights::Weights;
-pub use self::weights::reads_tensor;
-use super::{Batch, Compute, ComputeError, Input, Limits, Output, Shape};
+use super::{
+    Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
+    OutputLayer, Shape, step,
+};
+use crate::compute::weights::Weights;
 use crate::gguf::GgufFile;
 use crate::kernels::{KernelSet, Kernels};
 
 /// Must be increased whenever the bits of a result change. A test with golden bits checks this.
-pub const ARITHMETIC_REVISION: u32 = 2;
+pub const ARITHMETIC_REVISION: u32 = 3;
 
-/// The numerics class: replicas of one class give bit-identical results. It names the CPU kernels at [`ARITHMETIC_REVISION`].
-pub const NUMERICS_CLASS: &str = "cpu-2";
+/// The numerics class: replicas of one class give bit-identical results. It names the CPU kernels at [`ARITHMETIC_REVISION`], whose bits GPUs have too.
+pub const NUMERICS_CLASS: &str = "cpu-3";
 
 /// Maximum threads of one engine; with more, synchronization costs more than it gains.
 const MAX_THREADS: usize = 256;
@@ -65,22 +59,18 @@ pub struct CpuOptions {
     pub pages: usize,
 }
 
+impl CpuOptions {
+    /// The limits of a step with these options.
+    pub const fn limits(&self) -> Limits {
+        Limits { rows: self.rows, logit_rows: self.logit_rows, pages: self.pages }
+    }
+}
+
 impl Default for CpuOptions {
     /// One thread with the best kernels, prompts in chunks of up to 256 rows, and 16,384 positions.
     fn default() -> Self {
         Self { threads: 1, kernels: KernelSet::best(), rows: 256, logit_rows: 64, pages: 256 }
     }
-}
-
-/// Where the output layer is loaded, which turns activations into logits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutputLayer {
-    /// With the model's last layer.
-    WithLastLayer,
-    /// With this range, whichever it is: see [`CpuModel::logits`].
-    Here,
-    /// Not with this range.
-    Elsewhere,
 }
 
 /// The loaded layers of a model.
@@ -118,42 +108,21 @@ impl CpuModel {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
         let kernels = Kernels::new(options.kernels)?;
-        check_options(options)?;
-        let hyper = Hyperparameters::read(file)?;
-        if layers.first >= layers.end || layers.end > hyper.layers {
-            return Err(LoadError::Layers { first: layers.first, end: layers.end, layers: hyper.layers });
+        if options.threads == 0 || options.threads > MAX_THREADS {
+            return Err(LoadError::Option {
+                option: "threads",
+                value: options.threads,
+                expected: "use 1 to 256",
+            });
         }
-        let shape = Shape {
-            layers,
-            model_layers: hyper.layers,
-            width: hyper.width,
-            vocabulary: hyper.vocabulary,
-            context: hyper.context,
-        };
+        let (hyper, limits) = (Hyperparameters::read(file)?, options.limits());
+        let shape = hyper.shape(layers, limits)?;
         let weights = Weights::load(file, &hyper, layers, output, progress)?;
         let cache = Cache::new(&hyper, layers.count(), options.pages)?;
         let program = Layers::new(hyper, kernels, weights, cache, options.threads);
         let team = Team::start(program, options.threads);
         let team = team.map_err(|source| LoadError::Resources { resource: "threads", source })?;
-        let limits = Limits { rows: options.rows, logit_rows: options.logit_rows, pages: options.pages };
         Ok(Self { team, shape, limits })
-    }
-
-    /// Computes the logits of rows that other machines have brought through the last layers.
-    pub fn logits(&mut self, hidden: &[f32], output: &mut Output) -> Result<(), ComputeError> {
-        let Shape { layers: LayerRange { first, end }, width, .. } = self.shape;
-        let invalid = |reason| Err(ComputeError::InvalidInput { first, end, reason });
-        let program = self.team.program();
-        if program.weights.head.is_none() {
-            return invalid("this range was loaded without the output layer");
-        }
-        if !hidden.len().is_multiple_of(width) || hidden.len() / width > self.limits.logit_rows {
-            return invalid("the activations are not rows × width floats, or too many");
-        }
-        let lost = |TeamFailed| ComputeError::Lost;
-        strips::write(&program.step).map_err(lost)?.fill_output(hidden, hidden.len() / width);
-        self.team.step().map_err(lost)?;
-        self.collect(output).map_err(lost)
     }
 
     fn collect(&self, output: &mut Output) -> Result<(), TeamFailed> {
@@ -177,15 +146,14 @@ impl CpuModel {
     }
 }
 
-fn check_options(options: &CpuOptions) -> Result<(), LoadError> {
-    let refuse = |option, value, expected| Err(LoadError::Option { option, value, expected });
-    if options.threads == 0 || options.threads > MAX_THREADS {
-        return refuse("threads", options.threads, "use 1 to 256");
-    }
-    let sizes = [("rows", options.rows), ("logit_rows", options.logit_rows), ("pages", options.pages)];
-    match sizes.into_iter().find(|(_, value)| *value == 0) {
-        Some((option, value)) => refuse(option, value, "use at least 1"),
-        None => Ok(()),
+impl LocalLayers for CpuModel {
+    fn logits(&mut self, hidden: &[f32], output: &mut Output) -> Result<(), ComputeError> {
+        let program = self.team.program();
+        let rows = step::validate_output(hidden, program.weights.head.is_some(), &self.shape, self.limits)?;
+        let lost = |TeamFailed| ComputeError::Lost;
+        strips::write(&program.step).map_err(lost)?.fill_output(hidden, rows);
+        self.team.step().map_err(lost)?;
+        self.collect(output).map_err(lost)
     }
 }
 

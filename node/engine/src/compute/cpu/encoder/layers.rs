@@ -18,12 +18,11 @@ use parking_lot::RwLock;
 
 use super::weights::{EncoderLayer, EncoderWeights, Linear, Norm};
 use super::{EncoderParameters, STEP_ROWS, STEP_TEXTS};
-use crate::compute::cpu::LoadError;
 use crate::compute::cpu::barrier::TeamFailed;
 use crate::compute::cpu::strips::{read, write};
 use crate::compute::cpu::team::{Program, TeamMember, share};
-use crate::compute::cpu::weights::needs;
-use crate::compute::{PAGE_POSITIONS, PageId};
+use crate::compute::weights::needs;
+use crate::compute::{LoadError, PAGE_POSITIONS, PageId};
 use crate::kernels::{
     ActivationRow, Activations, Attend, Gelu, HeadShape, Kernels, LayerNorm, MatMul, StoreHead, Write,
 };

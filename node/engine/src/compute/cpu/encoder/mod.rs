@@ -21,10 +21,10 @@ use self::layers::EncoderLayers;
 pub use self::parameters::EncoderParameters;
 use self::weights::EncoderWeights;
 use super::barrier::TeamFailed;
-use super::error::LoadError;
 use super::team::{Team, share};
 use super::{MAX_THREADS, strips};
 use crate::compute::ComputeError;
+use crate::compute::error::LoadError;
 use crate::gguf::GgufFile;
 use crate::kernels::{KernelSet, Kernels};
 

@@ -3,8 +3,8 @@
 use helixflow_model::Architecture;
 
 use super::pooling::Pooling;
-use crate::compute::cpu::LoadError;
-use crate::compute::cpu::hyperparameters::{
+use crate::compute::LoadError;
+use crate::compute::hyperparameters::{
     HEAD_STEP, Keys, MAX_CONTEXT, MAX_LAYERS, MAX_SIZE, epsilon, read_architecture, refuse_part, require,
     vocabulary,
 };

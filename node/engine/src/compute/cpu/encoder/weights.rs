@@ -1,8 +1,8 @@
 //! The weights of an embedding model: validated and packed into one memory region.
 
 use super::EncoderParameters;
-use crate::compute::cpu::LoadError;
-use crate::compute::cpu::weights::{MemoryLayout, allocate, refuse_unknown_tensors};
+use crate::compute::LoadError;
+use crate::compute::weights::{MemoryLayout, allocate, refuse_unknown_tensors};
 use crate::gguf::{GgufFile, TensorInfo};
 use crate::kernels::PackedMatrix;
 use crate::memory::Region;

@@ -66,7 +66,7 @@ impl Step {
     }
 }
 
-fn logit_rows<'a>(batch: &'a Batch<'_>) -> impl Iterator<Item = usize> + 'a {
+pub(super) fn logit_rows<'a>(batch: &'a Batch<'_>) -> impl Iterator<Item = usize> + 'a {
     batch.rows.iter().enumerate().filter(|(_, row)| row.logits).map(|(index, _)| index)
 }
 
@@ -98,6 +98,23 @@ pub(super) fn validate(
         }
     }
     Ok(())
+}
+
+/// Validates the input of the output layer, and returns its number of rows.
+pub(super) fn validate_output(
+    hidden: &[f32],
+    has_output_layer: bool,
+    shape: &Shape,
+    limits: Limits,
+) -> Result<usize, ComputeError> {
+    let reason = if !has_output_layer {
+        "this range was loaded without the output layer"
+    } else if !hidden.len().is_multiple_of(shape.width) || hidden.len() / shape.width > limits.logit_rows {
+        "the activations are not rows × width floats, or too many"
+    } else {
+        return Ok(hidden.len() / shape.width);
+    };
+    Err(ComputeError::InvalidInput { first: shape.layers.first, end: shape.layers.end, reason })
 }
 
 fn validate_row(

@@ -133,14 +133,14 @@ pub(super) fn refuse_unknown_tensors(
 /// The memory layout of the matrices, computed before the allocation.
 pub(super) struct MemoryLayout<'a> {
     file: &'a GgufFile,
-    matrices: Vec<LaidOutMatrix>,
-    bytes: usize,
+    pub(super) matrices: Vec<LaidOutMatrix>,
+    pub(super) bytes: usize,
 }
 
 /// A matrix with its place in the memory.
-struct LaidOutMatrix {
+pub(super) struct LaidOutMatrix {
     tensor: String,
-    matrix: PackedMatrix,
+    pub(super) matrix: PackedMatrix,
     /// The order in which its rows are packed; `None` for that of the file.
     order: Option<PairOrder>,
 }
@@ -270,15 +270,20 @@ impl MemoryLayout<'_> {
     /// Allocates the memory and packs the matrices. `progress` is called with the packed bytes and their total.
     pub(super) fn pack(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Region<u8>, LoadError> {
         let mut memory = allocate(self.bytes)?;
-        for LaidOutMatrix { tensor, matrix, order } in &self.matrices {
-            let raw = self.file.finite_tensor(tensor)?;
-            let packed = &mut memory[matrix.range.clone()];
-            match order {
-                Some(order) => matrix.pack(&order.reorder(raw, raw.len() / matrix.rows.max(1)), packed),
-                None => matrix.pack(raw, packed),
-            }
-            progress(matrix.range.end as u64, self.bytes as u64);
+        for one in &self.matrices {
+            self.pack_matrix(one, &mut memory[one.matrix.range.clone()])?;
+            progress(one.matrix.range.end as u64, self.bytes as u64);
         }
         Ok(memory)
+    }
+
+    /// Packs one of the matrices into zeroed memory of its size.
+    pub(super) fn pack_matrix(&self, one: &LaidOutMatrix, packed: &mut [u8]) -> Result<(), LoadError> {
+        let (raw, matrix) = (self.file.finite_tensor(&one.tensor)?, &one.matrix);
+        match one.order {
+            Some(order) => matrix.pack(&order.reorder(raw, raw.len() / matrix.rows.max(1)), packed),
+            None => matrix.pack(raw, packed),
+        }
+        Ok(())
     }
 }

@@ -80,6 +80,9 @@ pub enum LoadError {
         /// Layers of the model.
         layers: u32,
     },
+    /// The GPU has failed, or has too little memory.
+    #[error(transparent)]
+    Gpu(#[from] helixflow_gpu::GpuError),
     /// An option is invalid.
     #[error("the option {option} is {value}; {expected}")]
     Option {

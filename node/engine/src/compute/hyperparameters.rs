@@ -2,10 +2,10 @@
 
 use helixflow_model::{Architecture, LayerRange};
 
-use super::LoadError;
 use super::architecture::{PairOrder, rotates_halves};
 use super::rotation::{Rotation, Scaling};
 use super::weights::ROTATION_FACTORS;
+use super::{Limits, LoadError, Shape};
 use crate::compute::PAGE_POSITIONS;
 use crate::gguf::{GgufError, GgufFile, Metadata};
 use crate::kernels::{BLOCK, HeadShape, LANES, floats};
@@ -118,6 +118,19 @@ impl Hyperparameters {
     /// Returns the number of KV pages of the longest sequence.
     pub fn pages_per_sequence(&self) -> usize {
         self.context.div_ceil(PAGE_POSITIONS)
+    }
+
+    /// Returns the shape of some layers, unless they or the limits are invalid.
+    pub(super) fn shape(&self, layers: LayerRange, limits: Limits) -> Result<Shape, LoadError> {
+        let sizes = [("rows", limits.rows), ("logit_rows", limits.logit_rows), ("pages", limits.pages)];
+        if let Some((option, value)) = sizes.into_iter().find(|(_, value)| *value == 0) {
+            return Err(LoadError::Option { option, value, expected: "use at least 1" });
+        }
+        if layers.first >= layers.end || layers.end > self.layers {
+            return Err(LoadError::Layers { first: layers.first, end: layers.end, layers: self.layers });
+        }
+        let Self { width, vocabulary, context, .. } = *self;
+        Ok(Shape { layers, model_layers: self.layers, width, vocabulary, context })
     }
 
     pub(super) fn query_size(&self) -> usize {

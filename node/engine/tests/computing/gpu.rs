@@ -1,0 +1,203 @@
+//! A GPU computes the bits of the CPU: on the emulated device, or on the board that `HELIXFLOW_TEST_DEVICE` names (`cuda` or `hip`).
+
+use helixflow_engine::compute::gpu::GpuModel;
+use helixflow_engine::compute::{
+    Batch, BatchRow, Compute, ComputeError, Input, Limits, LocalLayers, Output, OutputLayer, PageId,
+    Pipeline, TokenDraw,
+};
+use helixflow_engine::gguf::{GgufFile, TensorType};
+use helixflow_engine::sampling::{RandomKey, Sampler, SamplingContext};
+use helixflow_gpu::{ComputeApi, DriverDevice, Emulation};
+use helixflow_model::{LayerRange, Sampling, TokenId};
+
+use crate::run::{bits, in_chunks, in_mixed_batches, last_of_prompt, load, options, row, step, tokens};
+use crate::synthetic::{Numbers, SyntheticModel};
+
+const ONE_LAYER: LayerRange = LayerRange { first: 0, end: 1 };
+
+/// The board, or emulated devices of both vendors.
+fn devices(seed: u64) -> Vec<ComputeApi> {
+    let emulated = |is_amd| ComputeApi::Emulated(Emulation { is_amd, seed, omitted_barrier: None });
+    std::env::var("HELIXFLOW_TEST_DEVICE")
+        .map_or([false, true].map(emulated).into(), |name| vec![name.parse().unwrap()])
+}
+
+fn load_range(
+    api: ComputeApi,
+    file: &GgufFile,
+    range: (LayerRange, OutputLayer),
+    limits: Limits,
+) -> GpuModel {
+    GpuModel::load(Box::new(DriverDevice::open(api).unwrap()), file, range, limits, &mut |_, _| {}).unwrap()
+}
+
+fn on(api: ComputeApi, file: &GgufFile) -> [GpuModel; 1] {
+    [load_range(api, file, (ONE_LAYER, OutputLayer::WithLastLayer), options().limits())]
+}
+
+/// Its values are padded, and the query heads of a KV head fill no whole number of blocks.
+fn small() -> SyntheticModel {
+    let usual = SyntheticModel::of(TensorType::Q4_1);
+    SyntheticModel { layers: 1, width: 64, inner: 96, heads: 12, kv_heads: 2, head_size: 24, ..usual }
+}
+
+/// Returns the logits of a sequence in batches that need each kernel for matrices.
+fn in_batches(model: &mut [impl Compute]) -> Vec<u32> {
+    let rows: Vec<_> =
+        tokens(95).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
+    [0..67, 67..68, 68..95].into_iter().flat_map(|batch| bits(&step(model, &rows[batch]))).collect()
+}
+
+#[test]
+fn every_tensor_type_gives_the_bits_of_the_cpu() {
+    let of = |kind| SyntheticModel {
+        layers: 1,
+        inner: 1280,
+        heads: 4,
+        kv_heads: 1,
+        head_size: 64,
+        ..SyntheticModel::of(kind)
+    };
+    // Several chains in a norm, and more in a matrix than a block has warps.
+    let wide = SyntheticModel {
+        width: 4128,
+        heads: 4,
+        kv_heads: 1,
+        head_size: 8,
+        vocabulary: 200,
+        inner: 32,
+        ..small()
+    };
+    let large_heads = SyntheticModel { heads: 1, kv_heads: 1, head_size: 256, ..small() };
+    for (seed, model) in (0..).zip(TensorType::ALL.map(of).into_iter().chain([wide, large_heads])) {
+        let file = model.file();
+        let expected = in_batches(&mut [load(&file, ONE_LAYER, &options())]);
+        assert!(expected.iter().all(|logit| f32::from_bits(*logit).is_finite()));
+        for api in devices(seed) {
+            assert!(in_batches(&mut on(api, &file)) == expected, "{model:?} differs on {api:?}");
+        }
+    }
+}
+
+#[test]
+fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
+    for (seed, window) in (0..).zip([None, Some(270), Some(20)]) {
+        let (file, tokens) =
+            (SyntheticModel { window, frequency_factors: true, ..small() }.file(), tokens(310));
+        let expected = bits(&in_chunks(&mut [load(&file, ONE_LAYER, &options())], &tokens, 100));
+        for api in devices(seed) {
+            let (model, vocabulary) = (&mut on(api, &file), small().vocabulary);
+            assert!(bits(&in_chunks(model, &tokens, 127)) == expected, "{window:?} on {api:?}");
+            assert!(expected.ends_with(&bits(&last_of_prompt(model, &tokens, 103))), "{window:?} on {api:?}");
+            assert!(expected.starts_with(&bits(&in_mixed_batches(model, &tokens[..24], vocabulary))));
+        }
+    }
+}
+
+/// Activations of every size, among them those that vanish or overflow.
+#[test]
+fn any_activations_give_them() {
+    let (file, numbers) = (SyntheticModel { layers: 3, ..small() }.file(), &mut Numbers(1));
+    let sizes = (-150..130).step_by(3).map(|exponent| 2_f64.powi(exponent) as f32).chain([f32::NAN]);
+    let hidden: Vec<f32> = sizes.flat_map(|size| [size; 64]).map(|size| size * numbers.float()).collect();
+    let (rows, middle) = (
+        Vec::from_iter((0..hidden.len() / 64).map(|position| row(0, position, 0))),
+        LayerRange { first: 1, end: 2 },
+    );
+    let compute = |model: &mut dyn Compute| {
+        let (batch, mut output) =
+            (Batch { rows: &rows, tables: &[&[PageId(3), PageId(1)]] }, Output::default());
+        model.forward(&batch, Input::Hidden(&hidden), &mut output).map(|()| bits(&output.hidden))
+    };
+    let expected = compute(&mut load(&file, middle, &options())).unwrap();
+    assert!(
+        expected.iter().filter(|value| f32::from_bits(**value).is_finite()).count() > expected.len() * 9 / 10
+    );
+    for api in devices(1) {
+        assert!(
+            compute(&mut load_range(api, &file, (middle, OutputLayer::Elsewhere), options().limits()))
+                .unwrap()
+                == expected
+        );
+    }
+}
+
+#[test]
+fn layers_on_several_devices_give_them() {
+    let file = SyntheticModel { layers: 3, ..small() }.file();
+    let rows = [row(0, 0, 5), BatchRow { logits: false, ..row(0, 1, 6) }, row(0, 2, 7)];
+    let expected = step(&mut [load(&file, LayerRange { first: 0, end: 3 }, &options())], &rows);
+    let range = |first| -> Box<dyn LocalLayers> {
+        let output = if first == 0 { OutputLayer::Here } else { OutputLayer::Elsewhere };
+        Box::new(load_range(
+            devices(1)[0],
+            &file,
+            (LayerRange { first, end: first + 1 }, output),
+            options().limits(),
+        ))
+    };
+    let (mut model, mut output) = (Pipeline::join((0..3).map(range).collect()).unwrap(), Output::default());
+    model.forward(&Batch { rows: &rows, tables: &[&[PageId(0)]] }, Input::Tokens, &mut output).unwrap();
+    model.logits(&output.hidden.clone(), &mut output).unwrap();
+    assert_eq!(bits(&output.logits), bits(&expected));
+    let outside =
+        model.forward(&Batch { rows: &rows, tables: &[&[PageId(1000)]] }, Input::Tokens, &mut output);
+    assert!(matches!(outside, Err(ComputeError::InvalidRow { .. })));
+}
+
+/// Returns whether the device gives the sampler's tokens, and the CPU's logits for every fifth row.
+fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> bool {
+    let (file, mut output) = (model.file(), Output::default());
+    let rows: Vec<_> =
+        tokens(count).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
+    let (mut draws, mut tokens, mut logits) = (Vec::new(), Vec::<Option<TokenId>>::new(), Vec::new());
+    for (index, row) in
+        step(&mut [load(&file, ONE_LAYER, &options())], &rows).chunks(model.vocabulary).enumerate()
+    {
+        let (temperature, min_p) = ([1.0, 0.3, 0.0, 1e-3][index % 4], [0.0, 0.2, 0.0][index % 3]);
+        let (sampling, random_key) = (
+            &Sampling { temperature, min_p, ..Sampling::default() },
+            RandomKey { seed: 1, choice: 0, index: index as u32 },
+        );
+        let context = SamplingContext {
+            sampling,
+            distinct: &Default::default(),
+            masked: &[],
+            allowed: None,
+            random_key,
+        };
+        let is_chosen = index % 5 < 4;
+        draws.push(is_chosen.then_some(TokenDraw { uniform: random_key.uniform(), temperature, min_p }));
+        tokens.push(is_chosen.then(|| Sampler::default().sample(row, &context).unwrap().token));
+        logits.extend(row.iter().filter(|_| !is_chosen));
+    }
+    let [mut model] = on(api, &file);
+    model.begin(&Batch { rows: &rows, tables: &[&[PageId(0), PageId(1)]] }, &draws, &mut output).unwrap();
+    model.finish(&mut output).unwrap();
+    output.tokens == tokens && bits(&output.logits) == bits(&logits)
+}
+
+#[test]
+fn the_board_chooses_the_tokens_of_the_sampler() {
+    for api in devices(1) {
+        assert!(chooses_as_the_cpu(api, &SyntheticModel { vocabulary: 70_003, ..small() }, 64), "{api:?}");
+    }
+}
+
+#[test]
+fn each_omitted_barrier_changes_the_results() {
+    let model = SyntheticModel { inner: 6176, vocabulary: 20_000, ..small() };
+    assert_eq!(Emulation::barriers(), 9);
+    for is_amd in [false, true] {
+        for omitted_barrier in (0..Emulation::barriers()).map(Some).chain([None]) {
+            let is_exact = |seed| {
+                chooses_as_the_cpu(
+                    ComputeApi::Emulated(Emulation { is_amd, seed, omitted_barrier }),
+                    &model,
+                    5,
+                )
+            };
+            assert_eq!((0..4).all(is_exact), omitted_barrier.is_none(), "{omitted_barrier:?}, AMD: {is_amd}");
+        }
+    }
+}

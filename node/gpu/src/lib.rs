@@ -1,0 +1,81 @@
+//! Devices that run the kernels in `kernels/`: a board through its vendor's driver, or an emulated one on the CPU.
+//!
+//! ```text
+//! api       the functions of CUDA, HIP or the emulator, found at run time
+//! driver    a device that calls them in this process
+//! process   a device in a process of its own, since a driver call may never return
+//! ```
+//! The engine decides which kernels run with which arguments. As with any driver, nothing checks the addresses in them.
+
+mod api;
+mod driver;
+mod process;
+
+pub use api::{ComputeApi, Emulation};
+pub use driver::DriverDevice;
+pub use process::{DeviceProcess, serve_device};
+use serde::{Deserialize, Serialize};
+
+/// An address in a device's memory; 0 for none.
+pub type DeviceAddress = u64;
+
+/// One run of a kernel.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KernelLaunch {
+    /// The kernel's name.
+    pub kernel: String,
+    /// The number of blocks in each dimension.
+    pub grid: [u32; 3],
+    /// The threads of a block.
+    pub threads: u32,
+    /// The fields of the kernel's structure, in order.
+    pub arguments: Vec<u64>,
+}
+
+/// A device cannot be used any more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum GpuError {
+    /// The driver's library or one of its functions is missing.
+    #[error("the GPU's driver cannot be loaded ({0}): install NVIDIA's from version 525, or ROCm 6 or 7")]
+    NoDriver(String),
+    /// The driver accepts none of the generated code.
+    #[error(
+        "there are no kernels for {0}: use NVIDIA's boards from Ampere on, AMD's MI300, or an attached engine"
+    )]
+    NoKernels(String),
+    /// The memory does not suffice.
+    #[error(
+        "the board's memory is full: use a smaller model or a shorter context, or lower the node's `memory`"
+    )]
+    OutOfMemory,
+    /// A function of the driver has returned this code.
+    #[error("{0} failed with error {1}: see the kernel's log for a fault of the board")]
+    Call(String, i32),
+    /// The device's process has ended or does not answer.
+    #[error("the board's process {0}")]
+    Process(String),
+    /// A graph or a download does not exist.
+    #[error("the engine asked the device for something that it has not begun; report this")]
+    NotBegun,
+}
+
+/// A device with one queue: copies and graphs take effect in the order of the calls. A failure may show only in a later call.
+pub trait ComputeDevice: Send {
+    /// Returns memory with undefined content, which lasts as long as the device.
+    fn allocate(&mut self, bytes: usize) -> Result<DeviceAddress, GpuError>;
+
+    /// Queues a copy to the device.
+    fn upload(&mut self, to: DeviceAddress, bytes: &[u8]) -> Result<(), GpuError>;
+
+    /// Stores kernels as the graph with this number, in place of any other.
+    fn record(&mut self, graph: usize, kernels: Vec<KernelLaunch>) -> Result<(), GpuError>;
+
+    /// Queues the kernels of a graph.
+    fn launch(&mut self, graph: usize) -> Result<(), GpuError>;
+
+    /// Queues a copy of some pieces of memory, each with its length, and an event after it.
+    fn download(&mut self, pieces: Vec<(DeviceAddress, usize)>) -> Result<(), GpuError>;
+
+    /// Waits for the event of the oldest download, and returns its bytes.
+    fn receive(&mut self) -> Result<Vec<u8>, GpuError>;
+}

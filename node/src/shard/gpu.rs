@@ -1,0 +1,107 @@
+//! Loads the layers of the built-in engine onto boards, each through a process of its own.
+
+use std::process::Command;
+
+use helixflow_engine::EngineOptions;
+use helixflow_engine::compute::gpu::{GpuModel, measure_weight_rate};
+use helixflow_engine::compute::{Limits, LoadError, LocalLayers, OutputLayer, Pipeline};
+use helixflow_engine::gguf::GgufFile;
+use helixflow_gpu::{ComputeApi, DeviceProcess, Emulation, GpuError};
+use helixflow_model::{Bytes, DeviceKind, LayerRange};
+
+use super::backend::STALL_LIMIT;
+use crate::config::Processor;
+use crate::device::{DeviceAllocation, DriverProgram};
+
+/// The arguments with which this binary serves a device.
+const PROCESS_ARGUMENTS: [&str; 2] = ["node", "run-device"];
+
+/// How much a device gets to do at a time.
+#[derive(Clone, Copy)]
+struct Sizes {
+    rows: usize,
+    sequences: usize,
+    measured_rows: usize,
+}
+
+/// The measured matrix has 272 MiB, more than a board's caches.
+const ON_A_BOARD: Sizes = Sizes { rows: 256, sequences: 128, measured_rows: 65_536 };
+/// Emulation is so slow that larger batches of the default model would count as a stall.
+const EMULATED: Sizes = Sizes { rows: 16, sequences: 8, measured_rows: 64 };
+
+/// The devices of one shard.
+#[derive(Clone)]
+pub(crate) struct ShardDevices {
+    api: ComputeApi,
+    sizes: Sizes,
+    /// For each, the environment variable that hides all other boards.
+    visible: Vec<Option<(String, String)>>,
+}
+
+impl ShardDevices {
+    /// Returns a device for each of the boards; `None` if the CPU computes.
+    pub(crate) fn of(
+        processor: Processor,
+        boards: Option<&DeviceAllocation>,
+    ) -> Result<Option<Self>, GpuError> {
+        let visible = boards.map_or_else(|| vec![None], DeviceAllocation::each_visible_device);
+        let named = boards.filter(|_| visible.iter().all(Option::is_some));
+        let (api, sizes) = match (processor, named.map(|boards| boards.traits().kind)) {
+            (Processor::Cpu, _) => return Ok(None),
+            (Processor::Emulated, _) => (ComputeApi::Emulated(Emulation::default()), EMULATED),
+            (Processor::Gpu, Some(DeviceKind::Nvidia)) => (ComputeApi::Cuda, ON_A_BOARD),
+            (Processor::Gpu, Some(DeviceKind::Amd)) => (ComputeApi::Hip, ON_A_BOARD),
+            (Processor::Gpu, _) => {
+                return Err(GpuError::NoDriver("no board with a unique id was found".to_owned()));
+            }
+        };
+        Ok(Some(Self { api, sizes, visible }))
+    }
+
+    fn start(&self, board: usize) -> Result<DeviceProcess, GpuError> {
+        let program = DriverProgram::this_binary(&PROCESS_ARGUMENTS)?;
+        let mut command = Command::new(program.path);
+        command.args(program.arguments).envs(self.visible.get(board).cloned().flatten());
+        DeviceProcess::start(command, self.api, STALL_LIMIT)
+    }
+
+    /// Returns the weights that the first one multiplies in a second.
+    pub(crate) fn measure(&self) -> Result<Bytes, GpuError> {
+        measure_weight_rate(&mut self.start(0)?, self.sizes.measured_rows)
+    }
+
+    pub(super) fn engine_options(&self) -> EngineOptions {
+        let (Sizes { rows, sequences, .. }, usual) = (self.sizes, EngineOptions::default());
+        EngineOptions { sequences, prefill_rows: rows, queue: usual.queue.max(2 * sequences), ..usual }
+    }
+
+    /// Loads an equal share of the layers onto each. `limits` are those that all shards of a split replica have.
+    pub(super) fn load(
+        &self,
+        file: &GgufFile,
+        (layers, output): (LayerRange, OutputLayer),
+        mut limits: Limits,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Box<dyn LocalLayers>, LoadError> {
+        if output == OutputLayer::WithLastLayer {
+            (limits.rows, limits.logit_rows) = (self.sizes.rows, self.sizes.sequences);
+        }
+        let boards = layers.count().min(self.visible.len() as u32);
+        let cut = |board: u32| layers.first + layers.count() * board / boards;
+        let mut ranges: Vec<Box<dyn LocalLayers>> = Vec::new();
+        for board in 0..boards {
+            let output =
+                if board > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
+            let (device, own) = (
+                Box::new(self.start(board as usize)?),
+                LayerRange { first: cut(board), end: cut(board + 1) },
+            );
+            ranges.push(Box::new(GpuModel::load(device, file, (own, output), limits, progress)?));
+        }
+        Pipeline::join(ranges).ok_or(LoadError::Option {
+            option: "layers",
+            value: 0,
+            expected: "use at least 1",
+        })
+    }
+}
