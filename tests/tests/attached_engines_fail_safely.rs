@@ -251,7 +251,7 @@ async fn requests_prefer_the_engine_that_is_measured_to_be_faster() -> Result<()
         let (client, request, (progress, mut seen)) =
             (fleet.client()?, of_length(8000), tokio::sync::watch::channel((0, 0)));
         let tell = move |answer: &Answer, replica| {
-            progress.send_modify(|latest| *latest = (answer.token_count(), replica))
+            progress.send_modify(|latest| *latest = (answer.token_count(), replica));
         };
         streams.spawn(async move { Answer::read(&client, request, tell).await });
         replicas.push(seen.wait_for(|(tokens, _)| *tokens >= measured_after).await?.1);

@@ -219,7 +219,7 @@ mod tests {
         assert!(next(&load(0, 2)) < next(&load(1, 2)));
         let slow = estimate(&load(0, 2), 2 * PERMILLE);
         assert_eq!(slow.completion(InFlight::default()).as_micros(), next(&load(0, 2)).as_micros() * 2);
-        assert_eq!(slow.saved(1000).as_micros(), estimate(&load(0, 2), PERMILLE).saved(1000).as_micros() * 2);
+        assert_eq!(slow.saved(1024).as_micros(), estimate(&load(0, 2), PERMILLE).saved(1024).as_micros() * 2);
     }
 
     #[test]

@@ -196,7 +196,8 @@ proptest! {
         for (block, values) in row.blocks.iter().zip(values.chunks_exact(BLOCK)) {
             let scale = f64::from(block.scale);
             prop_assert!(block.quants.iter().all(|&quant| quant != i8::MIN));
-            prop_assert_eq!(scale.is_nan(), values.iter().any(|value| !value.is_finite()));
+            prop_assert_eq!(scale.is_nan(), !values.iter().all(|value| value.abs() < 2_f32.powi(100)));
+            prop_assert!(scale.is_nan() || f64::from(block.scale * 12_582_912.0) == scale * 12_582_912.0);
             for (&quant, &value) in block.quants.iter().zip(values) {
                 let error = (f64::from(quant) * scale - f64::from(value)).abs();
                 prop_assert!(scale.is_nan() || error <= 0.501 * scale || value.abs() < 1e-35);

@@ -89,7 +89,32 @@ fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
             let (model, vocabulary) = (&mut on(api, &file), small().vocabulary);
             assert!(bits(&in_chunks(model, &tokens, 127)) == expected, "{window:?} on {api:?}");
             assert!(expected.ends_with(&bits(&last_of_prompt(model, &tokens, 103))), "{window:?} on {api:?}");
+            // With room for so few rows, attention is computed in parts.
+            let limits = Limits { rows: 8, ..options().limits() };
+            let model = &mut [load_range(api, &file, (ONE_LAYER, OutputLayer::WithLastLayer), limits)];
             assert!(expected.starts_with(&bits(&in_mixed_batches(model, &tokens[..24], vocabulary))));
+        }
+    }
+}
+
+#[test]
+fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
+    let (file, tokens) =
+        (SyntheticModel { heads: 4, kv_heads: 1, head_size: 8, ..small() }.file(), tokens(300));
+    let (cpu, gpu) = (&mut [load(&file, ONE_LAYER, &options())], &mut on(devices(1)[0], &file));
+    assert_eq!(last_of_prompt(cpu, &tokens, 100), last_of_prompt(gpu, &tokens, 100));
+    let counts = [0, 1, 2, 3, 5, 9, 17, 33];
+    for (end, distance) in [(70, 1), (70, 2), (300, 1), (300, 2), (70, 1)] {
+        for (count, with_logits) in counts
+            .into_iter()
+            .flat_map(|all| counts.map(|some| (all, some)))
+            .filter(|(all, some)| some <= all)
+        {
+            let positions = (end - count * distance..end).step_by(distance).enumerate();
+            let rows: Vec<_> = positions
+                .map(|(index, at)| BatchRow { logits: index < with_logits, ..row(0, at, tokens[at]) })
+                .collect();
+            assert_eq!(bits(&step(gpu, &rows)), bits(&step(cpu, &rows)));
         }
     }
 }
