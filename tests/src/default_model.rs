@@ -9,7 +9,7 @@ use helixflow_text::{EncodeOptions, TokenType, Tokenizer, Vocabulary};
 
 use crate::{full_counts, model_file, workspace_root};
 
-/// The tokens of each text that `make test` uses: together the texts give more than the 600 that the sign test needs.
+/// The tokens of each text that `make test` uses where a sample is enough.
 const SAMPLE: usize = 160;
 
 /// A text in the default model's tokens.
@@ -75,6 +75,18 @@ pub fn decode(tokenizer: &Tokenizer, ids: &[TokenId]) -> Result<String> {
 /// # Errors
 /// When a file cannot be read or tokenized.
 pub fn texts(tokenizer: &Tokenizer) -> Result<Vec<Text>> {
+    let mut texts = full_texts(tokenizer)?;
+    if !full_counts() {
+        texts.iter_mut().for_each(|text| text.tokens.truncate(SAMPLE));
+    }
+    Ok(texts)
+}
+
+/// Returns every text of `data/texts` in full.
+///
+/// # Errors
+/// When a file cannot be read or tokenized.
+pub fn full_texts(tokenizer: &Tokenizer) -> Result<Vec<Text>> {
     let folder = workspace_root().join("tests/data/texts");
     let mut texts = Vec::new();
     for entry in std::fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))? {
@@ -91,9 +103,6 @@ pub fn texts(tokenizer: &Tokenizer) -> Result<Vec<Text>> {
 fn text(path: &Path, tokenizer: &Tokenizer) -> Result<Text> {
     let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let mut tokens = tokenizer.encode(&text, EncodeOptions::PROMPT, &|_| true)?;
-    if !full_counts() {
-        tokens.truncate(SAMPLE);
-    }
+    let tokens = tokenizer.encode(&text, EncodeOptions::PROMPT, &|_| true)?;
     Ok(Text { name, tokens })
 }

@@ -2,7 +2,7 @@
 //! activations, and the likeliest token agrees with f32 as often as llama.cpp's, which quantizes activations as well.
 //!
 //! The test prints every position at which the engine predicts another token than f32, with f32's margin: there, two
-//! tokens should be nearly equal. `make verify-engine` uses the full texts.
+//! tokens should be nearly equal. It uses the full texts: on a sample, a few such ties decide.
 #![expect(
     clippy::expect_used,
     clippy::print_stdout,
@@ -17,11 +17,11 @@ use helixflow_tests::agreement::{Prediction, perplexity, prediction, sign_test};
 use helixflow_tests::default_model::{self, Text};
 use helixflow_tests::llamacpp::{self, Job};
 use helixflow_tests::reference::{self, Plain};
-use helixflow_tests::{full_counts, model_file, teacher_forced};
+use helixflow_tests::{model_file, teacher_forced};
 use helixflow_text::Tokenizer;
 
 /// The minimum number of positions of the comparison with llama.cpp.
-const POSITIONS: usize = 600;
+const POSITIONS: usize = 2000;
 /// The maximum relative deviation of the perplexity, of each full text and of all texts together.
 const PERPLEXITY: f64 = 0.01;
 /// Below this probability the engine counts as significantly worse than llama.cpp.
@@ -117,7 +117,7 @@ impl Tally {
 fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()> {
     let (file, path) = (default_model::open()?, model_file()?);
     let tokenizer = Tokenizer::new(&default_model::vocabulary(file.metadata())?)?;
-    let texts = default_model::texts(&tokenizer)?;
+    let texts = default_model::full_texts(&tokenizer)?;
     let sequences = texts.iter().map(|text| text.tokens.as_slice()).collect();
     let theirs = llamacpp::predict(&[Job { model: &path, sequences, logits: false }])?.remove(0).top1;
     let mut tally = Tally::default();
@@ -132,8 +132,7 @@ fn perplexity_equals_f32_and_predictions_are_as_good_as_llamacpps() -> Result<()
     println!("against llama.cpp: better at {better}, worse at {worse}, p = {chance:.3}");
     assert!(positions >= POSITIONS, "only {positions} positions");
     assert!(deviation.abs() <= PERPLEXITY, "perplexity deviates by {deviation:+.4}");
-    // For single texts only the full length counts: on a sample, one standard error is more than half a percent.
-    assert!(largest_deviation <= PERPLEXITY || !full_counts(), "a text deviates by {largest_deviation:.4}");
+    assert!(largest_deviation <= PERPLEXITY, "a text deviates by {largest_deviation:.4}");
     assert!(chance > SIGNIFICANCE, "worse than llama.cpp at {worse}, better at {better}: p = {chance:.4}");
     Ok(())
 }
