@@ -53,6 +53,10 @@ refuse "$amd" "atomics" '_atomic_|ds_add' 'global_atomic_add_f32'
 refuse "$amd" "spills" '(spill_count|private_segment_fixed_size): +[1-9]' '.vgpr_spill_count: 4'
 # An exact division begins with an approximate reciprocal.
 [ "$(grep -c v_rcp_f32 "$amd")" = "$(grep -c v_div_fixup_f32 "$amd")" ] || { echo "gfx942.s has approximate divisions"; exit 1; }
+# An exact square root begins with an approximate one, and soon tries the float below that.
+awk '/v_sqrt_f/ { bare[at = NR] = $0; root = $2 } NR < at + 10 && /v_add_u32/ && $3 == "-1," && $4 "," == root { delete bare[at] }
+     END { for (at in bare) print bare[at] }' "$amd" >"$amd.roots"
+refuse "$amd.roots" "approximate square roots" 'v_sqrt_f' 'v_sqrt_f32_e32 v2, v0'
 clang --target=amdgcn-amd-amdhsa -mcpu=gfx942 -c "$amd" -o "$work/gfx942.o"
 ld.lld --shared "$work/gfx942.o" -o "$out/gfx942.hsaco"
 chmod -x "$out/gfx942.hsaco"
