@@ -190,7 +190,9 @@ impl Scheduler {
     ///
     /// The rows count as computed from now on: whatever reads their pages is in a later batch, or in this one.
     fn begin(&mut self, compute: &mut dyn Compute) -> Result<bool, StepError> {
-        let share = self.running.len().div_ceil(compute.depth().max(1)).max(compute.overlap_rows());
+        // Only as many shares as can each begin beside another: a smaller remainder would never get its turn.
+        let shares = (self.running.len() / compute.overlap_rows().max(1)).min(compute.depth());
+        let share = self.running.len().div_ceil(shares.max(1));
         let pending = self.running.iter().map(|(&key, running)| (key, running.pending()));
         let pending: Vec<(SequenceKey, usize)> = pending.filter(|(_, rows)| *rows > 0).take(share).collect();
         let spans = plan(&pending, self.budget);

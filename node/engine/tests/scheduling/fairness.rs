@@ -6,6 +6,7 @@ use helixflow_engine::schedule::{Budget, Request, RequestNumber};
 use helixflow_model::TokenId;
 
 use crate::test_scheduler::{AMPLE_LIMITS, TestScheduler, prompt, request, warm};
+use crate::toy_model::PipelinedModel;
 
 #[test]
 fn a_running_stream_gets_a_token_in_every_step_of_a_long_prefill() {
@@ -19,6 +20,25 @@ fn a_running_stream_gets_a_token_in_every_step_of_a_long_prefill() {
         assert!(stepped.rows <= 1 + 8, "a step of {} rows keeps the stream waiting", stepped.rows);
     }
     assert_eq!(test_scheduler.load().prefill_backlog, 0);
+}
+
+#[test]
+fn every_sequence_advances_when_a_second_batch_needs_many_rows() {
+    let limits = Limits { rows: 256, logit_rows: 128, pages: 128 };
+    for sequences in [1, 64, 65, 100, 127, 128] {
+        let model = Box::new(PipelinedModel::new(limits, 2).overlapping_from(64));
+        let mut test_scheduler = TestScheduler::on(model, Budget::new(limits, 128, 256));
+        for family in 0..sequences {
+            test_scheduler.submit(request(prompt(family, 1), warm(20)));
+        }
+        for _ in 0..10 {
+            test_scheduler.step();
+        }
+        for (number, events) in &test_scheduler.events {
+            let tokens = events.tokens.get(&0).map_or(0, Vec::len);
+            assert!(tokens >= 5, "{number:?} of {sequences} has {tokens} tokens after ten steps");
+        }
+    }
 }
 
 #[test]

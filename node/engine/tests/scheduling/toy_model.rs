@@ -145,12 +145,17 @@ impl Compute for ToyModel {
 pub(crate) struct PipelinedModel {
     model: ToyModel,
     depth: usize,
+    overlap_rows: usize,
     under_way: VecDeque<Output>,
 }
 
 impl PipelinedModel {
     pub(crate) fn new(limits: Limits, depth: usize) -> Self {
-        Self { model: ToyModel::new(limits), depth, under_way: VecDeque::new() }
+        Self { model: ToyModel::new(limits), depth, overlap_rows: 1, under_way: VecDeque::new() }
+    }
+
+    pub(crate) fn overlapping_from(self, overlap_rows: usize) -> Self {
+        Self { overlap_rows, ..self }
     }
 }
 
@@ -169,6 +174,10 @@ impl Compute for PipelinedModel {
 
     fn depth(&self) -> usize {
         self.depth
+    }
+
+    fn overlap_rows(&self) -> usize {
+        self.overlap_rows
     }
 
     fn begin(
