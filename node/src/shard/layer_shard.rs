@@ -103,7 +103,7 @@ impl LayerShard {
 
     pub(super) fn check(&self) -> Result<(), ShardError> {
         if self.worker.has_failed() {
-            return Err(ShardError::transient("the thread that computes the layers has failed"));
+            return Err(ShardError::transient("the thread or the board that computes the layers has failed"));
         }
         Ok(())
     }

@@ -49,7 +49,7 @@ impl LayerWorker {
         self.limits
     }
 
-    /// Returns whether the thread has ended, which only a panic does.
+    /// Returns whether the thread has ended: by a panic, or because the layers must be loaded again.
     pub fn has_failed(&self) -> bool {
         self.thread.is_finished()
     }
@@ -77,6 +77,10 @@ fn run(mut compute: Box<dyn Compute>, mut pace: Box<dyn Throttle>, batches: &Rec
             #[expect(clippy::disallowed_methods, reason = "engine threads are not simulated")]
             sleep(next.saturating_duration_since(now()));
         }
+        let is_lost = matches!(result, Err(ComputeError::Lost | ComputeError::Gpu(_)));
         answer(result.map(|()| output.hidden));
+        if is_lost {
+            return;
+        }
     }
 }

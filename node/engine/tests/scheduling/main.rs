@@ -9,6 +9,7 @@
 mod endings;
 mod exactness;
 mod fairness;
+mod layer_worker;
 mod memory;
 mod oracle;
 mod random_load;
