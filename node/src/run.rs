@@ -84,7 +84,7 @@ async fn run_until(
         weight_rate: measure_weight_rate(&config, &boards).await?,
         boards: boards.all.iter().map(|board| traits(board.info(), &config.engines)).collect(),
     };
-    tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, "listening");
+    tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
     let mut actors = NodeActors::start(node_plan(&config, &env, identity, &boards)).await?;
     let stop = CancellationToken::new();
     let mut servers = JoinSet::new();

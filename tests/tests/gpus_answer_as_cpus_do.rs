@@ -1,9 +1,12 @@
 //! Whole models give the same answers on a GPU as on the CPU, so streams move between them; and a board's process may fail in any way.
+//! A node that cannot compute on its GPUs refuses to start.
 //!
 //! `make verify-gpu` uses longer answers and a K-quantized model, and a board in place of the emulated device if it is given one.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
 use std::process::Command;
 use std::time::Duration;
 
@@ -22,10 +25,13 @@ use helixflow_model::{Architecture, Sampling, TokenId};
 use helixflow_proto::v1;
 use helixflow_tests::answers::run_requests;
 use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
+use helixflow_tests::nvml_stub::nvml_stub;
+use helixflow_tests::program::TestProcess;
 use helixflow_tests::stream::Answer;
 use helixflow_tests::synthetic::{RopeVariant, Synthetic};
 use helixflow_tests::{binary, default_model, full_counts};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 
 fn api(seed: u64) -> Result<ComputeApi> {
     let emulated = ComputeApi::Emulated(Emulation { is_amd: seed % 2 == 1, seed, omitted_barrier: None });
@@ -117,7 +123,7 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
 }
 
 #[test]
-fn a_process_that_fails_or_hangs_gives_an_error() -> Result<()> {
+fn a_process_that_fails_or_hangs_gives_an_error_from_then_on() -> Result<()> {
     let mut process = start_process(api(0)?)?;
     assert_eq!(process.allocate(1 << 60), Err(GpuError::OutOfMemory));
     process.launch(7)?;
@@ -126,9 +132,74 @@ fn a_process_that_fails_or_hangs_gives_an_error() -> Result<()> {
     let (file, mut command) = (tempfile::NamedTempFile::new()?, Command::new("sh"));
     command.args(["-c", r#"printf $$ >"$1"; exec "$0" node run-device"#]).arg(binary()?).arg(file.path());
     let mut process = DeviceProcess::start(command, api(0)?, Duration::from_millis(200))?;
-    signal(fs::read_to_string(&file)?.parse()?, Signal::STOP)?;
+    let pid = fs::read_to_string(&file)?.parse()?;
+    signal(pid, Signal::STOP)?;
     let error = (0..1000).find_map(|_| process.allocate(1).err()).context("an error")?;
     assert!(error.to_string().contains("does not answer"), "{error}");
+    signal(pid, Signal::CONT)?;
+    assert_eq!(process.allocate(1), Err(error.clone()), "the late answer belongs to an earlier call");
+    assert_eq!(process.launch(0), Err(error));
+    Ok(())
+}
+
+/// Starts a node that computes on the GPUs of this script for the stub, which also takes the place of CUDA's driver. Returns its output
+/// until it listens or ends, and whether it has ended with an error.
+async fn start_node(script: &Value) -> Result<(String, bool)> {
+    let (folder, stub) = (tempfile::tempdir()?, nvml_stub()?);
+    let path = |name| folder.path().join(name);
+    // It never answers.
+    let coordinator = Env::real().network.bind(([127, 0, 0, 1], 0).into()).await?;
+    let config = format!(
+        "cluster = 'c'\nregion = 'r'\ncoordinators = ['{}']\ndata_dir = {:?}\nprocessor = 'gpu'\n\
+         grpc.listen = '127.0.0.1:0'\nhttp.listen = '127.0.0.1:0'\n",
+        coordinator.local_addr(),
+        folder.path()
+    );
+    fs::write(path("node.toml"), config)?;
+    fs::write(path("nvml.json"), script.to_string())?;
+    symlink(&stub, path("libcuda.so.1"))?;
+    let (output, writer) = std::io::pipe()?;
+    let mut node = TestProcess::start(
+        Command::new(binary()?)
+            .args(["node", "run", "--config"])
+            .arg(path("node.toml"))
+            .env("HELIXFLOW_NVML_LIBRARY", stub)
+            .env("HELIXFLOW_NVML_STUB", path("nvml.json"))
+            .env("HELIXFLOW_SYSFS", "/nowhere")
+            .env("HELIXFLOW_LOG", "info")
+            .env("LD_LIBRARY_PATH", folder.path())
+            .stdout(writer.try_clone()?)
+            .stderr(writer),
+    )?;
+    let (mut output, mut text) = (BufReader::new(output), String::new());
+    while output.read_line(&mut text)? > 0 {
+        if text.contains("listening") {
+            return Ok((text, false));
+        }
+    }
+    Ok((text, !node.0.wait()?.success()))
+}
+
+#[tokio::test]
+async fn a_node_without_a_board_a_driver_or_kernels_refuses_to_start_and_names_the_next_step() -> Result<()> {
+    let failing = |call: &str, code: u32| json!({"boards": [{"uuid": "GPU-0"}], "errors": {call: code}});
+    for (script, texts) in [
+        (json!({"boards": []}), ["no GPU was found", "install"]),
+        (failing("cuInit", 803), ["cuInit failed with error 803", "reboot if the driver was upgraded"]),
+        (failing("cuModuleLoadData", 209), ["errors [209, 209, 209]", "from Ampere on"]),
+    ] {
+        let (output, has_refused) = start_node(&script).await?;
+        assert!(has_refused && texts.iter().all(|text| output.contains(text)), "{script}: {output}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_node_offers_nine_tenths_of_its_boards_memory_also_if_the_first_is_faulty() -> Result<()> {
+    let boards = ["GPU-0", "GPU-1"].map(|uuid| json!({"uuid": uuid, "total": 40_000_000_000_u64}));
+    let (output, has_refused) =
+        start_node(&json!({"boards": boards, "errors": {"cuDevicePrimaryCtxRetain": 214}})).await?;
+    assert!(!has_refused && output.contains("error 214") && output.contains("72000000000"), "{output}");
     Ok(())
 }
 
@@ -160,8 +231,10 @@ fn start_mixed_cluster() -> Result<TestCluster> {
         "2048",
         "--model",
     ];
+    // Real boards would take the place of the simulated ones.
+    let hidden = [("HELIXFLOW_NVML_LIBRARY", "/nowhere/libnvidia-ml.so.1"), ("HELIXFLOW_SYSFS", "/nowhere")];
     let cluster =
-        TestCluster::start_in(data_dir, &[&options[..], &[&model.to_string_lossy()]].concat(), &[])?;
+        TestCluster::start_in(data_dir, &[&options[..], &[&model.to_string_lossy()]].concat(), &hidden)?;
     for (node, old, new) in [("node-1", "\"emulated\"", "\"cpu\""), ("node-2", "boards = 1", "boards = 2")] {
         let file = cluster.data_dir().join(node).join("config.toml");
         let config = fs::read_to_string(&file)?;

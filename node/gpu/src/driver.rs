@@ -53,6 +53,19 @@ fn output<T: Default>(call: impl FnOnce(*mut T) -> Result<(), GpuError>) -> Resu
     call(&raw mut value).map(|()| value)
 }
 
+/// Returns the first module that the driver does not refuse.
+fn first_module(
+    attempts: impl Iterator<Item = Result<Handle, GpuError>>,
+    description: &str,
+) -> Result<Handle, GpuError> {
+    let mut codes = Vec::new();
+    for attempt in attempts {
+        let Err(GpuError::Call(_, code)) = attempt else { return attempt };
+        codes.push(code);
+    }
+    Err(GpuError::NoKernels(description.to_owned(), codes))
+}
+
 impl DriverDevice {
     /// Loads the driver and the kernels.
     pub fn open(wanted: ComputeApi) -> Result<Self, GpuError> {
@@ -60,16 +73,18 @@ impl DriverDevice {
         let (images, mut name) = (wanted.images(), [0_u8; 256]);
         // SAFETY: each call gets the objects that those before it have created, and buffers of the lengths that it is told.
         unsafe {
-            api.initialize(0)?;
-            let device = output(|device| api.device(device, 0))?;
+            let device = api.initialize(0).and_then(|()| output(|device| api.device(device, 0)));
+            let device = device.map_err(|error| match error {
+                GpuError::Call(function, code) => GpuError::DriverStart(function, code),
+                other => other,
+            })?;
             api.name(name.as_mut_ptr().cast(), name.len() as c_int, device)?;
             let name = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
             let description = format!("{name}, driver {}", output(|version| api.version(version))?);
             let context = output(|context| api.retain_context(context, device))?;
             api.set_context(context)?;
             let load = |image: &Vec<u64>| output(|module| api.load_module(module, image.as_ptr()));
-            let module = images.iter().map(load).find(|loaded| !matches!(loaded, Err(GpuError::Call(..))));
-            let module = module.ok_or_else(|| GpuError::NoKernels(description.clone()))??;
+            let module = first_module(images.iter().map(load), &description)?;
             let stream = output(|stream| api.create_stream(stream, NON_BLOCKING))?;
             let (memory, graphs, uploads, downloads, received) = Default::default();
             Ok(Self {

@@ -38,18 +38,35 @@ pub enum GpuError {
     /// The driver's library or one of its functions is missing.
     #[error("the GPU's driver cannot be loaded ({0}): install NVIDIA's from version 525, or ROCm 6 or 7")]
     NoDriver(String),
-    /// The driver accepts none of the generated code.
+    /// The library is there, but this function has returned this code before a board was opened.
     #[error(
-        "there are no kernels for {0}: use NVIDIA's boards from Ampere on, AMD's MI300, or an attached engine"
+        "the GPU's driver does not start ({0} failed with error {1}): let this user open /dev/nvidia* or /dev/kfd, reboot if \
+         the driver was upgraded, and see dmesg"
     )]
-    NoKernels(String),
+    DriverStart(String, i32),
+    /// The machine has no real board.
+    #[error(
+        "no GPU was found: see the node's log, and install NVIDIA's driver from version 525, or ROCm 6 or 7"
+    )]
+    NoBoard,
+    /// One of AMD's boards cannot be given to a process.
+    #[error(
+        "an AMD board has no unique id, by which ROCm would select it: check its file unique_id in sysfs, or use an attached engine"
+    )]
+    NoUniqueId,
+    /// The driver accepts none of the generated code, and has returned these codes for it.
+    #[error(
+        "there are no kernels for {0} (loading them failed with errors {1:?}): use NVIDIA's boards from Ampere on, AMD's MI300, \
+         or an attached engine"
+    )]
+    NoKernels(String, Vec<i32>),
     /// The memory does not suffice.
     #[error(
         "the board's memory is full: use a smaller model or a shorter context, or lower the node's `memory`"
     )]
     OutOfMemory,
     /// A function of the driver has returned this code.
-    #[error("{0} failed with error {1}: see the kernel's log for a fault of the board")]
+    #[error("{0} failed with error {1}: see dmesg for a fault of the board")]
     Call(String, i32),
     /// The device's process has ended or does not answer.
     #[error("the board's process {0}")]

@@ -57,9 +57,7 @@ impl Socket {
 impl From<io::Error> for GpuError {
     fn from(error: io::Error) -> Self {
         Self::Process(match error.kind() {
-            ErrorKind::WouldBlock => {
-                "does not answer: see the kernel's log for a fault of the board".to_owned()
-            }
+            ErrorKind::WouldBlock => "does not answer: see dmesg for a fault of the board".to_owned(),
             ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
                 "has ended: see the node's log".to_owned()
             }
@@ -70,7 +68,8 @@ impl From<io::Error> for GpuError {
 
 /// The caller's side. Dropping it kills the process.
 pub struct DeviceProcess {
-    socket: Socket,
+    /// Or its first failure, after which a late answer would be taken for that of the next call.
+    socket: Result<Socket, GpuError>,
     child: Option<Child>,
 }
 
@@ -82,16 +81,25 @@ impl DeviceProcess {
         let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
         // The command holds the other end, which would hide the process's death.
         drop(command);
-        let mut process = Self { socket: Socket(BufReader::new(ours)), child: Some(child) };
-        process.socket.set_timeout(OPEN_TIMEOUT)?;
+        let mut process = Self { socket: Ok(Socket(BufReader::new(ours))), child: Some(child) };
+        process.with_socket(|socket| socket.set_timeout(OPEN_TIMEOUT))?;
         process.ask::<()>(&api)?;
-        process.socket.set_timeout(timeout)?;
+        process.with_socket(|socket| socket.set_timeout(timeout))?;
         Ok(process)
     }
 
+    fn with_socket<T>(&mut self, work: impl FnOnce(&mut Socket) -> io::Result<T>) -> Result<T, GpuError> {
+        let outcome = work(self.socket.as_mut().map_err(|error| error.clone())?);
+        outcome.map_err(GpuError::from).inspect_err(|error| self.socket = Err(error.clone()))
+    }
+
+    fn tell(&mut self, message: &impl Serialize) -> Result<(), GpuError> {
+        self.with_socket(|socket| socket.send(message))
+    }
+
     fn ask<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T, GpuError> {
-        self.socket.send(message)?;
-        self.socket.receive()?
+        self.tell(message)?;
+        self.with_socket(Socket::receive)?
     }
 }
 
@@ -110,19 +118,19 @@ impl ComputeDevice for DeviceProcess {
     }
 
     fn upload(&mut self, to: DeviceAddress, bytes: &[u8]) -> Result<(), GpuError> {
-        Ok(self.socket.send(&Call::Upload(to, Bytes::copy_from_slice(bytes)))?)
+        self.tell(&Call::Upload(to, Bytes::copy_from_slice(bytes)))
     }
 
     fn record(&mut self, graph: usize, kernels: Vec<KernelLaunch>) -> Result<(), GpuError> {
-        Ok(self.socket.send(&Call::Record(graph, kernels))?)
+        self.tell(&Call::Record(graph, kernels))
     }
 
     fn launch(&mut self, graph: usize) -> Result<(), GpuError> {
-        Ok(self.socket.send(&Call::Launch(graph))?)
+        self.tell(&Call::Launch(graph))
     }
 
     fn download(&mut self, pieces: Vec<(DeviceAddress, usize)>) -> Result<(), GpuError> {
-        Ok(self.socket.send(&Call::Download(pieces))?)
+        self.tell(&Call::Download(pieces))
     }
 
     fn receive(&mut self) -> Result<Vec<u8>, GpuError> {

@@ -45,24 +45,28 @@ impl ShardDevices {
         boards: Option<&DeviceAllocation>,
     ) -> Result<Option<Self>, GpuError> {
         let visible = boards.map_or_else(|| vec![None], DeviceAllocation::each_visible_device);
-        let named = boards.filter(|_| visible.iter().all(Option::is_some));
-        let (api, sizes) = match (processor, named.map(|boards| boards.traits().kind)) {
+        let (api, sizes) = match (processor, boards.map(|boards| boards.traits().kind)) {
             (Processor::Cpu, _) => return Ok(None),
             (Processor::Emulated, _) => (ComputeApi::Emulated(Emulation::default()), EMULATED),
             (Processor::Gpu, Some(DeviceKind::Nvidia)) => (ComputeApi::Cuda, ON_A_BOARD),
-            (Processor::Gpu, Some(DeviceKind::Amd)) => (ComputeApi::Hip, ON_A_BOARD),
-            (Processor::Gpu, _) => {
-                return Err(GpuError::NoDriver("no board with a unique id was found".to_owned()));
+            (Processor::Gpu, Some(DeviceKind::Amd)) if visible.contains(&None) => {
+                return Err(GpuError::NoUniqueId);
             }
+            (Processor::Gpu, Some(DeviceKind::Amd)) => (ComputeApi::Hip, ON_A_BOARD),
+            (Processor::Gpu, _) => return Err(GpuError::NoBoard),
         };
         Ok(Some(Self { api, sizes, visible }))
     }
 
-    fn start(&self, board: usize) -> Result<DeviceProcess, GpuError> {
+    fn command(&self, board: usize) -> Result<Command, GpuError> {
         let program = DriverProgram::this_binary(&PROCESS_ARGUMENTS)?;
         let mut command = Command::new(program.path);
         command.args(program.arguments).envs(self.visible.get(board).cloned().flatten());
-        DeviceProcess::start(command, self.api, STALL_LIMIT)
+        Ok(command)
+    }
+
+    fn start(&self, board: usize) -> Result<DeviceProcess, GpuError> {
+        DeviceProcess::start(self.command(board)?, self.api, STALL_LIMIT)
     }
 
     /// Returns the weights that the first one multiplies in a second.
@@ -103,5 +107,56 @@ impl ShardDevices {
             value: 0,
             expected: "use at least 1",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+
+    use helixflow_model::{BoardId, BoardTraits, Requirements};
+
+    use super::*;
+    use crate::device::DeviceAllocator;
+
+    fn on_gpus(kind: DeviceKind, ids: &[&str]) -> Result<Option<ShardDevices>, GpuError> {
+        let board = |id: &&str| {
+            (
+                BoardId::new(*id).expect("a valid name"),
+                BoardTraits { kind, features: Default::default() },
+                None,
+            )
+        };
+        let allocator = DeviceAllocator::new(ids.iter().map(board));
+        let boards = allocator.allocate(&Requirements::default(), ids.len(), Bytes(1), |_| true);
+        ShardDevices::of(Processor::Gpu, boards.as_ref())
+    }
+
+    #[test]
+    fn each_process_gets_the_interface_of_the_vendor_and_sees_only_its_board() {
+        for (kind, ids, api, variable) in [
+            (DeviceKind::Nvidia, ["GPU-a", "GPU-b"], ComputeApi::Cuda, "CUDA_VISIBLE_DEVICES"),
+            (DeviceKind::Amd, ["amd-a", "amd-b"], ComputeApi::Hip, "ROCR_VISIBLE_DEVICES"),
+        ] {
+            let devices = on_gpus(kind, &ids).expect("usable boards").expect("devices");
+            assert_eq!(devices.api, api);
+            for (board, name) in ["GPU-a", "GPU-b"].into_iter().enumerate() {
+                let command = devices.command(board).expect("this program");
+                assert_eq!(
+                    Vec::from_iter(command.get_envs()),
+                    [(OsStr::new(variable), Some(OsStr::new(name)))]
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_missing_board_and_a_missing_id_are_told_apart() {
+        assert_eq!(on_gpus(DeviceKind::Nvidia, &[]).err(), Some(GpuError::NoBoard));
+        assert_eq!(on_gpus(DeviceKind::Simulated, &["simulated-0"]).err(), Some(GpuError::NoBoard));
+        assert_eq!(
+            on_gpus(DeviceKind::Amd, &["amd-a", "amd-0000:03:00.0"]).err(),
+            Some(GpuError::NoUniqueId)
+        );
     }
 }

@@ -5,6 +5,7 @@
 //! beside it.
 #![expect(unsafe_code, reason = "a C library's interface: pointers that the caller owns")]
 
+mod cuda;
 mod events;
 mod identity;
 mod script;
