@@ -40,7 +40,7 @@ ARGS ?=
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help up install deb release build model tools openapi sdk sdk-version test verify-sdk verify-clients verify-engine verify-gemma verify-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
+.PHONY: help up install deb release build model tools openapi sdk sdk-version test verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
         verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit audit-tool clean
 
@@ -181,14 +181,25 @@ check-kernels: ## Check that those files are current, and say whether they have 
 
 # The name has no default, and must not come from the environment.
 DEVICE :=
-ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE)) cargo test --workspace --locked
+# Tests on a board run one at a time, since those of one program would share its context.
+ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE) RUST_TEST_THREADS=1) cargo test --workspace --locked
 GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
 
 verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a board
 	$(ON_DEVICE) --test computing gpu::
 	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test gpus_answer_as_cpus_do
 	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test gpus_answer_as_cpus_do real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
-	@echo "$(KERNELS_HASH) $(or $(DEVICE),emulated) $$(date -I) $$(sed -n 's/^device: //p' $(GPU_LOG))" | tee --append $(if $(DEVICE),$(RECEIPTS))
+	@echo "$(KERNELS_HASH) $(or $(DEVICE),emulated) $$(date -I) $$(sed -n 's/^device: //p' $(GPU_LOG))" | tee --append $(if $(filter cuda hip,$(DEVICE)),$(RECEIPTS))
+
+GGUF        :=
+LLAMA_BENCH := llama-batched-bench
+
+# The development profile optimises the engine.
+bench-gpu: ## Compare a board's speed with llama.cpp's: make bench-gpu DEVICE=cuda GGUF=model.gguf
+	@test -n "$(DEVICE)" || { echo "Name the device: DEVICE=cuda, hip, or emulated for a trial"; exit 1; }
+	cargo build --workspace --locked --example gpu_bench
+	python3 -B tests/scripts/bench_gpu.py --device $(DEVICE) --model "$(GGUF)" --ours $(CARGO_TARGET_DIR)/debug/examples/gpu_bench \
+	    --theirs "$(LLAMA_BENCH)" --kernels $(KERNELS_HASH) --receipts $(RECEIPTS) $(ARGS)
 
 # The simulation run: a seed, a scenario from simulation/world.rs, and a planted bug from simulation/planted/mod.rs or none.
 SEED      ?= 1
