@@ -2,27 +2,32 @@
 //!
 //! Coordinators are the product's, from Raft to the gateway; nodes are its actors, without boards and with a stand-in for the engine.
 //! Network, disks, clocks and random numbers are simulated, so a seed repeats its run. Runner, recorder and checks are those of
-//! [experiments](crate::experiment); in addition, every state that a coordinator publishes is checked.
+//! [experiments](crate::experiment); in addition, the replicated state is checked, and a panic fails its seed.
 //!
 //! ```text
 //! schedule   draws the experiment        machine   starts a process again whenever it ends
 //! cluster    the testbed                 crash     cuts a process off from its network and disk
 //! node       the actors of a node        states    checks the replicated state
+//! panics     notices them in any task
 //! ```
 
 mod cluster;
 mod crash;
 mod machine;
 mod node;
+mod panics;
 mod schedule;
 mod states;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use serde::Serialize;
 use tokio::runtime::{Builder, RngSeed};
+use tokio::time::timeout;
 
 use crate::experiment::{self, Experiment, Measure, RunResult};
 use crate::parallel::run_parallel;
@@ -51,6 +56,12 @@ enum PlantedBug {
     NoRestart,
     /// Nodes offer twice the memory that they have, for a model that needs it.
     OverstatedMemory,
+    /// A node that was cut off accepts no desired state again, and so keeps its removed replica.
+    IgnoredRemoval,
+    /// The tenant's regions are forgotten when a fault begins.
+    ForgottenRestriction,
+    /// The coordinator that is to be replaced is never removed.
+    StuckReplacement,
 }
 
 /// What has happened in all simulated hours. JSON keys are added, never renamed.
@@ -68,23 +79,37 @@ pub struct SimulationSummary {
     pub failures: BTreeMap<u64, BTreeMap<String, String>>,
 }
 
-/// Simulates a new cluster for each hour, with the seeds from `first_seed` on.
+/// Simulates a new cluster for each hour, with the seeds from `first_seed` on. `on_failure` gets a line for each failure as soon as its hour ends.
 pub fn simulate(
     first_seed: u64,
     hours: f64,
     on_progress: &mut dyn FnMut(ExperimentProgress),
+    on_failure: &mut dyn FnMut(String),
 ) -> SimulationSummary {
+    simulate_all(first_seed, hours, None, on_progress, on_failure)
+}
+
+fn simulate_all(
+    first_seed: u64,
+    hours: f64,
+    bug: Option<PlantedBug>,
+    on_progress: &mut dyn FnMut(ExperimentProgress),
+    on_failure: &mut dyn FnMut(String),
+) -> SimulationSummary {
+    let (failed, failure_lines) = channel();
     let runs: Vec<u64> = (0..hours.ceil() as u64).collect();
     let run = |hour: &u64| {
         let seed = first_seed.wrapping_add(*hour);
-        let outcome =
-            simulate_one(&schedule::draw(seed, (hours - *hour as f64).min(1.0) * 3600.0), seed, None);
-        let (result, states) = outcome.unwrap_or_else(|error| (RunResult::error(seed, error.to_string()), 0));
+        let experiment = schedule::draw(seed, (hours - *hour as f64).min(1.0) * 3600.0);
+        let (result, states) = simulate_one(&experiment, seed, bug);
+        // The receiver outlives all runs.
+        let _ = result.failure_lines().try_for_each(|line| failed.send(line));
         let RunResult { measures, failures, timeline, .. } = result;
         (seed, measures, failures, (timeline.seconds, timeline.faults.len(), states))
     };
     let (threads, mut done) = (std::thread::available_parallelism().map_or(1, usize::from), 0);
     let results = run_parallel(&runs, threads, run, &mut |_| {
+        failure_lines.try_iter().for_each(&mut *on_failure);
         done += 1;
         on_progress(ExperimentProgress { done, steps: runs.len(), activity: "simulating".to_owned() });
     });
@@ -102,19 +127,35 @@ pub fn simulate(
 }
 
 /// Returns the run with the number of checked states.
-fn simulate_one(
+fn simulate_one(experiment: &Experiment, seed: u64, bug: Option<PlantedBug>) -> (RunResult, usize) {
+    let mut runtime = Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+    let (outcome, panic) = panics::catch(|| {
+        let runtime = runtime.build().map_err(|error| ChaosError::Experiment(error.to_string()))?;
+        runtime.block_on(Box::pin(run_and_check(experiment, seed, bug)))
+    });
+    let (mut result, checked) = match outcome {
+        Some(Ok(run)) => run,
+        Some(Err(error)) => (RunResult::error(seed, error.to_string()), 0),
+        None => (RunResult::error(seed, "a panic has ended the run".to_owned()), 0),
+    };
+    result.failures.extend(panic.map(|panic| ("panic".to_owned(), panic)));
+    (result, checked)
+}
+
+async fn run_and_check(
     experiment: &Experiment,
     seed: u64,
     bug: Option<PlantedBug>,
 ) -> Result<(RunResult, usize), ChaosError> {
-    let mut runtime = Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
-    let runtime = runtime.build().map_err(|error| ChaosError::Experiment(error.to_string()))?;
-    runtime.block_on(Box::pin(async {
-        let mut cluster = SimulatedCluster::start(experiment, seed, bug).await?;
-        let mut result = Box::pin(experiment::run(&mut cluster, experiment, seed)).await?;
-        let (checked, violation) = cluster.states().outcome();
-        result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
-        Ok((result, checked))
-    }))
+    let mut cluster = SimulatedCluster::start(experiment, seed, bug).await?;
+    let mut result = Box::pin(experiment::run(&mut cluster, experiment, seed)).await?;
+    let limit = experiment.steady_state.within_s;
+    if timeout(Duration::from_secs_f64(limit), cluster.wait_for_replacement()).await.is_err() {
+        let text = format!("a coordinator is still being replaced {limit} s after the run");
+        result.failures.insert("replacement".to_owned(), text);
+    }
+    let (checked, violation) = cluster.states().outcome();
+    result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
+    Ok((result, checked))
 }

@@ -121,6 +121,19 @@ mod tests {
         assert!(matches!(LocalCluster::open(&env, &data_dir), Err(ChaosError::NotLocal { .. })));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_board_or_a_tenant_that_cannot_be_reset_in_time_is_an_error() {
+        for (role, hint) in [("node", "board"), ("coordinator", "tenant")] {
+            let LocalCluster { env, data_dir } = cluster(&format!(
+                r#"{{"cluster": "00ff", "processes": [
+                    {{"id": "{role}-1", "role": "{role}", "region": "a", "pid": 0, "grpc": "127.0.0.1:1", "http": "127.0.0.1:2"}}]}}"#
+            ));
+            let _silent = env.network.bind("127.0.0.1:2".parse().unwrap()).await.unwrap();
+            let error = heal(&env, &data_dir).await.unwrap_err().to_string();
+            assert!(error.contains(hint), "{error}");
+        }
+    }
+
     #[test]
     fn a_directory_without_a_cluster_is_refused_with_the_command_to_start_one() {
         let opened = LocalCluster::open(&Env::simulated(1), Path::new("/none")).map(|_| ());

@@ -8,7 +8,14 @@ use helixflow_model::Fence;
 
 use super::Experiment;
 use super::recording::{Disruption, Recording};
-use crate::load::{RequestOutcome, RequestRecord};
+use crate::load::{CompleteAnswer, RequestOutcome, RequestRecord};
+
+/// How long after the recovery a request that began before it may still fail: a packet that was lost six times arrives after 12.6 s, and a
+/// gateway then pauses for up to 1.6 s before it tries again.
+const FAILURE_SLACK: Duration = Duration::from_secs(15);
+/// The time in a sound cluster after which a node must have stopped a removed replica: 10 s until it gives up a silent coordinator, 3 s until
+/// it asks the next, 5 s until it writes its ledger again, and 10 s for the replica's last streams.
+const FENCING_GRACE: Duration = Duration::from_secs(30);
 
 /// A promise, and how its first violation is found.
 pub(super) struct Invariant {
@@ -19,11 +26,11 @@ pub(super) struct Invariant {
 
 #[rustfmt::skip]
 pub(super) const INVARIANTS: [Invariant; 8] = [
-    Invariant { name: "exact streams", violation: exact_streams, promise: "every complete answer equals the one to the same request before the faults" },
+    Invariant { name: "exact streams", violation: exact_streams, promise: "every answer equals the one to the same request before the faults, as far as it has come" },
     Invariant { name: "availability", violation: availability, promise: "no request hangs, and none fails before a fault or after the recovery from it" },
     Invariant { name: "linearizable writes", violation: linearizable, promise: "reads and writes of the replicated state have one order, in which no acknowledged write is lost" },
-    Invariant { name: "fencing", violation: fencing, promise: "no request begins at a replica after it was removed and its node has stopped it" },
-    Invariant { name: "residency", violation: residency, promise: "no replica is placed, and no request begins, in a region that is not permitted for it" },
+    Invariant { name: "fencing", violation: fencing, promise: "a node stops a replica that was removed, and no request goes to it afterwards" },
+    Invariant { name: "residency", violation: residency, promise: "no replica is placed, and no request is served, in a region that is not permitted for it" },
     Invariant { name: "memory", violation: memory, promise: "no node gets more replicas than it has memory for" },
     Invariant { name: "valid state", violation: valid_state, promise: "no coordinator finds a violated invariant in its state" },
     Invariant { name: "recovery", violation: recovery, promise: "the steady state returns in time, and writes succeed again" },
@@ -31,10 +38,15 @@ pub(super) const INVARIANTS: [Invariant; 8] = [
 
 fn exact_streams(_: &Experiment, recording: &Recording) -> Option<String> {
     recording.requests.iter().find_map(|request| {
-        let RequestOutcome::Answered(answer) = &request.outcome else { return None };
-        let expected = recording.references.get(request.prompt);
-        (expected != Some(answer))
-            .then(|| format!("the request of {:.1?} got {answer:?}, not {expected:?}", request.start))
+        let (expected, partial) = (recording.references.get(request.prompt), &request.stream.partial);
+        let begins_so = |whole: &CompleteAnswer| {
+            whole.tokens.starts_with(&partial.tokens) && whole.text.starts_with(&partial.text)
+        };
+        let (answer, is_exact) = match &request.outcome {
+            RequestOutcome::Answered(answer) => (answer, expected == Some(answer)),
+            _ => (partial, expected.is_some_and(begins_so)),
+        };
+        (!is_exact).then(|| format!("the request of {:.1?} got {answer:?}, not {expected:?}", request.start))
     })
 }
 
@@ -42,7 +54,8 @@ fn availability(_: &Experiment, recording: &Recording) -> Option<String> {
     let disruptions = recording.disruptions();
     let is_wrong = |request: &&RequestRecord| {
         let overlaps = |Disruption { faults, recovered }: &Disruption| {
-            request.end >= faults.start && recovered.is_none_or(|at| request.start <= at)
+            request.end >= faults.start
+                && recovered.is_none_or(|at| request.start <= at && request.end <= at + FAILURE_SLACK)
         };
         match request.outcome {
             RequestOutcome::Answered(_) => false,
@@ -51,15 +64,55 @@ fn availability(_: &Experiment, recording: &Recording) -> Option<String> {
         }
     };
     let request = recording.requests.iter().find(is_wrong)?;
-    Some(format!("the request of {:.1?} ended as {:?}", request.start, request.outcome))
+    Some(format!(
+        "the request of {:.1?} ended at {:.1?} as {:?}",
+        request.start, request.end, request.outcome
+    ))
 }
 
 fn linearizable(_: &Experiment, recording: &Recording) -> Option<String> {
     helixflow_linearizability::check(&recording.operations).err().map(|violation| violation.to_string())
 }
 
-/// A node that is cut off may serve a removed replica until it learns of that, so the node's own report counts.
+/// A node that is cut off may serve a removed replica until it learns of that. So a replica is fenced once its node reports its end, or has had
+/// the time to end it.
 fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
+    let (stopped, overdue) = (stopped_replicas(recording), overdue_replicas(recording));
+    let served = recording.services().find_map(|(at, fence)| {
+        let since = stopped.get(&fence).into_iter().chain(overdue.get(&fence)).find(|since| at > **since)?;
+        Some(format!("{} was fenced at {since:.1?}, and served the request of {at:.1?}", fence.replica))
+    });
+    served.or_else(|| {
+        recording.samples.iter().flat_map(|sample| &sample.nodes).find_map(|(id, node)| {
+            let at = node.reported?;
+            let fence = node.running.iter().find(|fence| overdue.get(fence).is_some_and(|due| at > *due))?;
+            Some(format!("node {id} still has {} at {at:.1?}, long after its removal", fence.replica))
+        })
+    })
+}
+
+/// Returns when each removed replica must have ended: after [`FENCING_GRACE`] without a fault or a recovery from one.
+fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
+    let (samples, disruptions) = (&recording.samples, recording.disruptions());
+    let mut last_seen = BTreeMap::new();
+    for (index, sample) in samples.iter().enumerate() {
+        last_seen.extend(sample.shards.iter().map(|shard| (shard.fence, index)));
+    }
+    let due = |(fence, index): (Fence, usize)| {
+        // The sample of a coordinator that lags behind may lack a replica that was not removed.
+        let mut calm = samples[index..].iter().find(|later| later.applied > samples[index].applied)?.at;
+        for Disruption { faults, recovered } in &disruptions {
+            if faults.start <= calm + FENCING_GRACE {
+                calm = calm.max((*recovered)?);
+            }
+        }
+        Some((fence, calm + FENCING_GRACE))
+    };
+    last_seen.into_iter().filter_map(due).collect()
+}
+
+/// Returns when the node of each removed replica was first seen without it.
+fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
     let (mut running, mut fenced) = (BTreeMap::new(), BTreeMap::<Fence, Duration>::new());
     for sample in &recording.samples {
         for shard in &sample.shards {
@@ -76,14 +129,7 @@ fn fencing(_: &Experiment, recording: &Recording) -> Option<String> {
             !is_fenced
         });
     }
-    recording.requests.iter().find_map(|request| {
-        let fence = request.stream.fence?;
-        let since = fenced.get(&fence).filter(|since| request.start > **since)?;
-        Some(format!(
-            "{} was fenced at {since:.1?}, and served the request of {:.1?}",
-            fence.replica, request.start
-        ))
-    })
+    fenced
 }
 
 fn residency(experiment: &Experiment, recording: &Recording) -> Option<String> {
@@ -101,10 +147,10 @@ fn residency(experiment: &Experiment, recording: &Recording) -> Option<String> {
         }
     }
     let permitted = &experiment.load.regions;
-    recording.requests.iter().find_map(|request| {
-        let region = *regions.get(&request.stream.fence?)?;
+    recording.services().find_map(|(at, fence)| {
+        let region = *regions.get(&fence)?;
         let is_outside = !permitted.is_empty() && permitted.iter().all(|one| one.as_str() != region);
-        is_outside.then(|| format!("the request of {:.1?} was served in {region}", request.start))
+        is_outside.then(|| format!("the request of {at:.1?} was served in {region}"))
     })
 }
 

@@ -111,6 +111,14 @@ impl FaultKind {
         matches!(self, Self::CpuPressure { .. } | Self::MemoryPressure { .. })
     }
 
+    /// Whether it restarts its process, which would end the other fault unnoticed.
+    pub(super) fn ends(self, other: Self) -> bool {
+        let restarts = |kind| matches!(kind, Self::Kill {} | Self::Terminate {} | Self::CrashLoop { .. });
+        // A process reads injected faults from a file when it starts.
+        let outlasts = other.is_injected() || matches!(other, Self::Replace | Self::RevokeCertificate {});
+        restarts(self) && !restarts(other) && !outlasts
+    }
+
     /// Whether it needs the injection layer in the processes.
     pub(crate) fn is_injected(self) -> bool {
         let (mut own, mut link) = (InjectedFaults::default(), LinkFaults::default());

@@ -17,7 +17,7 @@ use crate::ChaosError;
 use crate::load::{LoadGenerator, LoadSpec, RequestOutcome, clients, prompts, send};
 
 /// The tenant of the clients. Its display name is what is written and read.
-const TENANT: &str = "helixflow-chaos";
+pub(crate) const TENANT: &str = "helixflow-chaos";
 /// The number of prompts; each is answered once before any fault, which takes time.
 const PROMPTS: usize = 4;
 /// Time limit of a request: more than a stream waits for another replica.
@@ -30,6 +30,14 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// Time limit for the steady state before the faults.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Removes the tenant of the clients, and with it their key.
+pub(crate) async fn remove_tenant(operator: &Client) -> Result<(), ClientError> {
+    if operator.tenant(TENANT).await?.is_some() {
+        operator.open_session().await?.remove_tenant(TENANT).await?;
+    }
+    Ok(())
+}
 
 pub(super) struct Recorder<'a> {
     experiment: &'a Experiment,
@@ -138,10 +146,7 @@ impl<'a> Recorder<'a> {
     }
 
     pub(super) async fn remove_tenant(&self) -> Result<(), ClientError> {
-        if self.writers[0].tenant(TENANT).await?.is_some() {
-            self.writers[0].open_session().await?.remove_tenant(TENANT).await?;
-        }
-        Ok(())
+        remove_tenant(&self.writers[0]).await
     }
 
     /// The pause between two samples.

@@ -17,6 +17,8 @@ pub(crate) struct Recording {
     /// The answer to each prompt before any fault.
     pub(crate) references: Vec<CompleteAnswer>,
     pub(crate) requests: Vec<RequestRecord>,
+    /// When a replica took a request, also one that continues a stream. Only simulated nodes tell.
+    pub(crate) served: Vec<(Duration, Fence)>,
     /// Reads and writes of a tenant's display name, in microseconds.
     pub(crate) operations: Vec<Operation<&'static str, String>>,
     pub(crate) failed_writes: usize,
@@ -180,6 +182,12 @@ impl Recording {
             all.push(Disruption { faults, recovered: steady.map(|sample| sample.at) });
         }
         all
+    }
+
+    /// When a replica is known to have got a request.
+    pub(super) fn services(&self) -> impl Iterator<Item = (Duration, Fence)> {
+        let begun = self.requests.iter().filter_map(|request| Some((request.start, request.stream.fence?)));
+        self.served.iter().copied().chain(begun)
     }
 
     /// The time of the last sample.

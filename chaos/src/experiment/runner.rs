@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_env::{Env, Randomness, SeededRandom};
+use helixflow_model::{Fence, Generation, ReplicaId};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::checks::has_recovered;
 use super::recorder::Recorder;
-use super::recording::{FaultRecord, Recording};
+use super::recording::{FaultRecord, NodeSample, Sample};
 use super::{ActiveFault, Experiment, FaultKind, FaultTarget, Member, RunResult};
 use crate::ChaosError;
 
 /// The clients go on for this long after the recovery, to show that the cluster serves them.
 const AFTERMATH: Duration = Duration::from_secs(1);
+/// The leaders and seeds with which targets are tried: twice the most coordinators.
+const TRIALS: u64 = 18;
 
 /// A cluster in which faults can be injected.
 pub(crate) trait Testbed {
@@ -26,6 +29,10 @@ pub(crate) trait Testbed {
     async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError>;
     /// Returns how often a process was started again so far.
     fn restarts(&mut self) -> usize;
+    /// Returns when each replica took a request, if the nodes tell.
+    fn served(&self) -> Vec<(Instant, Fence)> {
+        Vec::new()
+    }
 }
 
 /// What happens to a fault. At equal times one ends before the next begins.
@@ -72,11 +79,10 @@ impl<'a> ActiveFaults<'a> {
         &mut self,
         index: usize,
         members: &[Member],
-        recording: &Recording,
+        samples: &[Sample],
     ) -> Result<FaultTarget, ChaosError> {
         let (fault, limit) = (&self.experiment.faults[index], self.experiment.blast_radius.processes);
-        let now =
-            recording.samples.iter().rfind(|sample| sample.leader.is_some()).cloned().unwrap_or_default();
+        let now = samples.iter().rfind(|sample| sample.leader.is_some()).cloned().unwrap_or_default();
         let targets =
             fault.target.select(members, &now, self.random.next_u64()).map_err(ChaosError::Experiment)?;
         let hit = self
@@ -92,6 +98,16 @@ impl<'a> ActiveFaults<'a> {
                 fault.at_s
             )));
         }
+        for other in
+            self.faults.values().filter(|other| fault.kind.ends(other.kind) || other.kind.ends(fault.kind))
+        {
+            if let Some(id) = other.targets.intersection(&targets).next() {
+                return Err(ChaosError::Experiment(format!(
+                    "{id} would have {} and {} at {} s, and its restart would end the one that lasts: give them other times or targets",
+                    other.kind, fault.kind, fault.at_s
+                )));
+            }
+        }
         self.faults.insert(index, ActiveFault { kind: fault.kind, targets: targets.clone() });
         Ok(if targets.is_empty() { FaultTarget::Machine } else { FaultTarget::Processes(targets) })
     }
@@ -105,10 +121,45 @@ pub(crate) async fn pin_targets(
 ) -> Result<Experiment, ChaosError> {
     let recording =
         Recorder::open(testbed.env(), testbed.members(), experiment).await?.recording.into_inner();
+    pin(experiment, testbed.members(), &recording.samples, seed)
+}
+
+/// Checks the targets of an experiment against its table `cluster`. What depends on who leads or has a replica may show only in a run.
+///
+/// # Errors
+/// When a target does not exist, the blast radius is exceeded or faults exclude each other, whoever leads.
+pub fn check_targets(experiment: &Experiment) -> Result<(), ChaosError> {
+    let members: Vec<Member> =
+        Member::all_of(&experiment.cluster).into_iter().map(|(_, member)| member).collect();
+    let (coordinators, nodes) = members.split_at(experiment.cluster.coordinators.into());
+    let ready = BTreeSet::from([Fence { replica: ReplicaId(1), generation: Generation(1) }]);
+    let node = |member: &Member| NodeSample {
+        address: member.grpc.clone(),
+        ready: ready.clone(),
+        ..Default::default()
+    };
+    let mut now = [Sample { nodes: (0..).zip(nodes.iter().map(node)).collect(), ..Sample::default() }];
+    let mut outcome = Ok(());
+    for (seed, leader) in (0..TRIALS).zip(coordinators.iter().cycle()) {
+        now[0].leader = Some(leader.grpc.clone());
+        match pin(experiment, &members, &now, seed) {
+            Ok(_) => return Ok(()),
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
+}
+
+fn pin(
+    experiment: &Experiment,
+    members: &[Member],
+    samples: &[Sample],
+    seed: u64,
+) -> Result<Experiment, ChaosError> {
     let (mut pinned, mut active) = (experiment.clone(), ActiveFaults::new(experiment, seed));
     for (_, step, index) in schedule(experiment) {
         match step {
-            Step::Begin => pinned.faults[index].target = active.add(index, testbed.members(), &recording)?,
+            Step::Begin => pinned.faults[index].target = active.add(index, members, samples)?,
             Step::End => drop(active.faults.remove(&index)),
             Step::Repeat => {}
         }
@@ -136,6 +187,8 @@ pub(crate) async fn run(
     }
     let mut recording = recorder.recording.into_inner();
     recording.requests.extend(last_requests);
+    let since_origin = |(at, fence): (Instant, _)| Some((at.checked_duration_since(recorder.origin)?, fence));
+    recording.served = testbed.served().into_iter().filter_map(since_origin).collect();
     outcome.map(|()| RunResult::of(experiment, seed, &recording))
 }
 
@@ -199,7 +252,7 @@ impl<T: Testbed> Runner<'_, T> {
         if step == Step::Begin {
             let mut recording = recording.lock();
             let description =
-                format!("{kind} of {}", self.active.add(index, self.testbed.members(), &recording)?);
+                format!("{kind} of {}", self.active.add(index, self.testbed.members(), &recording.samples)?);
             tracing::info!(at = ?origin.elapsed(), description, "fault begins");
             self.records.insert(index, recording.faults.len());
             recording.faults.push(FaultRecord { description, during: origin.elapsed()..Duration::MAX });

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::Deserialize;
 
+use super::ClusterDefinition;
 use super::recording::Sample;
 
 /// A process of the cluster under test.
@@ -16,6 +17,23 @@ pub(crate) struct Member {
     pub(crate) grpc: String,
     /// Coordinators alone have one.
     pub(crate) raft: Option<String>,
+}
+
+impl Member {
+    /// Returns the processes of such a cluster as `helixflow up` names them, each with its number. Their addresses are made up.
+    pub(crate) fn all_of(cluster: &ClusterDefinition) -> Vec<(u16, Self)> {
+        let of_role = |role: &'static str, count: u16, port: u16, raft_port: Option<u16>| {
+            let mut regions = cluster.regions.iter().cycle();
+            (1..=count).map(move |number| {
+                let address = |port: u16| format!("127.0.0.1:{}", port + number);
+                let region = regions.next().map_or("local", |region| region.as_str()).to_owned();
+                let id = format!("{role}-{number}");
+                (number, Self { id, region, grpc: address(port), raft: raft_port.map(address) })
+            })
+        };
+        let coordinators = of_role("coordinator", cluster.coordinators, 7100, Some(7200));
+        coordinators.chain(of_role("node", cluster.nodes, 7300, None)).collect()
+    }
 }
 
 /// Whom a fault hits. Where several fit, the seed decides.

@@ -51,7 +51,7 @@ fn sound() -> Recording {
         start: at(second),
         end: at(second + 1),
         longest_gap: Duration::ZERO,
-        stream: StreamRecord { fence: Some(FENCE), token_times: vec![Duration::ZERO], was_continued: false },
+        stream: StreamRecord { fence: Some(FENCE), token_times: vec![Duration::ZERO], ..Default::default() },
         outcome: RequestOutcome::Answered(answer.clone()),
     };
     let operation = |half: u64| {
@@ -87,20 +87,48 @@ fn remove_replica(recording: &mut Recording) {
     recording.samples[5..].iter_mut().for_each(|sample| sample.shards.clear());
 }
 
+/// Lets a request fail during the fault, after one token.
+fn break_off(recording: &mut Recording, token: u32, text: &str) {
+    recording.requests[2].outcome = LOST;
+    recording.requests[2].stream.partial = CompleteAnswer { tokens: vec![token], text: text.to_owned() };
+}
+
 type Plant = fn(&mut Recording);
 
 #[test]
 fn each_invariant_finds_its_mistakes_and_no_others() {
     let mut experiment = Experiment::default();
     (experiment.cluster.memory_mib, experiment.load.regions) = (Some(1), vec![Region::new("a").unwrap()]);
-    let planted: [(&str, Plant); 11] = [
+    let planted: [(&str, Plant); 18] = [
         ("exact streams", |run| run.references[0].tokens[1] = 3),
+        ("exact streams", |run| break_off(run, 2, "a")),
+        ("exact streams", |run| break_off(run, 1, "b")),
         ("availability", |run| run.requests[2].outcome = RequestOutcome::Hung),
+        ("availability", |run| (run.requests[2].outcome, run.requests[2].end) = (LOST, at(62))),
         ("availability", |run| run.requests[9].outcome = LOST),
         ("linearizable writes", |run| run.operations[9].action = RegisterAction::Read(Some("3".to_owned()))),
         ("fencing", |run| {
             remove_replica(run);
             node(run, 6).running.clear();
+        }),
+        ("fencing", |run| {
+            remove_replica(run);
+            run.requests.truncate(5);
+        }),
+        ("fencing", |run| {
+            remove_replica(run);
+            (5..100).for_each(|second| node(run, second).reported = Some(at(4)));
+        }),
+        ("fencing", |run| {
+            remove_replica(run);
+            (6..100).for_each(|second| node(run, second).running.clear());
+            run.requests.truncate(5);
+            run.served.push((at(7), FENCE));
+        }),
+        ("residency", |run| {
+            (0..100).for_each(|second| node(run, second).region = "b".to_owned());
+            run.requests.clear();
+            run.served.push((at(7), FENCE));
         }),
         ("residency", |run| run.samples[5].shards[0].regions.push("b".to_owned())),
         ("residency", |run| (0..100).for_each(|second| node(run, second).region = "b".to_owned())),
@@ -113,9 +141,28 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
     for (name, plant) in planted {
         assert_eq!(failures(&experiment, plant), [name]);
     }
-    // A failure during a fault is a matter of bounds, and a node that is cut off does not know of a removal.
-    let harmless: [Plant; 3] = [|_| {}, |run| run.requests[2].outcome = LOST, remove_replica];
-    assert!(harmless.into_iter().all(|plant| failures(&experiment, plant).is_empty()));
+    let harmless: [Plant; 6] = [
+        |_| {},
+        // A failure during a fault, or soon after it, is a matter of bounds.
+        |run| break_off(run, 1, "a"),
+        |run| (run.requests[2].outcome, run.requests[2].end) = (LOST, at(15)),
+        // A node that is cut off does not know of a removal, even if its reports arrive.
+        |run| {
+            remove_replica(run);
+            run.faults.push(FaultRecord { description: String::new(), during: at(30)..at(80) });
+        },
+        // Coordinators that lag behind do not know the replica yet.
+        |run| run.samples[5..].iter_mut().for_each(|old| (old.applied, old.shards) = (0, Vec::new())),
+        // The last report of a node that is gone for good stays.
+        |run| {
+            remove_replica(run);
+            (5..100).for_each(|second| node(run, second).reported = Some(at(4)));
+            run.requests.truncate(5);
+        },
+    ];
+    for (index, plant) in harmless.into_iter().enumerate() {
+        assert_eq!(failures(&experiment, plant), [""; 0], "{index}");
+    }
 }
 
 /// Changes a run so that a measure exceeds every shipped maximum, or for the amounts of service and the clock so that it is another one.
@@ -220,4 +267,27 @@ fn a_partition_in_one_direction_holds_back_only_what_its_targets_receive_from_ot
         injected(&members[from], &members, &active).links.get(to).map(|links| links.map(|link| link.is_cut))
     };
     assert_eq!([cuts(0, "b"), cuts(0, "c"), cuts(2, "a")], [None, Some([false, true]), Some([true, false])]);
+}
+
+#[test]
+fn targets_must_fit_the_cluster_and_no_restart_may_end_another_fault() {
+    shipped().unwrap().iter().for_each(|experiment| check_targets(experiment).unwrap());
+    let (kill, pause) = (FaultKind::Kill {}, FaultKind::Pause {});
+    let check = |faults: &[(f64, FaultKind, &str)]| {
+        let fault = |&(at_s, kind, target): &(f64, FaultKind, &str)| Fault {
+            at_s,
+            for_s: 2.0,
+            kind,
+            target: target.to_owned().try_into().unwrap(),
+        };
+        let experiment = Experiment { faults: faults.iter().map(fault).collect(), ..Experiment::default() };
+        check_targets(&experiment).err().map(|error| error.to_string()).unwrap_or_default()
+    };
+    assert!(check(&[(0.0, kill, "node-9")]).contains("not found"));
+    assert!(check(&[(0.0, kill, "region:typo")]).contains("not found"));
+    assert!(check(&[(0.0, kill, "followers")]).contains("blast radius"));
+    assert!(check(&[(0.0, pause, "node-1"), (1.0, kill, "node-1")]).contains("restart"));
+    assert!(check(&[(0.0, kill, "node-1"), (1.0, FaultKind::FailedFan {}, "node-1")]).contains("restart"));
+    assert_eq!(check(&[(0.0, pause, "node-1"), (2.0, kill, "node-1")]), "");
+    assert_eq!(check(&[(0.0, FaultKind::DiskFull {}, "leader"), (1.0, kill, "coordinator-3")]), "");
 }

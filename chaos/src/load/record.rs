@@ -34,6 +34,8 @@ pub struct StreamRecord {
     pub token_times: Vec<Duration>,
     /// Whether tokens were computed again after the loss of a node or a coordinator.
     pub was_continued: bool,
+    /// What it had sent when it failed; empty after a complete answer.
+    pub partial: CompleteAnswer,
 }
 
 /// How a request ended.

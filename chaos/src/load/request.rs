@@ -39,7 +39,8 @@ pub(crate) async fn send(client: &Client, model: &str, prompt: &Prompt, deadline
         Ok(Err(error)) => failure(&error, response.started),
         Err(_) => RequestOutcome::Hung,
     };
-    RequestResult { outcome, longest_gap: response.longest_gap, stream: response.stream }
+    let stream = StreamRecord { partial: response.answer, ..response.stream };
+    RequestResult { outcome, longest_gap: response.longest_gap, stream }
 }
 
 #[derive(Default)]

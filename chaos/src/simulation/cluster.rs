@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::{Env, ManualClock, WallClock};
-use helixflow_proto::v1::ModelSpec;
+use helixflow_model::Fence;
+use helixflow_proto::v1::{ModelSpec, RestrictTenantRequest};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +16,7 @@ use super::machine::{Machine, World};
 use super::schedule::MEMORY_MIB;
 use super::states::StateChecker;
 use crate::ChaosError;
-use crate::experiment::{ActiveFault, ClusterDefinition, Experiment, FaultKind, Member, Testbed, injected};
+use crate::experiment::{ActiveFault, Experiment, FaultKind, Member, TENANT, Testbed, injected};
 
 /// The network between two regions without a fault.
 const DISTANCE: FaultKind = FaultKind::Delay { ms: 15, jitter_ms: 5 };
@@ -28,8 +29,8 @@ pub(super) struct SimulatedCluster {
     world: Arc<World>,
     members: Vec<Member>,
     machines: Vec<Arc<Machine>>,
-    /// The delays between the regions.
-    distances: Vec<ActiveFault>,
+    /// What never ends: the delays between the regions, and planted faults.
+    lasting: Vec<ActiveFault>,
 }
 
 /// Calendar time that follows the simulated one.
@@ -40,19 +41,6 @@ impl WallClock for SimulatedClock {
     fn now_unix_ms(&self) -> i64 {
         ManualClock::default().now_unix_ms() + self.0.elapsed().as_millis() as i64
     }
-}
-
-/// Returns the processes, each with its number.
-fn layout(cluster: &ClusterDefinition) -> Vec<(u16, Member)> {
-    let of_role = |role: &'static str, count: u16, port: u16, raft_port: Option<u16>| {
-        (1..=count).zip(cluster.regions.iter().cycle()).map(move |(number, region)| {
-            let address = |port: u16| format!("127.0.0.1:{}", port + number);
-            let (id, region) = (format!("{role}-{number}"), region.to_string());
-            (number, Member { id, region, grpc: address(port), raft: raft_port.map(address) })
-        })
-    };
-    let coordinators = of_role("coordinator", cluster.coordinators, 7100, Some(7200));
-    coordinators.chain(of_role("node", cluster.nodes, 7300, None)).collect()
 }
 
 fn model(replicas: u16) -> ModelSpec {
@@ -78,7 +66,7 @@ impl SimulatedCluster {
         bug: Option<PlantedBug>,
     ) -> Result<Self, ChaosError> {
         let env = Env { wall_clock: Arc::new(SimulatedClock(Instant::now())), ..Env::simulated(!seed) };
-        let (numbers, members): (Vec<_>, Vec<_>) = layout(&experiment.cluster).into_iter().unzip();
+        let (numbers, members): (Vec<_>, Vec<_>) = Member::all_of(&experiment.cluster).into_iter().unzip();
         let (endpoints, raft): (Vec<_>, Vec<_>) =
             members.iter().filter_map(|member| Some((member.grpc.clone(), member.raft.clone()?))).unzip();
         let world = Arc::new(World {
@@ -87,6 +75,7 @@ impl SimulatedCluster {
             metrics: PrometheusBuilder::new().build_recorder().handle(),
             states: StateChecker::default(),
             restarts: 0.into(),
+            served: Vec::new().into(),
             replacement: ().into(),
             env,
             endpoints,
@@ -97,8 +86,8 @@ impl SimulatedCluster {
             let inside = members.iter().filter(|member| member.region == region.as_str());
             ActiveFault { kind: DISTANCE, targets: inside.map(|member| member.id.clone()).collect() }
         });
-        let (machines, distances) = (members.iter().zip(numbers).map(start).collect(), distances.collect());
-        let mut cluster = Self { world, members, machines, distances };
+        let (machines, lasting) = (members.iter().zip(numbers).map(start).collect(), distances.collect());
+        let mut cluster = Self { world, members, machines, lasting };
         cluster.apply(&[]).await?;
         sleep(START).await;
         cluster.world.operator.bootstrap(raft).await?;
@@ -112,6 +101,25 @@ impl SimulatedCluster {
     pub(super) fn states(&self) -> &StateChecker {
         &self.world.states
     }
+
+    /// Waits until no coordinator is being replaced.
+    pub(super) async fn wait_for_replacement(&self) {
+        drop(self.world.replacement.lock().await);
+    }
+
+    /// Lets the planted bugs happen that begin with a fault.
+    async fn plant_bug(&mut self, fault: &ActiveFault) -> Result<(), ChaosError> {
+        let bug = self.world.bug;
+        if bug == Some(PlantedBug::IgnoredRemoval) && matches!(fault.kind, FaultKind::Partition { .. }) {
+            // A node applies only what it has written to its ledger.
+            self.lasting.push(ActiveFault { kind: FaultKind::ReadOnly {}, ..fault.clone() });
+        }
+        if bug == Some(PlantedBug::ForgottenRestriction) {
+            let anywhere = RestrictTenantRequest { tenant: TENANT.to_owned(), ..Default::default() };
+            self.world.operator.restrict_tenant(anywhere).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Testbed for SimulatedCluster {
@@ -124,6 +132,7 @@ impl Testbed for SimulatedCluster {
     }
 
     async fn trigger(&mut self, fault: &ActiveFault) -> Result<(), ChaosError> {
+        self.plant_bug(fault).await?;
         for machine in self.machines.iter().filter(|machine| fault.targets.contains(&machine.member.id)) {
             match fault.kind {
                 FaultKind::Kill {} | FaultKind::CrashLoop { .. } | FaultKind::PowerLoss => {
@@ -138,7 +147,7 @@ impl Testbed for SimulatedCluster {
     }
 
     async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
-        let all = [&self.distances, active].concat();
+        let all = [&self.lasting, active].concat();
         for machine in &self.machines {
             let is_off = |fault: &ActiveFault| {
                 fault.kind == FaultKind::PowerLoss && fault.targets.contains(&machine.member.id)
@@ -151,5 +160,9 @@ impl Testbed for SimulatedCluster {
 
     fn restarts(&mut self) -> usize {
         self.world.restarts.load(Relaxed)
+    }
+
+    fn served(&self) -> Vec<(Instant, Fence)> {
+        self.world.served.lock().clone()
     }
 }

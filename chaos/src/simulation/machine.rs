@@ -10,12 +10,13 @@ use helixflow_client::Client;
 use helixflow_coordinator::CoordinatorServer;
 use helixflow_env::Env;
 use helixflow_env::disk::MemoryDisk;
+use helixflow_model::Fence;
 use helixflow_proto::v1::StatusResponse;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::crash::CrashGuard;
@@ -42,6 +43,8 @@ pub(super) struct World {
     pub(super) states: StateChecker,
     pub(super) bug: Option<PlantedBug>,
     pub(super) restarts: AtomicUsize,
+    /// When each replica took a request.
+    pub(super) served: Mutex<Vec<(Instant, Fence)>>,
     /// The highest id of a coordinator so far.
     pub(super) last_id: AtomicU64,
     /// Held while a coordinator is replaced: operators replace one at a time.
@@ -139,6 +142,9 @@ impl Machine {
     pub(super) async fn replace(self: Arc<Self>) {
         let World { operator, replacement, last_id, .. } = &*self.world;
         let Ok(_only_one) = replacement.try_lock() else { return };
+        if self.world.bug == Some(PlantedBug::StuckReplacement) {
+            return std::future::pending().await;
+        }
         let old = self.installation.lock().0;
         while let Err(error) = operator.remove_coordinator(old).await {
             tracing::info!(%error, "coordinator is not removed yet");

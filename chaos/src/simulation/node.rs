@@ -20,13 +20,13 @@ use helixflow_proto::v1::{
     ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
 };
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::PlantedBug;
-use super::machine::{CLUSTER, Machine, ProcessError};
+use super::machine::{CLUSTER, Machine, ProcessError, World};
 use super::schedule::MEMORY_MIB;
 
 const LOAD_TIME: Duration = Duration::from_secs(2);
@@ -55,7 +55,8 @@ pub(super) async fn run(
     let (coordinators, host) = (machine.world.endpoints.clone(), Arc::new(Host));
     let plan = NodePlan { identity, coordinators, folder: "/data".into(), boards: Vec::new(), host, env };
     let mut actors = NodeActors::start(plan).await?;
-    let service = ShardServiceServer::new(Service { shards: actors.shards(), bug });
+    let service =
+        ShardServiceServer::new(Service { shards: actors.shards(), world: Arc::clone(&machine.world) });
     let server = grpc::server().layer(HelloLayer::new(Hello::new(cluster)));
     let _server =
         AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(service, grpc::incoming(port))));
@@ -169,7 +170,7 @@ impl Shard {
 
 struct Service {
     shards: watch::Receiver<ShardTable<Shard>>,
-    bug: Option<PlantedBug>,
+    world: Arc<World>,
 }
 
 #[tonic::async_trait]
@@ -184,7 +185,8 @@ impl ShardService for Service {
         let request = request.into_inner();
         let shard = find_shard(&self.shards.borrow(), request.fence, request.incarnation, |_| None)?;
         shard.requests.send_replace(());
-        let mut events: Vec<_> = shard.answer(request, self.bug).into_iter().map(Some).collect();
+        self.world.served.lock().push((Instant::now(), shard.assignment.fence));
+        let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
         // One heartbeat tells the gateway that silence means a loss.
         events.insert(1, None);
         let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {

@@ -1,4 +1,7 @@
-//! Checks every state that a coordinator publishes: it is valid, and equals that of the others at the same log index.
+//! Checks the states that a coordinator publishes: each is valid, and equals that of the others at the same log index.
+//!
+//! The paused clock moves only when no task can run, so every state that lasts for any time is checked. One that is replaced in the same instant
+//! may be skipped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +51,19 @@ mod tests {
     use helixflow_policy::state::Command;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn every_state_that_lasts_for_any_time_is_checked() {
+        let (checker, (publisher, states)) = (StateChecker::default(), watch::channel(Arc::default()));
+        let publish = async move {
+            for _ in 0..100 {
+                publisher.send_replace(Arc::default());
+                tokio::time::sleep(std::time::Duration::from_nanos(1)).await;
+            }
+        };
+        tokio::join!(publish, checker.follow(states));
+        assert_eq!(checker.outcome().0, 100);
+    }
 
     #[test]
     fn coordinators_that_have_applied_different_entries_are_found() {

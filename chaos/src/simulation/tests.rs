@@ -1,12 +1,15 @@
 //! A seed repeats its run, planted bugs are found, and what seeds have found stays mended.
 
+use std::cell::RefCell;
+
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::net::grpc::{ChannelOptions, dial};
 use helixflow_proto::v1::WatchNodeRequest;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use super::*;
-use crate::experiment::{ActiveFault, Fault, FaultKind, FaultTarget, Testbed};
+use crate::experiment::{ActiveFault, Direction, Fault, FaultKind, FaultTarget, Testbed};
+use crate::load::{RequestOutcome, prompts, send};
 
 /// Every node crashes in the middle of the first answers, and then the leader is replaced.
 fn crashes() -> Experiment {
@@ -18,24 +21,78 @@ fn crashes() -> Experiment {
     Experiment { faults, ..schedule::draw(1, 0.0) }
 }
 
+/// A node is cut off until its replica is placed elsewhere. A harmless fault lets the run go on long after its return.
+fn removal() -> Experiment {
+    let fault = |at_s, for_s, kind| Fault { at_s, for_s, kind, target: FaultTarget::Node };
+    let faults = vec![
+        fault(1.0, 30.0, FaultKind::Partition { direction: Direction::Both }),
+        fault(85.0, 1.0, FaultKind::ClockJump { seconds: 1 }),
+    ];
+    Experiment { faults, ..crashes() }
+}
+
+/// The nodes of the tenant's regions crash in the middle of the first answers, while the third region has a replica.
+fn permitted_nodes_crash() -> Experiment {
+    let mut experiment = crashes();
+    experiment.load.regions = experiment.cluster.regions[..2].to_vec();
+    experiment.faults.truncate(1);
+    experiment.faults[0].target = "node-1, node-2, node-4, node-5".to_owned().try_into().unwrap();
+    experiment
+}
+
 #[test]
 fn a_seed_gives_the_same_run_in_which_every_invariant_holds() {
-    let [one, again] = [(); 2].map(|()| simulate(2, 0.05, &mut |_| {}));
+    let [one, again] = [(); 2].map(|()| simulate(2, 0.05, &mut |_| {}, &mut |_| {}));
     assert!(one.failures.is_empty() && one.faults > 1 && one.checked_states > 100, "{one:?}");
     assert_eq!(one, again);
 }
 
 #[test]
 fn each_planted_bug_is_found() {
-    for (bug, expected) in [
-        (None, None),
-        (Some(PlantedBug::WrongContinuation), Some("exact streams")),
-        (Some(PlantedBug::NoRestart), Some("recovery")),
-        (Some(PlantedBug::OverstatedMemory), Some("memory")),
-    ] {
-        let (result, _) = simulate_one(&crashes(), 1, bug).unwrap();
-        assert!(result.failures.keys().eq(expected), "{bug:?}: {:?}", result.failures);
+    let planted: [(Experiment, Option<PlantedBug>, &[&str]); 9] = [
+        (crashes(), None, &[]),
+        (crashes(), Some(PlantedBug::WrongContinuation), &["exact streams"]),
+        (crashes(), Some(PlantedBug::NoRestart), &["recovery", "replacement"]),
+        (crashes(), Some(PlantedBug::OverstatedMemory), &["memory"]),
+        (crashes(), Some(PlantedBug::StuckReplacement), &["replacement"]),
+        (removal(), None, &[]),
+        (removal(), Some(PlantedBug::IgnoredRemoval), &["fencing"]),
+        (permitted_nodes_crash(), None, &[]),
+        (permitted_nodes_crash(), Some(PlantedBug::ForgottenRestriction), &["residency"]),
+    ];
+    for (experiment, bug, expected) in planted {
+        let (result, _) = simulate_one(&experiment, 1, bug);
+        assert!(result.failures.keys().eq(expected), "{bug:?}, {expected:?}: {:?}", result.failures);
     }
+}
+
+#[test]
+fn a_panic_of_the_runner_fails_its_seed() {
+    let mut experiment = crashes();
+    // No duration is negative.
+    experiment.faults[0].at_s = -1.0;
+    assert!(simulate_one(&experiment, 1, None).0.failures.contains_key("panic"));
+}
+
+#[test]
+fn a_failure_is_told_before_its_hour_counts_as_done() {
+    let lines = RefCell::new(Vec::new());
+    let mut on_progress = |_| lines.borrow_mut().push("done".to_owned());
+    let bug = Some(PlantedBug::OverstatedMemory);
+    simulate_all(2, 0.001, bug, &mut on_progress, &mut |line| lines.borrow_mut().push(line));
+    let lines = lines.into_inner();
+    assert!(lines[0].starts_with("seed 2: memory"), "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tokens_of_a_stream_that_fails_are_recorded() {
+    let cluster = SimulatedCluster::start(&crashes(), 1, None).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let (endpoint, deadline) = ([cluster.members()[0].grpc.clone()], Duration::from_secs(1));
+    let client = Client::new(cluster.env(), &endpoint, ClientOptions { timeout: Some(deadline) }).unwrap();
+    let result = send(&client, "simulated", &prompts(1, 1, 16)[0], deadline).await;
+    assert!(!matches!(result.outcome, RequestOutcome::Answered(_)), "{result:?}");
+    assert!(!result.stream.partial.tokens.is_empty(), "{result:?}");
 }
 
 /// A node ignored such a state as stale. The current one had the same content, so it was never sent, and the node kept one from in between.

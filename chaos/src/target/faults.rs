@@ -12,19 +12,23 @@ use helixflow_model::Role;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::pressure::{Pressure, available_mib};
 use super::{LocalCluster, firewall, is_loopback};
 use crate::ChaosError;
 use crate::cluster_file::{ProcessRecord, ProcessRole};
 use crate::experiment::{
-    self, ActiveFault, Experiment, FaultKind, FaultTarget, Member, RunResult, Testbed, injected,
+    self, ActiveFault, Experiment, FaultKind, FaultTarget, Member, RunResult, TENANT, Testbed, injected,
 };
 use crate::injection::{FAULT_FILE, InjectedFaults};
 
 /// Time limit of a call that changes a fault.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for the removal of the tenant: a killed coordinator returns and a leader is elected within it.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause between two attempts at it.
+const CLEAN_UP_PAUSE: Duration = Duration::from_millis(200);
 
 /// The lasting faults of one process.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -297,7 +301,7 @@ async fn set_board(env: &Env, node: &ProcessRecord, faults: &BoardFaults) -> io:
     }
 }
 
-/// Ends every fault that an experiment may have left in the cluster in this directory.
+/// Ends every fault that an experiment may have left in the cluster in this directory, and removes its tenant.
 ///
 /// # Errors
 /// The first fault that could not be ended; the others are ended all the same.
@@ -310,8 +314,28 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
     for process in cluster.processes()? {
         outcome = outcome.and(write_faults(&cluster, &process, &none.injected));
         outcome = outcome.and(unless_ended(change(&cluster, &process, &all, &none).await));
-        // Only a running node with simulated boards can have faults of them.
-        let _ = timeout(CALL_TIMEOUT, set_board(env, &process, &none.board)).await;
+        // Only a running node with simulated boards can have faults of them, so a refusal is fine.
+        let reset = timeout(CALL_TIMEOUT, set_board(env, &process, &none.board));
+        if process.role == ProcessRole::Node && reset.await.is_err() {
+            let text = format!("{} has not answered the reset of its board: start it again", process.id);
+            outcome = outcome.and(Err(ChaosError::Experiment(text)));
+        }
     }
-    outcome
+    outcome.and(clean_up(&cluster).await)
+}
+
+async fn clean_up(cluster: &LocalCluster) -> Result<(), ChaosError> {
+    let options = ClientOptions { timeout: Some(CALL_TIMEOUT) };
+    let operator = Client::new(cluster.env(), &cluster.endpoints()?, options)?;
+    let removed = async {
+        while let Err(error) = experiment::remove_tenant(&operator).await {
+            tracing::info!(%error, "the experiment's tenant is not removed yet");
+            sleep(CLEAN_UP_PAUSE).await;
+        }
+    };
+    timeout(CLEAN_UP_TIMEOUT, Box::pin(removed)).await.map_err(|_| {
+        ChaosError::Experiment(format!(
+            "the tenant {TENANT} may be left with its key: remove it once the cluster answers"
+        ))
+    })
 }

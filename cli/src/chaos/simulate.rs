@@ -31,7 +31,7 @@ fn hours(text: &str) -> Result<f64, String> {
 
 pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     let (began, first) = (Instant::now(), u64::from(args.seed));
-    let summary = simulate(first, args.hours, &mut super::show_progress());
+    let summary = simulate(first, args.hours, &mut super::show_progress(), &mut terminal::message);
     let (last, speed) =
         (first + args.hours.ceil() as u64 - 1, summary.hours / began.elapsed().as_secs_f64() * 60.0);
     if args.json {
