@@ -25,6 +25,8 @@ const MAX_RATE: f64 = 10_000.0;
 const MIN_REQUESTS: f64 = 10.0;
 /// Seconds after which a request has failed, unless an option says otherwise.
 const TIMEOUT: u32 = 300;
+/// Stands below every table with intervals.
+const INTERVAL_LIMIT: &str = "The intervals of times and good requests hold for independent requests. Near saturation they are too narrow: repeat the benchmark.";
 
 /// Options of `bench`.
 #[derive(Debug, clap::Args)]
@@ -177,7 +179,7 @@ fn print(report: &BenchmarkReport) -> anyhow::Result<()> {
     for (kind, figure) in &report.figures {
         table.add_row([kind.title().to_owned(), number(Some(figure.value)), interval(figure)]);
     }
-    terminal::line(table)
+    terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))
 }
 
 /// Shows both reports. Only benchmarks with equal options tell whether a cluster has changed.
@@ -198,7 +200,7 @@ fn print_comparison(before: &BenchmarkReport, after: &BenchmarkReport) -> anyhow
         let cell = |figure: &Figure| format!("{} ({})", number(Some(figure.value)), interval(figure));
         table.add_row([one.kind.title(), &cell(&one.before), &cell(&one.after), verdict]);
     }
-    terminal::line(table)?;
+    terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))?;
     ensure!(
         is_fair,
         "the two benchmarks had different options, so they do not tell whether the cluster has changed: repeat one"

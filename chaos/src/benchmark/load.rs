@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_client::{Client, ClientError};
 use helixflow_env::{Randomness, SeededRandom};
-use helixflow_proto::error::Reason;
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateRequest, Sampling};
@@ -82,7 +82,7 @@ struct Shared {
 /// no cache knows from an earlier run.
 ///
 /// # Errors
-/// When the cluster does not answer a first request.
+/// When the cluster does not answer a first request in time.
 pub async fn run_benchmark(
     client: &Client,
     options: &BenchmarkOptions,
@@ -91,7 +91,14 @@ pub async fn run_benchmark(
 ) -> Result<BenchmarkReport, ClientError> {
     let random = SeededRandom::new(options.seed);
     let first = GenerateRequest { sampling: Some(sampling(1)), ..request(options, &random, unique) };
-    read(client, first, Instant::now(), |_, _| {}).await?;
+    let limit = Duration::from_secs(options.timeout.into());
+    timeout(limit, read(client, first, Instant::now(), |_, _| {})).await.map_err(|_| {
+        let text = format!(
+            "a first request got no answer within {limit:?}: look at `helixflow status`, or raise --timeout"
+        );
+        let status = Box::new(status(Reason::DeadlineExceeded, text));
+        ClientError::Call { status, endpoint: String::new(), attempts: 1 }
+    })??;
 
     let start = Instant::now() + Duration::from_secs(options.warm_up.into());
     let shared = Arc::new(Shared {
@@ -229,7 +236,20 @@ async fn read(
 
 #[cfg(test)]
 mod tests {
+    use helixflow_client::ClientOptions;
+    use helixflow_env::Env;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_request_has_the_time_limit_of_all_others() {
+        let (env, address) = (Env::simulated(1), "127.0.0.1:1".to_owned());
+        let _silent = env.network.bind(address.parse().unwrap()).await.unwrap();
+        let client = Client::new(&env, &[address], ClientOptions::default()).unwrap();
+        let options = BenchmarkOptions { timeout: 1, ..crate::benchmark::report::tests::options() };
+        let error = run_benchmark(&client, &options, env.random.as_ref(), &mut |_| {}).await.unwrap_err();
+        assert!(error.to_string().contains("within 1s"), "{error}");
+    }
 
     #[test]
     fn requests_arrive_at_the_wanted_rate_and_a_seed_repeats_them() {

@@ -1,4 +1,6 @@
 //! The figures of a benchmark, each with its 95 % confidence interval.
+//!
+//! Those of times and good requests take requests to be independent. Near saturation they share a queue, and the intervals are too narrow.
 
 use std::collections::BTreeMap;
 
