@@ -121,6 +121,10 @@ fn a_running_cluster_is_touched_only_after_a_confirmation_and_keeps_no_fault_of_
     cluster.wait_for("all faults", |cluster| faults(cluster).is_ok_and(|faults| faults == [true; 4]))?;
     drop(harness);
     cluster.wait_for("their end", |cluster| faults(cluster).is_ok_and(|faults| faults == [false; 4]))?;
+    let tenants = |cluster: &TestCluster| stdout_of(cluster.run(&["tenant", "list", "--json"])?);
+    cluster.wait_for("the tenant's removal", |cluster| {
+        tenants(cluster).is_ok_and(|all| !all.contains("helixflow-chaos"))
+    })?;
     let next = write(dir, "next.toml", experiment("", 1, &[("stuck-sensor", "node")]))?;
     stdout_of(cluster.run(&["chaos", "run", &next, "--yes", "--output", &output])?).map(drop)
 }
@@ -138,6 +142,8 @@ fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
         (format!("bounds = {{ elections = 0 }}\n{valid}"), "{ max = 0 }"),
         (format!("bounds = {{ elections = {{ min = 2, max = 1 }} }}\n{valid}"), "in this order"),
         (String::new(), "hypothesis"),
+        (valid.replace("\"node\"", "\"node-9\""), "node-3"),
+        (valid.replace("\"node\"", "\"nodes\""), "blast radius is 1"),
     ] {
         check_refusal(
             &run(&["chaos", "run", &write(folder.path(), "wrong.toml", text)?, "--dry-run"])?,
@@ -146,4 +152,20 @@ fn a_wrong_experiment_is_refused_with_what_to_write() -> Result<()> {
         )?;
     }
     check_refusal(&run(&["chaos", "run", "node-kiled"])?, 1, &["helixflow chaos list"])
+}
+
+#[test]
+fn a_baseline_is_not_overwritten_and_what_it_lacks_is_named() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (output, baseline) = (folder.path().to_string_lossy(), write(folder.path(), "baseline.toml", "")?);
+    write(folder.path(), "results.json", "[]")?;
+    check_refusal(&run(&["chaos", "report", &output, "--baseline", &baseline])?, 1, &["overwrite"])?;
+    let dry_run = ["chaos", "run", "node-killed", "--dry-run", "--baseline", &baseline];
+    check_refusal(&run(&[&dry_run[..], &["--output", &output]].concat())?, 1, &["overwrite"])?;
+    let elsewhere = run(&dry_run)?;
+    assert!(
+        elsewhere.status.success() && stderr_of(&elsewhere).contains("node-killed is not in"),
+        "{elsewhere:?}"
+    );
+    Ok(())
 }

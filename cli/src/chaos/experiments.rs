@@ -10,12 +10,12 @@ use clap::ValueHint;
 use futures::{StreamExt, stream};
 use helixflow_chaos::ExperimentProgress;
 use helixflow_chaos::experiment::{
-    Baseline, ClusterDefinition, Experiment, ExperimentResult, FaultKind, RunResult, shipped,
+    ClusterDefinition, Experiment, ExperimentResult, FaultKind, RunResult, check_targets, shipped,
     shipped_baseline,
 };
 use helixflow_chaos::target::{LocalCluster, LocalTestbed, prepare_namespace};
 use helixflow_env::Env;
-use helixflow_env::config::{self, expand_path};
+use helixflow_env::config::expand_path;
 use serde_json::json;
 use tokio::sync::RwLock;
 
@@ -71,7 +71,7 @@ pub(crate) struct RunArgs {
     /// Folder for the report, and for the logs of runs that fail
     #[arg(long, value_name = "DIR", default_value = report::FOLDER, value_hint = ValueHint::DirPath, value_parser = expand_path)]
     output: PathBuf,
-    /// The baseline.toml of an earlier report [default: the shipped one]
+    /// The baseline.toml of an earlier report, outside --output [default: the shipped one]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     baseline: Option<PathBuf>,
     /// Print the results as JSON, which scripts may rely on
@@ -94,16 +94,15 @@ pub(super) fn list(as_json: bool) -> anyhow::Result<ExitCode> {
 pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let experiments = args.find_experiments(&env)?;
-    let mut baseline: Baseline = match &args.baseline {
-        Some(path) => config::read(env.disk.as_ref(), path)?,
-        None => shipped_baseline()?,
-    };
+    let mut results: Vec<ExperimentResult> = experiments.iter().map(ExperimentResult::new).collect();
+    if let Some(path) = &args.baseline {
+        report::compare(&env, path, &args.output, &mut results)?;
+    } else {
+        let mut baseline = shipped_baseline()?;
+        results.iter_mut().for_each(|one| one.baseline = baseline.remove(&one.name).unwrap_or_default());
+    }
     if !args.dry_run {
         report::create_folder(&env, &args.output)?;
-    }
-    let mut results: Vec<ExperimentResult> = experiments.iter().map(ExperimentResult::new).collect();
-    for result in &mut results {
-        result.baseline = baseline.remove(&result.name).unwrap_or_default();
     }
     // Single-threaded: the parent-death signal of a child refers to the thread that started it.
     let runtime = endpoint::runtime()?;
@@ -168,6 +167,9 @@ impl RunArgs {
                         .with_context(|| format!("{name} is no valid experiment"))?
                 }
             };
+            if self.data_dir.is_none() {
+                check_targets(&experiment).with_context(|| format!("{name} does not fit its cluster"))?;
+            }
             let is_new = found.iter().all(|other| other.name != experiment.name);
             ensure!(
                 is_new,

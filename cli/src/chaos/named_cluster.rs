@@ -5,6 +5,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use helixflow_chaos::ExperimentProgress;
@@ -12,10 +13,18 @@ use helixflow_chaos::experiment::{Experiment, ExperimentResult, FaultKind, RunRe
 use helixflow_chaos::target::{LocalCluster, LocalTestbed, heal};
 use helixflow_env::Env;
 use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
 
 use super::experiments::{RunArgs, unless_interrupted};
 use crate::interrupt::Interrupt;
 use crate::{endpoint, terminal};
+
+/// The file that a guard locks. That of a killed harness may still be at work, and would undo the next experiment.
+const GUARD_LOCK: &str = "chaos-guard.lock";
+/// How long the next experiment waits for it: longer than the removal of the tenant may take.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Polling interval.
+const POLL: Duration = Duration::from_millis(100);
 
 /// One run: the index of its experiment, its seed, and the experiment with the processes that it hits.
 type PlannedRun = (usize, u64, Experiment);
@@ -33,6 +42,14 @@ pub(super) async fn run(
         .disk
         .lock(&dir.join("chaos.lock"))
         .context("another experiment runs on this cluster: wait for its end")?;
+    let earlier_guard = async {
+        while env.disk.lock(&dir.join(GUARD_LOCK)).is_err() {
+            sleep(POLL).await;
+        }
+    };
+    timeout(GUARD_TIMEOUT, earlier_guard)
+        .await
+        .context("an earlier experiment is still being undone: try again later")?;
     let runs = plan(&cluster, args, experiments).await?;
     let mut text = format!(
         "In the cluster in {}, with requests and writes of the tenant helixflow-chaos:",
@@ -54,7 +71,7 @@ pub(super) async fn run(
     let is_complete = unless_interrupted(Box::pin(run_in_turn(&cluster, &runs, results))).await;
     // This closes its input.
     let healed = guard.wait().await.context("waiting for the guard")?;
-    ensure!(healed.success(), "some faults may be left: start the cluster again");
+    ensure!(healed.success(), "not everything was undone: do what the message above says");
     is_complete
 }
 
@@ -126,9 +143,12 @@ pub(super) fn guard(dir: &Path) -> anyhow::Result<ExitCode> {
     endpoint::runtime()?.block_on(async {
         // A signal to every process of the harness must not end this one first.
         let _ignored = Interrupt::listen()?;
+        let env = Env::real();
+        // Faults must end also without the lock.
+        let _lock = env.disk.lock(&dir.join(GUARD_LOCK));
         // Nothing is sent, and an error means the same as the end.
         let _ = io::stdin().read_to_end(&mut Vec::new());
-        heal(&Env::real(), dir).await?;
+        Box::pin(heal(&env, dir)).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -1,9 +1,10 @@
 //! `helixflow chaos report`, and the end of `run`: the results as a table and as files.
 
+use std::fs::canonicalize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::ValueHint;
 use helixflow_chaos::experiment::{Baseline, ExperimentResult, Measure, report_files};
 use helixflow_env::Env;
@@ -38,12 +39,39 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<ExitCode> {
     let text = env.disk.read(&path).with_context(unusable)?;
     let mut results: Vec<ExperimentResult> = serde_json::from_slice(&text).with_context(unusable)?;
     if let Some(path) = &args.baseline {
-        let mut baseline: Baseline = config::read(env.disk.as_ref(), path)?;
-        results
-            .iter_mut()
-            .for_each(|result| result.baseline = baseline.remove(&result.name).unwrap_or_default());
+        compare(&env, path, &args.folder, &mut results)?;
     }
     write(&env, &args.folder, &results, args.json)
+}
+
+/// Gives the results their figures from a baseline, unless the report in this folder would overwrite it.
+pub(super) fn compare(
+    env: &Env,
+    path: &Path,
+    folder: &Path,
+    results: &mut [ExperimentResult],
+) -> anyhow::Result<()> {
+    let mut baseline: Baseline = config::read(env.disk.as_ref(), path)?;
+    let written = canonicalize(folder).map(|folder| folder.join("baseline.toml"));
+    ensure!(
+        !written.is_ok_and(|written| canonicalize(path).is_ok_and(|read| read == written)),
+        "the report would overwrite the baseline {}: copy it out of that folder, and name the copy",
+        path.display()
+    );
+    for result in results {
+        match baseline.remove(&result.name) {
+            Some(figures) => result.baseline = figures,
+            None => {
+                result.baseline.clear();
+                terminal::message(format_args!(
+                    "{} is not in {}, so it is compared with nothing",
+                    result.name,
+                    path.display()
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn create_folder(env: &Env, folder: &Path) -> anyhow::Result<()> {
