@@ -72,6 +72,7 @@ pub struct CoordinatorServer {
     routing: RoutingView,
     requests: Requests,
     stop: CancellationToken,
+    drained: CancellationToken,
     tasks: JoinSet<Result<(), CoordinatorError>>,
     /// Dropped last: its threads, and the lock of the data directory.
     _resources: (Threads, Lock),
@@ -126,9 +127,9 @@ impl CoordinatorServer {
         if tls.is_none() && raft.state().borrow().trust().is_closed() {
             return Err(CoordinatorError::NoCertificate);
         }
-        let stop = CancellationToken::new();
+        let (stop, drained, running) = Default::default();
         let (advice, latest_advice) = watch::channel(None);
-        let mut tasks = Tasks { config, env, raft, advice: latest_advice, stop, running: JoinSet::new() };
+        let mut tasks = Tasks { config, env, raft, advice: latest_advice, stop, drained, running };
         let trust = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());
         tasks.serve_http(http, metrics);
@@ -141,12 +142,12 @@ impl CoordinatorServer {
         );
         tasks.run_until_stopped(joining);
         tasks.monitor_membership(about, advice);
-        let Tasks { config, raft, stop, running, .. } = tasks;
+        let Tasks { config, raft, stop, drained, running: tasks, .. } = tasks;
         tracing::info!(
             id = %config.id, cluster = %config.cluster, grpc = %addresses.grpc, raft = %addresses.raft,
             http = %addresses.http, api = addresses.api.map(tracing::field::display), "coordinator is ready"
         );
-        Ok(Self { addresses, raft, routing, requests, stop, tasks: running, _resources: (threads, lock) })
+        Ok(Self { addresses, raft, routing, requests, stop, drained, tasks, _resources: (threads, lock) })
     }
 
     /// Returns the addresses at which others reach it, with the actual ports.
@@ -179,6 +180,7 @@ impl CoordinatorServer {
         if outcome.is_ok() {
             self.requests.wait_until_ended().await;
         }
+        self.drained.cancel();
         let drain = async { while self.tasks.join_next().await.is_some() {} };
         if timeout(DRAIN_TIMEOUT, drain).await.is_err() {
             tracing::warn!("calls that were still running are aborted");
@@ -258,6 +260,8 @@ struct Tasks {
     /// Advice on timings that do not fit the network.
     advice: watch::Receiver<Option<Advice>>,
     stop: CancellationToken,
+    /// Cancelled after `stop`, once the last request has ended. Until then nodes report, and the routing table follows.
+    drained: CancellationToken,
     running: JoinSet<Result<(), CoordinatorError>>,
 }
 
@@ -369,7 +373,7 @@ impl Tasks {
         trust: watch::Receiver<TrustUpdate>,
     ) -> Result<(RoutingView, Requests), CoordinatorError> {
         let telemetry = Telemetry::new();
-        self.run_until_stopped(telemetry.clone().publish());
+        self.run_until(self.drained.clone(), telemetry.clone().publish());
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
         let (last_plan, planned) = watch::channel(None);
@@ -408,10 +412,7 @@ impl Tasks {
             let serve = async move { server.await.map_err(|source| server_error("gRPC", source)) };
             self.running.spawn_on(serve, runtime.handle());
         }
-        self.running.spawn(async move {
-            gateway.keep_current().await;
-            Ok(())
-        });
+        self.run_until(self.drained.clone(), gateway.keep_current());
         Ok(views)
     }
 
@@ -436,9 +437,12 @@ impl Tasks {
 
     /// Runs a task until the process stops.
     fn run_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
+        self.run_until(self.stop.clone(), work);
+    }
+
+    fn run_until(&mut self, end: CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
         self.running.spawn(async move {
-            stop.run_until_cancelled(work).await;
+            end.run_until_cancelled(work).await;
             Ok(())
         });
     }
@@ -494,7 +498,7 @@ impl Tasks {
     ) -> (Routes, cluster::Client) {
         let network = Arc::clone(&self.env.network);
         let reports =
-            telemetry::Service::new(telemetry.clone(), network, self.raft.state(), self.stop.clone());
+            telemetry::Service::new(telemetry.clone(), network, self.raft.state(), self.drained.clone());
         let reports = TelemetryServiceServer::new(reports).max_decoding_message_size(MAX_REPORT_BYTES);
         let region = self.config.region.clone();
         let digests = digests::Service::new(region, telemetry.clone(), liveness, self.raft.state());

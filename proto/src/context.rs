@@ -15,8 +15,8 @@ use helixflow_model::{KeyId, Peer, RequestId, TenantId};
 use tokio::time::Instant;
 
 pub use layer::{ClientIdentity, ContextLayer, ContextService, Credential, FindClient, Trust};
-pub use metadata::{ANY_NUMERICS, RESUMES, attach, read};
-pub use span::InSpan;
+pub use metadata::{ANY_NUMERICS, OTHER_NUMERICS_FROM, RESUMES, attach, read};
+pub use span::{BodyNamesSpan, InSpan};
 pub use trace::set_parent;
 
 /// The longest deadline of a call; longer ones are shortened to it.

@@ -43,6 +43,8 @@ pub enum Reason {
     ModelLoading,
     /// The server is shutting down.
     Draining,
+    /// This coordinator may not serve the request, or not yet; another one may.
+    WrongCoordinator,
     /// Writes are impossible because no majority of the coordinators answers.
     NoQuorum,
     /// The outcome of a write is unknown: it may still take effect.
@@ -98,9 +100,12 @@ impl Reason {
             | Self::RevisionDiffers
             | Self::SessionExpired
             | Self::LevelTooLow => Code::FailedPrecondition,
-            Self::NoReplica | Self::ModelLoading | Self::Draining | Self::NoQuorum | Self::QuotaUnknown => {
-                Code::Unavailable
-            }
+            Self::NoReplica
+            | Self::ModelLoading
+            | Self::Draining
+            | Self::WrongCoordinator
+            | Self::NoQuorum
+            | Self::QuotaUnknown => Code::Unavailable,
             Self::OutcomeUnknown => Code::Unknown,
             Self::QueueFull | Self::DiskLow | Self::RateLimitExceeded | Self::InsufficientQuota => {
                 Code::ResourceExhausted

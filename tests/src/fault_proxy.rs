@@ -5,7 +5,11 @@
 //!
 //! The port of a process that has ended still accepts connections here, and resets them. So a crashed leader is
 //! replaced only when its lease has run out.
-#![expect(clippy::disallowed_types, reason = "the proxy stands between real processes")]
+#![expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "the proxy stands between real processes"
+)]
 
 mod caller;
 mod cluster;
@@ -123,7 +127,9 @@ async fn serve(
     let port = listener.local_addr()?.port();
     loop {
         let (connection, caller) = listener.accept().await?;
-        let from = caller::process_at(caller.port(), port).unwrap_or_else(|| CLIENT.to_owned());
+        // On this thread, the search would delay all links.
+        let from = tokio::task::spawn_blocking(move || caller::process_at(caller.port(), port)).await?;
+        let from = from.unwrap_or_else(|| CLIENT.to_owned());
         let link = Link { from: from.into(), to: Arc::clone(&process), rule: rule.clone() };
         tokio::spawn(relay(connection, target, link));
     }

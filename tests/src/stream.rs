@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use helixflow_client::Client;
+use helixflow_client::{Client, TokenStream};
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateRequest, Sampling};
@@ -35,9 +35,19 @@ impl Answer {
     pub async fn read(
         client: &Client,
         request: GenerateRequest,
+        after_chunk: impl FnMut(&Self, u64),
+    ) -> Result<(Self, u32)> {
+        Self::read_from(&mut client.generate(request).await?, after_chunk).await
+    }
+
+    /// The same for a request that has been sent.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn read_from(
+        stream: &mut TokenStream,
         mut after_chunk: impl FnMut(&Self, u64),
     ) -> Result<(Self, u32)> {
-        let mut stream = client.generate(request).await?;
         let (mut answer, mut replica, mut replayed) = (Self::default(), 0, 0);
         while let Some(event) = stream.next().await? {
             match event {

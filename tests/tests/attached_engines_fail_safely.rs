@@ -10,9 +10,7 @@ use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_gguf_reference::byte_model;
-use helixflow_proto::context::ANY_NUMERICS;
 use helixflow_proto::v1::generate_request::Prompt;
-use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::{GenerateRequest, ModelSpec, Sampling};
 use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
 use helixflow_tests::nvml_stub::nvml_stub;
@@ -202,17 +200,11 @@ async fn an_answer_that_is_not_repeated_ends_or_goes_on_and_says_so() -> Result<
     assert!(refusal.contains("did not repeat"), "{refusal}");
 
     order()?;
-    let (answer, _) = Answer::read(&fleet.client()?.with_any_numerics(), fleet.request(), |_, _| ()).await?;
+    let mut stream = fleet.client()?.with_any_numerics().generate(fleet.request()).await?;
+    let (answer, _) = Answer::read_from(&mut stream, |_, _| ()).await?;
     assert_eq!((answer.token_count(), answer.generated), (TOKENS as usize, TOKENS));
     assert!(answer.tokens[&0][..20] == expected.tokens[&0][..20] && answer != expected, "{answer:?}");
-
-    order()?;
-    let mut client =
-        InferenceServiceClient::connect(format!("http://{}", fleet.cluster.endpoints()?[0])).await?;
-    let mut request = tonic::Request::new(fleet.request());
-    request.metadata_mut().insert(ANY_NUMERICS, "true".parse()?);
-    let trailers = client.generate(request).await?.into_inner().trailers().await?.context("trailers")?;
-    assert_eq!(trailers.get("helixflow-other-numerics-from").context("a position")?, "20");
+    assert_eq!(stream.other_numerics_from(), Some(20));
     Ok(())
 }
 

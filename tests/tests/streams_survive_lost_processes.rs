@@ -82,25 +82,39 @@ fn request(number: u64) -> GenerateRequest {
     }
 }
 
-/// Reads a whole stream. Returns the answer, and the longest pause at which few tokens had to be computed again.
-async fn read(endpoints: Vec<String>, number: u64) -> Result<(Answer, Duration)> {
+/// What a client has seen of a stream.
+struct Reading {
+    answer: Answer,
+    /// The longest one at which few tokens had to be computed again.
+    pause: Duration,
+    /// When its coordinator picked another replica after the first loss, at the latest.
+    continued_at: Option<Instant>,
+}
+
+async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
-    let (mut longest, mut last) = (Duration::ZERO, None);
-    let reading = Answer::read(&client, request(number), |answer, _| {
+    let (mut stream, mut longest, mut last) = (client.generate(request(number)).await?, Duration::ZERO, None);
+    let reading = Answer::read_from(&mut stream, |answer, _| {
         let pause = last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default();
         if answer.prompt_tokens + answer.token_count() <= REPLAYED {
             longest = longest.max(pause);
         }
     });
-    let (answer, _) = reading.await?;
-    Ok((answer, longest))
+    let ((answer, _), ended) = (reading.await?, Instant::now());
+    // The coordinator may have been killed since.
+    let steps = client.explain(stream.request_id()).await.unwrap_or_default().steps;
+    let mut after_loss = steps.iter().skip_while(|step| !step.text.contains("is lost"));
+    let picked = after_loss.find(|step| step.text.contains("is picked")).zip(steps.last());
+    let before_end =
+        picked.map(|(picked, last)| Duration::from_micros(last.after_micros - picked.after_micros));
+    Ok(Reading { answer, pause: longest, continued_at: before_end.map(|time| ended - time) })
 }
 
 /// Returns the answer to each request without faults.
 async fn read_all(cluster: &TestCluster) -> Result<BTreeMap<u64, Answer>> {
     let endpoints = cluster.endpoints()?;
     let read_one = async |number| {
-        let answer = read(endpoints.clone(), number).await?.0;
+        let answer = read(endpoints.clone(), number).await?.answer;
         ensure!(!answer.tokens.is_empty(), "request {number} has no answer");
         Ok((number, answer))
     };
@@ -143,13 +157,13 @@ async fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u
     Ok(())
 }
 
-/// Runs some streams while a fault happens. Returns the longest pause of any of them.
+/// Runs some streams while a fault happens. Returns the longest pause of any of them, and the longest time until one was sent to another node.
 async fn run_with(
     (cluster, proxy): (&TestCluster, &FaultProxy),
     (fault, round): (Fault, u64),
     streams: std::ops::Range<u64>,
     expected: &BTreeMap<u64, Answer>,
-) -> Result<Duration> {
+) -> Result<(Duration, Option<Duration>)> {
     let mut endpoints = cluster.endpoints()?;
     let mut running = JoinSet::new();
     for stream in streams {
@@ -159,15 +173,16 @@ async fn run_with(
     }
     // Some time during the prompts or the answers, different in each round.
     sleep(Duration::from_millis(50 + round * 337 % 1500)).await;
+    let (began, mut longest, mut latest) = (Instant::now(), Duration::ZERO, None);
     cause(cluster, proxy, fault, round * 7).await?;
-    let mut longest = Duration::ZERO;
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
-        let (answer, pause) = outcome.with_context(|| format!("request {number} during {fault:?}"))?;
+        let Reading { answer, pause, continued_at } =
+            outcome.with_context(|| format!("request {number} during {fault:?}"))?;
         assert_eq!(Some(&answer), expected.get(&number), "request {number} during {fault:?}");
-        longest = longest.max(pause);
+        (longest, latest) = (longest.max(pause), latest.max(continued_at));
     }
-    Ok(longest)
+    Ok((longest, latest.map(|at| at - began)))
 }
 
 /// Returns the id of a node that generates an answer, as far as it has reported that.
@@ -221,21 +236,22 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
     cluster.wait_for("three ready nodes", is_healthy)?;
     let runtime = tokio::runtime::Runtime::new()?;
     let expected = runtime.block_on(read_all(&cluster))?;
-    let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
+    let mut times: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
     for (round, first) in (0..).zip((0..count).step_by(AT_A_TIME as usize)) {
         let fault = FAULTS[round as usize % FAULTS.len()];
         let streams = first..(first + AT_A_TIME).min(count);
-        let pause = runtime.block_on(run_with((&cluster, &proxy), (fault, round), streams, &expected))?;
-        pauses.entry(format!("{fault:?}")).or_default().push(pause);
+        let (pause, continued) =
+            runtime.block_on(run_with((&cluster, &proxy), (fault, round), streams, &expected))?;
+        times.entry(format!("{fault:?}, longest pause")).or_default().push(pause);
+        if let Some(time) = continued {
+            times.entry(format!("{fault:?}, until another node is asked")).or_default().push(time);
+        }
         cluster.wait_for("the cluster to recover", is_healthy)?;
     }
-    for (fault, mut pauses) in pauses {
-        pauses.sort_unstable();
-        let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
-        eprintln!(
-            "{fault}: {} faults, longest pause of a stream: median {median:.2?}, maximum {longest:.2?}",
-            pauses.len()
-        );
+    for (what, mut times) in times {
+        times.sort_unstable();
+        let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
+        eprintln!("{what}: median {median:.2?}, maximum {longest:.2?}, {} faults", times.len());
     }
     eprintln!("{count} streams, all equal");
     Ok(())

@@ -51,8 +51,10 @@ pub(super) struct AfterLoss {
 
 impl AfterLoss {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
-        let has = |key| request.metadata().contains_key(key);
-        Self { resumes: has(RESUMES), any_numerics: has(ANY_NUMERICS) }
+        let is_true = |key| {
+            request.metadata().get(key).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+        };
+        Self { resumes: is_true(RESUMES), any_numerics: is_true(ANY_NUMERICS) }
     }
 }
 

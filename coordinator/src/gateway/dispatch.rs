@@ -195,7 +195,10 @@ impl Dispatch {
                 target.numerics_class.clear();
                 continue;
             }
-            if !is_retryable(&error) || Instant::now() >= latest || (needs_class && still_sends) {
+            // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
+            let may_pass = is_retryable(&error)
+                || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
+            if !may_pass || Instant::now() >= latest || (needs_class && still_sends) {
                 return Err(error);
             }
             exclude.clear();
@@ -221,12 +224,15 @@ impl Dispatch {
     }
 
     /// Checks that a stream has sent what a client says.
-    pub(super) fn check_received(
+    pub(super) async fn check_received(
         &self,
         request: &ClientRequest,
         start: &StreamStart,
         choices: &[ReceivedChoice],
     ) -> Result<(), RequestError> {
+        if choices.iter().any(|choice| !choice.token_ids.is_empty()) {
+            self.wait_for_stream_keys(&request.context).await?;
+        }
         let (snapshot, digest) = (self.current.load(), StreamDigest::of(request, start));
         let is_proven = |(number, choice): (u32, &ReceivedChoice)| {
             let ReceivedChoice { token_ids, tag, .. } = choice;
@@ -237,6 +243,20 @@ impl Dispatch {
         }
         let message = "a tag does not belong to these tokens of this request: send them as they were received, or send the request again";
         Err(RequestError::invalid("choices", message))
+    }
+
+    /// A coordinator that has just started or joined has no keys yet, and would take every tag for a wrong one.
+    async fn wait_for_stream_keys(&self, context: &CallContext) -> Result<(), RequestError> {
+        loop {
+            let replaced = self.current.replaced();
+            if !self.current.load().state.stream_keys().is_empty() {
+                return Ok(());
+            }
+            if !self.wait_for_reports(replaced, context).await {
+                let message = "this coordinator cannot check tags yet: continue the stream at another one";
+                return Err(RequestError::new(Reason::WrongCoordinator, message));
+            }
+        }
     }
 
     /// Whether a replica is to end soon, so that its streams have to leave it.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_env::Env;
 use helixflow_model::{ModelId, Sampling, StreamId};
-use helixflow_proto::context::CallContext;
+use helixflow_proto::context::{BodyNamesSpan, CallContext};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_server::InferenceService;
@@ -186,7 +186,7 @@ impl InferenceService for Inference {
                 RequestError::invalid("choices", "give what each choice has sent, in their order").into()
             );
         }
-        self.dispatch.check_received(&request, &start, &choices)?;
+        self.dispatch.check_received(&request, &start, &choices).await?;
         Ok(answer(self.dispatch.generate(request, Transcript::resumed(start, choices)).await?))
     }
 
@@ -218,7 +218,9 @@ impl InferenceService for Inference {
 
 fn answer(relay: Relay) -> Response<NativeStream> {
     let quota_headers = relay.quota_headers();
-    Response::from_parts(quota_headers, relay.for_native_client(), Extensions::default())
+    let mut extensions = Extensions::new();
+    extensions.insert(BodyNamesSpan);
+    Response::from_parts(quota_headers, relay.for_native_client(), extensions)
 }
 
 /// Reads the model that a request names.

@@ -66,6 +66,7 @@ use helixflow_policy::state::ClusterState;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
 use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -180,18 +181,28 @@ impl Gateway {
         HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router()
     }
 
-    /// Keeps snapshot and health current until the process stops, and then sets the health status to not serving.
+    /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
+    /// status is not serving from the stop on.
     pub(crate) async fn keep_current(self) {
         let Inputs { env, hello, region, state, quorum_age, reports, stop, .. } = self.inputs;
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
+        let health = Mutex::new(Some(self.health));
         let keep = table::keep_current(state, reports, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, (state, quorum_age()), &channels);
-            let health = statuses(next.is_ready(), false);
+            let now = statuses(next.is_ready(), false);
             self.current.store(next);
-            self.health.send_if_modified(|old| std::mem::replace(old, health.clone()) != health);
+            if let Some(health) = &*health.lock() {
+                health.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
+            }
         });
-        stop.run_until_cancelled(keep).await;
-        self.health.send_replace(statuses(false, true));
+        let end_health = async {
+            stop.cancelled().await;
+            // Dropping the sender ends the clients' watches.
+            if let Some(health) = health.lock().take() {
+                health.send_replace(statuses(false, true));
+            }
+        };
+        tokio::join!(keep, end_health);
     }
 }

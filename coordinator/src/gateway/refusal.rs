@@ -21,12 +21,11 @@ pub(super) fn no_replica(why: &NoReplica) -> RequestError {
         NoReplica::UnknownModel { .. } | NoReplica::UnknownVersion { .. } => Reason::UnknownModel,
         NoReplica::Loading { .. } => Reason::ModelLoading,
         NoReplica::Draining { .. } => Reason::Draining,
+        NoReplica::OtherGateway { .. } | NoReplica::Stale { .. } => Reason::WrongCoordinator,
         NoReplica::NoneReady { .. }
         | NoReplica::Failed { .. }
         | NoReplica::Quarantined { .. }
         | NoReplica::OtherRegions { .. }
-        | NoReplica::OtherGateway { .. }
-        | NoReplica::Stale { .. }
         | NoReplica::AllTried { .. } => Reason::NoReplica,
     };
     RequestError::new(reason, why.to_string())
@@ -53,6 +52,12 @@ pub(super) fn is_retryable(error: &RequestError) -> bool {
 pub(super) fn is_movable(error: &RequestError, sent_tokens: u32) -> bool {
     // Before the first token the replica was full. Later it is the client that reads too slowly, and would do so elsewhere too.
     is_retryable(error) && (sent_tokens == 0 || error.reason != Reason::QueueFull)
+}
+
+/// Whether a node's error tells that its replica is at fault, and neither the request nor the load.
+pub(super) fn is_replica_fault(status: &Status) -> bool {
+    let reason = Reason::of(status).and_then(|name| name.parse().ok());
+    matches!(reason, Some(Reason::NoReplica | Reason::Internal))
 }
 
 /// Returns the error of a call to a node as clients see it: only a node gives a reason, the connection does not.

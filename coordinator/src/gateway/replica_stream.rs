@@ -12,8 +12,9 @@ use helixflow_proto::error::Reason;
 use helixflow_proto::v1::GenerateResponse;
 use helixflow_proto::v1::generate_response::Event;
 use tonic::Streaming;
+use tracing::Span;
 
-use super::refusal::{lost, node_error};
+use super::refusal::{is_replica_fault, lost, node_error};
 use super::silence::SilenceTimer;
 use super::snapshot::{InFlightGuard, NodeLink};
 use crate::request_error::RequestError;
@@ -26,8 +27,11 @@ pub(super) struct ReplicaStream {
     pub(super) node: NodeId,
     pub(super) fence: Fence,
     silence_timer: SilenceTimer,
+    /// Whether it has ended because its node sent nothing.
+    pub(super) is_silent: bool,
     /// Dropped when the stream ends, since a client may keep the finished stream for longer.
     pub(super) in_flight: Option<InFlightGuard>,
+    span: Span,
 }
 
 impl ReplicaStream {
@@ -45,7 +49,9 @@ impl ReplicaStream {
             node,
             fence,
             silence_timer: SilenceTimer::start(link),
+            is_silent: false,
             in_flight,
+            span: Span::current(),
         }
     }
 
@@ -97,12 +103,20 @@ impl ReplicaStream {
             }
             Poll::Ready(Some(Err(status))) if Reason::of(&status).is_some() => {
                 // The node itself answers, so its other replicas may be sound.
+                if let Some(in_flight) = self.in_flight.as_ref().filter(|_| is_replica_fault(&status)) {
+                    in_flight.record_failure();
+                }
                 return Poll::Ready(Err(node_error(status, self.node)));
             }
             Poll::Pending if self.silence_timer.poll_expired(cx).is_pending() => return Poll::Pending,
-            Poll::Ready(Some(Err(status))) => tracing::debug!(node = %self.node, %status, "connection lost"),
-            Poll::Ready(None) => tracing::debug!(node = %self.node, "stream ended early"),
-            Poll::Pending => tracing::debug!(node = %self.node, "node is silent"),
+            Poll::Ready(Some(Err(status))) => {
+                tracing::debug!(parent: &self.span, node = %self.node, %status, "connection lost")
+            }
+            Poll::Ready(None) => tracing::debug!(parent: &self.span, node = %self.node, "stream ended early"),
+            Poll::Pending => {
+                tracing::debug!(parent: &self.span, node = %self.node, "node is silent");
+                self.is_silent = true;
+            }
         }
         self.silence_timer.record_loss();
         Poll::Ready(Err(lost(self.node)))

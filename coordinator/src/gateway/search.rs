@@ -20,7 +20,7 @@ use tonic::Status;
 use super::channels::NodeChannel;
 use super::client_request::{ClientRequest, Target};
 use super::dispatch::Dispatch;
-use super::refusal::{is_retryable, lost, most_specific, node_error, other_class};
+use super::refusal::{is_replica_fault, is_retryable, lost, most_specific, node_error, other_class};
 use super::request_log::Step;
 use super::silence::Silence;
 use super::snapshot::{NodeLink, Snapshot};
@@ -267,8 +267,7 @@ where
         }
         if let Some(open_call) = on_replica.filter(|_| is_answered) {
             // An engine that fails at once would otherwise look idle, and get the most requests.
-            let reason = outcome.as_ref().ok().and_then(|answer| Reason::of(answer.as_ref().err()?));
-            open_call.end(reason.as_deref() != Some(Reason::NoReplica.as_str()), took);
+            open_call.end(!matches!(&outcome, Ok(Err(status)) if is_replica_fault(status)), took);
         }
         let error = match outcome {
             Ok(Ok(answer)) => {

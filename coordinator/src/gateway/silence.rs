@@ -135,8 +135,8 @@ impl SilenceTimer {
         silence.messages.fetch_add(1, Relaxed);
         let pause = self.waiting.take().map_or(Duration::ZERO, |since| since.elapsed());
         // While a client does not read, nobody asks for messages: that is no delay of the node.
-        let is_polled = self.check.deadline() + HEARTBEAT_INTERVAL > Instant::now();
-        if pause > HEARTBEAT_INTERVAL && is_polled {
+        let is_polled = || self.check.deadline() + HEARTBEAT_INTERVAL > Instant::now();
+        if pause > HEARTBEAT_INTERVAL && is_polled() {
             silence.delays.lock().record(pause, silence.origin.elapsed());
         }
     }

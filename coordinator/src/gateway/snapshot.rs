@@ -301,6 +301,11 @@ impl InFlightGuard {
         Self { counts: Arc::clone(counts), prompt_tokens, is_answered: false }
     }
 
+    /// Records that the replica's engine has failed the request, so that others are asked first.
+    pub(super) fn record_failure(&self) {
+        self.counts.failure.record_loss(Duration::ZERO);
+    }
+
     /// Records that the first token has arrived.
     pub(super) fn record_first_token(&mut self) {
         if !std::mem::replace(&mut self.is_answered, true) {

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::Stream;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, Stream, StreamExt};
 use helixflow_model::{NodeId, ReplicaId};
+use helixflow_proto::context::OTHER_NUMERICS_FROM;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::GenerateResponse;
 use helixflow_proto::v1::generate_response::Event;
@@ -18,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
+use tracing::{Instrument, Span};
 
 use super::client_request::{ClientRequest, Received};
 use super::dispatch::{Dispatch, Permits};
@@ -36,10 +39,11 @@ pub(crate) const DRAIN_PERIOD: Duration = Duration::from_secs(60);
 
 /// A stream may lose this many replicas without a message in between. The request itself may be what breaks them, so few are tried.
 const MAX_LOSSES: usize = 2;
-/// The trailers of a stream that has moved: how often, which nodes it has left, and after how many tokens another numerics class began.
+/// The same for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
+const MAX_SILENCES: usize = 10;
+/// The trailers of a stream that has moved: how often, and which nodes it has left.
 const MOVES: &str = "helixflow-moves";
 const LEFT_NODES: &str = "helixflow-left-nodes";
-const OTHER_NUMERICS_FROM: &str = "helixflow-other-numerics-from";
 
 /// When a stream must end.
 pub(super) struct StreamDeadline {
@@ -83,6 +87,21 @@ struct Continuation {
     replaying: u32,
 }
 
+/// The replicas that a stream has lost since the last message for its client.
+#[derive(Default)]
+struct Losses {
+    failed: usize,
+    silent: usize,
+}
+
+impl Losses {
+    /// Counts one more. Returns whether the stream may go on.
+    const fn add(&mut self, is_silent: bool) -> bool {
+        *(if is_silent { &mut self.silent } else { &mut self.failed }) += 1;
+        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES
+    }
+}
+
 /// A request's stream as the client receives it, whichever replicas send it. Dropping it cancels the request on its node.
 pub(super) struct Relay {
     dispatch: Arc<Dispatch>,
@@ -98,15 +117,17 @@ pub(super) struct Relay {
     stays: bool,
     /// The nodes that the stream has left.
     left: Vec<NodeId>,
-    /// Replicas lost since the last message for the client.
-    losses: usize,
-    expired: BoxFuture<'static, RequestError>,
+    losses: Losses,
+    /// One future. The set polls it only after it was woken, and not after every token.
+    expired: FuturesUnordered<BoxFuture<'static, RequestError>>,
     meter: Meter,
     is_finished: bool,
     /// Whether the client gets tags.
     has_tags: bool,
     tags: Option<StreamTags>,
     permits: Permits,
+    /// The span of the call, outside of which the stream may be polled.
+    span: Span,
 }
 
 impl Relay {
@@ -127,13 +148,14 @@ impl Relay {
             successor: None,
             stays: false,
             left: Vec::new(),
-            losses: 0,
-            expired: Box::pin(deadline.expired()),
+            losses: Losses::default(),
+            expired: [deadline.expired().boxed()].into_iter().collect(),
             meter,
             is_finished: false,
             has_tags: false,
             tags: None,
             permits,
+            span: Span::current(),
         }
     }
 
@@ -177,14 +199,17 @@ impl Relay {
             }
         }
         let Some(current) = &mut self.current else { return Poll::Pending };
-        let (node, fence) = (current.node, current.fence);
-        match ready!(current.poll_message(cx)) {
+        let received = ready!(current.poll_message(cx));
+        let ReplicaStream { node, fence, is_silent, .. } = *current;
+        match received {
             Ok(message) => {
-                // Heartbeats too show that the request runs.
-                self.permits.admission.spend(0, Instant::now());
+                if message.event.is_none() {
+                    // Heartbeats too show that the request runs.
+                    self.permits.admission.spend(0, Instant::now());
+                }
                 let is_moving = self.next.is_some() || self.successor.is_some();
                 if !self.stays && !is_moving && self.dispatch.is_draining(fence) {
-                    tracing::info!(%node, replica = %fence.replica, "stream leaves its draining replica");
+                    tracing::info!(parent: &self.span, %node, replica = %fence.replica, "stream leaves its draining replica");
                     self.tell(format!("{} on {node} is draining", fence.replica));
                     self.find_next(fence.replica);
                 }
@@ -194,12 +219,11 @@ impl Relay {
                 self.finish_move();
                 Poll::Ready(Ok(None))
             }
-            Err(error) if is_movable(&error, self.transcript.sent_tokens()) && self.losses < MAX_LOSSES => {
-                tracing::info!(%node, replica = %fence.replica, %error, "stream lost its replica and goes on at another");
+            Err(error) if is_movable(&error, self.transcript.sent_tokens()) && self.losses.add(is_silent) => {
+                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica and goes on at another");
                 self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
                 self.current = None;
                 self.left.push(node);
-                self.losses += 1;
                 self.find_next(fence.replica);
                 Poll::Ready(Ok(None))
             }
@@ -252,11 +276,12 @@ impl Relay {
         let (dispatch, request) = (Arc::clone(&self.dispatch), Arc::clone(&self.request));
         let received = Received::of(&self.transcript);
         let is_planned = self.current.is_some();
-        let stream = Box::pin(async move {
+        let stream = async move {
             let mut stream = dispatch.continue_stream(request, received, Some(leaving), is_planned).await?;
             let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
             Ok((stream, computed))
-        });
+        };
+        let stream = Box::pin(stream.instrument(self.span.clone()));
         let replaying = self.transcript.sent_tokens();
         self.next = Some(Continuation { stream, leaving, is_planned, replaying });
     }
@@ -308,7 +333,7 @@ impl Relay {
     }
 
     fn fail(&mut self, error: RequestError) -> RequestError {
-        tracing::debug!(reason = error.reason.as_str(), %error, "stream failed");
+        tracing::debug!(parent: &self.span, reason = error.reason.as_str(), %error, "stream failed");
         self.tell(format!("the stream ends with an error: {error}"));
         self.finish();
         self.meter.end(Some(&error));
@@ -343,7 +368,7 @@ impl Stream for Relay {
         loop {
             match self.poll_step(cx) {
                 Poll::Ready(Ok(Some(mut message))) => {
-                    self.losses = 0;
+                    self.losses = Losses::default();
                     self.record(&mut message);
                     return Poll::Ready(Some(Ok(message)));
                 }
@@ -351,8 +376,8 @@ impl Stream for Relay {
                 Poll::Ready(Err(error)) => return Poll::Ready(Some(Err(self.fail(error)))),
                 // A message that has arrived is still sent.
                 Poll::Pending => {
-                    let error = ready!(self.expired.as_mut().poll(cx));
-                    return Poll::Ready(Some(Err(self.fail(error))));
+                    let error = ready!(self.expired.poll_next_unpin(cx));
+                    return Poll::Ready(error.map(|error| Err(self.fail(error))));
                 }
             }
         }

@@ -43,7 +43,7 @@ pub struct Client {
     /// Index of the coordinator that answered last, which the next call tries first.
     preferred: Arc<AtomicUsize>,
     options: ClientOptions,
-    any_numerics: bool,
+    pub(crate) any_numerics: bool,
     /// The value of the header `authorization`.
     authorization: Option<MetadataValue<Ascii>>,
     env: Env,

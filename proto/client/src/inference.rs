@@ -16,18 +16,12 @@ const MAX_EMBEDDINGS_BYTES: usize = 48 << 20;
 impl Client {
     /// Continues a prompt, and streams the tokens as they are generated.
     pub async fn generate(&self, request: GenerateRequest) -> Result<TokenStream, ClientError> {
-        let (context, begun) = (self.context(), Begun::Generate(request.clone()));
-        let call = async |channel, request| InferenceServiceClient::new(channel).generate(request).await;
-        let opened = self.call_within(&context, request, CallKind::ReadOnly, call).await?;
-        Ok(TokenStream::new(self.clone(), context, begun, opened))
+        TokenStream::open(self.clone(), Begun::Generate(request)).await
     }
 
     /// Answers a conversation, rendered by the model's own chat template.
     pub async fn chat(&self, request: ChatRequest) -> Result<TokenStream, ClientError> {
-        let (context, begun) = (self.context(), Begun::Chat(request.clone()));
-        let call = async |channel, request| InferenceServiceClient::new(channel).chat(request).await;
-        let opened = self.call_within(&context, request, CallKind::ReadOnly, call).await?;
-        Ok(TokenStream::new(self.clone(), context, begun, opened))
+        TokenStream::open(self.clone(), Begun::Chat(request)).await
     }
 
     /// Turns text into the model's token ids.

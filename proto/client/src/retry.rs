@@ -41,15 +41,14 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     // Without a reason the status comes from the transport: nothing answers at this address.
     let is_unreachable = status.code() == Code::Unavailable && Reason::of(status).is_none();
     let is = |reason: Reason| Reason::of(status).as_deref() == Some(reason.as_str());
-    // Another coordinator may have a quorum, or keep running.
-    let may_work_elsewhere = is(Reason::NoQuorum)
-        || is(Reason::Draining)
-        || (kind == CallKind::Continuation && is(Reason::QueueFull));
+    // A coordinator without a quorum has waited for longer than an election takes, and one in the wrong region stays there.
+    let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
+    let may_work_elsewhere =
+        stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
     let is_outcome_unknown = is_connection_error(status) || is(Reason::OutcomeUnknown);
     let may_repeat =
         is_unreachable || may_work_elsewhere || (is_outcome_unknown && kind != CallKind::UnnumberedWrite);
-    // A coordinator without a quorum has waited for longer than an election takes.
-    let rounds = if is(Reason::NoQuorum) { 1 } else { ROUNDS };
+    let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {
         return NextStep::GiveUp;
     }
@@ -88,13 +87,17 @@ mod tests {
                 "{reason:?}"
             );
         }
-        let without_quorum = status(Reason::NoQuorum, "no");
-        let steps =
-            [1, 2, 3].map(|attempts| next_step(&without_quorum, CallKind::UnnumberedWrite, attempts, 3));
-        assert_eq!(
-            steps,
-            [NextStep::Retry(Duration::ZERO), NextStep::Retry(Duration::ZERO), NextStep::GiveUp]
-        );
+    }
+
+    #[test]
+    fn each_coordinator_is_asked_once_if_one_lacks_a_quorum_or_is_the_wrong_one() {
+        for refusal in [Reason::NoQuorum, Reason::WrongCoordinator].map(|reason| status(reason, "no")) {
+            let steps = [1, 2, 3].map(|attempts| next_step(&refusal, CallKind::UnnumberedWrite, attempts, 3));
+            assert_eq!(
+                steps,
+                [NextStep::Retry(Duration::ZERO), NextStep::Retry(Duration::ZERO), NextStep::GiveUp]
+            );
+        }
     }
 
     #[test]

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_proto::context::CallContext;
+use helixflow_proto::context::{CallContext, OTHER_NUMERICS_FROM};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::{GenerateResponse, ReceivedChoice, ResumeRequest, StreamStart, TokenChunk};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use crate::retry::CallKind;
 use crate::transport::is_connection_error;
@@ -33,21 +33,20 @@ pub struct TokenStream {
     ended: BTreeSet<u32>,
     /// Breaks since the last event.
     breaks: u32,
+    other_numerics_from: Option<u32>,
 }
 
 impl TokenStream {
-    pub(crate) fn new(
-        client: Client,
-        context: CallContext,
-        request: Begun,
-        (messages, endpoint): (Streaming<GenerateResponse>, String),
-    ) -> Self {
+    /// Sends a request to the first coordinator that accepts it.
+    pub(crate) async fn open(client: Client, request: Begun) -> Result<Self, ClientError> {
+        let context = client.context();
+        let (messages, endpoint) = send(&client, &context, &request).await?;
         let sampling = match &request {
             Begun::Generate(request) => &request.sampling,
             Begun::Chat(request) => &request.sampling,
         };
         let choices = sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1);
-        Self {
+        Ok(Self {
             messages,
             endpoint,
             complete: false,
@@ -58,7 +57,8 @@ impl TokenStream {
             choices: vec![ReceivedChoice::default(); choices as usize],
             ended: BTreeSet::new(),
             breaks: 0,
-        }
+            other_numerics_from: None,
+        })
     }
 
     /// Waits for the next event; `None` once the stream is complete.
@@ -66,10 +66,13 @@ impl TokenStream {
         while !self.complete {
             let status = match self.messages.message().await {
                 Ok(Some(GenerateResponse { event: Some(event) })) => {
-                    if self.record(&event) {
-                        return Ok(Some(event));
+                    if !self.record(&event) {
+                        continue;
                     }
-                    continue;
+                    if self.complete && self.client.any_numerics {
+                        self.read_trailers().await;
+                    }
+                    return Ok(Some(event));
                 }
                 Ok(_) => None,
                 Err(status) => Some(status),
@@ -85,9 +88,26 @@ impl TokenStream {
         Ok(None)
     }
 
+    /// Returns the id by which [`Client::explain`] finds the request.
+    pub fn request_id(&self) -> &str {
+        self.context.request_id.as_str()
+    }
+
     /// Returns the address of the coordinator that sends the stream.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
+    }
+
+    /// Returns, once the stream is complete, after how many tokens a replica of another numerics class has gone on with it. That happens only
+    /// after [`Client::with_any_numerics`].
+    pub const fn other_numerics_from(&self) -> Option<u32> {
+        self.other_numerics_from
+    }
+
+    async fn read_trailers(&mut self) {
+        let trailers = self.messages.trailers().await.ok().flatten().unwrap_or_default();
+        let tokens = trailers.get(OTHER_NUMERICS_FROM);
+        self.other_numerics_from = tokens.and_then(|tokens| tokens.to_str().ok()?.parse().ok());
     }
 
     /// Records an event. Returns false for one that an earlier coordinator has sent.
@@ -112,16 +132,20 @@ impl TokenStream {
     /// Continues a broken stream at the next coordinator that answers. Returns false if none can.
     async fn resume(&mut self) -> Result<bool, ClientError> {
         let is_proven = |choice: &ReceivedChoice| choice.token_ids.is_empty() || !choice.tag.is_empty();
-        let start = self.start.clone().filter(|_| self.choices.iter().all(is_proven));
-        if start.is_none() || self.breaks == MAX_BREAKS {
+        if !self.choices.iter().all(is_proven) || self.breaks == MAX_BREAKS {
             return Ok(false);
         }
         self.breaks += 1;
         self.client.leave(&self.endpoint);
-        let request =
-            ResumeRequest { request: Some(self.request.clone()), start, choices: self.choices.clone() };
-        let call = async |channel, request| InferenceServiceClient::new(channel).resume(request).await;
-        let resumed = self.client.call_within(&self.context, request, CallKind::Continuation, call).await;
+        let resumed = if self.start.is_some() {
+            let (request, start) = (Some(self.request.clone()), self.start.clone());
+            let request = ResumeRequest { request, start, choices: self.choices.clone() };
+            let call = async |channel, request| InferenceServiceClient::new(channel).resume(request).await;
+            self.client.call_within(&self.context, request, CallKind::Continuation, call).await
+        } else {
+            // The caller has seen nothing yet.
+            send(&self.client, &self.context, &self.request).await
+        };
         match resumed {
             Ok((messages, endpoint)) => {
                 (self.messages, self.endpoint) = (messages, endpoint);
@@ -136,10 +160,30 @@ impl TokenStream {
     }
 }
 
+async fn send(
+    client: &Client,
+    context: &CallContext,
+    request: &Begun,
+) -> Result<(Streaming<GenerateResponse>, String), ClientError> {
+    let call = async |channel, request: Request<Begun>| {
+        let (mut service, (metadata, extensions, request)) =
+            (InferenceServiceClient::new(channel), request.into_parts());
+        match request {
+            Begun::Generate(request) => {
+                service.generate(Request::from_parts(metadata, extensions, request)).await
+            }
+            Begun::Chat(request) => service.chat(Request::from_parts(metadata, extensions, request)).await,
+        }
+    };
+    client.call_within(context, request.clone(), CallKind::ReadOnly, call).await
+}
+
 /// Whether a stream ended because of its coordinator, and not because of the request.
 fn is_loss(status: &Status) -> bool {
-    let is_draining = Reason::of(status).as_deref() == Some(Reason::Draining.as_str());
-    is_draining
+    let reason = Reason::of(status);
+    let is = |one: Reason| reason.as_deref() == Some(one.as_str());
+    is(Reason::Draining)
+        || is(Reason::WrongCoordinator)
         || is_connection_error(status)
-        || (status.code() == Code::Unavailable && Reason::of(status).is_none())
+        || (status.code() == Code::Unavailable && reason.is_none())
 }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use helixflow_client::{Client, ClientError, ClientOptions};
 use helixflow_env::Env;
 use helixflow_env::net::{Connection, Listener, grpc};
+use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_server::{InferenceService, InferenceServiceServer};
 use helixflow_proto::v1::{
     ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    GenerateResponse, ResumeRequest, TokenizeRequest, TokenizeResponse,
+    GenerateResponse, ResumeRequest, StreamEnd, TokenizeRequest, TokenizeResponse,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Server;
@@ -22,6 +23,8 @@ const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const PREFACE: usize = 24;
 const FRAME_HEADER: usize = 9;
 const HEADERS: u8 = 1;
+
+const END: Event = Event::End(StreamEnd { usage: None });
 
 /// The time limit of a call that gets no answer.
 const SHORT: Duration = Duration::from_millis(500);
@@ -84,6 +87,14 @@ async fn a_timeout_and_a_wrong_port_are_reported_as_such() -> anyhow::Result<()>
     Ok(())
 }
 
+#[tokio::test]
+async fn a_stream_that_ends_before_its_first_event_is_sent_to_another_coordinator() -> anyhow::Result<()> {
+    let client = client(&[start(Service { events: Vec::new() }).await?, start_healthy().await?])?;
+    let mut stream = client.generate(GenerateRequest::default()).await?;
+    assert_eq!(stream.next().await?, Some(END));
+    Ok(())
+}
+
 fn client(addresses: &[String]) -> Result<Client, ClientError> {
     Client::new(&Env::real(), addresses, ClientOptions { timeout: Some(LONG) })
 }
@@ -141,31 +152,39 @@ async fn listen() -> anyhow::Result<Listener> {
 
 /// Starts a coordinator that answers, and returns its address.
 async fn start_healthy() -> anyhow::Result<String> {
+    start(Service { events: vec![END] }).await
+}
+
+async fn start(service: Service) -> anyhow::Result<String> {
     let listener = listen().await?;
     let address = listener.local_addr().to_string();
-    let services = Server::builder().add_service(InferenceServiceServer::new(HealthyService));
+    let services = Server::builder().add_service(InferenceServiceServer::new(service));
     tokio::spawn(services.serve_with_incoming(grpc::incoming(listener)));
     Ok(address)
 }
 
-struct HealthyService;
+struct Service {
+    /// Those of each new stream.
+    events: Vec<Event>,
+}
 
 #[tonic::async_trait]
-impl InferenceService for HealthyService {
-    type GenerateStream = tokio_stream::Empty<Result<GenerateResponse, Status>>;
+impl InferenceService for Service {
+    type GenerateStream = tokio_stream::Iter<std::vec::IntoIter<Result<GenerateResponse, Status>>>;
     type ChatStream = Self::GenerateStream;
     type ResumeStream = Self::GenerateStream;
 
     async fn generate(&self, _: Request<GenerateRequest>) -> Result<Response<Self::GenerateStream>, Status> {
-        Ok(Response::new(tokio_stream::empty()))
+        let messages = self.events.iter().map(|event| Ok(GenerateResponse { event: Some(event.clone()) }));
+        Ok(Response::new(tokio_stream::iter(Vec::from_iter(messages))))
     }
 
     async fn chat(&self, _: Request<ChatRequest>) -> Result<Response<Self::ChatStream>, Status> {
-        Ok(Response::new(tokio_stream::empty()))
+        Err(Status::unimplemented("no test calls it"))
     }
 
     async fn resume(&self, _: Request<ResumeRequest>) -> Result<Response<Self::GenerateStream>, Status> {
-        Ok(Response::new(tokio_stream::empty()))
+        Err(Status::unimplemented("no test calls it"))
     }
 
     async fn tokenize(&self, _: Request<TokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {

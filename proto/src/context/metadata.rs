@@ -20,6 +20,8 @@ const TIMEOUT: &str = "grpc-timeout";
 pub const RESUMES: &str = "helixflow-resumes";
 /// Says that the client prefers a stream that goes on with other tokens than the lost replica would have computed to one that ends.
 pub const ANY_NUMERICS: &str = "helixflow-any-numerics";
+/// The trailer that tells such a client after how many tokens another numerics class began.
+pub const OTHER_NUMERICS_FROM: &str = "helixflow-other-numerics-from";
 
 /// Reads the context of a call. What cannot be read counts as absent: metadata is no reason to refuse a request. `new_id` creates
 /// a request id when the caller sent none.

@@ -9,6 +9,11 @@ use http::Response;
 use http_body::{Body, Frame, SizeHint};
 use tracing::Span;
 
+/// In the extensions of a response: its body names the span itself wherever it logs or calls. Entering a span for each token costs a twentieth
+/// of a gateway's time.
+#[derive(Clone, Copy, Debug)]
+pub struct BodyNamesSpan;
+
 pin_project_lite::pin_project! {
     /// A future or a body that runs in a span.
     #[derive(Debug)]
@@ -16,12 +21,13 @@ pin_project_lite::pin_project! {
         #[pin]
         inner: T,
         span: Span,
+        enters: bool,
     }
 }
 
 impl<T> InSpan<T> {
     pub(super) const fn new(inner: T, span: Span) -> Self {
-        Self { inner, span }
+        Self { inner, span, enters: true }
     }
 }
 
@@ -44,8 +50,10 @@ where
             let _guard = this.span.enter();
             ready!(this.inner.poll(cx))
         };
-        let span = this.span.clone();
-        Poll::Ready(response.map(|response| response.map(|body| InSpan::new(body, span))))
+        Poll::Ready(response.map(|response| {
+            let enters = response.extensions().get::<BodyNamesSpan>().is_none();
+            response.map(|inner| InSpan { inner, span: this.span.clone(), enters })
+        }))
     }
 }
 
@@ -58,7 +66,7 @@ impl<B: Body> Body for InSpan<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let this = self.project();
-        let _guard = this.span.enter();
+        let _guard = this.enters.then(|| this.span.enter());
         this.inner.poll_frame(cx)
     }
 

@@ -59,7 +59,7 @@ pub enum NoReplica {
         /// The requested model.
         model: ModelId,
     },
-    /// This gateway may not serve the tenant's requests (`UNAVAILABLE`, `NO_REPLICA`).
+    /// This gateway may not serve the tenant's requests (`UNAVAILABLE`, `WRONG_COORDINATOR`).
     #[error("requests of tenant {tenant} are served only in {regions}: call a coordinator there")]
     OtherGateway {
         /// The tenant.
@@ -67,7 +67,7 @@ pub enum NoReplica {
         /// Where they are served.
         regions: String,
     },
-    /// This gateway is cut off from the other coordinators (`UNAVAILABLE`, `NO_REPLICA`).
+    /// This gateway is cut off from the other coordinators (`UNAVAILABLE`, `WRONG_COORDINATOR`).
     #[error(
         "this coordinator has had no contact with the others for more than the {limit_s} s that model {model} or your tenant permits: call another one"
     )]

@@ -77,6 +77,22 @@ async fn a_node_that_fails_is_not_tried_by_each_request_and_one_that_is_busy_is(
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_internal_error_counts_against_its_replica_and_an_error_of_the_request_does_not() {
+    for (failure, is_avoided) in [
+        (Behavior::Refuse(Reason::Internal), true),
+        (Behavior::Fail(Reason::Internal), true),
+        (Behavior::Refuse(Reason::PromptTooLong), false),
+    ] {
+        let gateway = TestGateway::start([failure.clone(), ANSWER]).await;
+        let mut failed = 0;
+        for _ in 0..REQUESTS {
+            failed += usize::from(gateway.generate(prompt("x")).await.is_err());
+        }
+        assert_eq!(failed == 1, is_avoided, "{failure:?} {failed} times");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_silent_node_delays_one_request_by_half_a_second() {
     let gateway = TestGateway::start([Behavior::Hang, ANSWER]).await;
     let mut delayed = 0;

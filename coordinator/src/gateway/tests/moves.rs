@@ -12,7 +12,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Streaming};
 
 use super::node::{Behavior, FakeNode, TOKEN_TIME};
-use super::{TestGateway, code_and_reason, prompt, report};
+use super::{TEST_TIMEOUT, TestGateway, code_and_reason, prompt, report};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
@@ -170,10 +170,10 @@ async fn a_stream_that_no_replica_can_continue_ends_with_the_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_client_that_says_so_goes_on_with_another_numerics_class() {
-    for is_allowed in [false, true] {
+    for (value, is_allowed) in [(None, false), (Some("false"), false), (Some("true"), true)] {
         let mut request = Request::new(prompt("x"));
-        if is_allowed {
-            request.metadata_mut().insert(ANY_NUMERICS, MetadataValue::from_static("true"));
+        if let Some(value) = value {
+            request.metadata_mut().insert(ANY_NUMERICS, MetadataValue::from_static(value));
         }
         let mut begun = Begun::with(request, Behavior::StallAfter(&["a", "bc"]), 2).await;
         let mut other = report(2 - begun.node as u64, &begun.other().address, ShardPhase::Ready);
@@ -201,4 +201,30 @@ async fn a_stream_that_every_replica_breaks_off_ends() {
     let lost = gateway.generate(prompt("x")).await.expect_err("a loss");
     assert_eq!(code_and_reason(&lost), (Code::Unavailable, "NO_REPLICA".to_owned()));
     assert_eq!(gateway.request_count(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_outlasts_more_silent_nodes_than_failed_ones() {
+    let gateway = TestGateway::start(vec![Behavior::BeatAfter(&["a"], false); 2]).await;
+    let recover = async {
+        while gateway.request_count() < 6 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        gateway.nodes.iter().for_each(|node| node.set_behavior(ANSWER));
+    };
+    let (answer, _) = tokio::join!(gateway.generate(prompt("x")), timeout(TEST_TIMEOUT, recover));
+    assert_eq!(answer.expect("an answer").len(), 6, "a start, three tokens and two ends");
+
+    let gateway = TestGateway::start(vec![Behavior::BeatAfter(&["a"], false); 2]).await;
+    gateway.generate(prompt("x")).await.expect_err("an end");
+    assert_eq!(gateway.request_count(), 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_leaves_a_draining_replica_while_its_coordinator_stops() {
+    let mut begun = Begun::start(Behavior::BeatAfter(&["a"], true), 1).await;
+    begun.gateway.stop.cancel();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    begun.drain();
+    begun.finish().await;
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
 use helixflow_env::Env;
 use helixflow_env::net::{Connection, grpc};
 use helixflow_model::{HEARTBEAT_INTERVAL, Peer};
@@ -48,6 +48,8 @@ pub(super) enum Behavior {
     AnswerAtPace(&'static [&'static str]),
     /// Refuses with a reason.
     Refuse(Reason),
+    /// Fails with a reason after its first message.
+    Fail(Reason),
     /// Fails with a transport error of this text.
     TransportError(&'static str),
     /// Ends the stream before its first message.
@@ -209,6 +211,7 @@ impl ShardService for Service {
             Behavior::Refuse(reason) => {
                 return Err(status(reason, format!("{} for the test", reason.as_str())));
             }
+            Behavior::Fail(reason) => return Ok(Response::new(fail_after(started(&[]), reason))),
             Behavior::TransportError(text) => return Err(Status::unknown(text)),
             Behavior::EndAtOnce => stream::empty().boxed(),
             Behavior::Answer(texts) => started(texts).chain(stream::iter(last_events()).map(Some)).boxed(),
@@ -277,6 +280,14 @@ impl ShardService for Service {
         let embeddings = stream::iter(texts).take(count).map(embedding);
         Ok(Response::new(stream::iter([start]).chain(embeddings).map(Ok).boxed()))
     }
+}
+
+fn fail_after(events: impl Stream<Item = Option<Event>> + Send + 'static, reason: Reason) -> Messages {
+    let error = async move {
+        tokio::time::sleep(TOKEN_TIME).await;
+        Err(status(reason, reason.as_str()))
+    };
+    events.map(|event| Ok(GenerateResponse { event })).chain(stream::once(error)).boxed()
 }
 
 /// Returns a token for each text, without those that the client has received.

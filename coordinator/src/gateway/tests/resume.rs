@@ -1,12 +1,20 @@
 //! Streams that a client continues at another coordinator.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_model::{Region, RequestId, TenantId};
+use helixflow_policy::state::{ClusterState, Command, TenantSettings};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::{GenerateRequest, ReceivedChoice, ResumeRequest, Sampling, TokenIds};
-use tonic::Code;
+use tokio::time::Instant;
+use tonic::{Code, Request};
 
 use super::node::Behavior;
-use super::{TestGateway, code_and_reason, collect, prompt};
+use super::{TestGateway, code_and_reason, collect, prompt, region, state};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
@@ -98,4 +106,55 @@ async fn what_a_stream_did_not_send_is_refused() {
     }
     assert_eq!(gateway.request_count(), sent);
     gateway.client().resume(good).await.expect("a stream");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_continuation_has_what_is_left_of_the_deadline() {
+    let gateway = TestGateway::start([ANSWER]).await;
+    let mut request = Request::new(begin(&gateway, 1).await);
+    request.set_timeout(Duration::from_secs(3));
+    gateway.client().resume(request).await.expect("a stream");
+    let left = gateway.nodes[0].requests()[1].1.remaining().expect("a deadline");
+    assert!(left > Duration::from_secs(2) && left <= Duration::from_secs(3), "{left:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client_to_another() {
+    let first = TestGateway::start([ANSWER]).await;
+    let request = begin(&first, 1).await;
+    let (mut restricted, tenant) = (state(&first.nodes), TenantId::default());
+    let settings = TenantSettings { regions: [region()].into(), max_staleness_s: None };
+    for command in [
+        Command::PutTenant { tenant: tenant.clone(), display_name: "Anybody".to_owned(), expected: None },
+        Command::RestrictTenant { tenant, settings },
+    ] {
+        restricted.apply(restricted.epoch().0 + 1, command);
+    }
+    assert!(!restricted.tenant_settings().is_empty());
+    // One without keys waits for them while it is warming up.
+    for (state, seconds) in [(restricted, 0), (ClusterState::default(), 5)] {
+        let (elsewhere, began) = (Region::new("us-1").expect("a valid name"), Instant::now());
+        let other = TestGateway::in_region(first.env.clone(), elsewhere, Arc::new(state), true).await;
+        let refused = other.client().resume(request.clone()).await.expect_err("a refusal");
+        assert_eq!(code_and_reason(&refused), (Code::Unavailable, "WRONG_COORDINATOR".to_owned()));
+        assert_eq!(began.elapsed().as_secs(), seconds);
+    }
+    assert_eq!(first.request_count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_tenant_cannot_continue_a_stream() {
+    let gateway = TestGateway::start([ANSWER]).await;
+    let request = begin(&gateway, 2).await;
+    for (tenant, code) in [
+        (TenantId::new("other").expect("a valid name"), Code::InvalidArgument),
+        (TenantId::default(), Code::Ok),
+    ] {
+        let mut request = Request::new(request.clone());
+        request
+            .extensions_mut()
+            .insert(CallContext { tenant, ..CallContext::new(RequestId::from_random(1)) });
+        let answer = InferenceServiceClient::new(gateway.routes.clone()).resume(request).await;
+        assert_eq!(answer.map_or_else(|refusal| refusal.code(), |_| Code::Ok), code);
+    }
 }
