@@ -12,7 +12,8 @@ threads and the sizes are set. Rows that end in -q4_0 run a file of the same wei
 The limit of decoding is the memory: bytes a token reads, by bytes a second. That of a prompt is the arithmetic: byte
 products of the layers, by products a second. A batch has the nearer of both. `machine_limits.c` measures them.
 
-FOLDER of programs: the engine's examples `engine_bench` and `requantize`, built with optimisation.
+FOLDER of programs: the engine's examples `engine_bench` and `requantize`, built with optimisation. With
+`--peer PROGRAM`, the `engine_bench` of another revision takes the place of llama.cpp, and no bars apply.
 """
 
 import argparse
@@ -101,7 +102,10 @@ def works_for(threads):
 def measure(model, suffix, threads, options):
     """All rows of one file at one number of threads."""
     ours = Side([os.path.join(options.programs, "engine_bench"), model, str(threads), *options.kernels])
-    theirs = Side([sys.executable, os.path.join(SCRIPTS, "llamacpp_bench.py"), model, str(threads)])
+    if options.peer:
+        theirs = Side([options.peer, model, str(threads), *options.kernels])
+    else:
+        theirs = Side([sys.executable, os.path.join(SCRIPTS, "llamacpp_bench.py"), model, str(threads)])
     limits = limits_of(options.work, threads, ours.about["bytes"])
     rows = []
     for work, pairs in alternate(ours, theirs, works_for(threads), options.rounds).items():
@@ -112,7 +116,7 @@ def measure(model, suffix, threads, options):
                 "name": f"{work}-t{threads}{suffix}",
                 "unit": "tokens/s",
                 "ours": own,
-                "peer": "llama.cpp (xllamacpp)",
+                "peer": options.peer or "llama.cpp (xllamacpp)",
                 "theirs": [pair[1] for pair in pairs],
                 "ratio": statistics.median(pair[0] / pair[1] for pair in pairs),
                 "limit": most,
@@ -146,7 +150,7 @@ def spread(values):
 
 
 def print_table(rows):
-    header = ("row", "ours", "spread", "llama.cpp", "spread", "ratio", "bar", "goal", "limit", "share")
+    header = ("row", "ours", "spread", "peer", "spread", "ratio", "bar", "goal", "limit", "share")
     table = [header]
     for row in rows:
         bar, goal = BARS.get(row["name"]), GOALS.get(row["name"])
@@ -176,6 +180,7 @@ def parse():
     parser.add_argument("--threads", type=lambda text: [int(count) for count in text.split(",")], default=[1, 2])
     parser.add_argument("--kernels", nargs=1, default=[], help="ours, in place of the best this machine can run")
     parser.add_argument("--q4-k-m", help="another model, whose file has tensors of the types of Q4_K_M")
+    parser.add_argument("--peer", help="the engine_bench of another revision, in place of llama.cpp")
     parser.add_argument("--programs", required=True)
     parser.add_argument("--work", required=True)
     parser.add_argument("--output", required=True)
@@ -184,6 +189,9 @@ def parse():
 
 def main():
     options = parse()
+    if options.peer:
+        BARS.clear()
+        GOALS.clear()
     os.makedirs(options.work, exist_ok=True)
     os.makedirs(os.path.dirname(os.path.abspath(options.output)), exist_ok=True)
     about = machine()

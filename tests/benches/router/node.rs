@@ -1,6 +1,7 @@
 //! A node without an engine: it joins the cluster, reports a ready replica, and answers at once or at a fixed pace.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -19,7 +20,7 @@ use helixflow_proto::v1::{
     ReplicaPhase, ReplicaReport, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
     ShardTokenizeRequest, StatusRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
 };
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, interval_at, sleep};
 use tokio_stream::wrappers::IntervalStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -40,6 +41,15 @@ static ORIGIN: OnceLock<Instant> = OnceLock::new();
 /// Microseconds since the start of this process, which a token carries as its text.
 pub(crate) fn now_micros() -> u64 {
     u64::try_from(ORIGIN.get_or_init(Instant::now).elapsed().as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Returns when the second token of a new stream is due. Streams take the milliseconds of a pace in turn, so that every proxy gets its tokens
+/// in the same bursts. Counted from each request, a proxy that starts streams faster would get larger ones, in which tokens wait for longer.
+fn second_token() -> Instant {
+    static STREAMS: AtomicU64 = AtomicU64::new(0);
+    let pace = PACE.as_millis() as u64;
+    let (origin, now) = (*ORIGIN.get_or_init(Instant::now), now_micros() / 1000);
+    origin + Duration::from_millis(now.next_multiple_of(pace) + STREAMS.fetch_add(1, Relaxed) % pace)
 }
 
 /// A running node.
@@ -168,8 +178,9 @@ impl ShardService for Service {
             ..Default::default()
         };
         let mut offset = 0;
-        let tokens = IntervalStream::new(interval(PACE)).take(count as usize).enumerate();
-        let tokens = tokens.map(move |(index, _)| {
+        let later = IntervalStream::new(interval_at(second_token(), PACE)).map(drop);
+        let tokens = stream::iter([()]).chain(later).take(count as usize).enumerate();
+        let tokens = tokens.map(move |(index, ())| {
             let (text, index) = (now_micros().to_string(), index as u32);
             let text_offset = offset;
             offset += text.len() as u64;
