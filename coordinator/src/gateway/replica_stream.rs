@@ -110,7 +110,7 @@ impl ReplicaStream {
             }
             Poll::Pending if self.silence_timer.poll_expired(cx).is_pending() => return Poll::Pending,
             Poll::Ready(Some(Err(status))) => {
-                tracing::debug!(parent: &self.span, node = %self.node, %status, "connection lost")
+                tracing::debug!(parent: &self.span, node = %self.node, %status, "connection lost");
             }
             Poll::Ready(None) => tracing::debug!(parent: &self.span, node = %self.node, "stream ended early"),
             Poll::Pending => {
