@@ -452,8 +452,9 @@ fmt: ## Format every source file
 lint: ## Run clippy with warnings denied
 	cargo clippy --workspace --all-targets --locked -- --deny warnings
 
+# With the examples, dependencies have the same features as for `lint`, and are not checked again.
 docs: ## Build the documentation with warnings denied
-	RUSTDOCFLAGS="--cfg tokio_unstable --deny warnings" cargo doc --workspace --no-deps --locked
+	RUSTDOCFLAGS="--cfg tokio_unstable --deny warnings" cargo doc --workspace --lib --bins --examples --no-deps --locked
 
 audit: $(DENY) ## Check the dependencies for bans, licences, sources and, with network access, security advisories
 	cargo fetch --locked
