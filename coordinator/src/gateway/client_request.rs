@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use helixflow_model::{Fence, ModelId, TenantId};
+use helixflow_model::{Fence, ModelId, ReplicaId, TenantId};
 use helixflow_policy::routing::PrefixHashes;
 use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -83,6 +83,8 @@ pub(super) struct Received {
     extends_prompt: bool,
     pub(super) numerics_class: String,
     pub(super) version: Option<String>,
+    /// The replica that probably still has these tokens in its cache.
+    pub(super) earlier: Option<ReplicaId>,
 }
 
 impl Received {
@@ -93,7 +95,15 @@ impl Received {
             extends_prompt: transcript.extends_prompt(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
+            earlier: None,
         }
+    }
+
+    /// The same for a stream that has lost its coordinator and not its replica. Without tokens there is no tag, and any new request
+    /// could choose its replica this way.
+    pub(super) fn resumed(transcript: &Transcript) -> Self {
+        let earlier = (transcript.sent_tokens() > 0).then_some(ReplicaId(transcript.start().replica));
+        Self { earlier, ..Self::of(transcript) }
     }
 }
 

@@ -130,7 +130,7 @@ impl Dispatch {
         let mut permits = self.permit(&request.context, is_new, request.message.encoded_len()).await?;
         let stream = if transcript.is_begun() {
             Arc::clone(self)
-                .continue_stream(Arc::clone(request), Received::of(transcript), None, false)
+                .continue_stream(Arc::clone(request), Received::resumed(transcript), None, false)
                 .await?
         } else {
             self.start(request, &request.target, Received::default(), &[]).await?
@@ -165,7 +165,7 @@ impl Dispatch {
             }
         };
         let search = Search::new(self, (target, &request.context), Some(request), tokens, call);
-        search.without(exclude).with_queue(is_new).run().await
+        search.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
     }
 
     /// Continues a stream on a replica that it has not just left, or on that one after its restart. While that one still sends, only a

@@ -62,6 +62,8 @@ pub(super) struct Search<'a, F> {
     tokens: u32,
     /// Whether it is a new request: a continued answer goes first in the queue of a node, and other calls have none.
     waits_in_queue: bool,
+    /// The replica that has the tokens of a continued stream in its cache.
+    earlier: Option<ReplicaId>,
     call: F,
     tried: Mutex<Vec<ReplicaId>>,
     attempts: AtomicUsize,
@@ -81,12 +83,28 @@ where
         call: F,
     ) -> Self {
         let (tried, attempts) = (Mutex::default(), AtomicUsize::new(0));
-        Self { dispatch, target, context, request, tokens, waits_in_queue: false, call, tried, attempts }
+        Self {
+            dispatch,
+            target,
+            context,
+            request,
+            tokens,
+            waits_in_queue: false,
+            earlier: None,
+            call,
+            tried,
+            attempts,
+        }
     }
 
     /// Refuses a request that would wait for too long.
     pub(super) fn with_queue(self, waits_in_queue: bool) -> Self {
         Self { waits_in_queue, ..self }
+    }
+
+    /// Prefers the replica that has computed the stream so far.
+    pub(super) fn with_earlier(self, earlier: Option<ReplicaId>) -> Self {
+        Self { earlier, ..self }
     }
 
     /// Leaves out these replicas.
@@ -164,7 +182,10 @@ where
         };
         let Target { model, version, .. } = self.target;
         let in_flight = |replica| snapshot.in_flight(replica);
-        let picked = pick(&snapshot.table, model, version.as_deref(), &options, in_flight)?;
+        let mut picked = pick(&snapshot.table, model, version.as_deref(), &options, in_flight)?;
+        if let Some(earlier) = self.earlier {
+            picked = picked.or_earlier(earlier, (&snapshot.table, model), &options, in_flight);
+        }
         self.record(|| Step::picked(&picked));
         Ok(picked.candidate)
     }

@@ -25,6 +25,9 @@ const SPILL_RATIO: u32 = 4;
 /// For a request beyond its share, a returning region counts as this many times slower. That turns the preference for the gateway's own region
 /// around: it takes the request only if the others are overloaded.
 const RETURNING_RATIO: u32 = SPILL_RATIO * SPILL_RATIO;
+/// A stream returns to the replica that has its tokens unless it would take this many times as long there. The reported load still
+/// contains the stream itself, so the bound is wide. It is needed since a client can name any replica.
+const EARLIER_RATIO: u32 = 4;
 /// The number of compared candidates. In simulations with several gateways and new reports, five were slower than four.
 const CHOICES: usize = 4;
 /// The same where gateways do not follow each other: there is only one, or reports are so old that each goes by its own requests.
@@ -88,6 +91,31 @@ pub struct Pick<'a> {
     pub version: &'a str,
     /// What it was compared with.
     pub compared: Compared,
+}
+
+impl<'a> Pick<'a> {
+    /// Takes the replica that has computed a stream so far instead, if it is as sound and in the same region: its prefix cache has the
+    /// prompt and the answer. The other arguments are those of the [`pick()`].
+    #[must_use]
+    pub fn or_earlier(
+        self,
+        earlier: ReplicaId,
+        (table, model): (&'a RoutingTable, &ModelId),
+        context: &PickContext<'_>,
+        own: impl Fn(ReplicaId) -> InFlight,
+    ) -> Self {
+        let version = table.versions(model).unwrap_or_default().iter().find(|one| one.name == self.version);
+        let candidate = version.and_then(|version| version.ready.get(version.index_of(earlier)?));
+        let expected = |candidate: &Candidate| candidate.expected_with_own(own(candidate.fence.replica));
+        let candidate = candidate.filter(|candidate| {
+            !context.exclude.contains(&earlier)
+                && !own(earlier).is_silent
+                && candidate.rank <= self.candidate.rank
+                && candidate.region() == self.candidate.region()
+                && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
+        });
+        Self { candidate: candidate.unwrap_or(self.candidate), ..self }
+    }
 }
 
 /// Picks a replica for one request.

@@ -237,6 +237,28 @@ fn a_prompt_returns_to_the_replica_that_has_it_unless_that_is_much_busier() {
 }
 
 #[test]
+fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far() {
+    let state = served(&["a", "a", "b"]);
+    let (here, m) = (region("a"), model("m"));
+    let node = |earlier, queued, is_silent, exclude: &[ReplicaId]| {
+        let mut reports = all_ready(&state);
+        *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
+        let table = table(&state, &reports);
+        let context =
+            PickContext { region: &here, permitted: None, exclude, prefix: Default::default(), random: 0 };
+        let own =
+            |replica| InFlight { is_silent: is_silent && replica == ReplicaId(2), ..InFlight::default() };
+        let picked = pick(&table, &m, None, &context, own).unwrap();
+        picked.or_earlier(ReplicaId(earlier), (&table, &m), &context, own).candidate.node.0
+    };
+    assert_eq!(node(2, 0, false, &[]), 2);
+    assert_eq!(node(2, 100, false, &[]), 1, "overloaded");
+    assert_eq!(node(2, 0, true, &[]), 1, "silent");
+    assert_eq!(node(2, 0, false, &[ReplicaId(2)]), 1, "tried");
+    assert_eq!(node(3, 0, false, &[]), 1, "in another region");
+}
+
+#[test]
 fn gateways_send_a_conversation_that_is_new_to_them_to_the_same_replica() {
     let state = served(&["a"; 8]);
     let table = table(&state, &all_ready(&state));

@@ -13,7 +13,7 @@ use helixflow_proto::v1::{GenerateRequest, ReceivedChoice, ResumeRequest, Sampli
 use tokio::time::Instant;
 use tonic::{Code, Request};
 
-use super::node::Behavior;
+use super::node::{Behavior, FakeNode};
 use super::{TestGateway, code_and_reason, collect, prompt, region, state};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
@@ -58,6 +58,36 @@ async fn another_coordinator_continues_a_stream_after_the_last_token() {
         assert_eq!(sent.generated, [TokenIds { ids }]);
         assert_eq!(Some(sent.seed), request.start.map(|start| start.seed));
     }
+}
+
+/// Continues a stream that names this replica ten times. Returns how many requests each node got for that.
+async fn resume_at(gateway: &TestGateway, mut request: ResumeRequest, replica: u64) -> Vec<usize> {
+    request.start.as_mut().expect("a start").replica = replica;
+    let before: Vec<usize> = gateway.nodes.iter().map(FakeNode::request_count).collect();
+    for _ in 0..10 {
+        let resumed = gateway.client().resume(request.clone()).await.expect("a stream");
+        collect(resumed.into_inner()).await.expect("an answer");
+    }
+    gateway.nodes.iter().zip(before).map(|(node, before)| node.request_count() - before).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_returns_to_its_replica_as_long_as_that_answers() {
+    let gateway = TestGateway::start([ANSWER; 3]).await;
+    let request = begin(&gateway, 1).await;
+    assert_eq!(resume_at(&gateway, request.clone(), 2).await, [0, 10, 0]);
+    assert_eq!(resume_at(&gateway, request.clone(), 3).await, [0, 0, 10]);
+    gateway.nodes[2].crash();
+    for gone in [3, 99] {
+        assert_eq!(resume_at(&gateway, request.clone(), gone).await[..2].iter().sum::<usize>(), 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_without_a_tag_cannot_choose_its_replica() {
+    let gateway = TestGateway::start([ANSWER; 3]).await;
+    let request = begin(&gateway, 0).await;
+    assert_ne!(resume_at(&gateway, request, 2).await, [0, 10, 0]);
 }
 
 #[tokio::test(start_paused = true)]
