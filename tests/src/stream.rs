@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, TokenStream};
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{GenerateRequest, Sampling};
+use helixflow_proto::v1::{GenerateRequest, Sampling, Usage};
 
 use crate::cluster::TestCluster;
 
@@ -37,18 +37,19 @@ impl Answer {
         request: GenerateRequest,
         after_chunk: impl FnMut(&Self, u64),
     ) -> Result<(Self, u32)> {
-        Self::read_from(&mut client.generate(request).await?, after_chunk).await
+        let (answer, usage) = Self::read_from(&mut client.generate(request).await?, after_chunk).await?;
+        Ok((answer, usage.replayed_tokens))
     }
 
-    /// The same for a request that has been sent.
+    /// The same for a request that has been sent, with all of its usage.
     ///
     /// # Errors
     /// As [`Self::read`].
     pub async fn read_from(
         stream: &mut TokenStream,
         mut after_chunk: impl FnMut(&Self, u64),
-    ) -> Result<(Self, u32)> {
-        let (mut answer, mut replica, mut replayed) = (Self::default(), 0, 0);
+    ) -> Result<(Self, Usage)> {
+        let (mut answer, mut replica, mut usage) = (Self::default(), 0, Usage::default());
         while let Some(event) = stream.next().await? {
             match event {
                 Event::Start(start) => {
@@ -71,12 +72,12 @@ impl Answer {
                     ensure!(answer.ends.insert(end.choice, (end.reason, end.stop)).is_none(), "two ends");
                 }
                 Event::End(end) => {
-                    let usage = end.usage.context("usage")?;
-                    (answer.generated, replayed) = (usage.generated_tokens, usage.replayed_tokens);
+                    usage = end.usage.context("usage")?;
+                    answer.generated = usage.generated_tokens;
                 }
             }
         }
-        Ok((answer, replayed))
+        Ok((answer, usage))
     }
 
     /// Asks the default model for short texts until it is stopped. Returns how many were read.

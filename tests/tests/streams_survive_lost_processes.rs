@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_proto::v1::generate_request::Prompt;
-use helixflow_proto::v1::{GenerateRequest, Sampling};
+use helixflow_proto::v1::{GenerateRequest, Sampling, TokenIds};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
 use helixflow_tests::stream::Answer;
@@ -89,6 +89,19 @@ struct Reading {
     pause: Duration,
     /// When its coordinator picked another replica after the first loss, at the latest.
     continued_at: Option<Instant>,
+    /// The tokens of prompt and answer that no cache had when it was continued; 0 if it was not.
+    computed_again: u32,
+}
+
+/// What a fault has cost the streams that ran meanwhile.
+#[derive(Default)]
+struct FaultCost {
+    /// The longest of any stream.
+    pause: Duration,
+    /// The longest time until one was sent to another node.
+    until_continued: Option<Duration>,
+    /// The sum of all streams, since the nodes share the machine.
+    computed_again: u32,
 }
 
 async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
@@ -100,14 +113,33 @@ async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
             longest = longest.max(pause);
         }
     });
-    let ((answer, _), ended) = (reading.await?, Instant::now());
+    let ((answer, usage), ended) = (reading.await?, Instant::now());
+    let computed_again = match usage.replayed_tokens {
+        0 => 0,
+        replayed => replayed + usage.prompt_tokens - usage.cached_tokens,
+    };
     // The coordinator may have been killed since.
     let steps = client.explain(stream.request_id()).await.unwrap_or_default().steps;
     let mut after_loss = steps.iter().skip_while(|step| !step.text.contains("is lost"));
     let picked = after_loss.find(|step| step.text.contains("is picked")).zip(steps.last());
     let before_end =
         picked.map(|(picked, last)| Duration::from_micros(last.after_micros - picked.after_micros));
-    Ok(Reading { answer, pause: longest, continued_at: before_end.map(|time| ended - time) })
+    Ok(Reading { answer, pause: longest, continued_at: before_end.map(|time| ended - time), computed_again })
+}
+
+/// Measures how many tokens of new prompts all nodes together compute in a second while they do nothing else.
+async fn prompt_rate(cluster: &TestCluster) -> Result<f64> {
+    let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
+    let compute = async |number: u32| {
+        let ids = (1000 + number..).take(REPLAYED).collect();
+        let sampling = Some(Sampling { max_tokens: Some(1), ..Default::default() });
+        let request =
+            GenerateRequest { prompt: Some(Prompt::Tokens(TokenIds { ids })), sampling, ..request(0) };
+        Answer::read(&client, request, |_, _| ()).await
+    };
+    let began = Instant::now();
+    let answers = try_join_all((0..AT_A_TIME as u32).map(compute)).await?;
+    Ok((answers.len() * REPLAYED) as f64 / began.elapsed().as_secs_f64())
 }
 
 /// Returns the answer to each request without faults.
@@ -157,13 +189,13 @@ async fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u
     Ok(())
 }
 
-/// Runs some streams while a fault happens. Returns the longest pause of any of them, and the longest time until one was sent to another node.
+/// Runs some streams while a fault happens.
 async fn run_with(
     (cluster, proxy): (&TestCluster, &FaultProxy),
     (fault, round): (Fault, u64),
     streams: std::ops::Range<u64>,
     expected: &BTreeMap<u64, Answer>,
-) -> Result<(Duration, Option<Duration>)> {
+) -> Result<FaultCost> {
     let mut endpoints = cluster.endpoints()?;
     let mut running = JoinSet::new();
     for stream in streams {
@@ -173,16 +205,37 @@ async fn run_with(
     }
     // Some time during the prompts or the answers, different in each round.
     sleep(Duration::from_millis(50 + round * 337 % 1500)).await;
-    let (began, mut longest, mut latest) = (Instant::now(), Duration::ZERO, None);
+    let (began, mut cost) = (Instant::now(), FaultCost::default());
     cause(cluster, proxy, fault, round * 7).await?;
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
-        let Reading { answer, pause, continued_at } =
+        let Reading { answer, pause, continued_at, computed_again } =
             outcome.with_context(|| format!("request {number} during {fault:?}"))?;
         assert_eq!(Some(&answer), expected.get(&number), "request {number} during {fault:?}");
-        (longest, latest) = (longest.max(pause), latest.max(continued_at));
+        cost.pause = cost.pause.max(pause);
+        cost.until_continued = cost.until_continued.max(continued_at.map(|at| at - began));
+        cost.computed_again += computed_again;
     }
-    Ok((longest, latest.map(|at| at - began)))
+    Ok(cost)
+}
+
+/// Prints the median and the maximum of the faults of one kind, each pause with what the machine needs for the tokens of that fault.
+fn print_costs(fault: &str, mut costs: Vec<FaultCost>, prompt_rate: f64) {
+    costs.sort_unstable_by_key(|cost| cost.pause);
+    let [median, longest] = [costs.len() / 2, costs.len() - 1].map(|index| {
+        let FaultCost { pause, computed_again, .. } = costs[index];
+        let needed = f64::from(computed_again) / prompt_rate;
+        format!("{pause:.2?} ({computed_again} tokens computed again, which take {needed:.2}s)")
+    });
+    eprintln!("{fault}, longest pause: median {median}, maximum {longest}, {} faults", costs.len());
+    let mut times: Vec<Duration> = costs.iter().filter_map(|cost| cost.until_continued).collect();
+    times.sort_unstable();
+    if let Some(longest) = times.last() {
+        let (median, faults) = (times[times.len() / 2], times.len());
+        eprintln!(
+            "{fault}, until another node is asked: median {median:.2?}, maximum {longest:.2?}, {faults} faults"
+        );
+    }
 }
 
 /// Returns the id of a node that generates an answer, as far as it has reported that.
@@ -236,22 +289,18 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
     cluster.wait_for("three ready nodes", is_healthy)?;
     let runtime = tokio::runtime::Runtime::new()?;
     let expected = runtime.block_on(read_all(&cluster))?;
-    let mut times: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
+    let prompt_rate = runtime.block_on(prompt_rate(&cluster))?;
+    let mut costs: BTreeMap<String, Vec<FaultCost>> = BTreeMap::new();
     for (round, first) in (0..).zip((0..count).step_by(AT_A_TIME as usize)) {
         let fault = FAULTS[round as usize % FAULTS.len()];
         let streams = first..(first + AT_A_TIME).min(count);
-        let (pause, continued) =
-            runtime.block_on(run_with((&cluster, &proxy), (fault, round), streams, &expected))?;
-        times.entry(format!("{fault:?}, longest pause")).or_default().push(pause);
-        if let Some(time) = continued {
-            times.entry(format!("{fault:?}, until another node is asked")).or_default().push(time);
-        }
+        let cost = runtime.block_on(run_with((&cluster, &proxy), (fault, round), streams, &expected))?;
+        costs.entry(format!("{fault:?}")).or_default().push(cost);
         cluster.wait_for("the cluster to recover", is_healthy)?;
     }
-    for (what, mut times) in times {
-        times.sort_unstable();
-        let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
-        eprintln!("{what}: median {median:.2?}, maximum {longest:.2?}, {} faults", times.len());
+    eprintln!("the nodes together compute {prompt_rate:.0} tokens of prompts a second");
+    for (fault, costs) in costs {
+        print_costs(&fault, costs, prompt_rate);
     }
     eprintln!("{count} streams, all equal");
     Ok(())
