@@ -6,7 +6,7 @@ mod timeline;
 use strum::{EnumMessage, VariantArray};
 
 use super::checks::INVARIANTS;
-use super::results::summary;
+use super::results::{MIN_RUNS_TO_COMPARE, MIN_RUNS_TO_FAIL, TOLERANCE, summary};
 use super::{ExperimentResult, Measure};
 use crate::ChaosError;
 use crate::benchmark::Verdict;
@@ -60,8 +60,19 @@ fn overview(results: &[ExperimentResult]) -> Vec<Block> {
             rows: results.iter().map(row).collect(),
             has_links: true,
         },
+        Block::Text(
+            "A pause is a client's wait for its first or next token. Recovery is the time from the end of the faults until the cluster is \
+             steady: every coordinator knows a leader and hears from the nodes, and all replicas are ready."
+                .to_owned(),
+        ),
         Block::Text("An experiment passes if every run keeps its bounds and all of these invariants:".to_owned()),
         Block::List(INVARIANTS.iter().map(|one| format!("{}: {}", one.name, one.promise)).collect()),
+        Block::Text(format!(
+            "In the tables below, a lower bound shows that the fault has had an effect, and measures that have no bound and stayed 0 are \
+             left out. The baseline has the figures of earlier runs, perhaps of another machine. With {MIN_RUNS_TO_COMPARE} runs on both \
+             sides, a figure is better or worse if the intervals have nothing in common and the medians differ by a factor of \
+             {TOLERANCE}. Only with {MIN_RUNS_TO_FAIL} or more does a worse one fail its experiment."
+        )),
     ]
 }
 
@@ -107,7 +118,8 @@ fn measure_row(result: &ExperimentResult, measure: Measure) -> Option<Vec<String
         Verdict::Unknown => "",
     };
     let before = result.baseline.get(&measure).map(|values| summary(values)).unwrap_or_default();
-    let title = measure.get_documentation()?.to_owned();
+    // Failures and experiment files use the name.
+    let title = format!("{} ({measure})", measure.get_documentation()?);
     Some(vec![title, result.summary(measure), bound.unwrap_or_default(), before, change.to_owned()])
 }
 

@@ -15,12 +15,12 @@ use crate::benchmark::Verdict;
 /// The number of bootstrap samples.
 const RESAMPLES: usize = 2000;
 /// The fewest runs that are compared with a baseline. The intervals of three miss each other by chance in one comparison of ten.
-const MIN_RUNS_TO_COMPARE: usize = 3;
+pub(super) const MIN_RUNS_TO_COMPARE: usize = 3;
 /// The fewest runs with which a worse figure fails the experiment. By chance, an interval lies above the other in one comparison of 252 with five
 /// runs, and in one of 69 with seven, whose intervals leave out the extremes; [`TOLERANCE`] makes that rarer.
-const MIN_RUNS_TO_FAIL: usize = 5;
+pub(super) const MIN_RUNS_TO_FAIL: usize = 5;
 /// Medians that differ by less than this factor count as the same: so do the days of one machine.
-const TOLERANCE: f64 = 1.5;
+pub(super) const TOLERANCE: f64 = 1.5;
 
 /// The values of earlier runs, by experiment and measure.
 pub type Baseline = BTreeMap<String, BTreeMap<Measure, Vec<f64>>>;

@@ -81,9 +81,11 @@ impl Timeline {
     }
 
     pub(super) fn event_lines(&self) -> Vec<String> {
+        let hidden = self.events.len().saturating_sub(MAX_EVENTS);
         (1..=MAX_EVENTS)
             .zip(&self.events)
             .map(|(number, (at, what))| format!("({number}) {at:.1} s: {what}"))
+            .chain((hidden > 0).then(|| format!("and {hidden} more, which are in results.json")))
             .collect()
     }
 
