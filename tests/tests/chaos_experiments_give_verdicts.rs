@@ -6,13 +6,18 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use helixflow_gguf_reference::byte_model;
-use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::cluster::{TestCluster, is_alive};
 use helixflow_tests::program::{TestProcess, check_refusal, run, stderr_of, stdout_of};
-use helixflow_tests::{binary, http};
-use serde_json::Value;
+use helixflow_tests::{binary, http, python, workspace_root};
+use serde_json::{Value, json};
+
+/// Time limit of a wait, on a machine whose cores are all busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(50);
 
 fn write(folder: &Path, name: &str, content: impl AsRef<[u8]>) -> Result<String> {
     fs::write(folder.join(name), content)?;
@@ -127,6 +132,64 @@ fn a_running_cluster_is_touched_only_after_a_confirmation_and_keeps_no_fault_of_
     })?;
     let next = write(dir, "next.toml", experiment("", 1, &[("stuck-sensor", "node")]))?;
     stdout_of(cluster.run(&["chaos", "run", &next, "--yes", "--output", &output])?).map(drop)
+}
+
+/// Writes a model and an engine for it, which notes its process id. Returns their files.
+fn model_and_engine(folder: &Path) -> Result<[String; 2]> {
+    let script = workspace_root().join("tests/scripts/stand_in_engine.py");
+    let shell = r#"echo $$ > "$3/engine.pid" && exec "$0" "$@""#;
+    let command = json!(["sh", "-c", shell, python()?, script, "{port}", folder]);
+    let engine =
+        json!({ "name": "stand-in", "dialect": "completions", "command": command, "models": ["bytes"] });
+    let engine = write(folder, "engine.toml", toml::to_string(&json!({ "engines": [engine] }))?)?;
+    Ok([write(folder, "bytes.gguf", byte_model::gguf_file())?, engine])
+}
+
+fn is_stopped(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("(stopped)"))
+}
+
+/// Kills a harness with these further arguments while it wedges the engine in this folder. Returns the engine's process id.
+fn kill_while_wedged(folder: &Path, arguments: &[&str]) -> Result<u32> {
+    let keys = "cluster = { coordinators = 1, nodes = 1, replicas = 1 }";
+    let file = write(folder, "wedge.toml", experiment(keys, 3600, &[("wedged-engine", "node")]))?;
+    let mut command = Command::new(binary()?);
+    command.args(["chaos", "run", &file, "--output"]).arg(folder).args(arguments);
+    let _harness = TestProcess::start(&mut command)?;
+    let engine = || fs::read_to_string(folder.join("engine.pid")).ok()?.trim().parse::<u32>().ok();
+    wait_until("a wedged engine", || engine().is_some_and(is_stopped))?;
+    engine().context("the engine's process id")
+}
+
+fn wait_until(what: &str, holds: impl Fn() -> bool) -> Result<()> {
+    let began = Instant::now();
+    while !holds() {
+        anyhow::ensure!(began.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_wedged_engine_of_a_running_cluster_goes_on_when_the_harness_is_killed() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [model, engine] = model_and_engine(folder.path())?;
+    let cluster =
+        TestCluster::start(&["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &engine])?;
+    let pid =
+        kill_while_wedged(folder.path(), &["--yes", "--data-dir", &cluster.data_dir().to_string_lossy()])?;
+    wait_until("the end of the fault", || !is_stopped(pid))?;
+    stdout_of(cluster.run(&["generate", "a", "--max-tokens", "2"])?)?;
+    assert!(is_alive(pid), "the guard lets it go on before its node replaces it");
+    Ok(())
+}
+
+#[test]
+fn the_wedged_engine_of_its_own_cluster_ends_with_a_killed_harness() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [model, engine] = model_and_engine(folder.path())?;
+    let pid = kill_while_wedged(folder.path(), &["--model", &model, "--engine", &engine])?;
+    wait_until("the engine's end", || !is_alive(pid))
 }
 
 #[test]
