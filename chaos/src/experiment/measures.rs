@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_linearizability::RegisterAction;
 use serde::{Deserialize, Serialize};
 
-use super::recording::{NodeSample, Recording};
+use super::recording::{NodeSample, Recording, Sample};
 use crate::load::{RequestOutcome, RequestRecord};
 
 /// A figure of a run. Reports show what stands here.
@@ -61,6 +61,14 @@ pub enum Measure {
     PeakCelsius,
     /// Median clock of the slowest board while it computed during a fault, in MHz
     SlowestClockMhz,
+    /// Longest time in which a node's reported temperature stayed the same, in seconds
+    FlatTemperatureS,
+    /// Greatest age of a node's last report, in seconds
+    OldestReportS,
+    /// Greatest difference between the calendar clocks that coordinators showed to clients, in seconds
+    ClockSpreadS,
+    /// CPU time that the threads of pressure took from the machine, in seconds
+    PressureCpuS,
 }
 
 impl Measure {
@@ -72,38 +80,30 @@ impl Measure {
         let nodes_that = |holds: fn(&NodeSample) -> bool| {
             distinct(nodes().filter(|(_, node)| holds(node)).map(|(id, _)| id))
         };
-        let replicas =
-            |count| distinct(samples.iter().take(count).flat_map(|one| &one.shards).map(|shard| shard.fence));
-        let terms = || samples.iter().map(|sample| sample.term);
         match self {
             Self::AnsweredRequests => requests.iter().filter_map(tokens).count() as f64,
-            Self::FailedRequests => {
-                requests.iter().filter(|request| tokens(request).is_none()).count() as f64
-            }
-            Self::ContinuedStreams => {
-                requests.iter().filter(|request| request.stream.was_continued).count() as f64
-            }
-            Self::TokensPerSecond => {
-                let end = requests.iter().map(|request| request.end).max().unwrap_or(Duration::MAX);
-                (requests.iter().filter_map(tokens).sum::<usize>() as f64 / end.as_secs_f64()).round()
-            }
+            Self::FailedRequests => requests.iter().filter(|one| tokens(one).is_none()).count() as f64,
+            Self::ContinuedStreams => requests.iter().filter(|one| one.stream.was_continued).count() as f64,
+            Self::TokensPerSecond => tokens_per_second(requests),
             Self::LongestPauseMs => {
                 requests.iter().map(longest_pause).max().unwrap_or_default().as_millis() as f64
             }
             Self::AcknowledgedWrites => write_times().count() as f64,
             Self::FailedWrites => recording.failed_writes as f64,
             Self::LongestWriteMs => (write_times().max().unwrap_or_default() / 1000) as f64,
-            Self::RecoveryS => (recording.longest_recovery().0.as_secs_f64() * 10.0).round() / 10.0,
-            Self::Elections => {
-                (terms().max().unwrap_or_default() - terms().next().unwrap_or_default()) as f64
-            }
+            Self::RecoveryS => rounded_seconds(recording.longest_recovery().0),
+            Self::Elections => elections(samples),
             Self::Restarts => recording.restarts as f64,
             Self::LostNodes => nodes_that(|node| node.is_lost),
             Self::FailedRegions => distinct(samples.iter().flat_map(|sample| &sample.failed_regions)),
-            Self::PlacedReplicas => replicas(samples.len()) - replicas(1),
+            Self::PlacedReplicas => placed_replicas(samples),
             Self::RestrictedNodes => nodes_that(|node| node.is_restricted),
             Self::PeakCelsius => nodes().filter_map(|(_, node)| node.celsius).fold(0.0, f64::max),
             Self::SlowestClockMhz => slowest_clock(recording).into(),
+            Self::FlatTemperatureS => rounded_seconds(flat_temperature(samples)),
+            Self::OldestReportS => rounded_seconds(oldest_report(samples)),
+            Self::ClockSpreadS => clock_spread(requests),
+            Self::PressureCpuS => rounded_seconds(recording.pressure_cpu),
         }
     }
 
@@ -128,6 +128,54 @@ fn slowest_clock(Recording { samples, faults, .. }: &Recording) -> u32 {
     }
     clocks.values_mut().for_each(|clocks| clocks.sort_unstable());
     clocks.values().filter_map(|clocks| clocks.get(clocks.len() / 2).copied()).min().unwrap_or_default()
+}
+
+fn tokens_per_second(requests: &[RequestRecord]) -> f64 {
+    let end = requests.iter().map(|request| request.end).max().unwrap_or(Duration::MAX);
+    (requests.iter().filter_map(tokens).sum::<usize>() as f64 / end.as_secs_f64()).round()
+}
+
+fn elections(samples: &[Sample]) -> f64 {
+    let terms = || samples.iter().map(|sample| sample.term);
+    (terms().max().unwrap_or_default() - terms().next().unwrap_or_default()) as f64
+}
+
+fn placed_replicas(samples: &[Sample]) -> f64 {
+    let replicas =
+        |count| distinct(samples.iter().take(count).flat_map(|one| &one.shards).map(|shard| shard.fence));
+    replicas(samples.len()) - replicas(1)
+}
+
+fn flat_temperature(samples: &[Sample]) -> Duration {
+    let (mut last_changes, mut longest) = (BTreeMap::new(), Duration::ZERO);
+    for Sample { at, nodes, .. } in samples {
+        for (id, celsius) in nodes.iter().filter_map(|(id, node)| Some((id, node.celsius?.to_bits()))) {
+            let (value, since) = last_changes.entry(id).or_insert((celsius, *at));
+            if *value != celsius {
+                (*value, *since) = (celsius, *at);
+            }
+            longest = longest.max(at.saturating_sub(*since));
+        }
+    }
+    longest
+}
+
+fn oldest_report(samples: &[Sample]) -> Duration {
+    let age = |sample: &Sample| {
+        Some(sample.at.saturating_sub(sample.nodes.values().filter_map(|node| node.reported).min()?))
+    };
+    samples.iter().filter_map(age).max().unwrap_or_default()
+}
+
+/// Each stream tells when the run began by its coordinator's clock, give or take the request's way there.
+fn clock_spread(requests: &[RequestRecord]) -> f64 {
+    let origin = |one: &RequestRecord| Some(one.stream.began_unix_ms? as f64 / 1e3 - one.start.as_secs_f64());
+    let origins = || requests.iter().filter_map(origin);
+    origins().reduce(f64::max).zip(origins().reduce(f64::min)).map_or(0.0, |(max, min)| (max - min).round())
+}
+
+fn rounded_seconds(time: Duration) -> f64 {
+    (time.as_secs_f64() * 10.0).round() / 10.0
 }
 
 fn distinct(values: impl Iterator<Item = impl Ord>) -> f64 {

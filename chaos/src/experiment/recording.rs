@@ -27,6 +27,8 @@ pub(crate) struct Recording {
     pub(crate) faults: Vec<FaultRecord>,
     /// How often a process was started again.
     pub(crate) restarts: usize,
+    /// The CPU time of the threads that have put pressure on the machine.
+    pub(crate) pressure_cpu: Duration,
     /// Why the faults were ended early.
     pub(crate) aborted: Option<String>,
 }

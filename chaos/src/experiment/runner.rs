@@ -33,6 +33,10 @@ pub(crate) trait Testbed {
     fn served(&self) -> Vec<(Instant, Fence)> {
         Vec::new()
     }
+    /// Returns the CPU time of the pressure that has ended.
+    fn pressure_cpu(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// What happens to a fault. At equal times one ends before the next begins.
@@ -189,6 +193,7 @@ pub(crate) async fn run(
     recording.requests.extend(last_requests);
     let since_origin = |(at, fence): (Instant, _)| Some((at.checked_duration_since(recorder.origin)?, fence));
     recording.served = testbed.served().into_iter().filter_map(since_origin).collect();
+    recording.pressure_cpu = testbed.pressure_cpu();
     outcome.map(|()| RunResult::of(experiment, seed, &recording))
 }
 

@@ -7,6 +7,7 @@ use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
 use helixflow_linearizability::{Operation, RegisterAction};
 use helixflow_model::{Fence, Generation, Region, ReplicaId};
+use helixflow_proto::v1::StatusResponse;
 use strum::VariantArray;
 
 use super::checks::INVARIANTS;
@@ -30,6 +31,7 @@ fn sample(second: u64) -> Sample {
         ready: [FENCE].into(),
         is_busy: true,
         clock_mhz: Some(1980),
+        celsius: Some(30.0 + (second % 2) as f64),
         ..NodeSample::default()
     };
     Sample {
@@ -51,7 +53,12 @@ fn sound() -> Recording {
         start: at(second),
         end: at(second + 1),
         longest_gap: Duration::ZERO,
-        stream: StreamRecord { fence: Some(FENCE), token_times: vec![Duration::ZERO], ..Default::default() },
+        stream: StreamRecord {
+            fence: Some(FENCE),
+            began_unix_ms: Some(at(second).as_millis() as i64),
+            token_times: vec![Duration::ZERO],
+            ..Default::default()
+        },
         outcome: RequestOutcome::Answered(answer.clone()),
     };
     let operation = |half: u64| {
@@ -165,6 +172,15 @@ fn each_invariant_finds_its_mistakes_and_no_others() {
     }
 }
 
+#[test]
+fn oversold_memory_that_any_coordinator_finds_fails_an_experiment_that_sets_no_memory() {
+    let finder =
+        StatusResponse { violations: vec!["4 B are committed of 3 B".to_owned()], ..Default::default() };
+    let latest = StatusResponse { applied_index: 5, ..Default::default() };
+    let seen = Sample::of(&[Some(finder), Some(latest), None], at(5)..at(5), SteadyState::default()).unwrap();
+    assert_eq!(failures(&Experiment::default(), |run| run.samples[5] = seen), ["valid state"]);
+}
+
 /// Changes a run so that a measure exceeds every shipped maximum, or for the amounts of service and the clock so that it is another one.
 fn plant(measure: Measure, run: &mut Recording) {
     match measure {
@@ -186,6 +202,10 @@ fn plant(measure: Measure, run: &mut Recording) {
         Measure::RestrictedNodes => node(run, 5).is_restricted = true,
         Measure::PeakCelsius => node(run, 5).celsius = Some(110.0),
         Measure::SlowestClockMhz => node(run, 2).clock_mhz = Some(900),
+        Measure::FlatTemperatureS => (5..15).for_each(|second| node(run, second).celsius = Some(40.0)),
+        Measure::OldestReportS => node(run, 15).reported = Some(at(5)),
+        Measure::ClockSpreadS => run.requests[2].stream.began_unix_ms = Some(302_000),
+        Measure::PressureCpuS => run.pressure_cpu = at(5),
     }
 }
 
@@ -207,6 +227,7 @@ fn every_bound_of_every_shipped_experiment_can_fail() {
     for experiment in shipped().unwrap() {
         // A minimum tells that the fault has had an effect, so a run without one misses it.
         let without_effect = failures(&experiment, |_| {});
+        assert!(!without_effect.is_empty(), "{} passes without any effect of its faults", experiment.name);
         for (measure, bound) in &experiment.bounds {
             let (name, with_mistake) =
                 (measure.to_string(), failures(&experiment, |run| plant(*measure, run)));

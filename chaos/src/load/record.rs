@@ -30,6 +30,8 @@ pub struct RequestRecord {
 pub struct StreamRecord {
     /// The replica at which it began.
     pub fence: Option<Fence>,
+    /// The calendar time of its coordinator then, in milliseconds since 1970.
+    pub began_unix_ms: Option<i64>,
     /// The time from the request to each token.
     pub token_times: Vec<Duration>,
     /// Whether tokens were computed again after the loss of a node or a coordinator.

@@ -66,7 +66,8 @@ impl ResponseReader {
         self.started = true;
         while let Some(event) = stream.next().await? {
             match event {
-                Event::Start(StreamStart { replica, generation, .. }) => {
+                Event::Start(StreamStart { replica, generation, render_time_unix_ms, .. }) => {
+                    self.stream.began_unix_ms = Some(render_time_unix_ms);
                     self.stream.fence = Some(Fence { replica, generation }.into());
                 }
                 Event::Chunk(chunk) => {

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_model::Role;
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,6 +78,7 @@ pub struct LocalTestbed {
     uses_nftables: bool,
     applied: BTreeMap<String, ProcessFaults>,
     pressure: Vec<(FaultKind, Pressure)>,
+    pressure_cpu: Arc<Mutex<Duration>>,
     /// Every process id that was seen.
     pids: BTreeSet<u32>,
 }
@@ -105,6 +108,7 @@ impl LocalTestbed {
             uses_nftables: false,
             applied: BTreeMap::new(),
             pressure: Vec::new(),
+            pressure_cpu: Arc::default(),
             pids,
         })
     }
@@ -183,7 +187,8 @@ impl Testbed for LocalTestbed {
     async fn trigger(&mut self, fault: &ActiveFault) -> Result<(), ChaosError> {
         if fault.kind.is_pressure() {
             let failed = |source| ChaosError::Fault { id: "the machine".to_owned(), source };
-            self.pressure.push((fault.kind, Pressure::start(fault.kind).map_err(failed)?));
+            self.pressure
+                .push((fault.kind, Pressure::start(fault.kind, &self.pressure_cpu).map_err(failed)?));
         }
         for process in self.cluster.processes()?.iter().filter(|process| fault.targets.contains(&process.id))
         {
@@ -225,6 +230,10 @@ impl Testbed for LocalTestbed {
     fn restarts(&mut self) -> usize {
         self.pids.extend(self.cluster.processes().iter().flatten().map(|process| process.pid));
         self.pids.len() - self.members.len()
+    }
+
+    fn pressure_cpu(&self) -> Duration {
+        *self.pressure_cpu.lock()
     }
 }
 

@@ -4,8 +4,11 @@ use std::hint::{black_box, spin_loop};
 use std::io;
 use std::sync::Arc;
 use std::thread::Builder;
+use std::time::Duration;
 
 use helixflow_env::Disk;
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::experiment::FaultKind;
 
@@ -14,7 +17,8 @@ use crate::experiment::FaultKind;
 pub(super) struct Pressure(Arc<()>);
 
 impl Pressure {
-    pub(super) fn start(kind: FaultKind) -> io::Result<Self> {
+    /// Each thread adds its CPU time to `spent` when it ends.
+    pub(super) fn start(kind: FaultKind, spent: &Arc<Mutex<Duration>>) -> io::Result<Self> {
         let (threads, mib) = match kind {
             FaultKind::CpuPressure { threads } => (threads, 0),
             FaultKind::MemoryPressure { mib } => (1, mib),
@@ -22,7 +26,7 @@ impl Pressure {
         };
         let pressure = Self(Arc::new(()));
         for _ in 0..threads {
-            let lasts = Arc::downgrade(&pressure.0);
+            let (lasts, spent) = (Arc::downgrade(&pressure.0), Arc::clone(spent));
             Builder::new().name("pressure".to_owned()).spawn(move || {
                 let mut memory = vec![0_u8; (mib as usize) << 20];
                 while lasts.strong_count() > 0 {
@@ -30,6 +34,8 @@ impl Pressure {
                     black_box(&mut memory).fill(1);
                     spin_loop();
                 }
+                *spent.lock() +=
+                    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
             })?;
         }
         Ok(pressure)
