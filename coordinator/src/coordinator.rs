@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use helixflow_env::consul::{self, ServiceInstance};
 use helixflow_env::disk::Lock;
@@ -30,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tower::ServiceBuilder;
 use tower::util::MapResponseLayer;
 
 use crate::access::Access;
@@ -434,16 +436,13 @@ impl Tasks {
             let routes = gateway
                 .add_to(other_routes.clone(), thread)
                 .map_err(|source| server_error("gRPC", source))?;
-            let server = grpc::server()
+            let service = ServiceBuilder::new()
                 .layer(HelloLayer::new(Hello::new(self.config.cluster.clone())))
                 .layer(context_layer(Trust::Clients, Arc::clone(&random)).with_keys(Arc::clone(&find_client)))
                 .layer(MapResponseLayer::new(gateway::explain_reply))
-                .max_concurrent_streams(gateway::MAX_STREAMS as u32)
-                .initial_stream_window_size(digests::WINDOW)
-                .initial_connection_window_size(digests::WINDOW)
-                .serve_with_incoming_shutdown(routes, incoming, self.stop.clone().cancelled_owned());
-            let serve = async move { server.await.map_err(|source| server_error("gRPC", source)) };
-            self.running.spawn_on(serve, runtime.handle());
+                .service(routes);
+            let server = gateway::serve(service, incoming, self.stop.clone());
+            self.running.spawn_on(server.map(Ok), runtime.handle());
         }
         self.run_until(self.drained.clone(), gateway.keep_current());
         Ok(views)

@@ -2,6 +2,7 @@
 //! a quorum.
 //!
 //! ```text
+//! server                      the connections of the gRPC port
 //! inference, open_inference   the two gRPC services for clients, found by `routes`
 //! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
 //!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
@@ -48,6 +49,7 @@ mod replies;
 mod request_log;
 mod routes;
 mod search;
+mod server;
 mod silence;
 mod snapshot;
 mod stream;
@@ -92,11 +94,13 @@ use open_inference::OpenInference;
 use routes::GatewayRoutes;
 use snapshot::{CurrentSnapshot, Snapshot};
 pub(crate) use stream::DRAIN_PERIOD;
+use upstream::MAX_STREAMS;
 
 pub(crate) use explain::explain_reply;
 pub(crate) use http_api::translate_refusal;
+pub(crate) use server::serve;
 pub use snapshot::RoutingView;
-pub(crate) use upstream::{MAX_STREAMS, MAX_THREADS};
+pub(crate) use upstream::MAX_THREADS;
 
 /// What the gateway needs.
 pub(crate) struct Inputs {

@@ -29,7 +29,7 @@ use super::when_woken::WhenWoken;
 /// The most threads of a gateway. Each has a connection of its own to every upstream that it calls.
 pub(crate) const MAX_THREADS: usize = 4;
 /// The most requests that one gateway serves at once; each costs some 20 KiB. More are refused with RESOURCE_EXHAUSTED.
-pub(crate) const MAX_STREAMS: usize = 10_000;
+pub(super) const MAX_STREAMS: usize = 10_000;
 
 /// Bytes of one stream that wait here for a slow client, about a hundred tokens; the rest waits on the node.
 const STREAM_WINDOW: u32 = 16 * 1024;

@@ -41,7 +41,8 @@ impl<F: Future + Unpin> Future for WhenWoken<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let waits = |last: &FlagWaker| last.task.will_wake(cx.waker()) && !last.is_woken.load(Acquire);
+        // `will_wake` would also compare the wakers' tables of functions, of which the compiler may make copies.
+        let waits = |last: &FlagWaker| last.task.data() == cx.waker().data() && !last.is_woken.load(Acquire);
         if self.waker.as_deref().is_some_and(waits) {
             return Poll::Pending;
         }

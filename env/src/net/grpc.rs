@@ -134,11 +134,11 @@ fn endpoint(address: &str, server: &ExpectedServer) -> Result<Endpoint, InvalidA
 
 /// How often a server pings a silent connection, and how long the answer may take. This frees what a client holds that has
 /// become unreachable.
-const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(10);
+pub const SERVER_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// The most bytes of metadata in one call. HTTP/2's usual 16 KiB are less than some access tokens, and a call with more breaks
 /// the whole connection.
-const MAX_METADATA: u32 = 256 * 1024;
+pub const MAX_METADATA: u32 = 256 * 1024;
 
 /// Returns a server with the settings that all ports share.
 pub fn server() -> Server {
