@@ -40,7 +40,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.before.len() + self.after.len()
     }
 
