@@ -370,7 +370,7 @@ impl Tasks {
         Issuer { cluster: self.config.cluster.clone(), env: self.env.clone() }
     }
 
-    /// Serves the HTTP interface, on the same threads as gRPC. The server is tonic's too: it serves any router, with the same bounds.
+    /// Serves the HTTP interface, on the same threads as gRPC. The server is tonic's: it serves any router, with the bounds of all ports.
     fn serve_api(
         &mut self,
         port: Listener,

@@ -220,6 +220,7 @@ async fn run_with(
 }
 
 /// Prints the median and the maximum of the faults of one kind, each pause with what the machine needs for the tokens of that fault.
+#[expect(clippy::print_stderr, reason = "the figures for the documentation")]
 fn print_costs(fault: &str, mut costs: Vec<FaultCost>, prompt_rate: f64) {
     costs.sort_unstable_by_key(|cost| cost.pause);
     let [median, longest] = [costs.len() / 2, costs.len() - 1].map(|index| {

@@ -66,7 +66,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_timer_is_polled_once_to_start_and_once_when_it_fires() {
-        // In a task, as in the gateway: the waker of `block_on` does not recognise its own clones.
+        // In a task, as in the gateway.
         let polls = tokio::spawn(async {
             let (mut polls, mut timer) = (0, Box::pin(sleep(SECOND)));
             let mut counted = WhenWoken::new(poll_fn(|cx| {
