@@ -1,16 +1,23 @@
-//! Finds the service of a gRPC call. Nearly all calls are for the native one, and skip the general router with its allocations.
+//! Finds the service of a gRPC call, and keeps it to its deadline. Nearly all calls are for the native one, and skip the general router with its allocations.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::inference_service_server::{InferenceServiceServer, SERVICE_NAME};
 use http::{Request, Response};
+use tokio::time::timeout_at;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::service::Routes;
 use tower::Service;
 
 use super::inference::Inference;
+
+/// A service that watches the deadline itself has this long to answer first, since it knows what was late.
+const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// All services of the port for clients, nodes and operators.
 #[derive(Clone)]
@@ -29,10 +36,16 @@ impl Service<Request<Body>> for GatewayRoutes {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
+        let deadline = request.extensions().get::<CallContext>().and_then(|context| context.deadline);
+        let reply: Self::Future = if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
             self.native.call(request)
         } else {
             Box::pin(self.others.call(request))
-        }
+        };
+        let Some(deadline) = deadline else { return reply };
+        let late = |_| {
+            Ok(status(Reason::DeadlineExceeded, "the deadline passed before the answer began").into_http())
+        };
+        Box::pin(async move { timeout_at(deadline + DEADLINE_GRACE, reply).await.unwrap_or_else(late) })
     }
 }

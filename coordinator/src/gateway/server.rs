@@ -90,6 +90,8 @@ where
         .keep_alive_interval(SERVER_KEEP_ALIVE)
         .keep_alive_timeout(SERVER_KEEP_ALIVE)
         .max_header_list_size(MAX_METADATA)
+        // This count never falls, and refused calls raise it: a proxy's connection would end some day, with all its streams.
+        .max_local_error_reset_streams(None)
         .max_concurrent_streams(MAX_STREAMS as u32)
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)

@@ -2,13 +2,20 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::stream;
 use helixflow_model::{LoadReport, ShardPhase};
+use helixflow_proto::context::Trust;
 use helixflow_proto::error::Reason;
-use tokio::time::Instant;
-use tonic::{Code, Request};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+use tonic::{Code, Request, Status};
+use tower::{Layer, ServiceExt};
 
 use super::node::Behavior;
-use super::{TestGateway, code_and_reason, collect, prompt, report};
+use super::{TestGateway, code_and_reason, collect, context_layer, prompt, report};
 
 const LIMIT: Duration = Duration::from_secs(3);
 
@@ -68,4 +75,16 @@ async fn a_request_that_would_wait_beyond_its_deadline_is_refused_at_once() {
     assert_eq!(code_and_reason(&refused), (Code::ResourceExhausted, "QUEUE_FULL".to_owned()), "{refused}");
     assert_eq!(gateway.request_count(), 0);
     gateway.generate(prompt("x")).await.expect("an answer without a deadline");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deadline_ends_a_call_whose_request_never_arrives() {
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    let never = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>());
+    let call = http::Request::post("/helixflow.v1.InferenceService/Generate").header("grpc-timeout", "1S");
+    let call = call.body(Body::new(never)).expect("a request");
+    let reply = context_layer(Trust::Clients).layer(gateway.routes.clone()).oneshot(call);
+    let Ok(reply) = timeout(Duration::from_secs(2), reply).await.expect("an answer in time");
+    let late = Status::from_header_map(reply.headers()).expect("an error");
+    assert_eq!(code_and_reason(&late), (Code::DeadlineExceeded, "DEADLINE_EXCEEDED".to_owned()));
 }

@@ -39,13 +39,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::{Channel, Server};
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use tower::Layer;
 use tower::util::MapResponseLayer;
+use tower::{Layer, ServiceBuilder};
 
 use super::{Gateway, GatewayRoutes, Inputs, Requests, explain_reply};
 use crate::quotas::Quotas;
@@ -169,13 +169,12 @@ impl TestGateway {
 async fn serve(env: &Env, routes: GatewayRoutes, stop: CancellationToken) -> (String, JoinHandle<()>) {
     let port = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
     let address = port.local_addr().to_string();
-    let server = Server::builder()
+    let service = ServiceBuilder::new()
         .layer(HelloLayer::new(hello()))
         .layer(context_layer(Trust::Clients))
         .layer(MapResponseLayer::new(explain_reply))
-        .serve_with_incoming_shutdown(routes, grpc::incoming(port), stop.cancelled_owned());
-    let server = tokio::spawn(async { server.await.expect("a server") });
-    (address, server)
+        .service(routes);
+    (address, tokio::spawn(super::serve(service, grpc::incoming(port), stop)))
 }
 
 fn connect(env: &Env, address: &str) -> Channel {
