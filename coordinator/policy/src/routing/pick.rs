@@ -34,8 +34,6 @@ const CHOICES: usize = 4;
 const MAX_CHOICES: usize = 12;
 /// One more is compared for each such age of the reports.
 const AGE_PER_CHOICE_MS: u128 = 500;
-/// And one more for each such number of candidates: among many, gateways seldom draw the same ones.
-const CANDIDATES_PER_CHOICE: usize = 128;
 
 /// The constraints of a pick.
 #[derive(Clone, Copy, Debug)]
@@ -255,7 +253,7 @@ fn best_of_few<'a>(
 ) -> Option<Sample<'a>> {
     let mut best: Option<Sample<'a>> = None;
     for drawn in 0..MAX_CHOICES {
-        if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate, pool)) {
+        if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate)) {
             break;
         }
         // Drawing the best one again would waste a choice.
@@ -276,10 +274,9 @@ fn best_of_few<'a>(
 }
 
 /// The number of candidates that this one must be the best of.
-fn choices(candidate: &Candidate, pool: &Pool) -> usize {
+fn choices(candidate: &Candidate) -> usize {
     let by_age = usize::try_from(candidate.age.as_millis() / AGE_PER_CHOICE_MS).unwrap_or(usize::MAX);
-    let by_size = pool.len() / CANDIDATES_PER_CHOICE;
-    if candidate.has_only_own_requests() { MAX_CHOICES } else { (CHOICES + by_size).saturating_add(by_age) }
+    if candidate.has_only_own_requests() { MAX_CHOICES } else { CHOICES.saturating_add(by_age) }
 }
 
 fn no_replica(version: &Version, model: &ModelId) -> NoReplica {

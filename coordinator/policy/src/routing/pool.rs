@@ -40,7 +40,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.before.len() + self.after.len()
     }
 

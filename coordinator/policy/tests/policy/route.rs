@@ -89,16 +89,6 @@ fn the_busiest_replica_is_picked_least() {
 }
 
 #[test]
-fn of_many_replicas_more_are_compared() {
-    let state = served(&["a"; 600]);
-    let mut reports = all_ready(&state);
-    (1..=300).for_each(|node| load_of(&mut reports, node).active = 4);
-    let to_busy: u32 = shares(&table(&state, &reports), "a").range(..=300).map(|(_, share)| share).sum();
-    // Of 3,000 picks, 12 find only busy ones among eight, and 188 among four.
-    assert!(to_busy < 40, "{to_busy}");
-}
-
-#[test]
 fn of_equally_busy_replicas_the_one_with_the_faster_engine_is_picked() {
     let state = served(&["a", "a"]);
     let mut reports = all_ready(&state);
