@@ -41,7 +41,7 @@ ENVOY         := $(TOOLS)/envoy-$(ENVOY_VERSION)/envoy/_bin/envoy
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 
-DENY_VERSION := 0.20.2
+DENY_VERSION := 0.19.0
 DENY_ROOT    := $(TOOLS)/cargo-deny-$(DENY_VERSION)
 DENY         := $(DENY_ROOT)/bin/cargo-deny
 
@@ -128,8 +128,9 @@ deployment-tools: $(DEPLOYMENT)/installed $(SCHEMAS)/installed $(CONDA)/installe
 
 $(CONDA)/installed: PACKAGES := kubernetes-helm=4.2.0 terraform=1.15.5 tflint=0.62.1 consul=1.7.3 jq
 $(PROVIDERS)/installed: PACKAGES := terraform-provider-aws=6.46.0 terraform-provider-azurerm=4.74.0 terraform-provider-google=7.33.0
-$(CONDA)/installed $(PROVIDERS)/installed:
-	@command -v $(MICROMAMBA) || { echo "These tests need programs from conda-forge: install micromamba, or add MICROMAMBA=conda"; exit 1; }
+$(DENY_ROOT)/installed: PACKAGES := cargo-deny=$(DENY_VERSION)
+$(CONDA)/installed $(PROVIDERS)/installed $(DENY_ROOT)/installed:
+	@command -v $(MICROMAMBA) || { echo "These checks need programs from conda-forge: install micromamba, or add MICROMAMBA=conda"; exit 1; }
 	rm -rf $(@D)
 	$(MICROMAMBA) create --yes --quiet --prefix $(@D) --override-channels --channel conda-forge $(PACKAGES)
 	touch $@
@@ -518,17 +519,11 @@ lint: $(DEPLOYMENT)/installed ## Run clippy with warnings denied, and check the 
 docs: ## Build the documentation with warnings denied
 	RUSTDOCFLAGS="--cfg tokio_unstable --deny warnings" cargo doc --workspace --lib --bins --examples --no-deps --locked
 
-audit: $(DENY) ## Check the dependencies for bans, licences, sources and, with network access, security advisories
+audit: $(DENY_ROOT)/installed ## Check the dependencies for bans, licences, sources and, with network access, security advisories
 	cargo fetch --locked
 	$(DENY) --offline check --hide-inclusion-graph bans licenses sources
 	@if $(DENY) fetch db; then $(DENY) --offline check advisories; \
 	else echo "NOT CHECKED: security advisories, because their database cannot be fetched"; fi
-
-# Built without optimisation: the tool runs for only two seconds.
-$(DENY):
-	CARGO_PROFILE_DEV_DEBUG=0 CARGO_TARGET_DIR=$(TOOLS)/cargo-deny-build \
-	    cargo install cargo-deny --version $(DENY_VERSION) --locked --debug --root $(DENY_ROOT)
-	rm -rf $(TOOLS)/cargo-deny-build
 
 clean: ## Remove target/ with everything built, fetched or installed there
 	rm -rf $(CARGO_TARGET_DIR)
