@@ -54,7 +54,7 @@ ARGS ?=
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help up install deb release build model tools deployment-tools openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
+.PHONY: help up install deb release build model tools deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
         verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit clean
 
@@ -180,10 +180,12 @@ test-rust: export HELIXFLOW_TEST_PYTHON := $(PYTHON)
 test-rust: export HELIXFLOW_TEST_NODE := $(NODE)
 test-rust: export HELIXFLOW_TEST_LITELLM := $(LITELLM)/bin/litellm
 test-rust verify-quotas: export HELIXFLOW_TEST_REDIS := $(REDIS)
-test-rust: build model tools ## Only the tests in Rust
+test-rust: build model tools litellm ## Only the tests in Rust
 	@$(MAKE) --no-print-directory $(CONDA)/installed || echo "WITHOUT Consul, whose test will fail"
-	@$(MAKE) --no-print-directory $(LITELLM)/installed || echo "WITHOUT LiteLLM, which cannot be installed here"
 	cargo test --workspace --locked --no-fail-fast
+
+litellm:
+	@$(MAKE) --no-print-directory $(LITELLM)/installed || echo "WITHOUT LiteLLM, which cannot be installed here"
 
 PYTEST := $(DEPLOYMENT)/bin/pytest -p no:cacheprovider --tb=short
 
