@@ -55,7 +55,7 @@ ARGS ?=
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help up install deb release build model tools deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
-        verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
+        verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-random verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit clean
 
 help: ## List these commands
@@ -282,6 +282,12 @@ verify-simulation: export HELIXFLOW_SEEDS := 5000
 verify-simulation: ## Simulate coordinators under faults with 5,000 seeds; HELIXFLOW_FIRST_SEED selects others
 	cargo test --profile simulation --locked --package helixflow-coordinator --lib raft::simulation -- --nocapture --test-threads=1
 
+verify-random: export HELIXFLOW_FULL_COUNTS := 1
+verify-random: export HELIXFLOW_TEST_MODEL := $(MODEL)
+verify-random: build model ## Test the Raft log, decoding, the state machine, schemas and error events with the full counts of random inputs
+	cargo test --workspace --locked --no-fail-fast --lib --bins --test policy --test node -- --nocapture \
+	    log::tests::differential raft::tests::decoding replicas_agree:: random_schemas no_name_address_prompt_or_key
+
 # These tests run the optimised binary; the tests themselves need no optimisation.
 verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
@@ -327,6 +333,7 @@ verify-certificates: export HELIXFLOW_TEST_MODEL := $(MODEL)
 verify-certificates: release model ## Let every process renew its certificate under load for three minutes, and replace the authority
 	cargo test --workspace --locked --test certificates_are_renewed_under_load -- --nocapture
 
+verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
 verify-deaths: export HELIXFLOW_DEATHS ?= 10000
 verify-deaths: export HELIXFLOW_TEST_MODEL := $(MODEL)
 verify-deaths: release model ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour

@@ -10,11 +10,13 @@ use helixflow_engine::gguf::GgufFile;
 use helixflow_tests::agreement::{largest_difference, same_predictions};
 use helixflow_tests::default_model::{self, Text};
 use helixflow_tests::reference::{self, AsEngine};
-use helixflow_tests::teacher_forced;
+use helixflow_tests::{full_counts, teacher_forced};
 use helixflow_text::Tokenizer;
 
 /// The minimum number of positions over all texts.
 const POSITIONS: usize = 200;
+/// The positions of each text but the first in `make test`.
+const SHORT_SAMPLE: usize = 40;
 /// The minimum share of positions of each text at which both predict the same token. Below it, the engine is wrong.
 const AGREEMENT: f64 = 0.99;
 /// The maximum difference between two logits. If only this limit is exceeded, the order of some sum has changed. If that
@@ -31,7 +33,10 @@ fn compare(file: &GgufFile, text: &Text) -> Result<(f64, f32)> {
 #[test]
 fn every_logit_is_identical_to_the_reference() -> Result<()> {
     let file = default_model::open()?;
-    let texts = default_model::texts(&Tokenizer::new(&default_model::vocabulary(file.metadata())?)?)?;
+    let mut texts = default_model::texts(&Tokenizer::new(&default_model::vocabulary(file.metadata())?)?)?;
+    if !full_counts() {
+        texts.iter_mut().skip(1).for_each(|text| text.tokens.truncate(SHORT_SAMPLE));
+    }
     let positions: usize = texts.iter().map(|text| text.tokens.len()).sum();
     assert!(positions >= POSITIONS, "only {positions} positions");
     let outcomes = std::thread::scope(|scope| {

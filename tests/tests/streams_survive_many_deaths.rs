@@ -15,6 +15,7 @@ use helixflow_gguf_reference::byte_model;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::{GenerateRequest, Sampling};
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
+use helixflow_tests::full_counts;
 use helixflow_tests::stream::Answer;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -24,8 +25,8 @@ use tokio::time::{MissedTickBehavior, interval};
 const DEATHS: u64 = 20;
 /// Each node is killed this often on average. After ten seconds `helixflow up` restarts a process at once.
 const LIFE: Duration = Duration::from_secs(12);
-/// Different requests, whose answers without deaths are known.
-const REQUESTS: u64 = 16;
+/// Different requests, whose answers without deaths are known: in `make test` and in `make verify-deaths`.
+const REQUESTS: (u64, u64) = (4, 16);
 /// Long enough that an answer is still being computed when its node is killed.
 const MAX_TOKENS: u32 = 3_000;
 const STREAMS_AT_ONCE: usize = 32;
@@ -50,6 +51,10 @@ impl Killer {
         }
         Ok(self.cluster.kill(name).is_ok())
     }
+}
+
+fn request_count() -> u64 {
+    if full_counts() { REQUESTS.1 } else { REQUESTS.0 }
 }
 
 fn request(model: &str, number: u64) -> GenerateRequest {
@@ -84,7 +89,8 @@ async fn lose(killer: &Killer, number: u64) -> Result<(Answer, bool, bool)> {
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
     let nodes = nodes_of_replicas(&client).await?;
     let (mut outcome, after) = (None, (number * 7919 % (u64::from(MAX_TOKENS) / 4)) as usize);
-    let reading = Answer::read(&client, request(&killer.model, number % REQUESTS), |answer, replica| {
+    let asked = request(&killer.model, number % request_count());
+    let reading = Answer::read(&client, asked, |answer, replica| {
         if outcome.is_none() && answer.token_count() > after {
             let victim = if number % COORDINATOR_DEATHS == COORDINATOR_DEATHS - 1 {
                 Some(format!("coordinator-{}", number / COORDINATOR_DEATHS % count as u64 + 1))
@@ -118,7 +124,7 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
     let killer = Arc::new(start(nodes).await?);
     let client = Client::new(&Env::real(), &killer.cluster.endpoints()?, ClientOptions::default())?;
     let mut expected = BTreeMap::new();
-    for number in 0..REQUESTS {
+    for number in 0..request_count() {
         expected.insert(number, Answer::read(&client, request(&killer.model, number), |_, _| ()).await?.0);
     }
     let (mut running, limit) = (JoinSet::new(), Arc::new(Semaphore::new(STREAMS_AT_ONCE)));
@@ -139,7 +145,7 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
             Some(ended) = running.join_next() => {
                 let (number, outcome) = ended?;
                 let (answer, is_killed, is_moved) = outcome?;
-                ensure!(expected.get(&(number % REQUESTS)) == Some(&answer), "stream {number} differs");
+                ensure!(expected.get(&(number % request_count())) == Some(&answer), "stream {number} differs");
                 killed += u64::from(is_killed);
                 moved += u64::from(is_moved);
                 if is_killed && killed % 500 == 0 {

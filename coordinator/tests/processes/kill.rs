@@ -1,8 +1,8 @@
 //! Leaders are killed while clients write and read: no acknowledged write is lost, none is applied twice, and every history is
 //! linearizable.
 //!
-//! A part is a new cluster and [`KILLS`] kills. `cargo test` runs one and asserts no times; `make verify-kills` runs as many as
-//! needed, on the optimised binary, and checks the failover times.
+//! A part is a new cluster and [`KILLS`] kills. `cargo test` runs a shorter one and asserts no times; `make verify-kills` runs as
+//! many as needed, on the optimised binary, and checks the failover times.
 
 use std::time::Duration;
 
@@ -14,8 +14,10 @@ use crate::coordinators::Cluster;
 use crate::history::{RecordedOperation, violation};
 use crate::tally::{LongRun, Tally};
 
-/// Kills in one part.
+/// Kills in one part of a long run.
 const KILLS: usize = 20;
+/// Kills in a normal test run.
+const SAMPLE_KILLS: usize = 6;
 /// A long run starts no part after this time, so that it ends within 90 minutes.
 const MAX_RUN: Duration = Duration::from_secs(80 * 60);
 /// The limit for the 99th percentile of the failovers in a long run, with the default timings.
@@ -26,13 +28,13 @@ const MAX_LIMIT: Duration = Duration::from_secs(2);
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed() {
     let Some(long) = LongRun::from_env() else {
-        run_part(1).await.print();
+        run_part(1, SAMPLE_KILLS).await.print();
         return;
     };
     let (env, started) = (Env::real(), Instant::now());
     let mut tally = long.resume(&env);
     while tally.kills() < long.wanted && started.elapsed() < MAX_RUN {
-        tally.add(run_part(tally.parts + 1).await);
+        tally.add(run_part(tally.parts + 1, KILLS).await);
         long.save(&env, &tally);
         tally.print();
     }
@@ -47,19 +49,19 @@ async fn nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed()
     assert!(tally.failover(100) < MAX_LIMIT, "worst {:?}; {hint}", tally.failover(100));
 }
 
-/// Runs one cluster and kills its leader repeatedly.
-async fn run_part(number: u64) -> Tally {
+/// Runs one cluster and kills its leader `rounds` times.
+async fn run_part(number: u64, rounds: usize) -> Tally {
     let mut cluster = Cluster::start().await;
     let clients = Clients::start(&cluster, number);
     let mut kills = Vec::new();
-    for round in 1..=KILLS {
+    for round in 1..=rounds {
         let leader = cluster.settled().await;
         clients.wait_for_write_after(clients.now()).await;
         let killed = clients.now();
         cluster.coordinators[leader].kill();
         clients.wait_for_write_after(killed).await;
         let written = Duration::from_nanos(clients.now() - killed);
-        println!("part {number}, kill {round} of {KILLS}: a write {} ms later", written.as_millis());
+        println!("part {number}, kill {round} of {rounds}: a write {} ms later", written.as_millis());
         cluster.coordinators[leader].restart();
         kills.push(killed);
     }

@@ -19,7 +19,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use super::*;
 use server::SentryServer;
 
-const CASES: usize = 1000;
+/// The number of random cases, in `make test` and with `HELIXFLOW_FULL_COUNTS`.
+const CASES: (usize, usize) = (100, 1000);
 /// Makes the test program the process that reports. The panic hook and the log belong to a whole process.
 const DSN_VARIABLE: &str = "HELIXFLOW_TEST_SENTRY_DSN";
 /// No event is dropped, and its breadcrumbs are of its own case.
@@ -64,6 +65,11 @@ impl Case {
     fn leaked(&self, request: &str) -> Vec<&String> {
         self.secrets.iter().filter(|secret| request.contains(*secret)).collect()
     }
+}
+
+fn case_count() -> usize {
+    let full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
+    if full { CASES.1 } else { CASES.0 }
 }
 
 /// Returns the same cases in every process.
@@ -125,7 +131,7 @@ fn report_cases(dsn: &str) -> Result<()> {
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(events.layer()))?;
     std::panic::set_hook(Box::new(|_| {}));
     events.watch_panics();
-    for (number, case) in cases(CASES).iter().enumerate() {
+    for (number, case) in cases(case_count()).iter().enumerate() {
         misbehave(&events, number, case);
         events.flush();
     }
@@ -177,7 +183,7 @@ fn no_name_address_prompt_or_key_reaches_the_server_but_the_context_does() -> Re
     let mut process = Command::new(std::env::current_exe()?);
     let output = process.arg("no_name_address_prompt_or_key").env(DSN_VARIABLE, &server.dsn).output()?;
     ensure!(output.status.success(), "{output:?}");
-    for (number, case) in cases(CASES).iter().enumerate() {
+    for (number, case) in cases(case_count()).iter().enumerate() {
         let received = [server.next_event()?, server.next_event()?, server.next_event()?];
         for (request, _) in &received {
             ensure!(case.leaked(request).is_empty(), "{:?} is in {request}", case.leaked(request));

@@ -22,13 +22,13 @@ const EVENTS: &str = "HELIXFLOW_SIMULATE_EVENTS";
 const SEEDS: &str = "HELIXFLOW_SEEDS";
 const FIRST_SEED: &str = "HELIXFLOW_FIRST_SEED";
 
-/// Seeds in a normal test run.
-const DEFAULT_SEEDS: u64 = 100;
+/// Seeds in a normal test run: together they have every kind of fault.
+const DEFAULT_SEEDS: u64 = 20;
 /// Seeds per child process.
 const SEEDS_PER_CHILD: u64 = 10;
 /// A planted bug must be found within this many seeds.
 const BUG_SEEDS: u64 = 400;
-/// All scenarios that lose the leader, and the number of seeds for each.
+/// All scenarios that lose the leader, and the least number of seeds for each.
 const LOSSES: [Scenario; 5] = [
     Scenario::LeaderOutboundCut,
     Scenario::LeaderInboundCut,
@@ -37,6 +37,8 @@ const LOSSES: [Scenario; 5] = [
     Scenario::LeaderPowerLoss,
 ];
 const LOSS_SEEDS: u64 = 4;
+/// In a long run, each of those scenarios gets one seed for this many seeds with random faults.
+const SEEDS_PER_LOSS: u64 = 25;
 
 /// Returns the number of coordinators in a run.
 fn coordinators(seed: u64, scenario: Scenario) -> u64 {
@@ -194,8 +196,8 @@ fn writes_succeed_again_after_any_loss_of_the_leader() {
     for scenario in LOSSES {
         let began = tokio::time::Instant::now();
         let first = number(FIRST_SEED, 1);
-        let seeds = number(SEEDS, DEFAULT_SEEDS) * LOSS_SEEDS / DEFAULT_SEEDS;
-        let outcomes = run_all(scenario, first..first + seeds.max(1));
+        let seeds = number(SEEDS, DEFAULT_SEEDS) / SEEDS_PER_LOSS;
+        let outcomes = run_all(scenario, first..first + seeds.max(LOSS_SEEDS));
         print_summary(&format!("{scenario:?}"), &outcomes, began.elapsed());
     }
 }

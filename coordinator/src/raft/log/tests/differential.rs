@@ -15,9 +15,10 @@ use crate::raft::log::redb::RedbStore;
 use crate::raft::log::{Contents, LogStore};
 use crate::raft::types::Vote;
 
-/// Operations in one test run, over all seeds.
-const OPERATIONS: u64 = 120_000;
-const SEEDS: u64 = 12;
+/// Operations for each seed.
+const OPERATIONS: u64 = 10_000;
+/// The number of seeds, in `make test` and with `HELIXFLOW_FULL_COUNTS`.
+const SEEDS: (u64, u64) = (3, 12);
 /// The most operations in one batch.
 const MAX_BATCH: u64 = 6;
 /// One batch in this many is interrupted by a crash.
@@ -126,15 +127,17 @@ impl Run {
 #[tokio::test(start_paused = true)]
 async fn the_segmented_log_equals_redb_after_every_crash() {
     let (mut operations, mut crashes) = (0, 0);
-    for seed in 0..SEEDS {
+    let full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
+    let seeds = if full { SEEDS.1 } else { SEEDS.0 };
+    for seed in 0..seeds {
         let mut run = Run::new(seed).await;
         let mut done = 0;
-        while done < OPERATIONS / SEEDS {
+        while done < OPERATIONS {
             done += run.step().await;
         }
         operations += done;
         crashes += run.crashes;
     }
-    println!("{operations} operations, {crashes} crashes, {SEEDS} seeds: no difference");
-    assert!(operations >= OPERATIONS && crashes > 100);
+    println!("{operations} operations, {crashes} crashes, {seeds} seeds: no difference");
+    assert!(operations >= seeds * OPERATIONS && crashes > 100);
 }
