@@ -10,7 +10,7 @@ use helixflow_tests::cluster::{SharedCluster, TestCluster, is_alive};
 use helixflow_tests::program::{run, stdout_of};
 use serde_json::Value;
 
-static CLUSTER: SharedCluster = SharedCluster::new(&[]);
+static CLUSTER: SharedCluster = SharedCluster::new(&["--nodes", "2"]);
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Lets one test run at a time.
@@ -25,7 +25,7 @@ fn identities(status: &Value) -> Vec<(Value, Value)> {
     members.chain(nodes).map(|process| (process["id"].clone(), process["grpc"].clone())).collect()
 }
 
-/// Returns whether all three coordinators answer and report a leader and three live nodes with a ready replica each.
+/// Returns whether all three coordinators answer and report a leader and two live nodes with a ready replica each.
 fn is_healthy(cluster: &TestCluster) -> Result<bool> {
     for endpoint in cluster.endpoints()? {
         let output = run(&["status", "--json", "--timeout", "5", "--endpoint", &endpoint])?;
@@ -36,7 +36,7 @@ fn is_healthy(cluster: &TestCluster) -> Result<bool> {
         let nodes = status["nodes"].as_array().context("nodes")?;
         let ready =
             nodes.iter().filter(|n| n["health"] == "live" && n["replicas"][0]["phase"] == "ready").count();
-        if ready != 3 || !status["leader"].is_u64() {
+        if ready != 2 || !status["leader"].is_u64() {
             return Ok(false);
         }
     }
