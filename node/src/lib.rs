@@ -4,6 +4,7 @@
 //! and the tokenizer translates text. Coordinators send the desired state; gateways send requests.
 
 mod attached;
+mod background;
 mod config;
 mod describe;
 pub mod device;

@@ -35,7 +35,7 @@ use crate::http::HttpState;
 use crate::peers::PeerNetwork;
 use crate::shard::{ShardDevices, ShardLoader};
 use crate::weights::{FetchSettings, WeightCache};
-use crate::{device, grpc, http, identity};
+use crate::{background, device, grpc, http, identity};
 
 /// How long the servers may take to close their connections after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -209,13 +209,12 @@ fn traits(board: &BoardInfo, engines: &[EngineConfig]) -> BoardTraits {
     traits
 }
 
-#[expect(clippy::disallowed_methods, reason = "the engine computes on threads of its own")]
 async fn measure_weight_rate(config: &NodeConfig, boards: &NodeBoards) -> Result<Bytes, NodeError> {
     let board = boards.allocator().allocate(&Requirements::default(), 1, Bytes(0), |_| true);
     let (devices, threads) = (ShardDevices::of(config.processor, board.as_ref())?, config.threads());
     let measure =
         move || devices.map_or_else(|| Ok(cpu::measure_weight_rate(threads)), |devices| devices.measure());
-    match tokio::task::spawn_blocking(measure).await.unwrap_or(Ok(Bytes(0))) {
+    match background::run(measure).await.unwrap_or(Ok(Bytes(0))) {
         // One faulty board must not keep the others out of service.
         Err(error @ (GpuError::Call(..) | GpuError::Process(_) | GpuError::OutOfMemory)) => {
             tracing::warn!(%error, "speed of the first board could not be measured");

@@ -9,6 +9,7 @@ pub mod gguf;
 mod kernels;
 pub mod kv;
 mod memory;
+mod priority;
 pub mod sampling;
 pub mod schedule;
 
@@ -17,3 +18,4 @@ pub use engine::{
     LayerBatch, LayerWorker, RequestHandle, Sink, SubmitError, TextRefusal, Throttle, TokenRate, check_texts,
 };
 pub use kernels::{KernelSet, KernelsUnavailable};
+pub use priority::lower_priority;

@@ -17,6 +17,7 @@ use super::layer_shard::LayerShard;
 use super::node_shard::NodeShard;
 use super::text::{ModelText, TextError};
 use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
+use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
 use crate::weights::{FetchError, FetchProgress, FetchStage, ShardFiles, WeightCache};
@@ -161,12 +162,11 @@ impl ShardLoader {
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let model = weights.whole_file().to_owned();
-        #[expect(clippy::disallowed_methods, reason = "reads the model's vocabulary from disk")]
-        let text = tokio::task::spawn_blocking(move || {
+        let text = background::run(move || {
             let file = weights.open()?;
             Ok::<_, ModelLoadError>(ModelText::read(file.metadata())?)
         });
-        let text = text.await.map_err(|_| ModelLoadError::Panicked)??;
+        let text = text.await.ok_or(ModelLoadError::Panicked)??;
         let files = EngineShardFiles { assignment, model, text: &text, board: board.as_ref() };
         let engine = self.engines.launch(config, files, notes).await?;
         Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, board).await?)))
@@ -180,10 +180,8 @@ impl ShardLoader {
         notes: ShardStatusText,
     ) -> Result<(Encoder, ModelText), ModelLoadError> {
         let threads = self.threads;
-        #[expect(clippy::disallowed_methods, reason = "reads a whole model into memory")]
-        let load_task =
-            tokio::task::spawn_blocking(move || embedder::load(&weights, &assignment.spec, threads, &notes));
-        load_task.await.map_err(|_| ModelLoadError::Panicked)?
+        let load_task = background::run(move || embedder::load(&weights, &assignment.spec, threads, &notes));
+        load_task.await.ok_or(ModelLoadError::Panicked)?
     }
 
     /// Reads the shard's layers into memory, and the tokenizer if it has the first ones.
@@ -195,14 +193,10 @@ impl ShardLoader {
         notes: ShardStatusText,
     ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
         let (threads, kv_memory) = (self.threads, self.kv_memory);
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "reads a whole model into memory; simulation has a model of the engine instead"
-        )]
-        let load_task = tokio::task::spawn_blocking(move || {
+        let load_task = background::run(move || {
             load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
         });
-        load_task.await.map_err(|_| ModelLoadError::Panicked)?
+        load_task.await.ok_or(ModelLoadError::Panicked)?
     }
 }
 

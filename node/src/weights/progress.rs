@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::error::FetchError;
+use crate::background;
 
 /// The stage of a fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +56,6 @@ pub(super) struct ProgressReporter {
 }
 
 /// Runs `work` on a thread where it may block. Dropping the future cancels the work with its child processes.
-#[expect(clippy::disallowed_methods, reason = "weights are large files that a simulation never touches")]
 pub(super) async fn run_on_thread<T, W>(
     progress: &watch::Sender<FetchProgress>,
     total: Bytes,
@@ -70,7 +70,7 @@ where
     let reporter =
         ProgressReporter { progress: progress.clone(), cancellation: cancellation.clone(), before: 0, total };
     let runtime = Handle::current();
-    let thread = tokio::task::spawn_blocking(move || {
+    let thread = background::run(move || {
         runtime.block_on(async {
             tokio::select! {
                 // First, because timers cannot be polled while the runtime shuts down.
@@ -80,7 +80,6 @@ where
             }
         })
     });
-    // Joining fails only for a task that the runtime dropped during its shutdown.
     thread.await.unwrap_or(Err(FetchError::Cancelled))
 }
 

@@ -16,10 +16,11 @@ use parking_lot::Mutex;
 
 use super::pace::{Throttle, Unthrottled, delay_after_step};
 use super::rate::TokenRate;
-use super::worker::{lower_priority, now};
+use super::worker::now;
 use super::{EngineProgress, SubmitError};
 use crate::compute::ComputeError;
 use crate::compute::cpu::{Encoder, EncoderParameters, STEP_TEXTS};
+use crate::lower_priority;
 use crate::schedule::{RequestFailure, RequestNumber, StepStats};
 
 /// The most requests at a time: with more, clients would time out.

@@ -5,8 +5,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{JoinHandle, sleep};
 
 use super::pace::{Throttle, Unthrottled, delay_after_step};
-use super::worker::{lower_priority, now};
+use super::worker::now;
 use crate::compute::{Batch, BatchRow, Compute, ComputeError, Input, Limits, Output, PageId};
+use crate::lower_priority;
 use crate::schedule::StepStats;
 
 /// A batch with the activations of the layers before.

@@ -13,11 +13,8 @@ use super::pace::{Throttle, delay_after_step};
 use super::rate::TokenRate;
 use super::{EngineProgress, Sink};
 use crate::compute::Compute;
+use crate::lower_priority;
 use crate::schedule::{RequestEvent, RequestFailure, RequestNumber, Scheduler, SinkResponse, StepError};
-
-/// Nice value of the engine's thread (19 is the lowest priority), so that Raft and telemetry have priority on a busy
-/// machine.
-const NICE: i32 = 10;
 
 /// The state of the engine's thread.
 pub(super) struct Worker {
@@ -37,13 +34,6 @@ pub(super) fn spawn(worker: Worker) -> std::io::Result<JoinHandle<()>> {
         lower_priority();
         worker.run();
     })
-}
-
-/// Lowers the priority of the calling thread.
-pub(super) fn lower_priority() {
-    // On Linux, `None` means the calling thread. Lowering the priority is always permitted, and the engine also works
-    // without it.
-    let _ = rustix::process::setpriority_process(None, NICE);
 }
 
 impl Worker {

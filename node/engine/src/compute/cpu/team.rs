@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 use super::barrier::{Barrier, TeamFailed};
-
-/// Nice value of the engine's threads, so that Raft has priority on the same machine.
-const NICENESS: i32 = 10;
+use crate::lower_priority;
 
 /// A program that all threads of a team run.
 pub(super) trait Program: Send + Sync + 'static {
@@ -73,12 +71,6 @@ impl<P: Program> Shared<P> {
             }
         }
     }
-}
-
-/// Lowers the priority of the calling thread, if permitted.
-fn lower_priority() {
-    // On Linux `None` means the calling thread, not its process.
-    let _unchanged_on_error = rustix::process::setpriority_process(None, NICENESS);
 }
 
 /// A program and its threads.
