@@ -316,8 +316,8 @@ fn is_cached(job: &FetchJob) -> Result<bool, FetchError> {
     }
     let file = files::open(path)?;
     files::mark_used(&file);
-    let (digest, _) = files::hash(&file, path, &job.reporter)?;
-    Ok(hex::encode(sha2::Digest::finalize(digest)) == job.sha256)
+    let (mut digest, _) = files::hash(&file, path, &job.reporter)?;
+    Ok(digest.finish() == job.sha256)
 }
 
 /// Waits for the lock while another process downloads, as long as its files grow. The kernel releases the lock of a

@@ -11,8 +11,8 @@ use std::time::Duration;
 use helixflow_engine::gguf::{Segment, split_file};
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
+use ring::digest::{Context, SHA256};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
-use sha2::{Digest, Sha256};
 
 use super::error::FetchError;
 use super::folder::ModelFolder;
@@ -272,6 +272,24 @@ pub(super) fn read_blocks(
     }
 }
 
+/// Computes a SHA-256 with `ring`, which also has assembly for processors without instructions for it.
+pub(super) struct Sha256(Context);
+
+impl Sha256 {
+    pub(super) fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Returns the hash in hexadecimal, and begins a new one.
+    pub(super) fn finish(&mut self) -> String {
+        hex::encode(std::mem::replace(self, Self::new()).0.finish())
+    }
+}
+
 /// Returns the SHA-256 of a model's file or folder.
 pub(super) fn hash_model(path: &Path, reporter: &ProgressReporter) -> Result<String, FetchError> {
     let (mut digest, mut read) = (Sha256::new(), 0);
@@ -286,12 +304,10 @@ pub(super) fn hash_model(path: &Path, reporter: &ProgressReporter) -> Result<Str
             Ok(())
         },
     )?;
-    Ok(hex::encode(digest.finalize()))
+    Ok(digest.finish())
 }
 
 /// Hashes the rest of a file; returns the hasher and the number of bytes.
-///
-/// Results are not cached: hashing is faster than the loader that reads the file next.
 pub(super) fn hash(
     file: &File,
     path: &Path,

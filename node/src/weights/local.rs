@@ -4,11 +4,11 @@ use std::path::Path;
 
 use helixflow_engine::gguf::Cut;
 use helixflow_model::{Architecture, Bytes, ModelId, ModelSource, ModelSpec, Requirements, WeightChunk};
-use sha2::{Digest, Sha256};
+use sha2::Digest;
 use tokio::sync::watch;
 
 use super::error::FetchError;
-use super::files;
+use super::files::{self, Sha256};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
 
 /// The version of a local file is this many digits of its hash.
@@ -99,7 +99,7 @@ fn hash_chunks(
     let push = |chunks: &mut Vec<WeightChunk>, size, digest: &mut Sha256| {
         // The first chunk is the header, which is before the first cut.
         let layer = chunks.len().checked_sub(1).and_then(|cut| cuts.get(cut)?.layer);
-        chunks.push(WeightChunk { size: Bytes(size), sha256: hex::encode(digest.finalize_reset()), layer });
+        chunks.push(WeightChunk { size: Bytes(size), sha256: digest.finish(), layer });
     };
     let read_error = |error| FetchError::file("read", path, error);
     files::read_blocks(files::open_model(path, 0)?, read_error, |mut block| {
@@ -121,7 +121,7 @@ fn hash_chunks(
     })?;
     push(&mut chunks, read - start, &mut chunk);
     reporter.report(FetchStage::Ready, read);
-    Ok((hex::encode(whole.finalize()), chunks))
+    Ok((whole.finish(), chunks))
 }
 
 /// Returns the file's name without its ending, with '-' for characters that a model id cannot contain. A name with other
@@ -137,7 +137,7 @@ pub(super) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
     };
     let mut id: String = stem.iter().map(spell).collect();
     if !stem.is_ascii() || stem.len() > MAX_NAME_BYTES {
-        let hash = hex::encode(Sha256::digest(stem));
+        let hash = hex::encode(sha2::Sha256::digest(stem));
         id.truncate(MAX_NAME_BYTES);
         id = format!("{id}:{}", hash.get(..NAME_DIGITS).unwrap_or_default());
     }

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
-use sha2::{Digest, Sha256};
 
 use super::error::FetchError;
-use super::files::{self, WeightPaths};
+use super::files::{self, Sha256, WeightPaths};
 use super::progress::{FetchStage, ProgressReporter};
 
 /// The parameters of fetching one file, which is a model's file or a chunk of it.
@@ -84,12 +83,12 @@ impl<'j> PartialFile<'j> {
     }
 
     /// Verifies size and checksum, syncs the file to disk and renames it to its final name.
-    pub(super) fn finish(self) -> Result<PathBuf, FetchError> {
+    pub(super) fn finish(mut self) -> Result<PathBuf, FetchError> {
         let FetchJob { paths, sha256, size, disk_space, .. } = self.job;
         if !self.is_complete() {
             return Err(FetchError::SizeMismatch { expected: *size, actual: self.written });
         }
-        let actual = hex::encode(self.digest.finalize());
+        let actual = self.digest.finish();
         if actual != *sha256 {
             files::remove(&paths.partial)?;
             return Err(FetchError::HashMismatch { expected: sha256.clone(), actual });
