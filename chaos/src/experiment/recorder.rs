@@ -93,8 +93,9 @@ impl<'a> Recorder<'a> {
         let load = &self.experiment.load;
         let (callers, prompts) = (self.create_tenant().await?, prompts(seed, PROMPTS, load.tokens));
         let model = self.writers[0].models().await?.pop_first().unwrap_or_default();
-        for prompt in &prompts {
-            match send(&callers[0], &model, prompt, REQUEST_TIMEOUT).await.outcome {
+        let ask = |prompt| send(&callers[0], &model, prompt, REQUEST_TIMEOUT);
+        for record in join_all(prompts.iter().map(ask)).await {
+            match record.outcome {
                 RequestOutcome::Answered(answer) => self.recording.lock().references.push(answer),
                 other => return Err(ChaosError::NoReference { reason: format!("{other:?}") }),
             }
