@@ -87,6 +87,8 @@ struct Reading {
     answer: Answer,
     /// The longest one at which few tokens had to be computed again.
     pause: Duration,
+    /// When that pause ended, and what the stream had to compute, for whoever looks for the pause's cause.
+    circumstances: (Instant, String),
     /// When its coordinator picked another replica after the first loss, at the latest.
     continued_at: Option<Instant>,
     /// The tokens of prompt and answer that no cache had when it was continued; 0 if it was not.
@@ -98,6 +100,7 @@ struct Reading {
 struct FaultCost {
     /// The longest of any stream.
     pause: Duration,
+    circumstances: String,
     /// The longest time until one was sent to another node.
     until_continued: Option<Duration>,
     /// The sum of all streams, since the nodes share the machine.
@@ -106,11 +109,12 @@ struct FaultCost {
 
 async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
-    let (mut stream, mut longest, mut last) = (client.generate(request(number)).await?, Duration::ZERO, None);
+    let (mut stream, mut last) = (client.generate(request(number)).await?, None);
+    let mut longest = (Duration::ZERO, Instant::now(), 0);
     let reading = Answer::read_from(&mut stream, |answer, _| {
         let pause = last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default();
         if answer.prompt_tokens + answer.token_count() <= REPLAYED {
-            longest = longest.max(pause);
+            longest = longest.max((pause, Instant::now(), answer.token_count()));
         }
     });
     let ((answer, usage), ended) = (reading.await?, Instant::now());
@@ -124,7 +128,15 @@ async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let picked = after_loss.find(|step| step.text.contains("is picked")).zip(steps.last());
     let before_end =
         picked.map(|(picked, last)| Duration::from_micros(last.after_micros - picked.after_micros));
-    Ok(Reading { answer, pause: longest, continued_at: before_end.map(|time| ended - time), computed_again })
+    let (pause, pause_end, tokens) = longest;
+    let circumstances = (pause_end, format!("request {number}, at token {tokens}, {usage:?}"));
+    Ok(Reading {
+        answer,
+        pause,
+        circumstances,
+        continued_at: before_end.map(|time| ended - time),
+        computed_again,
+    })
 }
 
 /// Measures how many tokens of new prompts all nodes together compute in a second while they do nothing else.
@@ -209,10 +221,13 @@ async fn run_with(
     cause(cluster, proxy, fault, round * 7).await?;
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
-        let Reading { answer, pause, continued_at, computed_again } =
+        let Reading { answer, pause, circumstances: (pause_end, stream), continued_at, computed_again } =
             outcome.with_context(|| format!("request {number} during {fault:?}"))?;
         assert_eq!(Some(&answer), expected.get(&number), "request {number} during {fault:?}");
-        cost.pause = cost.pause.max(pause);
+        if pause > cost.pause {
+            let circumstances = format!("until {:.2?} after the fault; {stream}", pause_end - began);
+            (cost.pause, cost.circumstances) = (pause, circumstances);
+        }
         cost.until_continued = cost.until_continued.max(continued_at.map(|at| at - began));
         cost.computed_again += computed_again;
     }
@@ -229,6 +244,9 @@ fn print_costs(fault: &str, mut costs: Vec<FaultCost>, prompt_rate: f64) {
         format!("{pause:.2?} ({computed_again} tokens computed again, which take {needed:.2}s)")
     });
     eprintln!("{fault}, longest pause: median {median}, maximum {longest}, {} faults", costs.len());
+    for FaultCost { pause, circumstances, .. } in costs.iter().rev().take(3) {
+        eprintln!("    {pause:.2?} {circumstances}");
+    }
     let mut times: Vec<Duration> = costs.iter().filter_map(|cost| cost.until_continued).collect();
     times.sort_unstable();
     if let Some(longest) = times.last() {
