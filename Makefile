@@ -322,7 +322,7 @@ verify-quorum: release model ## Answer requests while 50 leaders are killed, and
 verify-streams: export HELIXFLOW_STREAMS ?= 1000
 verify-streams: export HELIXFLOW_TEST_MODEL := $(MODEL)
 verify-streams: release model ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
-	cargo test --workspace --locked --test streams_survive_lost_processes -- --nocapture
+	cargo test --workspace --locked --test streams_survive_lost_processes -- --nocapture --test-threads=1
 	cargo test --workspace --locked --test other_streams_keep_their_pace -- --ignored --nocapture
 
 verify-join: build ## As root, let six machines with networks of their own form a cluster by the commands of the README

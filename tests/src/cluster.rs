@@ -249,6 +249,14 @@ impl TestCluster {
         signal(self.process(id)?.pid, if frozen { "-STOP" } else { "-CONT" })
     }
 
+    /// Stops `helixflow up` by SIGSTOP, so that it restarts no process, or lets it go on.
+    ///
+    /// # Errors
+    /// When the signal cannot be sent.
+    pub fn hold_restarts(&self, held: bool) -> Result<()> {
+        signal(self.up().id(), if held { "-STOP" } else { "-CONT" })
+    }
+
     /// Asks the process with this id to end, as systemd does.
     ///
     /// # Errors

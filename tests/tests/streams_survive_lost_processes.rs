@@ -31,6 +31,8 @@ const REQUESTS: u64 = 12;
 const MAX_TOKENS: u32 = 96;
 /// Pauses count while a stream has at most this many tokens, with its prompt.
 const REPLAYED: usize = 128;
+/// The tokens of its answer that a lone stream has when its processes are killed.
+const BEFORE_KILL: usize = 24;
 /// How long a process is frozen or cut off: shorter than the lease after which a node counts as lost.
 const AWAY: Duration = Duration::from_secs(4);
 
@@ -60,6 +62,8 @@ const FAULTS: [Fault; 7] = [
     Fault::CutOffNode,
 ];
 
+const KILLS: [Fault; 3] = [Fault::KillNode, Fault::KillCoordinator, Fault::KillBoth];
+
 /// Sampled requests; some have two choices, a stop string or a penalty.
 fn request(number: u64) -> GenerateRequest {
     let sampling = Sampling {
@@ -87,12 +91,8 @@ struct Reading {
     answer: Answer,
     /// The longest one at which few tokens had to be computed again.
     pause: Duration,
-    /// When that pause ended, and what the stream had to compute, for whoever looks for the pause's cause.
-    circumstances: (Instant, String),
     /// When its coordinator picked another replica after the first loss, at the latest.
     continued_at: Option<Instant>,
-    /// The tokens of prompt and answer that no cache had when it was continued; 0 if it was not.
-    computed_again: u32,
 }
 
 /// What a fault has cost the streams that ran meanwhile.
@@ -100,58 +100,79 @@ struct Reading {
 struct FaultCost {
     /// The longest of any stream.
     pause: Duration,
-    circumstances: String,
     /// The longest time until one was sent to another node.
     until_continued: Option<Duration>,
-    /// The sum of all streams, since the nodes share the machine.
-    computed_again: u32,
 }
 
 async fn read(endpoints: Vec<String>, number: u64) -> Result<Reading> {
     let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?;
-    let (mut stream, mut last) = (client.generate(request(number)).await?, None);
-    let mut longest = (Duration::ZERO, Instant::now(), 0);
+    let (mut stream, mut longest, mut last) = (client.generate(request(number)).await?, Duration::ZERO, None);
     let reading = Answer::read_from(&mut stream, |answer, _| {
         let pause = last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default();
         if answer.prompt_tokens + answer.token_count() <= REPLAYED {
-            longest = longest.max((pause, Instant::now(), answer.token_count()));
+            longest = longest.max(pause);
         }
     });
-    let ((answer, usage), ended) = (reading.await?, Instant::now());
-    let computed_again = match usage.replayed_tokens {
-        0 => 0,
-        replayed => replayed + usage.prompt_tokens - usage.cached_tokens,
-    };
+    let ((answer, _), ended) = (reading.await?, Instant::now());
     // The coordinator may have been killed since.
     let steps = client.explain(stream.request_id()).await.unwrap_or_default().steps;
     let mut after_loss = steps.iter().skip_while(|step| !step.text.contains("is lost"));
     let picked = after_loss.find(|step| step.text.contains("is picked")).zip(steps.last());
     let before_end =
         picked.map(|(picked, last)| Duration::from_micros(last.after_micros - picked.after_micros));
-    let (pause, pause_end, tokens) = longest;
-    let circumstances = (pause_end, format!("request {number}, at token {tokens}, {usage:?}"));
-    Ok(Reading {
-        answer,
-        pause,
-        circumstances,
-        continued_at: before_end.map(|time| ended - time),
-        computed_again,
-    })
+    Ok(Reading { answer, pause: longest, continued_at: before_end.map(|time| ended - time) })
 }
 
-/// Measures how many tokens of new prompts all nodes together compute in a second while they do nothing else.
-async fn prompt_rate(cluster: &TestCluster) -> Result<f64> {
+/// Returns a request whose prompt no other number has, and so no cache.
+fn new_request(number: u32, prompt_tokens: usize, max_tokens: usize) -> GenerateRequest {
+    let prompt = Some(Prompt::Tokens(TokenIds { ids: (1000 + number..).take(prompt_tokens).collect() }));
+    let mut request = GenerateRequest { prompt, ..request(7) };
+    request.sampling.get_or_insert_default().max_tokens = Some(max_tokens as u32);
+    request
+}
+
+/// Measures the time for some prompts of [`REPLAYED`] tokens at once, while the machine does nothing else. No pause can be shorter.
+async fn prompt_time(cluster: &TestCluster, prompts: std::ops::Range<u32>) -> Result<Duration> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
-    let compute = async |number: u32| {
-        let ids = (1000 + number..).take(REPLAYED).collect();
-        let sampling = Some(Sampling { max_tokens: Some(1), ..Default::default() });
-        let request =
-            GenerateRequest { prompt: Some(Prompt::Tokens(TokenIds { ids })), sampling, ..request(0) };
-        Answer::read(&client, request, |_, _| ()).await
-    };
+    let compute = |number| Answer::read(&client, new_request(number, REPLAYED, 1), |_, _| ());
     let began = Instant::now();
-    let answers = try_join_all((0..AT_A_TIME as u32).map(compute)).await?;
-    Ok((answers.len() * REPLAYED) as f64 / began.elapsed().as_secs_f64())
+    try_join_all(prompts.map(compute)).await?;
+    Ok(began.elapsed())
+}
+
+/// Kills the node of a lone stream, its coordinator or both, once it has [`REPLAYED`] tokens. Returns its longest pause.
+async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -> Result<Duration> {
+    let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
+    let request = new_request(round, REPLAYED - BEFORE_KILL, 2 * BEFORE_KILL);
+    let mut stream = client.generate(request.clone()).await?;
+    let coordinator = cluster.record()?.processes.into_iter().find(|one| one.grpc == stream.endpoint());
+    let coordinator = coordinator.context("the stream's coordinator")?.id;
+    let kill = |replica: u64| {
+        if !matches!(fault, Fault::KillCoordinator) {
+            cluster.kill(&format!("node-{replica}"))?;
+        }
+        if !matches!(fault, Fault::KillNode) {
+            cluster.kill(&coordinator)?;
+        }
+        anyhow::Ok(())
+    };
+    let (mut killed, mut longest, mut last) = (None, Duration::ZERO, None);
+    let reading = Answer::read_from(&mut stream, |answer, replica| {
+        longest =
+            longest.max(last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default());
+        if killed.is_none() && answer.token_count() >= BEFORE_KILL {
+            killed = Some(kill(replica));
+        }
+    });
+    // In a fleet, a process that starts again does not take the cores of the node that continues.
+    cluster.hold_restarts(true)?;
+    let outcome = reading.await;
+    cluster.hold_restarts(false)?;
+    let (answer, usage) = outcome?;
+    killed.context("nothing was killed")??;
+    ensure!(usage.replayed_tokens > 0, "{fault:?} has missed the stream");
+    assert_eq!(answer, Answer::read(&client, request, |_, _| ()).await?.0, "{fault:?}");
+    Ok(longest)
 }
 
 /// Returns the answer to each request without faults.
@@ -221,40 +242,28 @@ async fn run_with(
     cause(cluster, proxy, fault, round * 7).await?;
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
-        let Reading { answer, pause, circumstances: (pause_end, stream), continued_at, computed_again } =
+        let Reading { answer, pause, continued_at } =
             outcome.with_context(|| format!("request {number} during {fault:?}"))?;
         assert_eq!(Some(&answer), expected.get(&number), "request {number} during {fault:?}");
-        if pause > cost.pause {
-            let circumstances = format!("until {:.2?} after the fault; {stream}", pause_end - began);
-            (cost.pause, cost.circumstances) = (pause, circumstances);
-        }
+        cost.pause = cost.pause.max(pause);
         cost.until_continued = cost.until_continued.max(continued_at.map(|at| at - began));
-        cost.computed_again += computed_again;
     }
     Ok(cost)
 }
 
-/// Prints the median and the maximum of the faults of one kind, each pause with what the machine needs for the tokens of that fault.
+/// Prints the median and the maximum of some times, one for each fault.
 #[expect(clippy::print_stderr, reason = "the figures for the documentation")]
-fn print_costs(fault: &str, mut costs: Vec<FaultCost>, prompt_rate: f64) {
-    costs.sort_unstable_by_key(|cost| cost.pause);
-    let [median, longest] = [costs.len() / 2, costs.len() - 1].map(|index| {
-        let FaultCost { pause, computed_again, .. } = costs[index];
-        let needed = f64::from(computed_again) / prompt_rate;
-        format!("{pause:.2?} ({computed_again} tokens computed again, which take {needed:.2}s)")
-    });
-    eprintln!("{fault}, longest pause: median {median}, maximum {longest}, {} faults", costs.len());
-    for FaultCost { pause, circumstances, .. } in costs.iter().rev().take(3) {
-        eprintln!("    {pause:.2?} {circumstances}");
-    }
-    let mut times: Vec<Duration> = costs.iter().filter_map(|cost| cost.until_continued).collect();
+fn print_times(what: &str, times: impl IntoIterator<Item = Duration>) {
+    let mut times = Vec::from_iter(times);
     times.sort_unstable();
     if let Some(longest) = times.last() {
         let (median, faults) = (times[times.len() / 2], times.len());
-        eprintln!(
-            "{fault}, until another node is asked: median {median:.2?}, maximum {longest:.2?}, {faults} faults"
-        );
+        eprintln!("{what}: median {median:.2?}, maximum {longest:.2?}, {faults} faults");
     }
+}
+
+fn stream_count() -> u64 {
+    std::env::var("HELIXFLOW_STREAMS").ok().and_then(|count| count.parse().ok()).unwrap_or(STREAMS)
 }
 
 /// Returns the id of a node that generates an answer, as far as it has reported that.
@@ -301,14 +310,13 @@ fn standard_clients_do_not_notice_the_loss_of_a_node() -> Result<()> {
 
 #[test]
 fn every_stream_equals_the_one_without_faults() -> Result<()> {
-    let count =
-        std::env::var("HELIXFLOW_STREAMS").ok().and_then(|count| count.parse().ok()).unwrap_or(STREAMS);
+    let count = stream_count();
     let cluster = TestCluster::start(&["--threads", "1"])?;
     let proxy = FaultProxy::between(&cluster, |_| ())?;
     cluster.wait_for("three ready nodes", is_healthy)?;
     let runtime = tokio::runtime::Runtime::new()?;
     let expected = runtime.block_on(read_all(&cluster))?;
-    let prompt_rate = runtime.block_on(prompt_rate(&cluster))?;
+    let time = runtime.block_on(prompt_time(&cluster, 0..AT_A_TIME as u32))?;
     let mut costs: BTreeMap<String, Vec<FaultCost>> = BTreeMap::new();
     for (round, first) in (0..).zip((0..count).step_by(AT_A_TIME as usize)) {
         let fault = FAULTS[round as usize % FAULTS.len()];
@@ -317,10 +325,31 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
         costs.entry(format!("{fault:?}")).or_default().push(cost);
         cluster.wait_for("the cluster to recover", is_healthy)?;
     }
-    eprintln!("the nodes together compute {prompt_rate:.0} tokens of prompts a second");
+    eprintln!("{AT_A_TIME} prompts of {REPLAYED} tokens take {time:.2?}");
     for (fault, costs) in costs {
-        print_costs(&fault, costs, prompt_rate);
+        print_times(&format!("{fault}, longest pause"), costs.iter().map(|cost| cost.pause));
+        let until_continued = costs.iter().filter_map(|cost| cost.until_continued);
+        print_times(&format!("{fault}, until another node is asked"), until_continued);
     }
     eprintln!("{count} streams, all equal");
+    Ok(())
+}
+
+#[test]
+fn a_lone_stream_goes_on_after_its_processes_are_killed() -> Result<()> {
+    let cluster = TestCluster::start(&["--threads", "1"])?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let rounds = stream_count().div_ceil(STREAMS) as usize * KILLS.len();
+    let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
+    let time = runtime.block_on(prompt_time(&cluster, 5000..5001))?;
+    for (round, fault) in (0..).zip(KILLS.into_iter().cycle().take(rounds)) {
+        cluster.wait_for("three ready nodes", is_healthy)?;
+        let pause = runtime.block_on(pause_of_lone_stream(&cluster, fault, round))?;
+        pauses.entry(format!("{fault:?}")).or_default().push(pause);
+    }
+    eprintln!("a lone prompt of {REPLAYED} tokens takes {time:.2?}");
+    for (fault, pauses) in pauses {
+        print_times(&format!("{fault}, pause of a lone stream"), pauses);
+    }
     Ok(())
 }
