@@ -121,6 +121,7 @@ async fn what_a_stream_did_not_send_is_refused() {
         changed(&|r| r.choices[0].tag.clear()),
         changed(&|r| r.choices[0].tag[0] ^= 1),
         changed(&|r| r.choices.clear()),
+        changed(&|r| r.start.as_mut().expect("a start").stream_id.push('0')),
         changed(&|r| r.start.as_mut().expect("a start").seed ^= 1),
         changed(&|r| r.start.as_mut().expect("a start").numerics_class.push('x')),
         changed(&|r| r.start = None),
