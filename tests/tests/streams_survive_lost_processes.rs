@@ -131,7 +131,7 @@ fn new_request(number: u32, prompt_tokens: usize, max_tokens: usize) -> Generate
     request
 }
 
-/// Measures the time for some prompts of [`REPLAYED`] tokens at once, while the machine does nothing else. No pause can be shorter.
+/// Measures the time for some prompts of [`REPLAYED`] tokens at once, while the machine does nothing else.
 async fn prompt_time(cluster: &TestCluster, prompts: std::ops::Range<u32>) -> Result<Duration> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let compute = |number| Answer::read(&client, new_request(number, REPLAYED, 1), |_, _| ());
@@ -143,7 +143,7 @@ async fn prompt_time(cluster: &TestCluster, prompts: std::ops::Range<u32>) -> Re
 /// Kills the node of a lone stream, its coordinator or both, once it has [`REPLAYED`] tokens. Returns its longest pause.
 async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -> Result<Duration> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
-    let request = new_request(round, REPLAYED - BEFORE_KILL, 2 * BEFORE_KILL);
+    let request = new_request(round, REPLAYED - BEFORE_KILL, MAX_TOKENS as usize);
     let mut stream = client.generate(request.clone()).await?;
     let coordinator = cluster.record()?.processes.into_iter().find(|one| one.grpc == stream.endpoint());
     let coordinator = coordinator.context("the stream's coordinator")?.id;
