@@ -4,7 +4,8 @@ use std::thread::{Builder, scope};
 
 use helixflow_engine::lower_priority;
 
-/// Does long work with the engine's priority. A lower one would pass to the engine's threads, which loading starts.
+/// Does long work with the engine's priority. A lower one would pass to the engine's threads and to the process of a GPU, which
+/// loading starts. A thread that looks up a host name for a download inherits it too, until the runtime ends that thread.
 ///
 /// Returns `None` if the work panicked, no thread could be started, or the runtime is shutting down.
 #[expect(clippy::disallowed_methods, reason = "a simulation has neither weights nor an engine")]
