@@ -116,3 +116,10 @@ async fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
         ClusterServiceClient::new(channel).watch_node(WatchNodeRequest { node: 1 }).await.unwrap();
     assert!(states.get_mut().message().await.unwrap().unwrap().epoch >= written);
 }
+
+/// A coordinator that knew no keys yet took the tenant for anonymous, and served it in any region once it had joined.
+#[test]
+fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
+    let summary = simulate(886, 0.24, &mut |_| {}, &mut |_| {});
+    assert!(summary.failures.is_empty(), "{summary:?}");
+}

@@ -85,6 +85,7 @@ use crate::cluster;
 use crate::quotas::Quotas;
 use crate::telemetry::Reports;
 use channels::Channels;
+pub(crate) use dispatch::WARM_UP;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;
 use health::{HealthService, statuses};

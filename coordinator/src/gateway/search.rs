@@ -115,13 +115,7 @@ where
     /// Calls replicas until one accepts the request.
     pub(super) async fn run(&self) -> Result<T, RequestError> {
         let mut refusal: Option<RequestError> = None;
-        loop {
-            let replaced = self.dispatch.current.replaced();
-            let Err((refused, may_pass)) = self.check_gateway() else { break };
-            if !may_pass || !self.dispatch.wait_for_reports(replaced, self.context).await {
-                return Err(refused);
-            }
-        }
+        self.wait_for_admission().await?;
         while self.attempts.load(Relaxed) < MAX_ATTEMPTS {
             let replaced = self.dispatch.current.replaced();
             let snapshot = self.dispatch.current.load_full();
@@ -132,6 +126,8 @@ where
                         && snapshot.may_be_incomplete(&why)
                         && self.dispatch.wait_for_reports(replaced, self.context).await =>
                 {
+                    // The state that has arrived may forbid the request here.
+                    self.wait_for_admission().await?;
                     continue;
                 }
                 // Why the tried replicas refused is more useful than that none is left.
@@ -158,6 +154,16 @@ where
         }
         let text = "several replicas did not answer: send the request again";
         Err(refusal.unwrap_or_else(|| RequestError::new(Reason::NoReplica, text)))
+    }
+
+    async fn wait_for_admission(&self) -> Result<(), RequestError> {
+        loop {
+            let replaced = self.dispatch.current.replaced();
+            let Err((refused, may_pass)) = self.check_gateway() else { return Ok(()) };
+            if !may_pass || !self.dispatch.wait_for_reports(replaced, self.context).await {
+                return Err(refused);
+            }
+        }
     }
 
     /// Refuses a request that this gateway must not serve, and tells whether it may soon.
