@@ -92,15 +92,13 @@ async fn without_a_quorum_requests_are_answered_and_writes_refused() -> Result<(
     let refused = scale("1")?;
     eprintln!("a write without a quorum is refused after {:.1?}", origin.elapsed() - lost);
     sleep((lost + away).saturating_sub(origin.elapsed())).await;
+    cluster.wait_for("each client to get an answer without a quorum", |_| load.all_completed_since(lost))?;
     let returned = origin.elapsed();
     frozen.iter().try_for_each(|id| cluster.freeze(id, false))?;
 
     check_refusal(&refused, 1, &["no majority of coordinators", "start the missing coordinators"])?;
     cluster.wait_for("a write to succeed", |_| scale("1").is_ok_and(|output| output.status.success()))?;
     eprintln!("writes succeed {:.1?} after the others are back", origin.elapsed() - returned);
-    let requests = load.stop().await;
-    let meanwhile = requests.iter().filter(|request| request.start > lost && request.end < returned);
-    ensure!(meanwhile.count() > 0, "no request ran without a quorum");
-    eprintln!("{}", check_answers(&requests)?);
+    eprintln!("{}", check_answers(&load.stop().await)?);
     Ok(())
 }
