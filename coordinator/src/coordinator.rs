@@ -360,8 +360,8 @@ impl Tasks {
 
     /// Returns what finds out who clients are.
     fn find_client(&mut self) -> FindClient {
-        let (cluster, issuers) = (self.config.cluster.clone(), self.config.issuers.clone());
-        let access = Arc::new(Access::new(cluster, self.env.clone(), self.raft.state(), issuers));
+        let (us, issuers) = ((self.config.cluster.clone(), self.config.id), self.config.issuers.clone());
+        let access = Arc::new(Access::new(us, self.env.clone(), self.raft.state(), issuers));
         self.run_until_stopped(Arc::clone(&access).keep_current());
         Arc::new(move |secret| access.find(secret))
     }
@@ -509,6 +509,7 @@ impl Tasks {
         Gateway::new(gateway::Inputs {
             env: self.env.clone(),
             hello: Hello::new(self.config.cluster.clone()),
+            id: self.config.id,
             region: self.config.region.clone(),
             reflection: self.config.reflection,
             state: self.raft.state(),

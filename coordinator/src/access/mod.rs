@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use helixflow_env::Env;
-use helixflow_model::{ClusterId, Epoch, TenantId, UnixMillis};
+use helixflow_model::{ClusterId, CoordinatorId, Epoch, TenantId, UnixMillis};
 use helixflow_policy::state::{ClusterState, Consumer, PrivateKey, SigningKey};
 use helixflow_proto::context::{ClientIdentity, Credential};
 use helixflow_proto::error::invalid_argument;
@@ -24,14 +24,12 @@ use rsa::{Generate, PrivateKey as RsaKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 pub use issuers::TokenIssuer;
 use issuers::{KnownIssuer, MAX_LEEWAY};
 
 use crate::certificates::digest_of;
-use crate::gateway::WARM_UP;
 
 /// For whom the tokens of a cluster are.
 const AUDIENCE: &str = "helixflow";
@@ -88,27 +86,24 @@ struct OwnClaims<'a> {
 /// Finds out who clients are.
 pub(crate) struct Access {
     cluster: ClusterId,
+    coordinator: CoordinatorId,
     env: Env,
     state: watch::Receiver<Arc<ClusterState>>,
     issuers: Vec<KnownIssuer>,
-    /// Until then, the gateway lets requests wait for the cluster's state.
-    warm_until: Instant,
     /// The public halves of this cluster's signing keys.
     own_keys: Mutex<Vec<(Epoch, DecodingKey)>>,
 }
 
 impl Access {
     pub(crate) fn new(
-        cluster: ClusterId,
+        (cluster, coordinator): (ClusterId, CoordinatorId),
         env: Env,
         state: watch::Receiver<Arc<ClusterState>>,
         issuers: Vec<TokenIssuer>,
     ) -> Self {
         signature::install();
         let issuers = issuers.into_iter().map(KnownIssuer::new).collect();
-        // The margin is for a gateway that is made a little later.
-        let warm_until = Instant::now() + WARM_UP + Duration::from_secs(1);
-        Self { cluster, env, state, issuers, warm_until, own_keys: Mutex::default() }
+        Self { cluster, coordinator, env, state, issuers, own_keys: Mutex::default() }
     }
 
     /// Keeps the keys of other issuers current.
@@ -119,28 +114,10 @@ impl Access {
     }
 
     /// Returns whose credential this is.
-    ///
-    /// A coordinator that is joining waits for the cluster's keys. Otherwise an open cluster would serve a tenant as anonymous, in any region.
     pub(crate) fn find(self: &Arc<Self>, secret: &str) -> Credential {
-        let is_joining = self.state.borrow().identity().is_none() && Instant::now() < self.warm_until;
-        match self.find_now(secret) {
-            Credential::Unknown if is_joining => {
-                Credential::Pending(Box::pin(Arc::clone(self).find_after_joining(secret.to_owned())))
-            }
-            found => found,
+        if !self.state.borrow().has_added(self.coordinator) {
+            return Credential::TooEarly;
         }
-    }
-
-    async fn find_after_joining(self: Arc<Self>, secret: String) -> Option<ClientIdentity> {
-        let mut state = self.state.clone();
-        drop(timeout_at(self.warm_until, state.wait_for(|state| state.identity().is_some())).await);
-        match self.find_now(&secret) {
-            Credential::Of(client) => Some(client),
-            Credential::Unknown | Credential::Pending(_) => None,
-        }
-    }
-
-    fn find_now(self: &Arc<Self>, secret: &str) -> Credential {
         if let Some(client) = self.holder_of_key(secret) {
             return Credential::Of(client);
         }

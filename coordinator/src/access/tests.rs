@@ -2,23 +2,28 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::OnceLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::future::join_all;
-use helixflow_model::Incarnation;
-use helixflow_policy::state::{Command, CommandOutcome};
+use helixflow_model::{Incarnation, Region, RequestId};
+use helixflow_policy::state::{Command, CommandOutcome, Coordinator, FEATURE_LEVEL};
+use helixflow_proto::context::{ContextLayer, Trust};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tonic::Code;
+use tower::{Layer, ServiceExt, service_fn};
 
 use super::*;
 
 const KEYS: &str = "/keys.json";
+const US: CoordinatorId = CoordinatorId(1);
 
 /// Returns one of two key pairs, which take long to make.
 fn pair(which: usize) -> &'static RsaKeyPair {
@@ -92,6 +97,19 @@ struct TestAccess {
 
 impl TestAccess {
     fn start(keys: &[(&str, usize)]) -> Self {
+        let test = Self::joining(keys);
+        test.join();
+        test
+    }
+
+    fn join(&self) {
+        let (region, address) = (Region::new("eu-1").expect("a valid name"), "127.0.0.1:1".to_owned());
+        let coordinator = Coordinator { region, grpc: address.clone(), raft: address, level: FEATURE_LEVEL };
+        self.apply(Command::RegisterCoordinator { id: US, coordinator });
+    }
+
+    /// Starts it with the first entry of the log.
+    fn joining(keys: &[(&str, usize)]) -> Self {
         let env = Env::simulated(1);
         publish(&env, keys);
         let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate" });
@@ -100,7 +118,7 @@ impl TestAccess {
         let mut state = ClusterState::default();
         state.apply(1, Command::Bootstrap { cluster: cluster.clone(), incarnation: Incarnation(1) });
         let (state, watched) = watch::channel(Arc::new(state));
-        let access = Arc::new(Access::new(cluster, env.clone(), watched, vec![issuer]));
+        let access = Arc::new(Access::new((cluster, US), env.clone(), watched, vec![issuer]));
         let keeper = tokio::spawn(Arc::clone(&access).keep_current());
         Self { access, env, state, _keeper: keeper }
     }
@@ -116,11 +134,31 @@ impl TestAccess {
     async fn tenant(&self, token: &str) -> Option<String> {
         let client = match self.access.find(token) {
             Credential::Of(client) => Some(client),
-            Credential::Unknown => None,
+            Credential::Unknown | Credential::TooEarly => None,
             Credential::Pending(client) => client.await,
         };
         client.map(|client| client.tenant.to_string())
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_joining_coordinator_sends_a_client_with_a_key_elsewhere_and_lets_operators_in() {
+    let test = TestAccess::joining(&[]);
+    let access = Arc::clone(&test.access);
+    let layer = ContextLayer::new(Trust::Clients, || RequestId::from_random(1));
+    let layer = layer.with_keys(Arc::new(move |secret| access.find(secret)));
+    let refusal = async |path: &str| {
+        let request = http::Request::post(path).header("authorization", "Bearer key").body(());
+        let inner = service_fn(|_| async { Ok::<_, Infallible>(http::Response::new(())) });
+        let reply = layer.layer(inner).oneshot(request.expect("a request")).await.expect("a reply");
+        Status::from_header_map(reply.headers()).map(|status| status.code())
+    };
+    for path in ["/helixflow.v1.InferenceService/Generate", "/v1/completions"] {
+        assert_eq!(refusal(path).await, Some(Code::Unavailable), "{path}");
+    }
+    assert_eq!(refusal("/helixflow.v1.ClusterService/Bootstrap").await, None);
+    test.join();
+    assert_eq!(refusal("/v1/completions").await, None, "an open cluster ignores a key that it does not know");
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ const MAX_CONTINUE_PAUSE: Duration = Duration::from_millis(1600);
 /// The total size of all requests that are kept while they run, in KiB.
 const MAX_PROMPTS_KIB: usize = 2 << 20;
 /// How long after its start a coordinator lets requests wait for the first reports: nodes reconnect within three seconds.
-pub(crate) const WARM_UP: Duration = Duration::from_secs(5);
+const WARM_UP: Duration = Duration::from_secs(5);
 
 /// Sends requests to replicas. Clones share everything but the thread.
 #[derive(Clone)]

@@ -67,7 +67,7 @@ use std::time::Duration;
 
 use axum::Router;
 use helixflow_env::Env;
-use helixflow_model::Region;
+use helixflow_model::{CoordinatorId, Region};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
@@ -85,7 +85,6 @@ use crate::cluster;
 use crate::quotas::Quotas;
 use crate::telemetry::Reports;
 use channels::Channels;
-pub(crate) use dispatch::WARM_UP;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;
 use health::{HealthService, statuses};
@@ -108,6 +107,7 @@ pub(crate) struct Inputs {
     pub(crate) env: Env,
     /// This cluster's identity towards nodes.
     pub(crate) hello: Hello,
+    pub(crate) id: CoordinatorId,
     /// This coordinator's region, whose replicas are preferred.
     pub(crate) region: Region,
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
@@ -193,11 +193,11 @@ impl Gateway {
     /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
     /// status is not serving from the stop on.
     pub(crate) async fn keep_current(self) {
-        let Inputs { env, hello, region, state, quorum_age, reports, stop, .. } = self.inputs;
+        let Inputs { env, hello, id, region, state, quorum_age, reports, stop, .. } = self.inputs;
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
         let health = Mutex::new(Some(self.health));
-        let keep = table::keep_current(state, reports, own, |table, state| {
+        let keep = table::keep_current(id, state, reports, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, (state, quorum_age()), &channels);
             let now = statuses(next.is_ready(), false);
             self.current.store(next);

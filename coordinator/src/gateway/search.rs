@@ -115,7 +115,6 @@ where
     /// Calls replicas until one accepts the request.
     pub(super) async fn run(&self) -> Result<T, RequestError> {
         let mut refusal: Option<RequestError> = None;
-        self.wait_for_admission().await?;
         while self.attempts.load(Relaxed) < MAX_ATTEMPTS {
             let replaced = self.dispatch.current.replaced();
             let snapshot = self.dispatch.current.load_full();
@@ -126,8 +125,6 @@ where
                         && snapshot.may_be_incomplete(&why)
                         && self.dispatch.wait_for_reports(replaced, self.context).await =>
                 {
-                    // The state that has arrived may forbid the request here.
-                    self.wait_for_admission().await?;
                     continue;
                 }
                 // Why the tried replicas refused is more useful than that none is left.
@@ -156,29 +153,11 @@ where
         Err(refusal.unwrap_or_else(|| RequestError::new(Reason::NoReplica, text)))
     }
 
-    async fn wait_for_admission(&self) -> Result<(), RequestError> {
-        loop {
-            let replaced = self.dispatch.current.replaced();
-            let Err((refused, may_pass)) = self.check_gateway() else { return Ok(()) };
-            if !may_pass || !self.dispatch.wait_for_reports(replaced, self.context).await {
-                return Err(refused);
-            }
-        }
-    }
-
-    /// Refuses a request that this gateway must not serve, and tells whether it may soon.
-    fn check_gateway(&self) -> Result<(), (RequestError, bool)> {
-        let (snapshot, region) = (self.dispatch.current.load(), &self.dispatch.region);
-        let gateway = GatewayPosition { region, quorum_age: snapshot.quorum_age };
-        admit(&snapshot.state, gateway, &self.context.tenant, &self.target.model).map_err(|why| {
-            // A coordinator that has just started soon hears from the others.
-            let may_pass = matches!(why, NoReplica::Stale { .. }) && snapshot.quorum_age.is_none();
-            (snapshot.no_replica_error(&why), may_pass)
-        })
-    }
-
+    /// Picks a replica if this gateway may serve the request. One snapshot decides both.
     fn pick<'s>(&self, snapshot: &'s Snapshot) -> Result<&'s Candidate, NoReplica> {
         let dispatch = self.dispatch;
+        let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
+        admit(&snapshot.state, gateway, &self.context.tenant, &self.target.model)?;
         let options = PickContext {
             region: &dispatch.region,
             permitted: snapshot.permitted_regions(&self.context.tenant),

@@ -266,10 +266,14 @@ impl Snapshot {
         Some(InFlightGuard::new(&link.counts, prompt_tokens))
     }
 
-    /// Whether a coordinator that has just started may still learn of a replica.
+    /// Whether a coordinator that has just started may still learn of a replica, or hear from the other coordinators.
     pub(super) fn may_be_incomplete(&self, why: &NoReplica) -> bool {
-        self.incarnation() == 0
-            || !matches!(why, NoReplica::UnknownModel { .. } | NoReplica::UnknownVersion { .. })
+        match why {
+            NoReplica::UnknownModel { .. } | NoReplica::UnknownVersion { .. } => self.incarnation() == 0,
+            NoReplica::OtherGateway { .. } => false,
+            NoReplica::Stale { .. } => self.quorum_age.is_none(),
+            _ => true,
+        }
     }
 
     /// Returns the error of a request that no replica can take.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{NodeId, ReplicaId};
+use helixflow_model::{CoordinatorId, NodeId, ReplicaId};
 use helixflow_policy::routing::{RoutingTable, SlowStart, TimedReport};
 use helixflow_policy::state::ClusterState;
 use tokio::sync::watch;
@@ -24,8 +24,9 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 4;
 
 /// Publishes each new table, with the state that it is built from, for as long as it is polled. `requests` returns the
-/// gateway's requests at the replicas.
+/// gateway's requests at the replicas. Table and state are empty until the state has added this coordinator, so that it serves nobody before.
 pub(super) async fn keep_current(
+    coordinator: CoordinatorId,
     mut state: watch::Receiver<Arc<ClusterState>>,
     mut reports: watch::Receiver<Arc<Reports>>,
     requests: impl Fn() -> Vec<(ReplicaId, u32)>,
@@ -37,6 +38,8 @@ pub(super) async fn keep_current(
         own.record(started, requests());
         let current = Arc::clone(&state.borrow_and_update());
         let latest = Arc::clone(&reports.borrow_and_update());
+        let (current, latest) =
+            if current.has_added(coordinator) { (current, latest) } else { Default::default() };
         let mut table = build(&current, &latest, &own, started);
         slow_start.apply(&mut table, &current, started - origin);
         publish(table, current);

@@ -49,6 +49,8 @@ pub enum Credential {
     Of(ClientIdentity),
     /// It is unknown, has expired or was revoked.
     Unknown,
+    /// The coordinator has not joined its cluster yet, and cannot tell.
+    TooEarly,
     /// What is needed to check it is on its way.
     Pending(BoxFuture<'static, Option<ClientIdentity>>),
 }
@@ -217,7 +219,12 @@ where
                 }));
             }
             Ok(Some(Credential::Of(client))) => Ok(Some(client)),
-            Ok(Some(Credential::Unknown)) => check_credential(None, &context.peer),
+            // An open cluster would take the client for anonymous, and a closed one would call its key invalid.
+            Ok(Some(Credential::TooEarly)) if rights::is_for_clients(request.uri().path()) => Err(status(
+                Reason::NoReplica,
+                "this coordinator cannot check keys before it has joined: try another one, or again in a moment",
+            )),
+            Ok(Some(Credential::Unknown | Credential::TooEarly)) => check_credential(None, &context.peer),
             Ok(None) => Ok(None),
             Err(refusal) => Err(refusal),
         };

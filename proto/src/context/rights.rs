@@ -104,6 +104,11 @@ pub(super) fn check(path: &str, peer: &Peer, has_key: bool) -> Result<(), Status
     })
 }
 
+/// Whether a method is one that clients call with their keys.
+pub(super) fn is_for_clients(path: &str) -> bool {
+    callers(path) == Some(CLIENTS)
+}
+
 /// Returns who may call a method; `None` for one that does not exist.
 fn callers(path: &str) -> Option<&'static [Caller]> {
     if ["/", "/openapi.json"].contains(&path) {

@@ -39,6 +39,12 @@ impl ClusterState {
         id.0 <= self.last_coordinator && !self.coordinators.contains_key(&id) && !self.trust.is_joining(id)
     }
 
+    /// Whether the state reaches the moment at which a coordinator was added. Before it, a new coordinator is still replaying the cluster's
+    /// past: it may know a revoked key, or a model and not yet the regions of a tenant.
+    pub fn has_added(&self, id: CoordinatorId) -> bool {
+        self.coordinators.contains_key(&id) || self.is_removed(id)
+    }
+
     pub(super) fn register_coordinator(
         &mut self,
         id: CoordinatorId,

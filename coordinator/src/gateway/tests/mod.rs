@@ -20,12 +20,13 @@ use std::time::Duration;
 use helixflow_env::Env;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_model::{
-    Architecture, Bytes, ClusterId, Epoch, Fence, Generation, Incarnation, LayerRange, LoadReport, ModelId,
-    ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId, Requirements, ShardPhase,
-    ShardReport,
+    Architecture, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange,
+    LoadReport, ModelId, ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId,
+    Requirements, ShardPhase, ShardReport,
 };
 use helixflow_policy::state::{
-    Capacity, ClusterState, Command, Move, MoveReason, NodeUuid, Shard, StreamSecret,
+    Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
+    StreamSecret,
 };
 use helixflow_proto::context::{ContextLayer, ContextService, Trust};
 use helixflow_proto::error::Reason;
@@ -54,10 +55,13 @@ use node::{Behavior, FakeNode};
 
 /// On the paused clock, what has not happened by then never will.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The coordinator whose gateway is tested; lower ids are for those of other regions.
+const US: CoordinatorId = CoordinatorId(9);
 
 /// A gateway with fake nodes.
 struct TestGateway {
     nodes: Vec<FakeNode>,
+    state: watch::Sender<Arc<ClusterState>>,
     telemetry: Telemetry,
     stop: CancellationToken,
     requests: Requests,
@@ -77,7 +81,7 @@ impl TestGateway {
         gateway
     }
 
-    /// Starts it before any node has reported; without `is_member` also before it belongs to a cluster.
+    /// Starts it before any node has reported; without `is_member` also before the state has added this coordinator.
     async fn without_reports(behaviors: impl IntoIterator<Item = Behavior>, is_member: bool) -> Self {
         Self::with(behaviors, is_member, true).await
     }
@@ -89,18 +93,27 @@ impl TestGateway {
         for behavior in behaviors {
             nodes.push(FakeNode::start(&env, behavior).await);
         }
-        let state = if is_member { state(&nodes) } else { ClusterState::default() };
-        Self { nodes, ..Self::in_region(env, region(), Arc::new(state), reflection).await }
+        let gateway = Self::in_region(env, region(), state(&nodes), (is_member, reflection)).await;
+        Self { nodes, ..gateway }
     }
 
     /// Starts a gateway without nodes of its own.
-    async fn in_region(env: Env, region: Region, state: Arc<ClusterState>, reflection: bool) -> Self {
-        let state = watch::channel(state).1;
+    async fn in_region(
+        env: Env,
+        region: Region,
+        mut state: ClusterState,
+        (is_member, reflection): (bool, bool),
+    ) -> Self {
+        if is_member {
+            state.apply(state.epoch().0 + 1, registration(region.clone()));
+        }
+        let (sender, state) = watch::channel(Arc::new(state));
         let (telemetry, stop) = (Telemetry::new(), CancellationToken::new());
         tokio::spawn(telemetry.clone().publish());
         let gateway = Gateway::new(Inputs {
             env: env.clone(),
             hello: hello(),
+            id: US,
             region,
             reflection,
             quotas: Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None).0,
@@ -114,7 +127,25 @@ impl TestGateway {
         tokio::spawn(gateway.keep_current());
         let (address, server) = serve(&env, routes.clone(), stop.clone()).await;
         let channel = connect(&env, &address);
-        Self { nodes: Vec::new(), telemetry, stop, requests, server, env, address, channel, routes }
+        Self {
+            nodes: Vec::new(),
+            state: sender,
+            telemetry,
+            stop,
+            requests,
+            server,
+            env,
+            address,
+            channel,
+            routes,
+        }
+    }
+
+    fn apply(&self, command: Command) {
+        self.state.send_modify(|state| {
+            let index = state.epoch().0 + 1;
+            Arc::make_mut(state).apply(index, command);
+        });
     }
 
     /// Sends a report of each node, with its replica in this phase.
@@ -199,6 +230,14 @@ fn hello() -> Hello {
 
 fn region() -> Region {
     Region::new("eu-1").expect("a valid name")
+}
+
+fn registration(region: Region) -> Command {
+    let (grpc, raft) = ("127.0.0.1:90".to_owned(), "127.0.0.1:91".to_owned());
+    Command::RegisterCoordinator {
+        id: US,
+        coordinator: Coordinator { region, grpc, raft, level: FEATURE_LEVEL },
+    }
 }
 
 fn prompt(text: &str) -> GenerateRequest {

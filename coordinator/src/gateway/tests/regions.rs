@@ -1,19 +1,18 @@
 //! Requests for the nodes of another region go through that region's gateways.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, Region, ShardPhase};
-use helixflow_policy::state::{Command, Coordinator, FEATURE_LEVEL};
+use helixflow_model::{CoordinatorId, Region, ShardPhase, TenantId};
+use helixflow_policy::state::{Command, Coordinator, FEATURE_LEVEL, TenantSettings};
 use helixflow_proto::hello::HelloClient;
 use helixflow_proto::v1::shard_service_client::ShardServiceClient;
 use helixflow_proto::v1::{ShardGenerateRequest, TokenizeRequest};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::node::Behavior;
-use super::{TestGateway, hello, prompt, region, report, state};
+use super::{TestGateway, code_and_reason, hello, prompt, region, registration, report, state};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "b"]);
 /// Nothing listens there in the simulated network.
@@ -29,10 +28,32 @@ async fn far_gateway(near: &TestGateway, gateways: &[&str], node: &str) -> TestG
     }
     assert_eq!(state.coordinators().len(), gateways.len());
     let elsewhere = Region::new("us-1").expect("a valid name");
-    let far = TestGateway::in_region(near.env.clone(), elsewhere, Arc::new(state), true).await;
+    let far = TestGateway::in_region(near.env.clone(), elsewhere, state, (true, true)).await;
     far.telemetry.record_direct(report(1, node, ShardPhase::Ready), 1, Instant::now()).expect("room");
     far.wait_for_health("", ServingStatus::Serving).await;
     far
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_coordinator_that_replays_the_log_serves_no_tenant_before_it_knows_its_regions() {
+    let gateway = TestGateway::without_reports([ANSWER], false).await;
+    gateway.report(ShardPhase::Ready);
+    let replay_the_rest = async {
+        sleep(Duration::from_secs(1)).await;
+        let (tenant, elsewhere) = (TenantId::default(), Region::new("us-1").expect("a valid name"));
+        gateway.apply(Command::PutTenant {
+            tenant: tenant.clone(),
+            display_name: String::new(),
+            expected: None,
+        });
+        let settings = TenantSettings { regions: [elsewhere].into(), max_staleness_s: None };
+        gateway.apply(Command::RestrictTenant { tenant, settings });
+        gateway.apply(registration(region()));
+    };
+    let (answer, ()) = tokio::join!(gateway.generate(prompt("x")), replay_the_rest);
+    let refused = answer.expect_err("a refusal");
+    assert_eq!(code_and_reason(&refused).1, "WRONG_COORDINATOR", "{refused}");
+    assert_eq!(gateway.request_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
