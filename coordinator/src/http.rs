@@ -67,7 +67,7 @@ async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
     if state.stop.is_cancelled() {
         return (StatusCode::SERVICE_UNAVAILABLE, "this coordinator is shutting down\n".to_owned());
     }
-    if state.raft.state().borrow().identity().is_some() {
+    if state.raft.state().borrow().has_added(state.raft.identity().0) {
         return (StatusCode::OK, "ok\n".to_owned());
     }
     let reason = state.raft.status().misdirected_message.unwrap_or_else(|| NOT_A_MEMBER.to_owned());

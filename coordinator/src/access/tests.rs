@@ -11,13 +11,13 @@ use futures::future::join_all;
 use helixflow_model::{Incarnation, Region, RequestId};
 use helixflow_policy::state::{Command, CommandOutcome, Coordinator, FEATURE_LEVEL};
 use helixflow_proto::context::{ContextLayer, Trust};
+use helixflow_proto::error::Reason;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tonic::Code;
 use tower::{Layer, ServiceExt, service_fn};
 
 use super::*;
@@ -151,10 +151,10 @@ async fn a_joining_coordinator_sends_a_client_with_a_key_elsewhere_and_lets_oper
         let request = http::Request::post(path).header("authorization", "Bearer key").body(());
         let inner = service_fn(|_| async { Ok::<_, Infallible>(http::Response::new(())) });
         let reply = layer.layer(inner).oneshot(request.expect("a request")).await.expect("a reply");
-        Status::from_header_map(reply.headers()).map(|status| status.code())
+        Status::from_header_map(reply.headers()).map(|status| Reason::of(&status).unwrap_or_default())
     };
     for path in ["/helixflow.v1.InferenceService/Generate", "/v1/completions"] {
-        assert_eq!(refusal(path).await, Some(Code::Unavailable), "{path}");
+        assert_eq!(refusal(path).await.as_deref(), Some("WRONG_COORDINATOR"), "{path}");
     }
     assert_eq!(refusal("/helixflow.v1.ClusterService/Bootstrap").await, None);
     test.join();

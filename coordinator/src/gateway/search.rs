@@ -127,6 +127,10 @@ where
                 {
                     continue;
                 }
+                // It sends the client to another coordinator.
+                Err(why @ (NoReplica::OtherGateway { .. } | NoReplica::Stale { .. })) => {
+                    return Err(snapshot.no_replica_error(&why));
+                }
                 // Why the tried replicas refused is more useful than that none is left.
                 Err(why) => return Err(refusal.unwrap_or_else(|| snapshot.no_replica_error(&why))),
             };

@@ -221,11 +221,11 @@ where
             Ok(Some(Credential::Of(client))) => Ok(Some(client)),
             // An open cluster would take the client for anonymous, and a closed one would call its key invalid.
             Ok(Some(Credential::TooEarly)) if rights::is_for_clients(request.uri().path()) => Err(status(
-                Reason::NoReplica,
+                Reason::WrongCoordinator,
                 "this coordinator cannot check keys before it has joined: try another one, or again in a moment",
             )),
-            Ok(Some(Credential::Unknown | Credential::TooEarly)) => check_credential(None, &context.peer),
-            Ok(None) => Ok(None),
+            Ok(Some(Credential::Unknown)) => check_credential(None, &context.peer),
+            Ok(None | Some(Credential::TooEarly)) => Ok(None),
             Err(refusal) => Err(refusal),
         };
         Either::Left(self.serve(request, context, client))
