@@ -11,7 +11,7 @@ use tonic::{Request, Status};
 
 use crate::coordinators::Coordinators;
 use crate::error::{ClientError, InvalidKey};
-use crate::retry::{CallKind, NextStep, next_step};
+use crate::retry::{CallKind, NextStep, is_outcome_unknown, next_step};
 
 /// Options for all calls of a client.
 #[derive(Clone, Copy, Debug, Default)]
@@ -105,6 +105,10 @@ impl Client {
                 Err(status) => status,
             };
             let NextStep::Retry(wait) = next_step(&status, kind, attempts, count as u32) else {
+                // A caller who repeats the write would get the same answer here again and again.
+                if is_outcome_unknown(&status) {
+                    self.leave(&address);
+                }
                 return Err(ClientError::Call { status: Box::new(status), endpoint: address, attempts });
             };
             tracing::debug!(%address, %status, ?wait, "call failed; trying the next coordinator");
@@ -134,6 +138,8 @@ impl Client {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use helixflow_proto::error::{Reason, status};
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -158,6 +164,23 @@ mod tests {
             let answer = async |_, _: Request<()>| Ok(tonic::Response::new(()));
             let ((), address) = client.call((), CallKind::ReadOnly, answer).await.expect("an answer");
             assert_eq!(address, expected, "after a loss at {lost}");
+        }
+    }
+
+    /// A removed coordinator that was restarted in a loop took each attempt to remove it, and ended before it could answer.
+    #[tokio::test(start_paused = true)]
+    async fn after_an_unknown_outcome_the_next_call_begins_at_another_coordinator() {
+        let addresses = ["a:1", "b:1", "c:1"].map(str::to_owned);
+        let client =
+            Client::new(&Env::simulated(1), &addresses, ClientOptions::default()).expect("addresses");
+        for (failure, next) in [
+            (status(Reason::Refused, "no"), "a:1"),
+            (status(Reason::OutcomeUnknown, "no answer"), "b:1"),
+            (Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe))), "c:1"),
+        ] {
+            let fail = async |_, _: Request<()>| Err::<tonic::Response<()>, _>(failure.clone());
+            assert!(client.call((), CallKind::UnnumberedWrite, fail).await.is_err());
+            assert_eq!(client.coordinators.preferred().0, next, "after {failure}");
         }
     }
 }

@@ -35,6 +35,11 @@ pub(crate) enum CallKind {
     NumberedWrite,
 }
 
+/// Whether a coordinator has taken a call and could not tell what came of it.
+pub(crate) fn is_outcome_unknown(status: &Status) -> bool {
+    is_connection_error(status) || Reason::of(status).as_deref() == Some(Reason::OutcomeUnknown.as_str())
+}
+
 /// Decides what to do after a failed attempt. `attempts` is the number of attempts including this one, `endpoints` the number
 /// of coordinators.
 pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoints: u32) -> NextStep {
@@ -45,9 +50,9 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
     let may_work_elsewhere =
         stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
-    let is_outcome_unknown = is_connection_error(status) || is(Reason::OutcomeUnknown);
-    let may_repeat =
-        is_unreachable || may_work_elsewhere || (is_outcome_unknown && kind != CallKind::UnnumberedWrite);
+    let may_repeat = is_unreachable
+        || may_work_elsewhere
+        || (is_outcome_unknown(status) && kind != CallKind::UnnumberedWrite);
     let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {
         return NextStep::GiveUp;
