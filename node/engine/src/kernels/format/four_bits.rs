@@ -7,8 +7,8 @@
 //! A byte holds one column of an even quad in its low half and the same of the next quad in its high half.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Quads, QuantBlock, QuantFormat, half_of, nibble_of,
-    nibble_quads, put_half, put_nibble, raw_nibble,
+    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, QUAD, Quads, QuantBlock, QuantFormat, half_of, nibble_of,
+    nibble_quads, put_half, quad_byte,
 };
 
 /// Scale times a number less 8.
@@ -19,15 +19,23 @@ pub(in crate::kernels) struct Q4_1;
 /// What Q4_0 takes off its numbers.
 const OFFSET: i32 = 8;
 
+/// Packs the numbers of a block a quad at a time. A file has the first sixteen in the low halves of its bytes.
+fn pack_nibbles(raw: &[u8], row: usize, packed: &mut [u8]) {
+    let words = raw.as_chunks::<QUAD>().0;
+    let quad = |index: usize| (u32::from_le_bytes(words[index % 4]) >> (index / 4 * 4)) & 0x0f0f_0f0f;
+    for pair in 0..BLOCK / QUAD / 2 {
+        let (both, at) = (quad(2 * pair) | (quad(2 * pair + 1) << 4), quad_byte(row, pair * QUAD));
+        packed[at..at + QUAD].copy_from_slice(&both.to_le_bytes());
+    }
+}
+
 impl Format for Q4_0 {
     const COLUMNS: usize = BLOCK;
     const BYTES: usize = HALF_BYTES + NIBBLE_BYTES;
 
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         put_half(raw, row, packed, 0);
-        for column in 0..BLOCK {
-            put_nibble(&mut packed[HALF_BYTES..], row, column, raw_nibble(&raw[2..], column));
-        }
+        pack_nibbles(&raw[2..], row, &mut packed[HALF_BYTES..]);
     }
 
     fn weight(packed: &[u8], row: usize, column: usize) -> f32 {
@@ -58,9 +66,7 @@ impl Format for Q4_1 {
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         put_half(raw, row, packed, 0);
         put_half(&raw[2..], row, packed, HALF_BYTES);
-        for column in 0..BLOCK {
-            put_nibble(&mut packed[2 * HALF_BYTES..], row, column, raw_nibble(&raw[4..], column));
-        }
+        pack_nibbles(&raw[4..], row, &mut packed[2 * HALF_BYTES..]);
     }
 
     fn weight(packed: &[u8], row: usize, column: usize) -> f32 {
