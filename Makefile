@@ -24,6 +24,7 @@ LITELLM := $(TOOLS)/litellm
 
 SYSTEMD := $(TOOLS)/systemd/systemd-analyze
 REDIS   := $(TOOLS)/redis
+STORES  := $(TOOLS)/stores
 
 # For the tests of deployments.
 DEPLOYMENT := $(TOOLS)/deployment
@@ -54,9 +55,9 @@ ARGS ?=
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help up install deb release build model tools deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-chaos \
+.PHONY: help up install deb release build model tools stores deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-records verify-chaos \
         verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-random verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
-        bench-pipeline bench-placement bench-router bench-attached bench-tls bench-telemetry fmt lint docs audit clean
+        bench-pipeline bench-placement bench-router bench-attached bench-tls bench-records bench-telemetry fmt lint docs audit clean
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -126,10 +127,13 @@ $(REDIS)/redis-server:
 
 deployment-tools: $(DEPLOYMENT)/installed $(SCHEMAS)/installed $(CONDA)/installed $(PROMETHEUS)/usr/bin/alertmanager $(CLOUD_INIT)/installed $(ENVOY)
 
+stores: $(STORES)/installed ## Install PostgreSQL and an S3 server for the tests
+
+$(STORES)/installed: PACKAGES := postgresql=17.10 rclone=1.73.3
 $(CONDA)/installed: PACKAGES := kubernetes-helm=4.2.0 terraform=1.15.5 tflint=0.62.1 consul=1.7.3 jq
 $(PROVIDERS)/installed: PACKAGES := terraform-provider-aws=6.46.0 terraform-provider-azurerm=4.74.0 terraform-provider-google=7.33.0
 $(DENY_ROOT)/installed: PACKAGES := cargo-deny=$(DENY_VERSION)
-$(CONDA)/installed $(PROVIDERS)/installed $(DENY_ROOT)/installed:
+$(CONDA)/installed $(STORES)/installed $(PROVIDERS)/installed $(DENY_ROOT)/installed:
 	@command -v $(MICROMAMBA) || { echo "These checks need programs from conda-forge: install micromamba, or add MICROMAMBA=conda"; exit 1; }
 	rm -rf $(@D)
 	$(MICROMAMBA) create --yes --quiet --prefix $(@D) --override-channels --channel conda-forge $(PACKAGES)
@@ -182,6 +186,7 @@ test-rust: export HELIXFLOW_TEST_LITELLM := $(LITELLM)/bin/litellm
 test-rust verify-quotas: export HELIXFLOW_TEST_REDIS := $(REDIS)
 test-rust: build model tools litellm ## Only the tests in Rust
 	@$(MAKE) --no-print-directory $(CONDA)/installed || echo "WITHOUT Consul, whose test will fail"
+	@$(MAKE) --no-print-directory stores || echo "WITHOUT PostgreSQL and an S3 server, whose tests will fail"
 	cargo test --workspace --locked --no-fail-fast
 
 litellm:
@@ -293,6 +298,7 @@ verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-d
 verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
 verify-saturation verify-idle verify-reaction: export HELIXFLOW_TEST_MODEL := $(MODEL)
 
+verify-saturation: export HELIXFLOW_FULL_COUNTS := 1
 verify-saturation: release model ## Saturate gateways and engines for a minute; expect no election and no lost node
 	cargo test --workspace --locked --test a_saturated_cluster_holds_no_election -- --nocapture
 	cargo test --locked --package helixflow-coordinator --test processes busy -- --ignored --nocapture
@@ -351,6 +357,11 @@ verify-reaction: release model ## Heat one board after another and measure how l
 
 verify-quotas: tools ## Let 50 clients use up a quota for two minutes; expect at most 1 % more in any minute
 	cargo test --workspace --locked --test group no_minute_has_more -- --ignored --nocapture
+
+verify-records: export HELIXFLOW_FULL_COUNTS := 1
+verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-records: release model stores ## Send 100,000 requests while processes and databases are killed; expect one record of each
+	cargo test --workspace --locked --test records_survive_lost_databases --test requests_and_actions_are_recorded each_request -- --nocapture
 
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	cargo test --workspace --locked --test an_idle_cluster_uses_no_cpu -- --nocapture
@@ -413,7 +424,7 @@ chaos: release model tools ## Run all chaos experiments three times; the report 
 	printf '%s\n' '[[engines]]' 'name = "llama.cpp"' 'dialect = "llama-server"' 'sequences = 1' \
 	    'command = ["$(PYTHON)", "$(CURDIR)/tests/scripts/llama_server.py", "{model}", "{port}", "{sequences}", "{kv_tokens}", "1"]' \
 	    >$(CHAOS)/engine.toml
-	$(RELEASE) chaos run --all --jobs 3 --model $(MODEL) --engine $(CHAOS)/engine.toml --output $(CHAOS) $(ARGS)
+	$(RELEASE) chaos run --all --jobs 4 --model $(MODEL) --engine $(CHAOS)/engine.toml --output $(CHAOS) $(ARGS)
 
 verify-chaos: release model ## Kill each process of a local cluster in turn while requests run, sixty times in all
 	rm -rf $(CHAOS)-kills
@@ -494,6 +505,11 @@ bench-tls: release model ## Compare a cluster that encrypts with one that does n
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
 	    cargo bench --locked --package helixflow-tests --bench tls -- --output $(BENCH)/tls.json $(ARGS)
+
+bench-records: release model ## Compare a cluster that records its requests with one that does not
+	mkdir -p $(BENCH)
+	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
+	    cargo bench --locked --package helixflow-tests --bench records -- --output $(BENCH)/records.json $(ARGS)
 
 bench-placement: ## Measure plans for a thousand nodes, and their distance from the most that could be placed
 	mkdir -p $(BENCH)

@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -15,11 +15,13 @@ const FILES: [&str; 10] = [
     "helixflow/v1/raft.proto",
     "helixflow/v1/identity.proto",
     "helixflow/v1/quotas.proto",
+    "helixflow/v1/records.proto",
     "inference/open_inference.proto",
 ];
 
-/// Messages that the CLI prints as JSON in their own form.
-const SERIALIZED: [&str; 5] = ["EccErrors", "RowRemapping", "PcieLink", "FaultEvent", "Usage"];
+/// Messages that become JSON in their own form.
+const SERIALIZED: [&str; 7] =
+    ["EccErrors", "RowRemapping", "PcieLink", "FaultEvent", "Usage", "Quota", "TenantQuotas"];
 
 #[expect(clippy::disallowed_methods, reason = "a build script writes files; no simulation runs it")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -34,6 +36,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         build = build.type_attribute(format!(".helixflow.v1.{message}"), "#[derive(serde::Serialize)]");
     }
     build
+        .type_attribute(
+            ".helixflow.v1.RecordEntry",
+            "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
+        )
         .bytes(".helixflow.v1.RaftFrame")
         .bytes(".helixflow.v1.LayerBatch")
         .bytes(".helixflow.v1.SnapshotChunk")

@@ -14,6 +14,7 @@ use helixflow_env::net::grpc::ExpectedServer;
 use helixflow_env::net::{Tls, TlsConfig};
 use helixflow_model::{ClusterId, Role};
 use helixflow_node::NodeConfig;
+use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
 
 use crate::endpoint::runtime;
@@ -92,8 +93,11 @@ fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
     let text = env.disk.read(file).and_then(decode).with_context(|| format!("reading {}", file.display()))?;
     let is_coordinator = text.parse::<toml::Table>().is_ok_and(|keys| keys.contains_key("id"));
     if is_coordinator {
-        let CoordinatorConfig { cluster, tls, data_dir, join, region, sentry, consul, .. } =
+        let CoordinatorConfig { cluster, tls, data_dir, join, region, sentry, consul, records, .. } =
             CoordinatorConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+        // Keys in the environment are those of the service, which this command does not have.
+        let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
+        with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
         sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
         return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul });
     }

@@ -15,6 +15,7 @@ mod completion;
 mod coordinator;
 mod credentials;
 mod data_dir;
+mod database;
 mod endpoint;
 mod error_events;
 mod explain;
@@ -30,12 +31,14 @@ mod node;
 mod operator;
 mod plan;
 mod progress;
+mod records;
 mod region;
 mod run;
 mod status;
 mod telemetry;
 mod tenant;
 mod terminal;
+mod time;
 mod token;
 mod top;
 mod traces;
@@ -109,6 +112,15 @@ enum Command {
         #[command(subcommand)]
         command: tenant::Command,
     },
+    /// Show who has used what: requests, tokens, time and energy
+    Usage(records::UsageArgs),
+    /// Show what operators have done
+    Audit(records::Selection),
+    /// Join and inspect the PostgreSQL databases with the records
+    Database {
+        #[command(subcommand)]
+        command: database::Command,
+    },
     /// Revoke certificates, and replace their authority
     Certificate {
         #[command(subcommand)]
@@ -122,7 +134,7 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
-    /// List, add, scale, replace and remove models, and fetch model files
+    /// List, add, scale, replace and remove models, and fetch, push and pull model files
     Model {
         #[command(subcommand)]
         command: model::Command,
@@ -201,6 +213,9 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Token { command } => token::run(command),
         Command::Key { command } => key::run(command),
         Command::Tenant { command } => tenant::run(command),
+        Command::Usage(args) => records::usage(args),
+        Command::Audit(selection) => records::audit(&selection),
+        Command::Database { command } => database::run(command),
         Command::Certificate { command } => certificate::run(command),
         Command::Generate(args) => generate::run(args),
         Command::Chat(args) => chat::run(args),

@@ -2,12 +2,14 @@
 
 mod list;
 mod rollout;
+mod store;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::ValueHint;
+use helixflow_checkpoints::is_store_address;
 use helixflow_env::config::expand_path;
 use helixflow_model::{ModelId, ModelSource, ModelSpec, engine_feature};
 use helixflow_node::weights::{
@@ -36,6 +38,9 @@ pub(crate) enum Command {
         /// List only the models that the cluster serves
         #[arg(long)]
         served: bool,
+        /// List the models in this object store instead
+        #[arg(long, value_name = "ADDRESS", conflicts_with = "served")]
+        store: Option<String>,
         #[command(flatten)]
         target: Target,
     },
@@ -43,6 +48,34 @@ pub(crate) enum Command {
     Fetch {
         /// Model id, as shown by `helixflow model list`
         id: String,
+        /// Target folder, created if missing; the file is also linked there as ID.gguf
+        #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
+        to: PathBuf,
+    },
+    /// Upload a model to an object store, as far as that lacks its tensors, and print its address there
+    #[command(
+        after_help = "Credentials come from the environment, here and on the nodes: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and\nAWS_ENDPOINT, or those of Google Cloud and Azure, or the machine's role."
+    )]
+    Push {
+        /// Model id, as shown by `helixflow model list`; a GGUF file; or its address
+        #[arg(value_name = "ID|FILE|ADDRESS", value_hint = ValueHint::FilePath)]
+        model: String,
+        /// s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or file:///FOLDER
+        store: String,
+        /// Its name in the store [default: the model's id, or the name of the file]
+        #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
+        name: Option<ModelId>,
+        /// Read what the store has of it, and replace what is damaged
+        #[arg(long)]
+        verify: bool,
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+    },
+    /// Download a model from an object store, as far as the folder's earlier version lacks its tensors, and print its path
+    Pull {
+        /// STORE#ID for the version that was pushed last, or STORE#ID@VERSION
+        address: String,
         /// Target folder, created if missing; the file is also linked there as ID.gguf
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
         to: PathBuf,
@@ -126,7 +159,7 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
     /// Model id, as shown by `helixflow model list`; a GGUF file or a folder with safetensors, which the nodes read from the same
-    /// path; or the address of either on huggingface.co
+    /// path; the address of either on huggingface.co; or one that `helixflow model push` has printed
     #[arg(value_name = "ID|FILE|ADDRESS", value_hint = ValueHint::FilePath)]
     model: String,
     /// Name that requests use [default: the model's id, or the name of the file]
@@ -166,7 +199,15 @@ impl Source {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::List { json, served, target } => list::run(json, served, &target)?,
+        Command::List { json, store: Some(store), .. } => runtime()?.block_on(store::list(&store, json))?,
+        Command::List { json, served, target, .. } => list::run(json, served, &target)?,
+        Command::Push { model, store, name, verify, json } => {
+            runtime()?.block_on(store::push(&model, &store, name, (verify, json)))?;
+        }
+        Command::Pull { address, to } => {
+            return runtime()?
+                .block_on(async { fetch(&store::find_stored(&address).await?.spec, &to).await });
+        }
         Command::Fetch { id, to } => {
             return runtime()?.block_on(fetch(Catalogue::embedded()?.get(&id)?, &to));
         }
@@ -256,10 +297,13 @@ fn served_versions(
     Ok(versions)
 }
 
-/// Finds a model in the catalogue, or describes a GGUF file, which is downloaded if it is on the Hugging Face hub.
+/// Finds a model in the catalogue or in an object store, or describes a GGUF file, which is downloaded if it is on the Hugging Face hub.
 pub(crate) async fn find(name: &str) -> anyhow::Result<ModelDescription> {
     if name.starts_with("hf:") || name.starts_with("https:") {
         return find_on_hub(name).await;
+    }
+    if is_store_address(name) {
+        return store::find_stored(name).await;
     }
     let file = expand_path(name).map_err(anyhow::Error::msg)?;
     // A file is known by its content, so its name may end with anything.
@@ -277,9 +321,12 @@ async fn describe_file(file: &Path) -> anyhow::Result<ModelDescription> {
     Ok(follow_fetch(&name, latest, describe(file, &progress)).await?)
 }
 
+fn cache_dir() -> anyhow::Result<PathBuf> {
+    user_dir("XDG_CACHE_HOME", ".cache").context("there is no home directory for the file: set HOME")
+}
+
 async fn find_on_hub(address: &str) -> anyhow::Result<ModelDescription> {
-    let dir =
-        user_dir("XDG_CACHE_HOME", ".cache").context("there is no home directory for the file: set HOME")?;
+    let dir = cache_dir()?;
     let (progress, latest) = watch::channel(FetchProgress::default());
     let settings = FetchSettings::default();
     let fetch = weights::fetch_hub_file(address, &dir, &settings, &progress);

@@ -96,6 +96,7 @@ fn stage_name(stage: FetchStage) -> Cow<'static, str> {
         FetchStage::Downloading => "downloading",
         FetchStage::Unpacking => "unpacking",
         FetchStage::Copying => "copying",
+        FetchStage::Uploading => "uploading",
         FetchStage::Ready => "ready",
     };
     name.into()

@@ -242,6 +242,28 @@ groups:
         annotations:
           summary: '{{ $value }} coordinators of {{ $labels.region }} get no answer from Redis.'
           description: Requests are admitted or refused as redis.on_failure says. The coordinators' logs have the cause.
+      - alert: HelixFlowDatabaseDown
+        expr: count by (cluster, region) (max by (cluster, region, instance) (helixflow_records_database) == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} coordinators of {{ $labels.region }} can write their records to no database.'
+          description: The records wait in files, up to records.max_mib. The coordinators' logs have the cause.
+      - alert: HelixFlowRecordsLost
+        expr: >-
+          increase(helixflow_records_dropped_bytes_total[1h]) > 0
+          or increase(helixflow_records_write_errors_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has dropped records, or could not write them.'
+          description: Usage and audit may be incomplete. Check its disk, and records.max_mib.
+      - alert: HelixFlowBackupsFailing
+        expr: sum by (cluster) (increase(helixflow_backup_errors_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Scheduled backups fail.
+          description: A restore would lose more than backups.interval_s. The leader's log has the cause.
 
   - name: helixflow-boards
     rules:

@@ -12,9 +12,11 @@ use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
 use helixflow_model::{ClusterId, CoordinatorId, Region};
 use helixflow_policy::failover::NODE_LEASE;
+use helixflow_records::RecordsConfig;
 use serde::Deserialize;
 
 use crate::access::TokenIssuer;
+use crate::backups::BackupConfig;
 use crate::quotas::RedisConfig;
 
 /// Default pause of a leader between heartbeats.
@@ -57,6 +59,12 @@ pub struct CoordinatorConfig {
     /// Counts towards the quotas of tenants; without it the coordinators do that themselves.
     #[serde(default)]
     pub redis: Option<RedisConfig>,
+    /// What is recorded of requests and of operators' actions, and where.
+    #[serde(default)]
+    pub records: RecordsConfig,
+    /// Backups on a schedule; without it there are none.
+    #[serde(default)]
+    pub backups: Option<BackupConfig>,
     /// Heartbeats, elections and leases.
     #[serde(default)]
     pub timings: Timings,
@@ -144,6 +152,8 @@ impl CoordinatorConfig {
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
+        self.records.check()?;
+        self.backups.iter().try_for_each(BackupConfig::check)?;
         self.timings.check()
     }
 
@@ -232,6 +242,16 @@ mod tests {
             ("id = 1", "id = 0", "id"),
             ("id = 1", "id = 1\njoin = 'srv://'", "join"),
             ("id = 1", "id = 1\nconsul = { address = 'agent' }", "consul.address"),
+            ("id = 1", "id = 1\nrecords.retention_days = 0", "records.retention_days"),
+            ("id = 1", "id = 1\nrecords.max_mib = 0", "records.max_mib"),
+            ("id = 1", "id = 1\nrecords.postgres.databases = []", "records.postgres.databases"),
+            (
+                "id = 1",
+                "id = 1\nrecords.postgres.databases = [{ region = 'eu-1', url = 'db' }]",
+                "url of eu-1",
+            ),
+            ("id = 1", "id = 1\nbackups.store = 'bucket'", "backups.store"),
+            ("id = 1", "id = 1\nbackups = { store = 's3://b', interval_s = 0 }", "backups.interval_s"),
             ("id = 1", "id = 1\ncolour = 3", "colour"),
             ("heartbeat_ms = 50", "heartbeat_ms = 0", "timings.heartbeat_ms"),
             ("heartbeat_ms = 50", "heartbeat_ms = 200", "timings.election_min_ms"),

@@ -9,8 +9,10 @@ use helixflow_model::{CoordinatorId, Incarnation};
 
 use crate::quotas::RedisError;
 use crate::raft::{RaftStartError, RaftStopped, UnreadableEntry};
+use helixflow_checkpoints::StoreError;
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::TlsError;
+use helixflow_records::postgres::DatabaseError;
 
 /// Why a coordinator does not start, or stops by itself.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +26,12 @@ pub enum CoordinatorError {
     /// Redis cannot be used as configured.
     #[error(transparent)]
     Redis(#[from] RedisError),
+    /// PostgreSQL cannot be used as configured.
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+    /// The object store for backups cannot be used as configured.
+    #[error("backups.store")]
+    Store(#[from] StoreError),
     /// Without a certificate it would serve everybody.
     #[error(
         "the cluster is closed, and this coordinator has no certificate: remove it from the cluster, and let its machine join again"

@@ -1,6 +1,6 @@
 //! The threads of a coordinator.
 //!
-//! Raft, its network and its port run on a thread of their own; the log's writer blocks on another. The gateway's threads serve the
+//! Raft, its network and its port run on a thread of their own; the log's writer blocks on another, and records on two more. The gateway's threads serve the
 //! connections of clients, nodes and operators. Everything else (commands, digests, the reconcile loop) shares the caller's runtime.
 
 use std::time::Duration;
@@ -22,6 +22,10 @@ pub(crate) struct Threads {
     pub(crate) raft: DedicatedRuntime,
     pub(crate) log: DedicatedRuntime,
     pub(crate) disk: DedicatedRuntime,
+    /// Appends records to their files; requests wait for it.
+    pub(crate) record_writer: DedicatedRuntime,
+    /// Syncs and reads them, and moves them to the database.
+    pub(crate) records: DedicatedRuntime,
     /// One for every second core, up to a limit. The more they are, the fewer messages leave with one system call.
     pub(crate) gateways: Vec<DedicatedRuntime>,
 }
@@ -35,6 +39,8 @@ impl Threads {
             raft: one("raft")?,
             log: one("raft-log")?,
             disk: DedicatedRuntime::multi_threaded("raft-disk", DISK_THREADS).map_err(failed("raft-disk"))?,
+            record_writer: one("record-writer")?,
+            records: one("records")?,
             gateways: (0..(cores / 2).clamp(1, MAX_THREADS))
                 .map(|_| one("gateway"))
                 .collect::<Result<_, _>>()?,
@@ -44,7 +50,14 @@ impl Threads {
     /// Lets everything run on the caller's runtime.
     pub(crate) fn shared() -> Self {
         let shared = DedicatedRuntime::shared;
-        Self { raft: shared(), log: shared(), disk: shared(), gateways: vec![shared()] }
+        Self {
+            raft: shared(),
+            log: shared(),
+            disk: shared(),
+            record_writer: shared(),
+            records: shared(),
+            gateways: vec![shared()],
+        }
     }
 
     /// Whether the threads of Raft and of the gateway still run tasks.

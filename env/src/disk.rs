@@ -24,6 +24,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
+    /// Reads a file from an offset to its end.
+    fn read_from(&self, path: &Path, offset: usize) -> io::Result<Vec<u8>> {
+        Ok(self.read(path)?.get(offset..).unwrap_or_default().to_vec())
+    }
+
     /// Replaces a file atomically: after a crash it holds either the old bytes or the new ones.
     fn write_durably(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
 
@@ -101,6 +106,7 @@ mod tests {
         disk.write_durably(&file, b"one").expect("a write");
         disk.write_durably(&file, b"two").expect("a second write");
         assert_eq!(disk.read(&file).ok().as_deref(), Some(&b"two"[..]));
+        assert_eq!([1, 9].map(|offset| disk.read_from(&file, offset).expect("a read")), [&b"wo"[..], b""]);
         assert_eq!(disk.list(&root.join("a/b")).ok(), Some(vec![file.clone()]));
         let lock = disk.lock(&root.join("lock")).expect("a free lock");
         assert_eq!(

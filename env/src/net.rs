@@ -37,7 +37,7 @@ use grpc::ExpectedServer;
 pub use memory::MemoryNetwork;
 pub use ports::pick_free_ports;
 pub use tcp::{Tcp, TcpFrom};
-pub use tls::{ClientTls, Revocations, Tls, TlsConfig, TlsError, public_tls};
+pub use tls::{ClientTls, Revocations, Tls, TlsConfig, TlsError, public_tls, tls_with_authorities};
 pub(crate) use tls::{Encrypted, TlsMode};
 
 use crate::limits::open_file_limit;
@@ -115,6 +115,11 @@ impl Connection {
     /// Returns the address of this end, where known.
     pub fn local_address(&self) -> Option<SocketAddr> {
         self.local_address
+    }
+
+    /// Returns the address of the other end, where known.
+    pub fn remote_address(&self) -> Option<SocketAddr> {
+        self.remote_address
     }
 
     /// Takes the byte stream out, for the handshake that gives it back.

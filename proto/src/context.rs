@@ -9,13 +9,14 @@ mod rights;
 mod span;
 mod trace;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use helixflow_model::{KeyId, Peer, RequestId, TenantId};
 use tokio::time::Instant;
 
-pub use layer::{ClientIdentity, ContextLayer, ContextService, Credential, FindClient, Trust};
-pub use metadata::{ANY_NUMERICS, OTHER_NUMERICS_FROM, RESUMES, attach, read};
+pub use layer::{ClientIdentity, ContextLayer, ContextService, Credential, FindClient, OnRefusal, Trust};
+pub use metadata::{ANY_NUMERICS, IDEMPOTENCY_KEY, OTHER_NUMERICS_FROM, RESUMES, attach, read};
 pub use span::{BodyNamesSpan, InSpan};
 pub use trace::set_parent;
 
@@ -56,6 +57,8 @@ pub struct CallContext {
     pub traceparent: Option<String>,
     /// Who has opened the connection.
     pub peer: Peer,
+    /// Where the connection comes from, if the server tells.
+    pub address: Option<SocketAddr>,
 }
 
 impl CallContext {
@@ -70,6 +73,7 @@ impl CallContext {
             deadline: None,
             traceparent: None,
             peer: Peer::Unchecked,
+            address: None,
         }
     }
 

@@ -362,6 +362,31 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", region="eu", severity="warning"}', value: 1}
 
+  - name: records and backups have nowhere to go, while another region's database is no alert
+    interval: 1m
+    input_series:
+      - {series: 'helixflow_records_database{cluster="c", region="eu", instance="a", database="eu"}', values: 1 0x20}
+      - {series: 'helixflow_records_database{cluster="c", region="eu", instance="a", database="us"}', values: 0 1x5 0x14}
+      - {series: 'helixflow_records_dropped_bytes_total{cluster="c", region="eu", instance="a"}', values: 0x14 4096x5}
+      - {series: 'helixflow_records_write_errors_total{cluster="c", region="eu", instance="a"}', values: 0x20}
+      - {series: 'helixflow_backup_errors_total{cluster="c", region="eu", instance="a"}', values: 0+2x20}
+    promql_expr_test:
+      - {eval_time: 11m, expr: 'ALERTS{alertname="HelixFlowDatabaseDown", alertstate="firing"}', exp_samples: []}
+      - eval_time: 12m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDatabaseDown", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", region="eu", severity="warning"}', value: 1}
+      - {eval_time: 14m, expr: 'ALERTS{alertname="HelixFlowRecordsLost", alertstate="firing"}', exp_samples: []}
+      - eval_time: 15m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowRecordsLost", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", region="eu", instance="a", severity="warning"}', value: 1}
+      - {eval_time: 14m, expr: 'ALERTS{alertname="HelixFlowBackupsFailing", alertstate="firing"}', exp_samples: []}
+      - eval_time: 17m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowBackupsFailing", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", severity="warning"}', value: 1}
+
   - name: a board that moves between hot and critical stays hot
     interval: 1m
     input_series:

@@ -241,6 +241,32 @@ impl TestCluster {
         Ok(process)
     }
 
+    /// Kills a process, and waits until its successor answers.
+    ///
+    /// # Errors
+    /// When there is none in time.
+    pub fn restart(&self, id: &str) -> Result<()> {
+        let killed = self.kill(id)?;
+        let answers = |process: ClusterProcess| {
+            process.pid != killed.pid
+                && process.http.is_some_and(|address| crate::http::get(&address, "/metrics").is_ok())
+        };
+        self.wait_for("a restart", |cluster| cluster.process(id).is_ok_and(answers))
+    }
+
+    /// Adds a line to the configuration of each coordinator, and restarts one after the other.
+    ///
+    /// # Errors
+    /// When one does not start.
+    pub fn configure_coordinators(&self, line: &str) -> Result<()> {
+        for process in self.record()?.processes.iter().filter(|process| process.role == "coordinator") {
+            let config = self.data_dir.path().join(&process.id).join("config.toml");
+            std::fs::write(&config, format!("{line}\n{}", std::fs::read_to_string(&config)?))?;
+            self.restart(&process.id)?;
+        }
+        Ok(())
+    }
+
     /// Stops the process with this id by SIGSTOP, so that it keeps its connections and answers nothing, or lets it go on.
     ///
     /// # Errors

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-pub mod agreement;
 pub mod answers;
 pub mod bench;
 pub mod cluster;
@@ -20,16 +19,17 @@ pub mod key_client;
 pub mod llamacpp;
 pub mod nvml_stub;
 pub mod program;
+pub mod recorded_load;
 pub mod rust_file;
 pub mod scrape;
+pub mod stores;
 pub mod stream;
-pub mod synthetic;
 pub mod teacher_forced;
 pub mod tidy;
 pub mod tree;
 pub mod usage;
 
-pub use helixflow_engine_reference::{self as reference, rows};
+pub use helixflow_engine_reference::{self as reference, agreement, rows, synthetic};
 
 /// The file of the default model as `make model` installs it, relative to the workspace.
 const MODEL: &str = "target/models/smollm2-135m-instruct.gguf";

@@ -51,21 +51,23 @@ const TABLE: &[Row] = &[
     Row { name: "client",      folder: "proto/client",       ours: &["proto", "model", "env"], pure: false, only: &[] },
     Row { name: "control",     folder: "actors/control",     ours: &["model"], pure: true, only: &[] },
     Row { name: "policy",      folder: "coordinator/policy", ours: &["model"], pure: true, only: &[] },
+    Row { name: "records",     folder: "coordinator/records", ours: &["model", "proto", "env"], pure: false, only: &[] },
+    Row { name: "checkpoints", folder: "checkpoints",        ours: &["model"], pure: false, only: &[] },
     Row { name: "gpu",         folder: "node/gpu",           ours: &[], pure: false, only: &[] },
     Row { name: "engine",      folder: "node/engine",        ours: &["gpu", "model"], pure: true, only: ENGINE_LIBRARIES },
     Row { name: "text",        folder: "node/text",          ours: &["model"], pure: true, only: TEXT_LIBRARIES },
     Row { name: "physics",     folder: "node/physics",       ours: &["model"], pure: true, only: &["thiserror"] },
     Row { name: "actors",      folder: "actors",             ours: &["control", "model", "proto", "env"], pure: false, only: &[] },
-    Row { name: "node",        folder: "node",               ours: &["actors", "control", "engine", "gpu", "physics", "text", "model", "proto", "env"], pure: false, only: &[] },
+    Row { name: "node",        folder: "node",               ours: &["actors", "checkpoints", "control", "engine", "gpu", "physics", "text", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "linearizability", folder: "chaos/linearizability", ours: &[], pure: true, only: &["thiserror"] },
     Row { name: "simulator",   folder: "chaos/simulator",    ours: &["model", "control", "policy", "physics"], pure: true, only: &[] },
     Row { name: "gguf-reference", folder: "tests/gguf-reference", ours: &[], pure: true, only: &["half"] },
     Row { name: "engine-reference", folder: "tests/engine-reference", ours: &["engine", "model"], pure: true, only: &[] },
     Row { name: "nvml-stub",   folder: "tests/nvml-stub",    ours: &[], pure: true, only: &["nvml-wrapper-sys", "serde_json"] },
-    Row { name: "coordinator", folder: "coordinator",        ours: &["policy", "model", "proto", "env"], pure: false, only: &[] },
+    Row { name: "coordinator", folder: "coordinator",        ours: &["policy", "records", "checkpoints", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "chaos",       folder: "chaos",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator"], pure: false, only: &[] },
-    Row { name: "cli",         folder: "cli",                ours: &["coordinator", "node", "client", "env", "proto", "model", "chaos"], pure: false, only: &[] },
-    Row { name: "tests",       folder: "tests",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator", "chaos", "cli", "gpu"], pure: false, only: &[] },
+    Row { name: "cli",         folder: "cli",                ours: &["coordinator", "node", "records", "checkpoints", "client", "env", "proto", "model", "chaos"], pure: false, only: &[] },
+    Row { name: "tests",       folder: "tests",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator", "chaos", "cli", "gpu", "records"], pure: false, only: &[] },
 ];
 
 /// Crates that check others or simulate their environment, with the crates whose production code may use them. The tests
@@ -84,6 +86,8 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("redb", &["coordinator"]),
     ("ractor", &["actors", "node"]),
     ("nvml-wrapper", &["node", "nvml-stub"]),
+    ("tokio-postgres", &["records"]),
+    ("object_store", &["checkpoints"]),
     ("ratatui", &["cli"]),
     ("sentry", &["cli"]),
     ("hickory-resolver", &["env"]),
@@ -93,8 +97,8 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("minijinja", &["text"]),
 ];
 
-/// The crates that node and coordinator share: the protocol, basic types and the environment.
-const SHARED_CRATES: &[&str] = &["proto", "model", "env"];
+/// The crates that node and coordinator share: the protocol, basic types, the environment, and the layout of an object store.
+const SHARED_CRATES: &[&str] = &["proto", "model", "env", "checkpoints"];
 
 /// A crate as its manifest describes it.
 struct Manifest {

@@ -71,6 +71,8 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         api: None,
         issuers: Vec::new(),
         redis: None,
+        records: Default::default(),
+        backups: None,
         timings: Timings::default(),
         reflection: false,
         join: Vec::new(),

@@ -54,6 +54,8 @@ impl Running {
             api: None,
             issuers: Vec::new(),
             redis: None,
+            records: Default::default(),
+            backups: None,
             timings: Timings::default(),
             reflection: false,
             join: Vec::new(),

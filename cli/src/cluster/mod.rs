@@ -1,27 +1,21 @@
 //! `helixflow cluster`: bootstrap, backup, restore, and the end of an open cluster.
 
+mod backups;
 mod found;
 mod secure;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::ValueHint;
-use helixflow_coordinator::raft::{Backup, DisasterRecovery};
-use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
-use helixflow_env::Env;
+use helixflow_coordinator::CoordinatorConfig;
+use helixflow_coordinator::raft::DisasterRecovery;
 use helixflow_env::config::expand_path;
 use helixflow_proto::v1::CoordinatorMember;
 
-use crate::endpoint::{Target, runtime};
-use crate::error_events::hide_keys;
-use crate::progress::bar;
+use crate::endpoint::Target;
 use crate::terminal;
-
-/// The progress of a backup.
-const TEMPLATE: &str = "backup [{bar:30}] {bytes}/{total_bytes}";
 
 /// Subcommands of `cluster`.
 #[derive(Debug, clap::Subcommand)]
@@ -60,25 +54,39 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Back up the cluster state to a file: members, nodes, models, placements, tenants, keys
+    /// Back up the cluster state to a file or an object store: members, nodes, models, placements, tenants, keys
     #[command(
-        after_help = "A majority of the coordinators confirms the state before it is read. Model files are not included."
+        after_help = "A majority of the coordinators confirms the state before it is read. Model files are not included.\nThe table `backups` in the coordinators' configuration takes backups on a schedule."
     )]
     Backup {
-        /// Backup file; an existing one is replaced once the new one is complete
+        /// Backup file, of which an existing one is replaced once the new one is complete; or an object store such as s3://BUCKET/FOLDER
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
         target: Target,
+    },
+    /// List the backups of a cluster in an object store
+    Backups {
+        /// The object store, such as s3://BUCKET/FOLDER
+        store: String,
+        /// Configuration of a coordinator, which names the cluster
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Restore a cluster from a backup into an empty data directory
     #[command(
         after_help = "Afterwards start the coordinator with `helixflow coordinator run`, and add more with `helixflow coordinator add`.\nThe restored cluster is a new incarnation: nodes follow it, coordinators of the old incarnation cannot join."
     )]
     Restore {
-        /// Backup file
+        /// Backup file, or an object store such as s3://BUCKET/FOLDER
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
+        /// From an object store, the last backup until this time: a date or a time in UTC, or an age such as 2h [default: the newest]
+        #[arg(long, value_name = "TIME", value_parser = crate::time::parse)]
+        at: Option<i64>,
         /// Configuration of the first coordinator; its data_dir must not contain a log
         #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         config: PathBuf,
@@ -92,8 +100,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             found::run(&config, &others, Duration::from_secs(wait.into()))?;
         }
         Command::Secure { target } => return secure::run(&target),
-        Command::Backup { file, target } => backup(&file, &target)?,
-        Command::Restore { file, config } => restore(&file, &config)?,
+        Command::Backup { file, target } => backups::take(&file, &target)?,
+        Command::Backups { store, config, json } => backups::list(&store, &config, json)?,
+        Command::Restore { file, at, config } => backups::restore(&file, at, &config)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -106,51 +115,6 @@ fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
     terminal::line(format_args!(
         "are one cluster now. See its leader with `helixflow coordinator list`, and add nodes with `helixflow node run`."
     ))
-}
-
-fn backup(file: &Path, target: &Target) -> anyhow::Result<()> {
-    let session = target.open()?;
-    let bar = bar(TEMPLATE);
-    let bytes = session.wait(session.client.backup(|read, total| {
-        bar.set_length(total);
-        bar.set_position(read);
-    }))?;
-    bar.finish_and_clear();
-    let backup = Backup::from_bytes(&bytes).context("the received backup is damaged; try again")?;
-    let disk = Env::real().disk;
-    disk.write_durably(file, &bytes).with_context(|| {
-        format!(
-            "{} cannot be written: check the folder, its permissions and the free disk space",
-            file.display()
-        )
-    })?;
-    terminal::line(format_args!("{}: {}", file.display(), summary(&backup)))
-}
-
-fn restore(file: &Path, config: &Path) -> anyhow::Result<()> {
-    let env = Env::real();
-    let config = CoordinatorConfig::load(env.disk.as_ref(), config).map_err(hide_keys)?;
-    let bytes = env.disk.read(file).with_context(|| format!("{} cannot be read", file.display()))?;
-    let backup = Backup::from_bytes(&bytes).with_context(|| file.display().to_string())?;
-    let summary = summary(&backup);
-    let offline = OfflineDataDir::open(&config, &env)?;
-    let recovery = runtime()?.block_on(offline.restore(backup))?;
-    terminal::line(format_args!("restored {summary}"))?;
-    print_next_steps(&config, &recovery)
-}
-
-/// A one-line summary of a backup.
-fn summary(backup: &Backup) -> String {
-    let (state, cluster) = (&backup.state, backup.identity().map(|(cluster, _)| cluster.as_str()));
-    format!(
-        "cluster {}, log index {}, {} coordinators, {} nodes, {} models, {} replicas",
-        cluster.unwrap_or("unknown"),
-        state.epoch().0,
-        state.coordinators().len(),
-        state.nodes().len(),
-        state.models().len(),
-        state.replicas().len()
-    )
 }
 
 /// Prints the next steps after a restore or a recovery.

@@ -7,10 +7,12 @@ use std::process::ExitCode;
 use helixflow_coordinator::raft::Survivor;
 use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
 use helixflow_env::Env;
+use serde_json::json;
 
 use crate::cluster::print_next_steps;
 use crate::endpoint::runtime;
 use crate::error_events::hide_keys;
+use crate::records::record_offline;
 use crate::terminal;
 
 /// The answer that confirms the recovery.
@@ -27,7 +29,10 @@ pub(crate) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
         eprintln!("nothing was changed");
         return Ok(ExitCode::FAILURE);
     }
+    let last_index = survivor.last_index;
     let recovery = runtime.block_on(offline.recover(survivor))?;
+    let details = json!({ "last_index": last_index, "incarnation": recovery.incarnation });
+    runtime.block_on(record_offline(&env, &config, "Recover", &details))?;
     print_next_steps(&config, &recovery)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -28,6 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 pub(crate) use self::liveness::PeerLiveness;
 pub(crate) use self::others::{ANSWER_TIMEOUT, Others};
+pub(crate) use self::peer::OPTIONS as CHANNEL_OPTIONS;
 use self::peer::Peer;
 pub(crate) use self::service::{MAX_DIGEST_BYTES, Service, WINDOW};
 use crate::telemetry::Reports;

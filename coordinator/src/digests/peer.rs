@@ -21,7 +21,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Consecutive failed messages before a warning: after this many, the peer considers this region silent.
 const WARN_AFTER: u32 = 5;
 
-pub(super) const OPTIONS: ChannelOptions = ChannelOptions {
+pub(crate) const OPTIONS: ChannelOptions = ChannelOptions {
     // Between far regions, one lost packet included.
     connect_timeout: Some(Duration::from_secs(2)),
     // Replaces a connection that a partition has cut.

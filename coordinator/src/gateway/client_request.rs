@@ -14,6 +14,7 @@ use super::channels::NodeChannel;
 use super::replies::Replies;
 use super::request_log::RequestRecord;
 use super::transcript::Transcript;
+use super::usage::Footprint;
 
 /// The number of token ids that are hashed together.
 const IDS_AT_ONCE: usize = 64;
@@ -39,6 +40,7 @@ pub(super) struct ClientRequest {
     pub(super) after_loss: AfterLoss,
     /// Where its decisions are recorded.
     pub(super) record: Arc<RequestRecord>,
+    pub(super) footprint: Footprint,
 }
 
 /// What a client wants when its stream is lost, as the metadata of its call says.

@@ -10,6 +10,7 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ReceivedChoice, ShardTokenizeRequest, StreamStart, TokenIds, TokenizeResponse};
+use helixflow_records::Recorder;
 use prost::Message;
 use tokio::sync::futures::Notified;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::channels::MAX_MESSAGE;
 use super::client_request::{ClientRequest, Received, Target};
-use super::meter::Meter;
+use super::meter::{Meter, operation};
 use super::refusal::{is_retryable, lost};
 use super::replica_stream::ReplicaStream;
 use super::request_log::RequestLog;
@@ -28,6 +29,7 @@ use super::stream::{DRAIN_PERIOD, Relay, StreamDeadline};
 use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use super::upstream::MAX_STREAMS;
+use super::usage::{RequestUsage, usage_id};
 use crate::quotas::{Admission, Quotas};
 use crate::request_error::RequestError;
 
@@ -59,6 +61,7 @@ pub(super) struct Dispatch {
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(super) prefixes: Arc<PrefixMemory>,
     quotas: Arc<Quotas>,
+    pub(super) recorder: Recorder,
     stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
@@ -79,7 +82,7 @@ impl Dispatch {
         streams: Arc<Semaphore>,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
-        (quotas, stop): (Arc<Quotas>, CancellationToken),
+        (quotas, recorder, stop): (Arc<Quotas>, Recorder, CancellationToken),
     ) -> Self {
         let prompts_kib = Arc::new(Semaphore::new(MAX_PROMPTS_KIB));
         Self {
@@ -92,6 +95,7 @@ impl Dispatch {
             log: Arc::default(),
             prefixes: Arc::default(),
             quotas,
+            recorder,
             stop,
             thread: 0,
         }
@@ -105,19 +109,46 @@ impl Dispatch {
     /// Starts a stream on a replica of the model, or continues one that the client has begun elsewhere.
     pub(super) async fn generate(
         self: &Arc<Self>,
-        request: ClientRequest,
+        mut request: ClientRequest,
         transcript: Transcript,
     ) -> Result<Relay, RequestError> {
-        let label = self.current.load().label(&request.target.model);
-        let mut meter = Meter::start(label, request.message.prompt.as_ref());
+        let mut meter = self.begin_meter(&mut request, &transcript);
         let request = Arc::new(request);
-        let started = self.start_first(&request, &transcript).await;
-        let (permits, stream) = started.inspect_err(|error| meter.end(Some(error)))?;
+        let (permits, stream) = match self.start_first(&request, &transcript).await {
+            Ok(started) => started,
+            Err(error) => {
+                meter.end(Some(&error)).wait().await;
+                return Err(error);
+            }
+        };
         let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
         let drain_period = if can_resume { Duration::ZERO } else { DRAIN_PERIOD };
         let deadline =
             StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
         Ok(Relay::new(Arc::clone(self), request, transcript, stream, deadline, (meter, permits)))
+    }
+
+    fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
+        let ClientRequest { context, target, message, footprint, .. } = request;
+        let (snapshot, operation) = (self.current.load(), operation(message.prompt.as_ref()));
+        let usage = self.recorder.records_usage().then(|| {
+            // A repetition has another time.
+            let time = std::mem::take(&mut message.render_time_unix_ms);
+            let id = usage_id(context, target, message, 0);
+            message.render_time_unix_ms = time;
+            let mut usage = RequestUsage::begin(
+                &self.recorder,
+                id,
+                (operation, context, target),
+                &snapshot.state,
+                footprint.clone(),
+            );
+            if transcript.sent_tokens() > 0 {
+                usage.resume(time, transcript.sent_tokens());
+            }
+            usage
+        });
+        Meter::begin(operation, snapshot.label(&target.model), usage)
     }
 
     async fn start_first(
@@ -152,7 +183,7 @@ impl Dispatch {
         let tokens = prompt_tokens(request.message.prompt.as_ref());
         let is_new = received.version.is_none();
         let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
-            let in_flight = snapshot.count_request(candidate, tokens);
+            let in_flight = snapshot.count_request(candidate, tokens, &request.footprint);
             let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);

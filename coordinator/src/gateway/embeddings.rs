@@ -23,11 +23,14 @@ use super::replies::Replies;
 use super::search::{Call, Search};
 use super::silence::SilenceTimer;
 use super::snapshot::InFlightGuard;
+use super::usage::{Footprint, RequestUsage, usage_id};
 use crate::quotas::Admission;
 use crate::request_error::RequestError;
 
 /// The most replicas that a request may lose.
 const MAX_LOSSES: usize = 3;
+/// Its name in OpenTelemetry.
+const OPERATION: &str = "embeddings";
 
 impl Dispatch {
     /// Returns the embeddings of texts, or of their tokens, in their order.
@@ -35,12 +38,23 @@ impl Dispatch {
         &self,
         target: Target,
         (texts, tokens): (Vec<String>, Vec<TokenIds>),
-        context: &CallContext,
+        (context, salt): (&CallContext, u64),
     ) -> Result<Response<EmbedResponse>, RequestError> {
-        let mut meter = Meter::begin("embeddings", self.current.load().label(&target.model));
-        let message = ShardEmbedRequest { texts, tokens, ..Default::default() };
-        let response = self.embed_admitted(target, message, context).await;
-        meter.end(response.as_ref().err());
+        let (message, footprint) =
+            (ShardEmbedRequest { texts, tokens, ..Default::default() }, Footprint::default());
+        let usage = self.recorder.records_usage().then(|| {
+            let (id, snapshot) = (usage_id(context, &target, &message, salt), self.current.load());
+            RequestUsage::begin(
+                &self.recorder,
+                id,
+                (OPERATION, context, &target),
+                &snapshot.state,
+                footprint.clone(),
+            )
+        });
+        let mut meter = Meter::begin(OPERATION, self.current.load().label(&target.model), usage);
+        let response = self.embed_admitted(target, message, (context, &footprint), &mut meter).await;
+        meter.end(response.as_ref().err()).wait().await;
         response
     }
 
@@ -49,10 +63,12 @@ impl Dispatch {
         &self,
         target: Target,
         message: ShardEmbedRequest,
-        context: &CallContext,
+        (context, footprint): (&CallContext, &Footprint),
+        meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let mut permits = self.permit(context, true, message.encoded_len()).await?;
-        let response = self.embed_all(target, message, context, &mut permits.admission).await?;
+        let response =
+            self.embed_all(target, message, (context, footprint), (&mut permits.admission, meter)).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))
     }
 
@@ -60,19 +76,20 @@ impl Dispatch {
         &self,
         mut target: Target,
         mut message: ShardEmbedRequest,
-        context: &CallContext,
-        admission: &mut Admission,
+        request: (&CallContext, &Footprint),
+        (admission, meter): (&mut Admission, &mut Meter),
     ) -> Result<EmbedResponse, RequestError> {
         let mut response = EmbedResponse::default();
         let mut lost_replicas = Vec::new();
         loop {
             let (start, mut replica) =
-                self.begin_embedding(&target, &message, context, &lost_replicas).await?;
+                self.begin_embedding(&target, &message, request, &lost_replicas).await?;
             if lost_replicas.is_empty() {
                 // Other versions have other vectors.
                 target.version = Some(start.model_version.clone());
                 // They count from now on, also if the client leaves.
                 admission.spend(start.prompt_tokens.into(), Instant::now());
+                meter.accept(&start.model_version, start.prompt_tokens);
                 let usage = Usage { prompt_tokens: start.prompt_tokens, ..Default::default() };
                 let EmbedStart { model, model_version, .. } = start;
                 response = EmbedResponse { model, model_version, usage: Some(usage), embeddings: Vec::new() };
@@ -105,14 +122,14 @@ impl Dispatch {
         &self,
         target: &Target,
         message: &ShardEmbedRequest,
-        context: &CallContext,
+        (context, footprint): (&CallContext, &Footprint),
         lost_replicas: &[ReplicaId],
     ) -> Result<(EmbedStart, EmbeddingReplica), RequestError> {
         let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
         let tokens =
             message.texts.iter().map(|text| text_tokens(text)).chain(ids).fold(0, u32::saturating_add);
         let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
-            let in_flight = snapshot.count_request(candidate, tokens);
+            let in_flight = snapshot.count_request(candidate, tokens, footprint);
             let (fence, incarnation) = (candidate.fence, snapshot.incarnation());
             let own = ShardEmbedRequest { fence: Some(fence.into()), incarnation, ..Default::default() };
             let (id, node, timer) = (fence.replica, candidate.node, SilenceTimer::start(node.clone()));

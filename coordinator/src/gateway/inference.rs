@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_env::Env;
 use helixflow_model::{ModelId, Sampling, StreamId};
-use helixflow_proto::context::{BodyNamesSpan, CallContext};
+use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_server::InferenceService;
@@ -15,6 +15,7 @@ use helixflow_proto::v1::{
     ResumeRequest, Sampling as WireSampling, ShardGenerateRequest, ShardTokenizeRequest, StreamStart,
     TokenizeRequest, TokenizeResponse,
 };
+use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
 
 use super::client_request::{AfterLoss, ClientRequest, Target, prefix_hashes};
@@ -22,6 +23,7 @@ use super::dispatch::Dispatch;
 use super::request_log::RequestLog;
 use super::stream::{NativeStream, Relay};
 use super::transcript::Transcript;
+use super::usage::Footprint;
 use crate::request_error::RequestError;
 
 /// Serves clients of `helixflow.v1`.
@@ -42,9 +44,13 @@ impl Inference {
         prompt: ClientPrompt,
         context: &CallContext,
     ) -> Result<Relay, RequestError> {
+        let (id, seed) = match prompt.idempotency {
+            Some(key) => ((key >> 64) as u64, key as u64),
+            None => (self.env.random.next_u64(), self.env.random.next_u64()),
+        };
         let stream = StreamStart {
-            stream_id: StreamId::from_random(self.env.random.next_u64()).to_string(),
-            seed: prompt.seed.unwrap_or_else(|| self.env.random.next_u64()),
+            stream_id: StreamId::from_random(id).to_string(),
+            seed: prompt.seed.unwrap_or(seed),
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             ..Default::default()
         };
@@ -58,9 +64,11 @@ impl Inference {
         &self,
         request: EmbedRequest,
         context: &CallContext,
+        idempotency: Option<u128>,
     ) -> Result<Response<EmbedResponse>, RequestError> {
+        let salt = idempotency.map_or_else(|| self.env.random.next_u64(), |key| key as u64);
         let EmbedRequest { model, version, texts, tokens } = request;
-        self.dispatch.embed(target(model, version, "")?, (texts, tokens), context).await
+        self.dispatch.embed(target(model, version, "")?, (texts, tokens), (context, salt)).await
     }
 }
 
@@ -73,13 +81,15 @@ pub(super) struct ClientPrompt {
     /// What the answer must match; any text if empty.
     pub(super) json_schema: String,
     pub(super) after_loss: AfterLoss,
+    /// Stands for the client's idempotency key, and takes the place of random numbers.
+    pub(super) idempotency: Option<u128>,
 }
 
 impl ClientPrompt {
     /// One with the default parameters.
     pub(super) fn new(target: Target, prompt: ShardPrompt) -> Self {
         let (json_schema, after_loss) = (String::new(), AfterLoss::default());
-        Self { target, prompt, sampling: None, seed: None, json_schema, after_loss }
+        Self { target, prompt, sampling: None, seed: None, json_schema, after_loss, idempotency: None }
     }
 
     /// Returns the request for a stream with this id, seed and time.
@@ -109,6 +119,7 @@ impl ClientPrompt {
             prefix,
             context: context.clone(),
             after_loss: self.after_loss,
+            footprint: Footprint::default(),
         })
     }
 }
@@ -158,13 +169,15 @@ impl InferenceService for Inference {
 
     async fn generate(&self, request: Request<GenerateRequest>) -> Result<Response<NativeStream>, Status> {
         let (context, after_loss) = (CallContext::of(&request)?.clone(), AfterLoss::of(&request));
-        let prompt = ClientPrompt { after_loss, ..request.into_inner().try_into()? };
+        let idempotency = idempotency(&request, &context);
+        let prompt = ClientPrompt { after_loss, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &context).await?))
     }
 
     async fn chat(&self, request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
         let (context, after_loss) = (CallContext::of(&request)?.clone(), AfterLoss::of(&request));
-        let prompt = ClientPrompt { after_loss, ..request.into_inner().try_into()? };
+        let idempotency = idempotency(&request, &context);
+        let prompt = ClientPrompt { after_loss, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &context).await?))
     }
 
@@ -212,8 +225,18 @@ impl InferenceService for Inference {
 
     async fn embed(&self, request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
-        Ok(self.run_embedding(request.into_inner(), &context).await?)
+        let idempotency = idempotency(&request, &context);
+        Ok(self.run_embedding(request.into_inner(), &context, idempotency).await?)
     }
+}
+
+/// Hashes the idempotency key of a call together with its caller, so that the keys of others do not matter.
+fn idempotency<T>(request: &Request<T>, context: &CallContext) -> Option<u128> {
+    let key = request.metadata().get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
+    let (user, api_key) = (context.user.as_deref(), context.key.as_ref().map(|key| key.as_str()));
+    let [tenant, user, api_key] =
+        [Some(context.tenant.as_str()), user, api_key].map(|name| name.unwrap_or_default().as_bytes());
+    Some(digest(&[tenant, user, api_key, key.as_bytes()]))
 }
 
 fn answer(relay: Relay) -> Response<NativeStream> {

@@ -1,17 +1,23 @@
-//! Latency metrics of requests, under OpenTelemetry's names for generative AI.
+//! Measures requests: for latency metrics under OpenTelemetry's names for generative AI, and for their usage records.
 
 use std::time::Duration;
 
+use helixflow_proto::v1::Usage;
 use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_records::Receipt;
+use helixflow_records::entry::{CANCELLED, OK};
 use metrics::Label;
 use tokio::time::Instant;
 use tonic::Code;
 use tracing::Span;
 
+use super::usage::RequestUsage;
 use crate::request_error::RequestError;
 
-/// The outcome of a request without an error.
-const OK: &str = "ok";
+/// Returns the name that OpenTelemetry has for the answer to a prompt.
+pub(super) const fn operation(prompt: Option<&Prompt>) -> &'static str {
+    if matches!(prompt, Some(Prompt::Chat(_) | Prompt::Conversation(_))) { "chat" } else { "text_completion" }
+}
 
 /// Measures one request from its arrival: time to first token, time per output token, duration.
 pub(super) struct Meter {
@@ -21,23 +27,15 @@ pub(super) struct Meter {
     first: Option<Instant>,
     tokens: usize,
     has_ended: bool,
+    /// `None` if requests are not recorded.
+    usage: Option<Box<RequestUsage>>,
     /// The span of the call: a client that disconnects drops the stream outside of it.
     span: Span,
 }
 
 impl Meter {
     /// `model` becomes a metrics label, so it must have few values.
-    pub(super) fn start(model: String, prompt: Option<&Prompt>) -> Self {
-        let operation = if matches!(prompt, Some(Prompt::Chat(_) | Prompt::Conversation(_))) {
-            "chat"
-        } else {
-            "text_completion"
-        };
-        Self::begin(operation, model)
-    }
-
-    /// Measures an operation by its name in OpenTelemetry.
-    pub(super) fn begin(operation: &'static str, model: String) -> Self {
+    pub(super) fn begin(operation: &'static str, model: String, usage: Option<RequestUsage>) -> Self {
         Self {
             operation,
             model,
@@ -45,12 +43,30 @@ impl Meter {
             first: None,
             tokens: 0,
             has_ended: false,
+            usage: usage.map(Box::new),
             span: Span::current(),
+        }
+    }
+
+    /// Records that a replica has accepted the request.
+    pub(super) fn accept(&mut self, version: &str, prompt_tokens: u32) {
+        if let Some(usage) = &mut self.usage {
+            usage.accept(version, prompt_tokens, self.began.elapsed());
+        }
+    }
+
+    /// Records what the client is told that it has used.
+    pub(super) fn set_usage(&mut self, told: &Usage) {
+        if let Some(usage) = &mut self.usage {
+            usage.set_usage(told);
         }
     }
 
     /// Records tokens that were sent to the client.
     pub(super) fn tokens(&mut self, count: usize, now: Instant) {
+        if let Some(usage) = &mut self.usage {
+            usage.add_tokens(count, now, now - self.began);
+        }
         self.tokens += count;
         if self.first.is_none() && count > 0 {
             self.first = Some(now);
@@ -58,9 +74,18 @@ impl Meter {
         }
     }
 
-    /// Records the end of the request, with its error if it failed.
-    pub(super) fn end(&mut self, failure: Option<&RequestError>) {
+    /// Records the end of the request, with its error if it failed. The client must not learn the end before the receipt has come.
+    pub(super) fn end(&mut self, failure: Option<&RequestError>) -> Receipt {
+        let receipt = self.end_record(failure.map_or(OK, |error| error.reason.as_str()));
         self.finish(failure.map_or(OK, |error| label(error.reason.code())));
+        receipt
+    }
+
+    fn end_record(&mut self, outcome: &str) -> Receipt {
+        self.usage
+            .take()
+            .map(|usage| usage.end(outcome.to_lowercase(), self.began.elapsed()))
+            .unwrap_or_default()
     }
 
     fn finish(&mut self, outcome: &'static str) {
@@ -99,7 +124,8 @@ impl Meter {
 impl Drop for Meter {
     /// A stream that is dropped before its end was cancelled by its client.
     fn drop(&mut self) {
-        self.finish("cancelled");
+        self.end_record(CANCELLED);
+        self.finish(CANCELLED);
     }
 }
 

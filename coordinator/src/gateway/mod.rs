@@ -9,6 +9,7 @@
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
 //! embeddings                  has texts embedded by a replica
 //! request_log                 what was decided for the latest requests
+//! meter, usage                a request's metrics, and its record
 //! answer                      the messages of a stream as one answer
 //! client_request, transcript  what a replica needs to start a request, or to continue it
 //! tags                        prove to any coordinator what a stream has sent
@@ -26,7 +27,7 @@
 //! The gateway has threads of its own, and a request stays on one of them: the tokens that arrive together leave together, with one
 //! system call for each client instead of one for each token.
 //!
-//! The path of a request has no mailbox and no Raft, and no lock but for a note in the request log and for the quotas of its tenant; nothing
+//! The path of a request has no mailbox and no Raft, and locks only for a moment: to note it, to count it, and to queue its record. Nothing
 //! here tokenizes.
 
 mod answer;
@@ -60,6 +61,7 @@ mod tags;
 mod tests;
 mod transcript;
 mod upstream;
+mod usage;
 mod when_woken;
 
 use std::sync::Arc;
@@ -72,6 +74,7 @@ use helixflow_policy::state::ClusterState;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
 use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
+use helixflow_records::Recorder;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -117,6 +120,7 @@ pub(crate) struct Inputs {
     pub(crate) reflection: bool,
     pub(crate) reports: watch::Receiver<Arc<Reports>>,
     pub(crate) quotas: Arc<Quotas>,
+    pub(crate) recorder: Recorder,
     /// Cancelled when the process stops.
     pub(crate) stop: CancellationToken,
 }
@@ -148,9 +152,9 @@ impl Gateway {
     pub(crate) fn new(inputs: Inputs) -> Self {
         let (current, streams) = (Arc::default(), Arc::new(Semaphore::new(MAX_STREAMS)));
         let health = watch::channel(statuses(false, false)).0;
-        let Inputs { env, region, quotas, stop, .. } = &inputs;
+        let Inputs { env, region, quotas, recorder, stop, .. } = &inputs;
         let (random, region) = (Arc::clone(&env.random), region.clone());
-        let ends = (Arc::clone(quotas), stop.clone());
+        let ends = (Arc::clone(quotas), recorder.clone(), stop.clone());
         let dispatch = Dispatch::new(Arc::clone(&current), Arc::clone(&streams), region, random, ends);
         Self { current, streams, dispatch, health, bodies: Bodies::default(), inputs }
     }

@@ -80,9 +80,12 @@ where
     S: Clone + Send + 'static,
     B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
 {
-    let peer = connection.connect_info();
+    let (peer, address) = (connection.connect_info(), connection.remote_address());
     let call = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
+        if let Some(address) = address {
+            request.extensions_mut().insert(address);
+        }
         service.clone().oneshot(request.map(Body::new))
     });
     let connection = Builder::new(task.clone())

@@ -12,17 +12,20 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use helixflow_model::{ModelId, NodeId, Region, ReplicaId, TenantId};
-use helixflow_policy::routing::{Candidate, InFlight, NoReplica, RoutingTable};
+use helixflow_policy::routing::{Candidate, EnergyCounter, InFlight, NoReplica, PowerDraw, RoutingTable};
 use helixflow_policy::state::{ClusterState, Node, NodeUuid};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Handshake;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::time::Instant;
 
 use super::channels::{Channels, NodeChannel, RegionGateways};
 use super::refusal;
 use super::silence::Silence;
 use super::upstream::Upstream;
+use super::usage::Footprint;
 use crate::request_error::RequestError;
 
 /// The gateway is ready while a replica's report is no older than this. Nodes report several times a second, and report a
@@ -141,6 +144,20 @@ struct Counts {
     prompt_tokens: AtomicU32,
     /// Until when others are asked first, because its engine has failed.
     failure: Silence,
+    /// With the time up to which it has counted.
+    energy: Mutex<(EnergyCounter, Option<Instant>)>,
+}
+
+impl Counts {
+    /// Returns the energy counter in microjoules, and lets it go on with this power. It is read before the number of requests changes.
+    fn read_energy(&self, draw: Option<PowerDraw>) -> u64 {
+        let (counter, until) = &mut *self.energy.lock();
+        let now = Instant::now();
+        let microjoules =
+            counter.advance(now - until.replace(now).unwrap_or(now), self.in_flight.load(Relaxed));
+        counter.draw = draw.unwrap_or(counter.draw);
+        microjoules
+    }
 }
 
 impl Connections {
@@ -191,7 +208,21 @@ impl Snapshot {
         };
         let has_same_gateways = state.coordinators() == before.state.coordinators();
         let gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
-        Self { table, state, quorum_age, connections, gateways }
+        let next = Self { table, state, quorum_age, connections, gateways };
+        next.update_power();
+        next
+    }
+
+    /// Tells the replicas with requests what their boards draw now.
+    fn update_power(&self) {
+        let busy =
+            self.connections.replicas.iter().filter(|(_, link)| link.counts.in_flight.load(Relaxed) > 0);
+        let busy: BTreeMap<_, _> = busy.collect();
+        for candidate in self.table.candidates() {
+            if let Some(link) = busy.get(&candidate.fence.replica) {
+                link.counts.read_energy(Some(self.table.power(candidate)));
+            }
+        }
     }
 
     /// The incarnation of this coordinator's cluster; 0 if it belongs to none.
@@ -260,10 +291,16 @@ impl Snapshot {
         Some(&self.connections.replicas.get(&candidate.fence.replica)?.counts.failure)
     }
 
-    /// Counts a request with a prompt of this length at a candidate until the returned guard is dropped.
-    pub(super) fn count_request(&self, candidate: &Candidate, prompt_tokens: u32) -> Option<InFlightGuard> {
+    /// Counts a request with a prompt of this length at a candidate until the returned guard is dropped, which adds its energy to the footprint.
+    pub(super) fn count_request(
+        &self,
+        candidate: &Candidate,
+        prompt_tokens: u32,
+        footprint: &Footprint,
+    ) -> Option<InFlightGuard> {
+        footprint.add_region(candidate.region());
         let link = self.connections.replicas.get(&candidate.fence.replica)?;
-        Some(InFlightGuard::new(&link.counts, prompt_tokens))
+        Some(InFlightGuard::new(&link.counts, prompt_tokens, self.table.power(candidate), footprint))
     }
 
     /// Whether a coordinator that has just started may still learn of a replica, or hear from the other coordinators.
@@ -299,14 +336,18 @@ pub(super) struct InFlightGuard {
     counts: Arc<Counts>,
     prompt_tokens: u32,
     is_answered: bool,
+    /// The energy counter at its beginning.
+    microjoules: u64,
+    footprint: Footprint,
 }
 
 impl InFlightGuard {
-    fn new(counts: &Arc<Counts>, prompt_tokens: u32) -> Self {
+    fn new(counts: &Arc<Counts>, prompt_tokens: u32, draw: PowerDraw, footprint: &Footprint) -> Self {
+        let (microjoules, footprint) = (counts.read_energy(Some(draw)), footprint.clone());
         counts.in_flight.fetch_add(1, Relaxed);
         counts.unanswered.fetch_add(1, Relaxed);
         counts.prompt_tokens.fetch_add(prompt_tokens, Relaxed);
-        Self { counts: Arc::clone(counts), prompt_tokens, is_answered: false }
+        Self { counts: Arc::clone(counts), prompt_tokens, is_answered: false, microjoules, footprint }
     }
 
     /// Records that the replica's engine has failed the request, so that others are asked first.
@@ -326,6 +367,7 @@ impl InFlightGuard {
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.record_first_token();
+        self.footprint.add_energy(self.counts.read_energy(None) - self.microjoules);
         self.counts.in_flight.fetch_sub(1, Relaxed);
     }
 }
@@ -340,8 +382,9 @@ mod tests {
         let now = || {
             [&counts.in_flight, &counts.unanswered, &counts.prompt_tokens].map(|count| count.load(Relaxed))
         };
-        let mut answered = InFlightGuard::new(&counts, 100);
-        let cancelled = InFlightGuard::new(&counts, 7);
+        let begin = |tokens| InFlightGuard::new(&counts, tokens, PowerDraw::default(), &Footprint::default());
+        let mut answered = begin(100);
+        let cancelled = begin(7);
         assert_eq!(now(), [2, 2, 107]);
         answered.record_first_token();
         answered.record_first_token();

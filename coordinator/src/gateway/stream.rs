@@ -121,6 +121,8 @@ pub(super) struct Relay {
     expired: WhenWoken<BoxFuture<'static, RequestError>>,
     meter: Meter,
     is_finished: bool,
+    /// The end of the stream, while it waits for its record to be written.
+    last: Option<BoxFuture<'static, Result<GenerateResponse, RequestError>>>,
     /// Whether the client gets tags.
     has_tags: bool,
     tags: Option<StreamTags>,
@@ -151,6 +153,7 @@ impl Relay {
             expired: WhenWoken::new(deadline.expired().boxed()),
             meter,
             is_finished: false,
+            last: None,
             has_tags: false,
             tags: None,
             permits,
@@ -202,9 +205,11 @@ impl Relay {
         let ReplicaStream { node, fence, is_silent, .. } = *current;
         match received {
             Ok(message) => {
-                if message.event.is_none() {
+                match &message.event {
                     // Heartbeats too show that the request runs.
-                    self.permits.admission.spend(0, Instant::now());
+                    None => self.permits.admission.spend(0, Instant::now()),
+                    Some(Event::Start(start)) => self.meter.accept(&start.model_version, start.prompt_tokens),
+                    Some(_) => {}
                 }
                 let is_moving = self.next.is_some() || self.successor.is_some();
                 if !self.stays && !is_moving && self.dispatch.is_draining(fence) {
@@ -312,8 +317,7 @@ impl Relay {
                 let prompt_tokens = end.usage.as_ref().map_or(0, |usage| usage.prompt_tokens);
                 self.permits.admission.spend_prompt(prompt_tokens);
                 self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
-                self.finish();
-                self.meter.end(None);
+                end.usage.iter().for_each(|usage| self.meter.set_usage(usage));
             }
             Some(Event::Start(_)) if self.has_tags => self.begin_tags(),
             Some(Event::Start(_) | Event::ChoiceEnd(_)) | None => {}
@@ -324,19 +328,19 @@ impl Relay {
         self.request.record.add(Step::Told(text));
     }
 
-    fn finish(&mut self) {
+    /// Leaves the replicas, and ends the stream with this once it is recorded.
+    fn finish(&mut self, last: Result<GenerateResponse, RequestError>) {
         self.is_finished = true;
         self.current = None;
         self.next = None;
         self.successor = None;
+        self.last = Some(self.meter.end(last.as_ref().err()).wait().map(|()| last).boxed());
     }
 
-    fn fail(&mut self, error: RequestError) -> RequestError {
+    fn fail(&mut self, error: RequestError) {
         tracing::debug!(parent: &self.span, reason = error.reason.as_str(), %error, "stream failed");
         self.tell(format!("the stream ends with an error: {error}"));
-        self.finish();
-        self.meter.end(Some(&error));
-        error
+        self.finish(Err(error));
     }
 
     /// Returns the trailers of a stream that has moved, as a status without an error.
@@ -361,25 +365,29 @@ impl Stream for Relay {
     type Item = Result<GenerateResponse, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_finished {
-            return Poll::Ready(None);
-        }
-        loop {
+        while !self.is_finished {
             match self.poll_step(cx) {
                 Poll::Ready(Ok(Some(mut message))) => {
                     self.losses = Losses::default();
                     self.record(&mut message);
-                    return Poll::Ready(Some(Ok(message)));
+                    if !matches!(message.event, Some(Event::End(_))) {
+                        return Poll::Ready(Some(Ok(message)));
+                    }
+                    self.finish(Ok(message));
                 }
                 Poll::Ready(Ok(None)) => {}
-                Poll::Ready(Err(error)) => return Poll::Ready(Some(Err(self.fail(error)))),
+                Poll::Ready(Err(error)) => self.fail(error),
                 // A message that has arrived is still sent.
                 Poll::Pending => {
                     let error = ready!(self.expired.poll_unpin(cx));
-                    return Poll::Ready(Some(Err(self.fail(error))));
+                    self.fail(error);
                 }
             }
         }
+        let Some(last) = &mut self.last else { return Poll::Ready(None) };
+        let last = ready!(last.poll_unpin(cx));
+        self.last = None;
+        Poll::Ready(Some(last))
     }
 }
 

@@ -96,6 +96,7 @@ mod tests {
             context,
             after_loss: AfterLoss::default(),
             record,
+            footprint: Default::default(),
         };
         StreamDigest::of(&request, &StreamStart::default())
     }

@@ -155,6 +155,8 @@ impl Cluster {
             api: None,
             issuers: Vec::new(),
             redis: self.redis.clone(),
+            records: Default::default(),
+            backups: None,
             timings: self.timings.clone(),
             reflection: true,
             join: Vec::new(),

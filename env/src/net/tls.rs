@@ -29,7 +29,7 @@ use super::{Connection, Listener, Network};
 use crate::Disk;
 use crate::certificates::fingerprints;
 use crate::config;
-pub use client::{ClientTls, public_tls};
+pub use client::{ClientTls, public_tls, tls_with_authorities};
 use credentials::Credentials;
 pub use credentials::TlsError;
 

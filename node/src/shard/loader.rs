@@ -214,7 +214,7 @@ async fn report_progress(mut latest: watch::Receiver<FetchProgress>, notes: &Sha
             FetchStage::Checking => "checking the weights",
             FetchStage::Downloading => "downloading the weights",
             FetchStage::Unpacking => "unpacking the weights",
-            FetchStage::Copying => "copying the weights",
+            FetchStage::Copying | FetchStage::Uploading => "copying the weights",
         };
         notes.set(format!("{activity}: {done} of {total}"));
     }

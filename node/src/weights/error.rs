@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use helixflow_actors::with_causes;
+use helixflow_checkpoints::StoreError;
 use helixflow_engine::gguf::GgufError;
 use helixflow_model::{Bytes, ModelId};
 use hyper::StatusCode;
@@ -22,6 +23,9 @@ pub enum FetchError {
     /// A source of the model has no known form; nothing was downloaded.
     #[error("model {0} has a source that cannot be used; correct it in the catalogue")]
     InvalidSource(ModelId, #[source] InvalidSource),
+    /// An object store has failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
     /// Every source failed.
     #[error(
         "the weights of {model} could not be downloaded:{}\nfix a source, or use a local file with --model FILE.gguf",
@@ -303,6 +307,7 @@ impl FetchError {
             | Self::Folder { .. }
             | Self::FolderChanged { .. }
             | Self::WholeOnly
+            | Self::Store(StoreError::Address | StoreError::Missing(_) | StoreError::Damaged(_))
             | Self::LimitTooLow { .. } => true,
             Self::HttpStatus { .. } => !self.is_temporary(),
             Self::File { source, .. } => source.kind() == io::ErrorKind::NotFound,

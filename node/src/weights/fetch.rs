@@ -25,6 +25,7 @@ use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread
 use super::repository::{self, Repository, repository_of};
 use super::settings::FetchSettings;
 use super::source::{format_source, parse_source, validate_source};
+use super::store::fetch_stored;
 use super::{hub, pip};
 use crate::peers::PeerNetwork;
 
@@ -130,7 +131,7 @@ pub(crate) fn is_folder(sources: &[ModelSource]) -> bool {
 fn folder_on_disk(sources: &[ModelSource]) -> Option<PathBuf> {
     let path = |source: &ModelSource| match source {
         ModelSource::Path(path) => Some(PathBuf::from(path)).filter(|path| path.is_dir()),
-        ModelSource::Pypi { .. } | ModelSource::Hf { .. } => None,
+        ModelSource::Pypi { .. } | ModelSource::Hf { .. } | ModelSource::Store(_) => None,
     };
     sources.iter().find_map(path)
 }
@@ -266,7 +267,7 @@ impl Fetcher {
             }
         }
         for source in &self.file.sources {
-            match fetch_source(source, job, &self.settings).await {
+            match fetch_source(source, job, &self.settings, &self.dir.join(link_name(&self.file.id))).await {
                 Ok(_) => return Ok(()),
                 Err(error) => self.record(&mut failures, format_source(source), error)?,
             }
@@ -297,15 +298,19 @@ impl Fetcher {
 }
 
 /// Links `<model id>.gguf` to a fetched file in its directory, for people and scripts that look for the file by name.
-/// An existing link is replaced.
+/// An existing link is replaced. A file of that name stays, and the fetched one's own path is returned.
 pub fn link_by_name(spec: &ModelSpec, fetched: &Path) -> Result<PathBuf, FetchError> {
-    // A model's id may hold slashes, a file's name may not.
-    let name = spec.id.as_str().replace('/', "-");
-    let link = fetched.with_file_name(format!("{name}.gguf"));
-    if link != fetched {
-        files::link(fetched, &link)?;
+    let link = fetched.with_file_name(link_name(&spec.id));
+    if link.exists() && !link.is_symlink() {
+        return Ok(fetched.to_owned());
     }
+    files::link(fetched, &link)?;
     Ok(link)
+}
+
+/// A model's id may hold slashes, a file's name may not.
+fn link_name(id: &ModelId) -> String {
+    format!("{}.gguf", id.as_str().replace('/', "-"))
 }
 
 /// Returns whether the directory holds the file with the right checksum. A file with another one will be replaced.
@@ -346,6 +351,7 @@ async fn fetch_source(
     source: &ModelSource,
     job: &FetchJob,
     settings: &FetchSettings,
+    earlier: &Path,
 ) -> Result<PathBuf, FetchError> {
     match source {
         // Copied, not linked: the file's owner may overwrite it while the engine reads it.
@@ -362,6 +368,7 @@ async fn fetch_source(
         ModelSource::Hf { repo, revision, file } => {
             hub::fetch_url(job, &hub_url(settings, repo, revision, file), &settings.limits).await
         }
+        ModelSource::Store(address) => fetch_stored(job, address, earlier).await,
     }
 }
 

@@ -36,6 +36,7 @@ mod retries;
 mod settings;
 mod shard_files;
 mod source;
+mod store;
 
 pub use catalogue::{Catalogue, CatalogueError};
 pub use error::{FetchError, InterruptionCause};
@@ -49,3 +50,4 @@ pub use progress::{FetchProgress, FetchStage};
 pub use settings::{FetchLimits, FetchSettings};
 pub(crate) use shard_files::{ShardFiles, WeightCache};
 pub use source::{InvalidSource, format_source, parse_source};
+pub use store::push;

@@ -29,6 +29,8 @@ pub enum FetchStage {
     Unpacking,
     /// Copying a local file.
     Copying,
+    /// Uploading to an object store.
+    Uploading,
     /// The file is complete and verified.
     Ready,
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use helixflow_env::Env;
 use helixflow_model::RequestId;
-use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES, attach};
+use helixflow_proto::context::{ANY_NUMERICS, CallContext, IDEMPOTENCY_KEY, RESUMES, attach};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -90,6 +90,9 @@ impl Client {
             let (address, channel, count) = self.coordinators.preferred();
             let mut request = Request::new(message.clone());
             attach(context, request.metadata_mut());
+            if let Ok(key) = context.request_id.as_str().parse() {
+                request.metadata_mut().insert(IDEMPOTENCY_KEY, key);
+            }
             if count > 1 {
                 request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
             }

@@ -94,6 +94,8 @@ pub enum ModelSource {
         /// The file's path inside the repository.
         file: String,
     },
+    /// The address of an object store, such as `s3://bucket/folder`, to which the model was pushed.
+    Store(String),
 }
 
 /// A part of a model's file: its header, the tensors of one layer, or another tensor. Its hash names it, so versions with the same

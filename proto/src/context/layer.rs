@@ -58,24 +58,35 @@ pub enum Credential {
 /// Returns whose an API key or an access token is.
 pub type FindClient = Arc<dyn Fn(&str) -> Credential + Send + Sync>;
 
+/// Is told the path of each call that is refused because of its caller, with its context and the refusal.
+pub type OnRefusal = Arc<dyn Fn(&str, &CallContext, &Status) + Send + Sync>;
+
 /// Wraps a server in a [`ContextService`].
 #[derive(Clone)]
 pub struct ContextLayer {
     trust: Trust,
     find_client: Option<FindClient>,
+    on_refusal: Option<OnRefusal>,
     new_id: Arc<dyn Fn() -> RequestId + Send + Sync>,
 }
 
 impl ContextLayer {
     /// `new_id` creates the request id of a call that has none.
     pub fn new(trust: Trust, new_id: impl Fn() -> RequestId + Send + Sync + 'static) -> Self {
-        Self { trust, find_client: None, new_id: Arc::new(new_id) }
+        Self { trust, find_client: None, on_refusal: None, new_id: Arc::new(new_id) }
     }
 
     /// Accepts API keys.
     #[must_use]
     pub fn with_keys(mut self, find_client: FindClient) -> Self {
         self.find_client = Some(find_client);
+        self
+    }
+
+    /// Tells of refused calls.
+    #[must_use]
+    pub fn on_refusal(mut self, on_refusal: OnRefusal) -> Self {
+        self.on_refusal = Some(on_refusal);
         self
     }
 
@@ -152,19 +163,16 @@ impl<S> ContextService<S> {
         R: Default,
     {
         let path = request.uri().path();
-        let client =
-            client.and_then(|client| rights::check(path, &context.peer, client.is_some()).map(|()| client));
         if self.layer.trust == Trust::Clients {
             context.tenant = TenantId::default();
         }
-        let refusal = match client {
-            Ok(Some(client)) => {
+        let checked = client.and_then(|client| {
+            let has_key = client.is_some();
+            if let Some(client) = client {
                 (context.tenant, context.user, context.key) = (client.tenant, client.user, client.key);
-                None
             }
-            Ok(None) => None,
-            Err(refusal) => Some(refusal),
-        };
+            rights::check(path, &context.peer, has_key)
+        });
         let span = tracing::info_span!(
             "call",
             path = request.uri().path(),
@@ -172,10 +180,13 @@ impl<S> ContextService<S> {
             tenant = %context.tenant,
         );
         set_parent_from(request.headers(), &span);
-        if let Some(refusal) = refusal {
+        if let Err(refusal) = checked {
             span.in_scope(
                 || tracing::info!(peer = ?context.peer, reason = refusal.message(), "call refused"),
             );
+            if let Some(on_refusal) = &self.layer.on_refusal {
+                on_refusal(path, &context, &refusal);
+            }
             return InSpan::new(Either::Right(ready(Ok(refusal.into_http()))), span);
         }
         request.extensions_mut().insert(context);
@@ -206,6 +217,7 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let mut context = read(request.headers(), || (self.layer.new_id)());
         context.peer = request.extensions().get().cloned().unwrap_or(Peer::Unchecked);
+        context.address = request.extensions().get().copied();
         let credential = check_host(request.headers(), &context.peer)
             .and_then(|()| self.layer.credential(request.headers(), &context.peer));
         let client = match credential {

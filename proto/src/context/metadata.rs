@@ -20,6 +20,8 @@ const TIMEOUT: &str = "grpc-timeout";
 pub const RESUMES: &str = "helixflow-resumes";
 /// Says that the client prefers a stream that goes on with other tokens than the lost replica would have computed to one that ends.
 pub const ANY_NUMERICS: &str = "helixflow-any-numerics";
+/// A request that is sent again with the same value gets the same answer, and is recorded once.
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The trailer that tells such a client after how many tokens another numerics class began.
 pub const OTHER_NUMERICS_FROM: &str = "helixflow-other-numerics-from";
 

@@ -86,6 +86,7 @@ impl From<ModelSource> for v1::ModelSource {
                 Source::Pypi(v1::PypiSource { package, version, member })
             }
             ModelSource::Hf { repo, revision, file } => Source::Hf(v1::HfSource { repo, revision, file }),
+            ModelSource::Store(address) => Source::Store(address),
         };
         Self { source: Some(source) }
     }
@@ -101,6 +102,7 @@ impl TryFrom<v1::ModelSource> for ModelSource {
                 Self::Pypi { package, version, member }
             }
             Source::Hf(v1::HfSource { repo, revision, file }) => Self::Hf { repo, revision, file },
+            Source::Store(address) => Self::Store(address),
         })
     }
 }
@@ -123,6 +125,7 @@ mod tests {
             size: Bytes(98_362_432),
             sources: vec![
                 ModelSource::Path("/models/m.gguf".to_owned()),
+                ModelSource::Store("s3://bucket/folder".to_owned()),
                 ModelSource::Pypi {
                     package: "p".to_owned(),
                     version: "1".to_owned(),

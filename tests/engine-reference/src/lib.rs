@@ -10,10 +10,12 @@
 //!
 //! Files are read by the engine's own reader; other tests compare its decoding of each tensor type with llama.cpp.
 
+pub mod agreement;
 mod as_engine;
 mod plain;
 pub mod rows;
 mod shape;
+pub mod synthetic;
 
 pub use as_engine::AsEngine;
 pub use plain::Plain;

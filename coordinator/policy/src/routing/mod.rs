@@ -11,6 +11,7 @@
 //! pool          draws candidates in constant time
 //! prefix        hashes the beginning of a prompt
 //! prefix_memory which replicas got the latest prompts with a beginning
+//! energy        what a replica draws, and the share of each request
 //! slow_start    lets requests return gradually to a region that was lost
 //! ```
 //!
@@ -39,6 +40,7 @@ mod admission;
 mod availability;
 mod candidate;
 mod curve;
+mod energy;
 mod estimate;
 mod heat;
 mod no_replica;
@@ -55,6 +57,7 @@ use helixflow_model::NodeReport;
 
 pub use admission::{GatewayPosition, admit};
 pub use candidate::{Candidate, InFlight, Rank};
+pub use energy::{EnergyCounter, PowerDraw};
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;

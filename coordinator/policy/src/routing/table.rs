@@ -20,6 +20,7 @@ use super::{
     availability::{Ready, ReplicaAvailability, availability, reported_availability, unknown_replicas},
     candidate::InFlight,
     curve::Curve,
+    energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
     heat::{boards, penalty, speed, weighted_penalty},
     pool::RankPool,
@@ -32,6 +33,8 @@ pub struct RoutingTable {
     models: BTreeMap<ModelId, Vec<Version>>,
     /// The replicas that finish their streams before they end.
     draining: BTreeSet<Fence>,
+    /// The milliwatts of each split replica on its nodes after the first one.
+    further_power: BTreeMap<ReplicaId, u64>,
     /// The regions that get only a share of their requests yet, in percent.
     pub(super) returning: BTreeMap<Region, u8>,
 }
@@ -103,7 +106,12 @@ impl RoutingTable {
         }
         let shards = reports.values().flat_map(|node| &node.report.replicas);
         let draining = shards.filter(|shard| shard.phase == ShardPhase::Draining).map(|shard| shard.fence);
-        Self { models: Self::collect(drafts, &own), draining: draining.collect(), returning: BTreeMap::new() }
+        Self {
+            models: Self::collect(drafts, &own),
+            draining: draining.collect(),
+            further_power: further_power(state, reports),
+            returning: BTreeMap::new(),
+        }
     }
 
     fn collect(
@@ -123,6 +131,16 @@ impl RoutingTable {
     /// Whether a replica is to end once its streams have, so that they are better continued elsewhere.
     pub fn is_draining(&self, fence: Fence) -> bool {
         self.draining.contains(&fence)
+    }
+
+    /// What the boards of a candidate draw.
+    pub fn power(&self, candidate: &Candidate) -> PowerDraw {
+        let replica = candidate.fence.replica;
+        let further = self.further_power.get(&replica).copied().unwrap_or(0);
+        PowerDraw {
+            milliwatts: shard_power(&candidate.report, replica) + further,
+            others: candidate.estimate.others,
+        }
     }
 
     /// The versions of a model, the newest first.
@@ -156,6 +174,15 @@ impl RoutingTable {
     pub fn ready<'a>(&'a self, model: &ModelId) -> impl Iterator<Item = &'a Candidate> {
         self.versions(model).unwrap_or_default().iter().flat_map(|version| &version.ready)
     }
+}
+
+fn further_power(state: &ClusterState, reports: &BTreeMap<NodeId, TimedReport>) -> BTreeMap<ReplicaId, u64> {
+    let split = state.replicas().iter().filter(|(_, replica)| replica.shards.len() > 1);
+    let power = split.map(|(id, replica)| {
+        let nodes = replica.shards.iter().skip(1).filter_map(|shard| reports.get(&shard.node));
+        (*id, nodes.map(|node| shard_power(&node.report, *id)).sum())
+    });
+    power.collect()
 }
 
 /// A version whose replicas are being collected.

@@ -3,7 +3,7 @@
 //! A member that cannot decode a log entry stops. During a rolling upgrade the leader therefore refuses every command above
 //! the level of the oldest member.
 
-use helixflow_model::{Architecture, CoordinatorId, FeatureLevel};
+use helixflow_model::{Architecture, CoordinatorId, FeatureLevel, ModelSource};
 
 use super::{ClusterState, Command};
 
@@ -15,7 +15,7 @@ const BASE: FeatureLevel = FeatureLevel(1);
 /// The level of the first release.
 const FIRST_RELEASE: FeatureLevel = FeatureLevel(3);
 /// The state records which version of a model is the newest, what operators set, keys for streams, the status of regions, and who may
-/// connect. Models have other architectures than `llama`.
+/// connect. Models have other architectures than `llama`, and object stores as sources.
 const OPERATOR_SETTINGS: FeatureLevel = FeatureLevel(4);
 
 impl Command {
@@ -23,7 +23,8 @@ impl Command {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Self::AddModel { spec } | Self::AddModelRequiring { spec }
-                if spec.architecture != Architecture::Llama =>
+                if spec.architecture != Architecture::Llama
+                    || spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_))) =>
             {
                 OPERATOR_SETTINGS
             }

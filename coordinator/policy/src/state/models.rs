@@ -128,7 +128,7 @@ pub(super) fn is_sha256(text: &str) -> bool {
 fn is_source_valid(source: &ModelSource) -> bool {
     let fits = |text: &String| text.len() <= MAX_SOURCE_BYTES;
     match source {
-        ModelSource::Path(path) => fits(path),
+        ModelSource::Path(place) | ModelSource::Store(place) => fits(place),
         ModelSource::Pypi { package, version, member } => fits(package) && fits(version) && fits(member),
         ModelSource::Hf { repo, revision, file } => fits(repo) && fits(revision) && fits(file),
     }

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use helixflow_model::{
     Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, ClockControl,
-    DeviceKind, LoadReport, MilliCelsius, NodeId, NodeReport, Permille, ReplicaId, SchedulingState,
-    ShardPhase,
+    DeviceKind, LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, ReplicaId,
+    SchedulingState, SensorValue, ShardPhase,
 };
 use helixflow_policy::{
     routing::{InFlight, NoReplica, PickContext, Rank, RoutingTable, TimedReport, pick},
@@ -59,6 +59,27 @@ fn on_boards(state: &ClusterState, assessments: &[BoardAssessment]) -> BTreeMap<
         runs_on(&mut reports, node, &[*assessment]);
     }
     reports
+}
+
+#[test]
+fn a_replica_draws_the_power_of_its_boards_and_shares_one_by_its_requests() {
+    let state = served(&["eu"]);
+    let mut reports = all_ready(&state);
+    runs_on(&mut reports, 1, &[COOL; 3]);
+    let report = report_of(&mut reports, 1);
+    let powers = [
+        SensorValue::Live(MilliWatts(400)),
+        SensorValue::Live(MilliWatts(30)),
+        SensorValue::Frozen(MilliWatts(7)),
+    ];
+    report.boards.iter_mut().zip(powers).for_each(|(board, power)| board.reading.power = power);
+    report.replicas[0].load.active = 1;
+    let mut other = report.replicas[0].clone();
+    (other.fence.replica, other.model, other.load.active) = (ReplicaId(9), model("other"), 3);
+    other.boards.truncate(1);
+    report.replicas.push(other);
+    let table = table(&state, &reports);
+    assert_eq!(table.power(table.ready(&model("m")).next().unwrap()).milliwatts, 100 + 30);
 }
 
 fn with_headroom(millicelsius: i32) -> BoardAssessment {

@@ -125,7 +125,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let context = context(&request)?;
     let request: EmbeddingsRequest = parameters::read_own(api.bodies.read(request).await?)?;
     let (format, dimensions) = (request.encoding_format.unwrap_or_default(), request.dimensions);
-    let response = api.inference.run_embedding(request.into_native(), &context).await?;
+    let response = api.inference.run_embedding(request.into_native(), &context, None).await?;
     let (quota_headers, response, _) = response.into_parts();
     check_dimensions(dimensions, &response)?;
     Ok((quota_headers.into_headers(), Json(EmbeddingList::new(response, format))).into_response())

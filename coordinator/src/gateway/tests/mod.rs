@@ -13,6 +13,7 @@ mod open_inference;
 mod regions;
 mod resume;
 mod slow_clients;
+mod usage;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +36,9 @@ use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServ
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::{GenerateRequest, GenerateResponse};
+use helixflow_records::{Recorder, RecordsConfig};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -70,6 +72,8 @@ struct TestGateway {
     address: String,
     channel: Channel,
     routes: GatewayRoutes,
+    recorder: Recorder,
+    writer: JoinSet<()>,
 }
 
 impl TestGateway {
@@ -110,7 +114,13 @@ impl TestGateway {
         let (sender, state) = watch::channel(Arc::new(state));
         let (telemetry, stop) = (Telemetry::new(), CancellationToken::new());
         tokio::spawn(telemetry.clone().publish());
+        let (folder, mut writer) = (format!("/{region}"), JoinSet::new());
+        let recorder =
+            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), (US, region.clone()))
+                .expect("no database");
+        writer.spawn(recorder.clone().write());
         let gateway = Gateway::new(Inputs {
+            recorder: recorder.clone(),
             env: env.clone(),
             hello: hello(),
             id: US,
@@ -138,6 +148,8 @@ impl TestGateway {
             address,
             channel,
             routes,
+            recorder,
+            writer,
         }
     }
 

@@ -18,7 +18,7 @@ use super::{TestGateway, code_and_reason, collect, prompt, region, state};
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
 /// Reads a start and this many tokens, and returns what is needed to go on.
-async fn begin(gateway: &TestGateway, tokens: usize) -> ResumeRequest {
+pub(super) async fn begin(gateway: &TestGateway, tokens: usize) -> ResumeRequest {
     let mut stream = gateway.client().generate(prompt("x")).await.expect("a stream").into_inner();
     let (mut start, mut choice) = (None, ReceivedChoice::default());
     for _ in 0..=tokens {

@@ -49,9 +49,14 @@ fn trusted_roots(authorities: Option<&str>) -> Result<RootCertStore, TlsError> {
 
 /// Returns how to connect to a public server, which is known by its name.
 pub fn public_tls() -> Result<ClientConfig, TlsError> {
+    tls_with_authorities(None)
+}
+
+/// The same for a server whose certificate is from an authority in this PEM text, by default a public one.
+pub fn tls_with_authorities(authorities: Option<&str>) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions()?;
-    Ok(config.with_root_certificates(public_roots()).with_no_client_auth())
+    Ok(config.with_root_certificates(trusted_roots(authorities)?).with_no_client_auth())
 }
 
 /// How a client without a certificate knows that it has reached the right cluster.

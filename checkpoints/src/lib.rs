@@ -1,0 +1,23 @@
+//! Checkpoints: versions of models, and backups, in an object store.
+//!
+//! Both are cut into *blocks*, which are compressed and named by the SHA-256 of their content. So a new version adds only the blocks that
+//! differ. What names others is written after them: an upload that breaks off leaves nothing incomplete, and the next one continues it.
+//!
+//! | object | content |
+//! |---|---|
+//! | `models/<id>/<version>` | the description of a version |
+//! | `files/<sha256>` | the chunks of a model's file |
+//! | `chunks/<sha256>` | the blocks of a chunk |
+//! | `blocks/<sha256>` | a tensor, or a part of a large one |
+//! | `backups/<cluster>/times/<milliseconds>` | the blocks of a backup |
+//! | `backups/<cluster>/blocks/<sha256>` | a part of one or more backups |
+//!
+//! Each object is one frame of Zstandard; all but the blocks contain JSON.
+
+mod backups;
+mod models;
+mod store;
+
+pub use backups::Backups;
+pub use models::{PushedModel, StoredModel};
+pub use store::{Block, Store, StoreError, TRANSFERS, Uploaded, is_store_address};

@@ -1,0 +1,101 @@
+//! The table `records` of a coordinator's configuration.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use helixflow_env::config::{self, ConfigError};
+use helixflow_model::Region;
+use serde::Deserialize;
+
+use crate::postgres::parse_url;
+
+/// A hundred years, which every calendar can still compute with.
+const MAX_RETENTION_DAYS: u32 = 36_500;
+
+/// What is recorded, where, and for how long.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RecordsConfig {
+    /// Whether requests are recorded. Operators' actions always are.
+    pub usage: bool,
+    /// Older records are removed. The default covers the yearly audit.
+    pub retention_days: u32,
+    /// The most that the files of requests take on this coordinator, and those of actions again.
+    pub max_mib: u32,
+    /// The databases that records are moved to; without them they stay in the files.
+    pub postgres: Option<PostgresConfig>,
+}
+
+impl Default for RecordsConfig {
+    fn default() -> Self {
+        Self { usage: true, retention_days: 400, max_mib: 1024, postgres: None }
+    }
+}
+
+/// PostgreSQL.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PostgresConfig {
+    /// At most one in each region. A coordinator writes to that of its region, and while that is lost to the next one in this list.
+    pub databases: Vec<DatabaseConfig>,
+    /// A file with the password, for addresses that contain none.
+    #[serde(default, deserialize_with = "config::path")]
+    pub password_file: Option<PathBuf>,
+    /// The certificates of the authorities by which the servers are known; those that browsers trust by default.
+    #[serde(default, deserialize_with = "config::path")]
+    pub authorities: Option<PathBuf>,
+    /// A file with the encryption keys, one in each line and the current one first; `HELIXFLOW_RECORD_KEYS` has them otherwise.
+    #[serde(default, deserialize_with = "config::path")]
+    pub keys_file: Option<PathBuf>,
+}
+
+/// One database.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DatabaseConfig {
+    /// Where it is.
+    pub region: Region,
+    /// `postgres://USER@HOST:PORT/DATABASE`.
+    pub url: String,
+}
+
+impl fmt::Debug for DatabaseConfig {
+    /// The address may contain a password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DatabaseConfig").field("region", &self.region).finish_non_exhaustive()
+    }
+}
+
+impl RecordsConfig {
+    /// Checks what can be checked without files and connections.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let value = |key, problem: String| Err(ConfigError::Value { key, problem });
+        if !(1..=MAX_RETENTION_DAYS).contains(&self.retention_days) {
+            return value("records.retention_days", format!("give 1 to {MAX_RETENTION_DAYS}"));
+        }
+        if self.max_mib == 0 {
+            return value(
+                "records.max_mib",
+                "give at least 1; `usage = false` records no requests".to_owned(),
+            );
+        }
+        let Some(PostgresConfig { databases, .. }) = &self.postgres else { return Ok(()) };
+        let key = "records.postgres.databases";
+        let regions: BTreeSet<_> = databases.iter().map(|database| &database.region).collect();
+        if databases.is_empty() || regions.len() < databases.len() {
+            return value(key, "give at least one database, and at most one in each region".to_owned());
+        }
+        match databases.iter().find(|database| parse_url(&database.url).is_none()) {
+            Some(DatabaseConfig { region, .. }) => {
+                value(key, format!("write the url of {region} as postgres://USER@HOST:PORT/DATABASE"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn retention(&self) -> Duration {
+        Duration::from_hours(24) * self.retention_days
+    }
+}

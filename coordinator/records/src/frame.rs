@@ -1,0 +1,112 @@
+//! An entry in a file: a CRC-32C of what follows, the length, and the entry as protobuf. Both numbers have four bytes, little-endian.
+
+use helixflow_proto::v1::RecordEntry;
+use prost::Message;
+
+const HEADER_BYTES: usize = 8;
+/// Far more than any entry has. The search for the next frame after damage checks no longer ones.
+pub(crate) const MAX_ENTRY_BYTES: usize = 64 << 10;
+
+/// Appends the frame of an entry.
+pub(crate) fn encode(entry: &RecordEntry, to: &mut Vec<u8>) {
+    let start = to.len();
+    to.extend([0; 4]);
+    to.extend((entry.encoded_len() as u32).to_le_bytes());
+    // A vector has room for everything.
+    let _ = entry.encode(to);
+    let checksum = crc32c::crc32c(&to[start + 4..]);
+    to[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
+}
+
+/// What a file holds.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Decoded {
+    pub(crate) entries: Vec<RecordEntry>,
+    /// The length without a last frame that is incomplete: it is being written, or its process has died.
+    pub(crate) length: usize,
+    /// The bytes within that length that are no frame.
+    pub(crate) damaged: usize,
+}
+
+/// Reads every sound frame, also those after damage.
+pub(crate) fn decode(bytes: &[u8]) -> Decoded {
+    let mut decoded = Decoded::default();
+    let mut at = 0;
+    while at < bytes.len() {
+        let Some((entry, length)) = first_frame(&bytes[at..]) else {
+            at += 1;
+            continue;
+        };
+        decoded.entries.push(entry);
+        decoded.damaged += at - decoded.length;
+        at += length;
+        decoded.length = at;
+    }
+    let rest = &bytes[decoded.length..];
+    let is_incomplete =
+        rest.len() < HEADER_BYTES || frame_length(rest).is_some_and(|length| length > rest.len());
+    if !is_incomplete {
+        decoded.damaged += rest.len();
+        decoded.length = bytes.len();
+    }
+    decoded
+}
+
+fn frame_length(bytes: &[u8]) -> Option<usize> {
+    let length = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?) as usize;
+    (length <= MAX_ENTRY_BYTES).then_some(HEADER_BYTES + length)
+}
+
+fn first_frame(bytes: &[u8]) -> Option<(RecordEntry, usize)> {
+    let frame = bytes.get(..frame_length(bytes)?)?;
+    let (checksum, rest) = frame.split_first_chunk()?;
+    (u32::from_le_bytes(*checksum) == crc32c::crc32c(rest)).then_some(())?;
+    Some((RecordEntry::decode(&frame[HEADER_BYTES..]).ok()?, frame.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns entries, their file, and where each of them ends.
+    fn file(tenants: Vec<String>) -> (Vec<RecordEntry>, Vec<u8>, Vec<usize>) {
+        let entries: Vec<_> =
+            tenants.into_iter().map(|tenant| RecordEntry { tenant, ..Default::default() }).collect();
+        let mut bytes = Vec::new();
+        let end = |entry| {
+            encode(entry, &mut bytes);
+            bytes.len()
+        };
+        let ends = entries.iter().map(end).collect();
+        (entries, bytes, ends)
+    }
+
+    proptest! {
+        #[test]
+        fn a_file_that_ends_anywhere_has_its_complete_entries(
+            tenants in prop::collection::vec("\\PC{0,20}", 1..8), cut in any::<prop::sample::Index>(),
+        ) {
+            let (entries, bytes, ends) = file(tenants);
+            let cut = cut.index(bytes.len() + 1);
+            let complete = ends.partition_point(|end| *end <= cut);
+            let length = ends[..complete].last().copied().unwrap_or(0);
+            prop_assert_eq!(decode(&bytes[..cut]), Decoded { entries: entries[..complete].to_vec(), length, damaged: 0 });
+        }
+
+        #[test]
+        fn a_changed_bit_costs_one_entry_and_is_told(
+            tenants in prop::collection::vec("\\PC{0,20}", 2..8), at in any::<prop::sample::Index>(), bit in 0..8_u8,
+        ) {
+            let (mut entries, mut bytes, ends) = file(tenants);
+            // A longer length in the last frame looks like a write that was cut off.
+            let at = at.index(ends[ends.len() - 2]);
+            bytes[at] ^= 1 << bit;
+            entries.remove(ends.partition_point(|end| *end <= at));
+            let decoded = decode(&bytes);
+            prop_assert!(decoded.damaged > 0);
+            prop_assert_eq!(decoded.entries, entries);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Usage and audit records: who has used what, and who has changed what.
+//!
+//! A coordinator appends an *entry* to its own files when a request or an action begins, and another one before its caller learns the
+//! end. So a process that dies leaves an unfinished entry, and a request that goes on elsewhere leaves several. Of the entries with one
+//! id, the one that got furthest is the *record*. No write waits for another coordinator or for a database.
+//!
+//! ```text
+//! entry      ids, outcomes, and which entry wins
+//! log        the queue of one folder, and its writer
+//! segments   the files of that folder: read and expired
+//! frame      an entry in a file
+//! merge      entries from many places as records
+//! postgres   moves entries to the region's database, which encrypts and replicates them
+//! ```
+
+mod config;
+pub mod entry;
+mod frame;
+mod log;
+mod merge;
+pub mod postgres;
+mod segments;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use futures::stream::BoxStream;
+use futures::{StreamExt, future};
+use helixflow_env::Env;
+use helixflow_model::{CoordinatorId, Region};
+use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
+
+pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig};
+pub use log::Receipt;
+use log::RecordLog;
+pub use merge::{interleave, to_records, widen};
+use postgres::{DatabaseError, Shipper};
+
+/// Refusals get this part of the space that the other records have.
+const REFUSALS_DIVISOR: u64 = 8;
+
+/// Entries in the order in which they were written. An error says why some may be missing, and does not end the stream.
+pub type Entries = BoxStream<'static, Result<RecordEntry, String>>;
+
+/// The records of one coordinator. Clones share them.
+#[derive(Clone)]
+pub struct Recorder(Arc<Logs>);
+
+struct Logs {
+    config: RecordsConfig,
+    env: Env,
+    coordinator: CoordinatorId,
+    region: Region,
+    usage: LogPair,
+    audit: LogPair,
+}
+
+/// The logs of one kind.
+struct LogPair {
+    accepted: RecordLog,
+    /// Refusals cost their caller nothing. In files of their own, a flood of them displaces no other record.
+    refused: RecordLog,
+}
+
+impl Recorder {
+    /// Keeps the records in a coordinator's data directory. Nothing is written unless [`Self::write`] runs.
+    pub fn new(
+        config: RecordsConfig,
+        env: Env,
+        data_dir: &Path,
+        (coordinator, region): (CoordinatorId, Region),
+    ) -> Result<Self, DatabaseError> {
+        config.postgres.iter().try_for_each(|postgres| postgres::check_files(postgres, env.disk.as_ref()))?;
+        let (folder, max_bytes) = (data_dir.join("records"), u64::from(config.max_mib) << 20);
+        let [usage, audit] = ["usage", "audit"].map(|name| LogPair {
+            accepted: RecordLog::new(env.clone(), folder.join(name), max_bytes),
+            refused: RecordLog::new(
+                env.clone(),
+                folder.join(format!("{name}-refused")),
+                max_bytes / REFUSALS_DIVISOR,
+            ),
+        });
+        Ok(Self(Arc::new(Logs { config, env, coordinator, region, usage, audit })))
+    }
+
+    /// Whether requests are recorded. Actions always are.
+    pub fn records_usage(&self) -> bool {
+        self.0.config.usage
+    }
+
+    /// Returns the entry of something that begins now.
+    pub fn begin(&self, kind: RecordKind, id: String) -> RecordEntry {
+        RecordEntry {
+            id,
+            kind: kind.into(),
+            began_unix_ms: self.0.env.wall_clock.now_unix_ms(),
+            coordinator: self.0.coordinator.0,
+            region: self.0.region.to_string(),
+            outcome: entry::UNFINISHED.to_owned(),
+            ..Default::default()
+        }
+    }
+
+    /// Dates an entry and queues it for its file.
+    pub fn append(&self, entry: &mut RecordEntry) -> Receipt {
+        self.0.of(entry.kind()).accepted.append(entry)
+    }
+
+    /// The same for a request that no replica has accepted, or an action of somebody without the right to it.
+    pub fn append_refusal(&self, entry: &mut RecordEntry) -> Receipt {
+        self.0.of(entry.kind()).refused.append(entry)
+    }
+
+    /// Writes the queued entries for as long as it is polled. It blocks its thread.
+    pub async fn write(self) {
+        join_all(self.0.all().map(RecordLog::write)).await;
+    }
+
+    /// Syncs and expires the files, and moves their entries to the database, for as long as it is polled. It blocks its thread, which must
+    /// not be that of [`Self::write`].
+    pub async fn maintain(self) {
+        let Logs { config, env, region, .. } = &*self.0;
+        // A rate needs the value before the first.
+        for counter in ["helixflow_records_write_errors_total", "helixflow_records_dropped_bytes_total"] {
+            metrics::counter!(counter).increment(0);
+        }
+        let files = self.0.all().map(|log| log.maintain(config.retention()));
+        let shipper = config.postgres.clone().map(|postgres| {
+            Shipper::new(postgres, env.clone(), region, config.retention()).run(self.0.all())
+        });
+        tokio::join!(join_all(files), future::OptionFuture::from(shipper));
+    }
+
+    /// Waits until what is queued is on the disk, for a second at most.
+    pub async fn flush(&self) {
+        join_all(self.0.all().map(RecordLog::flush)).await;
+    }
+
+    /// Reads entries from this coordinator's files. The stream blocks its thread.
+    pub fn read_files(&self, request: &ReadRecordsRequest) -> Entries {
+        let LogPair { accepted, refused } = self.0.of(request.kind());
+        let sources = [accepted, refused].map(|log| log.segments().read(request.since_unix_ms));
+        let (request, coordinator) = (request.clone(), self.0.coordinator);
+        let entries = interleave(sources.into()).filter_map(move |entry| {
+            future::ready(match entry {
+                Ok(entry) => entry::matches(&entry, &request).then_some(Ok(entry)),
+                Err(problem) => Some(Err(format!("{coordinator}: {problem}"))),
+            })
+        });
+        entries.boxed()
+    }
+
+    /// Reads entries from each database. All are needed, since that of a restricted tenant is not in every region.
+    pub fn read_databases(&self, request: &ReadRecordsRequest) -> Vec<Entries> {
+        let Some(postgres) = &self.0.config.postgres else { return Vec::new() };
+        let read = |database| postgres::read(postgres, database, &self.0.env, request);
+        postgres.databases.iter().map(read).collect()
+    }
+}
+
+impl Logs {
+    const fn all(&self) -> [&RecordLog; 4] {
+        [&self.audit.accepted, &self.usage.accepted, &self.audit.refused, &self.usage.refused]
+    }
+
+    const fn of(&self, kind: RecordKind) -> &LogPair {
+        match kind {
+            RecordKind::Usage => &self.usage,
+            RecordKind::Audit => &self.audit,
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! The statements on the two tables. Entries cross the connection as JSON, with the names of their columns.
+
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use helixflow_env::Env;
+use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
+use serde::Serialize;
+use tokio::time::timeout;
+use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
+
+use super::keys::EncryptionKeys;
+use super::{Database, DatabaseError, in_time, name_errors};
+use crate::entry::{matches, progress};
+use crate::{DatabaseConfig, Entries, PostgresConfig};
+
+/// The most rows that one statement writes or removes, so that it holds its locks for a moment only.
+pub(super) const BATCH_ROWS: usize = 1000;
+/// How long a reader waits for the next row. The first one comes after the server has sorted all.
+const READ_TIMEOUT: Duration = Duration::from_mins(10);
+/// The columns of both tables that an entry has under the same name.
+const COMMON: &str = "id, progress, coordinator, region, request_id, operation, outcome, duration_us";
+
+pub(super) struct Table {
+    pub(super) name: &'static str,
+    kind: RecordKind,
+    /// Its other columns that an entry has under the same name.
+    plain: &'static str,
+    /// Those that identify somebody.
+    encrypted: &'static [&'static str],
+}
+
+pub(super) const TABLES: [Table; 2] = [
+    Table {
+        name: "usage",
+        kind: RecordKind::Usage,
+        plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules",
+        encrypted: &["tenant", "user", "api_key"],
+    },
+    Table {
+        name: "audit",
+        kind: RecordKind::Audit,
+        plain: "",
+        encrypted: &["tenant", "operator", "address", "details"],
+    },
+];
+
+/// An entry as a statement takes it.
+#[derive(Serialize)]
+struct NewRow<'a> {
+    #[serde(flatten)]
+    entry: &'a RecordEntry,
+    progress: i64,
+}
+
+impl Table {
+    /// Joins a piece of SQL for each encrypted column.
+    fn each_encrypted(&self, piece: impl Fn(&str) -> String) -> String {
+        self.encrypted.iter().map(|column| piece(column)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Takes the entries, the keys and the id of the current one.
+    fn insert(&self) -> String {
+        let Self { name, plain, .. } = self;
+        let columns = self.each_encrypted(|column| format!("\"{column}\""));
+        let values = self.each_encrypted(|column| {
+            format!("helixflow.encrypt(entry ->> '{column}', $2::text::jsonb ->> $3::text)")
+        });
+        let without = self.encrypted.join(",");
+        format!(
+            "INSERT INTO helixflow.{name} ({COMMON}{plain}, began, written, permitted_regions, encryption_key, {columns})
+             SELECT {COMMON}{plain}, {began}, {written}, nullif(permitted_regions, '{{}}'), $3::text, {values}
+             FROM jsonb_array_elements($1::text::jsonb) AS entry,
+                  jsonb_populate_record(NULL::helixflow.{name}, entry - '{{{without}}}'::text[])",
+            began = timestamp("(entry ->> 'began_unix_ms')"),
+            written = timestamp("(entry ->> 'written_unix_ms')"),
+        )
+    }
+
+    /// Takes the keys and two times. Returns each row as JSON, and its key if that is unknown.
+    fn select(&self) -> String {
+        let Self { name, plain, kind, .. } = self;
+        let secret = "$1::text::jsonb ->> encryption_key";
+        let values = self
+            .each_encrypted(|column| format!("helixflow.decrypt(\"{column}\", {secret}) AS \"{column}\""));
+        // The sort may write to the disk, so it comes before the decryption.
+        format!(
+            "SELECT json_strip_nulls(to_json(entry))::text, unknown_key FROM (
+                 SELECT {COMMON}{plain}, permitted_regions, {kind} AS kind, {values},
+                        (extract(epoch FROM began) * 1000)::bigint AS began_unix_ms,
+                        (extract(epoch FROM written) * 1000)::bigint AS written_unix_ms,
+                        CASE WHEN {secret} IS NULL THEN encryption_key END AS unknown_key
+                 FROM (SELECT * FROM helixflow.{name} WHERE began >= {since} AND began < {until} ORDER BY written OFFSET 0) AS sorted
+             ) AS entry",
+            kind = *kind as i32,
+            since = timestamp("$2"),
+            until = timestamp("$3"),
+        )
+    }
+
+    /// Takes the keys, the id of the current one, and those of the others.
+    fn encrypt_anew(&self) -> String {
+        let values = self.each_encrypted(|column| {
+            let plain = format!("helixflow.decrypt(\"{column}\", $1::text::jsonb ->> encryption_key)");
+            format!("\"{column}\" = helixflow.encrypt({plain}, $1::text::jsonb ->> $2::text)")
+        });
+        let rows = self.some_rows("encryption_key = ANY ($3::text[])");
+        format!("UPDATE helixflow.{} SET encryption_key = $2::text, {values} WHERE {rows}", self.name)
+    }
+
+    /// Returns the condition for a batch of the rows that meet one, without those that another coordinator works on.
+    fn some_rows(&self, condition: &str) -> String {
+        let name = self.name;
+        format!(
+            "(id, began) IN (SELECT id, began FROM helixflow.{name} WHERE {condition} LIMIT {BATCH_ROWS} FOR UPDATE SKIP LOCKED)"
+        )
+    }
+}
+
+/// Converts milliseconds since 1970. Times outside the years 1970 to 9999 become the nearest one within them.
+fn timestamp(unix_ms: &str) -> String {
+    format!("to_timestamp(least(greatest({unix_ms}::bigint, 0), 253402300799000) / 1000.0)")
+}
+
+impl Database {
+    /// Writes entries, which may be there already.
+    pub(super) async fn insert(
+        &self,
+        entries: &[&RecordEntry],
+        keys: &EncryptionKeys,
+    ) -> Result<(), DatabaseError> {
+        for table in &TABLES {
+            let own = entries.iter().filter(|entry| entry.kind() == table.kind);
+            let rows: Vec<_> = own.map(|entry| NewRow { entry, progress: progress(entry) }).collect();
+            for batch in rows.chunks(BATCH_ROWS) {
+                let json = without_nul(&serde_json::json!(batch).to_string());
+                in_time(self.client.execute(&table.insert(), &[&json, &keys.to_json(), &keys.current]))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the partitions, removes some rows that have expired, and encrypts some with the current key. Returns whether more are left.
+    pub(super) async fn maintain(
+        &self,
+        retention: Duration,
+        keys: &EncryptionKeys,
+    ) -> Result<bool, DatabaseError> {
+        let expired = format!("now() - interval '{} seconds'", retention.as_secs());
+        let earlier = self.earlier_keys(keys).await?;
+        let mut most = 0;
+        for table @ Table { name, .. } in &TABLES {
+            let partitions = format!("SELECT helixflow.keep_partitions('{name}', {expired})");
+            in_time(self.client.batch_execute(&partitions)).await?;
+            let remove = format!(
+                "DELETE FROM helixflow.{name} WHERE {}",
+                table.some_rows(&format!("began < {expired}"))
+            );
+            most = most.max(in_time(self.client.execute(&remove, &[])).await?);
+            if !earlier.is_empty() {
+                let (statement, secrets) = (table.encrypt_anew(), keys.to_json());
+                most = most.max(
+                    in_time(self.client.execute(&statement, &[&secrets, &keys.current, &earlier])).await?,
+                );
+            }
+        }
+        Ok(most >= BATCH_ROWS as u64)
+    }
+
+    /// Notes the current key, and returns the ids of those that did not come after it.
+    async fn earlier_keys(&self, keys: &EncryptionKeys) -> Result<Vec<String>, DatabaseError> {
+        let note = "INSERT INTO helixflow.encryption_keys VALUES ($1) ON CONFLICT DO NOTHING";
+        in_time(self.client.execute(note, &[&keys.current])).await?;
+        let earlier = "SELECT array(SELECT unnest($2::text[]) EXCEPT SELECT id FROM helixflow.encryption_keys
+                       WHERE first_used >= (SELECT first_used FROM helixflow.encryption_keys WHERE id = $1))";
+        Ok(in_time(self.client.query_one(earlier, &[&keys.current, &keys.ids()])).await?.try_get(0)?)
+    }
+}
+
+/// Replaces the character 0 in JSON, which PostgreSQL refuses with the whole batch.
+fn without_nul(json: &str) -> String {
+    json.split("\\\\").map(|part| part.replace("\\u0000", "\\ufffd")).collect::<Vec<_>>().join("\\\\")
+}
+
+/// Reads the entries that a reader asks for.
+pub(crate) fn read(
+    config: &PostgresConfig,
+    database: &DatabaseConfig,
+    env: &Env,
+    request: &ReadRecordsRequest,
+) -> Entries {
+    let name = name_errors(database);
+    let (config, database, env, request) = (config.clone(), database.clone(), env.clone(), request.clone());
+    let entries = async move {
+        let keys = EncryptionKeys::read(&config, env.disk.as_ref())?;
+        let connection = Database::open(&config, &database, env.disk.as_ref()).await?;
+        let statement = TABLES[usize::from(request.kind() == RecordKind::Audit)].select();
+        let (secrets, until) = (keys.to_json(), request.until_unix_ms.unwrap_or(i64::MAX));
+        let parameters: [&(dyn ToSql + Sync); 3] = [&secrets, &request.since_unix_ms, &until];
+        let rows = timeout(READ_TIMEOUT, connection.client.query_raw(&statement, parameters)).await;
+        let rows = Box::pin(rows.map_err(|_| DatabaseError::Timeout)??);
+        let rows = stream::try_unfold((rows, connection), |(mut rows, connection)| async {
+            let row =
+                timeout(READ_TIMEOUT, rows.next()).await.map_err(|_| DatabaseError::Timeout)?.transpose()?;
+            Ok::<_, DatabaseError>(row.map(|row| (row, (rows, connection))))
+        });
+        Ok::<_, DatabaseError>(futures::TryStreamExt::map_ok(rows, move |row| to_entries(&row, &request)))
+    };
+    let entries = futures::TryStreamExt::try_flatten(stream::once(entries));
+    entries
+        .flat_map(move |row| stream::iter(row.unwrap_or_else(|error| vec![Err(name(error).to_string())])))
+        .boxed()
+}
+
+/// Returns the entry of a row if the reader asks for it, and what is wrong with the row.
+fn to_entries(row: &Row, request: &ReadRecordsRequest) -> Vec<Result<RecordEntry, String>> {
+    let Some(mut entry) = row.try_get(0).ok().and_then(|json| serde_json::from_str::<RecordEntry>(json).ok())
+    else {
+        return vec![Err("a row in the database is not as HelixFlow wrote it".to_owned())];
+    };
+    entry.id.retain(|digit| digit != '-');
+    let unknown_key = row.try_get::<_, Option<&str>>(1).ok().flatten();
+    let warning = unknown_key
+        .map(|id| format!("some names are encrypted with the key {id}: add it to the coordinators' keys"));
+    warning.map(Err).into_iter().chain(matches(&entry, request).then_some(Ok(entry))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_character_0_is_replaced() {
+        let json = without_nul(&serde_json::json!("\0 \\u0000 \\\0").to_string());
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), "\u{fffd} \\u0000 \\\u{fffd}");
+    }
+}

@@ -1,0 +1,153 @@
+//! Which calls are actions of operators, and what is recorded of their arguments. Each argument is named here, so no secret gets in.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use helixflow_proto::v1::{self, WriteId};
+use prost::Message;
+use serde_json::{Value, json};
+
+/// What a call does.
+#[derive(Debug, Default)]
+pub(super) struct Action {
+    /// The tenant that it concerns.
+    pub(super) tenant: String,
+    pub(super) details: Value,
+    /// Whether it takes effect once, however often it is sent.
+    pub(super) is_numbered: bool,
+}
+
+impl Action {
+    fn new(details: Value) -> Self {
+        Self { details, ..Self::default() }
+    }
+
+    fn of(self, tenant: String) -> Self {
+        Self { tenant, ..self }
+    }
+
+    fn numbered(self, write: Option<WriteId>) -> Self {
+        Self { is_numbered: write.is_some(), ..self }
+    }
+}
+
+/// Reads the action from the message of a call; `None` if that is malformed.
+pub(super) type Describe = fn(&[u8]) -> Option<Action>;
+
+macro_rules! actions {
+    ($($method:literal, $request:ident: $message:ident => $action:expr;)*) => {
+        &[$(($method, |bytes| v1::$message::decode(bytes).ok().map(|$request| $action))),*]
+    };
+}
+
+#[rustfmt::skip]
+const ACTIONS: &[(&str, Describe)] = actions! {
+    "Bootstrap", r: BootstrapRequest => Action::new(json!({ "raft": r.raft }));
+    "AddModel", r: AddModelRequest => add_model(r);
+    "ScaleModel", r: ScaleModelRequest => Action::new(json!({ "model": r.model, "version": r.version, "replicas": r.replicas })).numbered(r.write);
+    "RemoveModel", r: RemoveModelRequest => Action::new(json!({ "model": r.model, "version": r.version })).numbered(r.write);
+    "SetTraffic", r: SetTrafficRequest => Action::new(json!({ "model": r.model, "version": r.version, "percent": r.percent })).numbered(r.write);
+    "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_") })).numbered(r.write);
+    "SetRegionStatus", r: SetRegionStatusRequest => Action::new(json!({ "region": r.region, "status": short(r.status().as_str_name(), "REGION_STATUS_") })).numbered(r.write);
+    "PutTenant", r: PutTenantRequest => Action::new(json!({ "display_name": r.display_name })).of(r.tenant).numbered(r.write);
+    "RemoveTenant", r: RemoveTenantRequest => Action::default().of(r.tenant).numbered(r.write);
+    "PutKey", r: PutKeyRequest => Action::new(json!({ "key": r.id, "expires_unix_ms": r.expires_unix_ms })).of(r.tenant).numbered(r.write);
+    "RemoveKey", r: RemoveKeyRequest => Action::new(json!({ "key": r.id })).numbered(r.write);
+    "RestrictTenant", r: RestrictTenantRequest => Action::new(json!({ "regions": r.regions, "max_staleness_s": r.max_staleness_s })).of(r.tenant);
+    "SetQuotas", r: SetQuotasRequest => Action::new(json!({ "quotas": r.quotas })).of(r.tenant);
+    "AddCoordinator", r: AddCoordinatorRequest => Action::new(json!({ "raft": r.raft, "observer": r.observer }));
+    "RemoveCoordinator", r: RemoveCoordinatorRequest => Action::new(json!({ "coordinator": r.id }));
+    "TransferLeader", r: TransferLeaderRequest => Action::new(json!({ "to": r.to }));
+    "SetLeaderRegions", r: SetLeaderRegionsRequest => Action::new(json!({ "regions": r.regions }));
+    "Backup", _r: BackupRequest => Action::default();
+    "Join", r: JoinRequest => Action::new(json!({ "name": r.name, "region": r.region }));
+    "CreateJoinToken", r: CreateJoinTokenRequest => Action::new(json!({ "role": r.role, "region": r.region, "uses": r.uses, "life_s": r.life_s }));
+    "RevokeJoinToken", r: RevokeJoinTokenRequest => Action::new(json!({ "token": super::shorten(&r.id, TOKEN_ID_BYTES) }));
+    "IssueAccessToken", r: IssueAccessTokenRequest => Action::new(json!({ "user": r.user, "life_s": r.life_s })).of(r.tenant);
+    "RevokeAccessToken", r: RevokeAccessTokenRequest => Action::new(json!({ "token": access_token_id(&r.token) }));
+    "RevokeCertificates", r: RevokeCertificatesRequest => Action::new(json!({ "role": r.role, "name": r.name }));
+    "CloseCluster", _r: CloseClusterRequest => Action::default();
+    "AddAuthority", r: AddAuthorityRequest => Action::new(json!({ "own": !r.certificate.is_empty(), "certificate_life_s": r.certificate_life_s }));
+    "ReadRecords", r: ReadRecordsRequest => read_records(r);
+};
+
+/// The length of a join token's id. A whole token that is given by mistake must not be recorded.
+const TOKEN_ID_BYTES: usize = 8;
+
+/// Returns the method of a path and how to describe its calls, if those are actions.
+pub(super) fn find(path: &str) -> Option<(&'static str, Describe)> {
+    let (_, method) = path.strip_prefix("/helixflow.v1.")?.split_once('/')?;
+    ACTIONS.iter().find(|(name, _)| *name == method).copied()
+}
+
+fn add_model(request: v1::AddModelRequest) -> Action {
+    let model = request.model.unwrap_or_default();
+    let details = json!({
+        "model": model.id, "version": model.version, "sha256": model.sha256, "replicas": model.replicas,
+        "regions": request.regions, "traffic_percent": request.traffic_percent,
+    });
+    Action::new(details).numbered(request.write)
+}
+
+/// Returns the id of an access token that is given whole, or by that id.
+fn access_token_id(token: &str) -> Option<String> {
+    let Some(claims) = token.split('.').nth(1) else {
+        return token.bytes().all(|digit| digit.is_ascii_hexdigit()).then(|| token.to_owned());
+    };
+    let claims: Value = serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
+    claims["jti"].as_str().map(str::to_owned)
+}
+
+fn read_records(request: v1::ReadRecordsRequest) -> Action {
+    let details = json!({
+        "kind": short(request.kind().as_str_name(), "RECORD_KIND_"), "since_unix_ms": request.since_unix_ms, "until_unix_ms": request.until_unix_ms,
+    });
+    Action::new(details).of(request.tenant)
+}
+
+/// Returns a value's name in protobuf without that of its enum.
+fn short(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    /// What changes nothing, and what nodes and coordinators call by themselves.
+    const NO_ACTIONS: [&str; 13] = [
+        "Status",
+        "JoinNode",
+        "WatchNode",
+        "Plan",
+        "OpenSession",
+        "GetTenant",
+        "ListKeys",
+        "ListTenants",
+        "ListCoordinators",
+        "Renew",
+        "WatchTrust",
+        "ListJoinTokens",
+        "ReadEntries",
+    ];
+
+    #[test]
+    fn every_call_that_changes_something_is_an_action() {
+        let files = FileDescriptorSet::decode(helixflow_proto::DESCRIPTORS).expect("descriptors").file;
+        let services = files.iter().flat_map(|file| &file.service);
+        let audited = services.filter(|service| {
+            ["ClusterService", "IdentityService", "RecordService"].contains(&service.name())
+        });
+        let methods: Vec<_> =
+            audited.flat_map(|service| &service.method).map(|method| method.name()).collect();
+        for method in &methods {
+            let is_action = find(&format!("/helixflow.v1.ClusterService/{method}")).is_some();
+            assert_ne!(
+                is_action,
+                NO_ACTIONS.contains(method),
+                "{method}: describe it, or list it as no action"
+            );
+        }
+        assert_eq!(methods.len(), ACTIONS.len() + NO_ACTIONS.len());
+    }
+}

@@ -1,0 +1,254 @@
+//! Records the actions of operators: before a call runs, and again before its caller learns the result.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+use helixflow_env::Randomness;
+use helixflow_model::{Peer, TenantId};
+use helixflow_policy::state::ClusterState;
+use helixflow_proto::context::{CallContext, OnRefusal};
+use helixflow_proto::error::{Reason, status};
+use helixflow_proto::v1::{RecordEntry, RecordKind};
+use helixflow_records::Recorder;
+use helixflow_records::entry::{OK, UNFINISHED, record_id};
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt, BodyStream, Full, Limited, StreamBody};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+use tonic::server::NamedService;
+use tonic::{Code, Status};
+use tower::{Service, ServiceExt};
+
+use super::actions::{self, Action, Describe};
+use super::{permitted_regions, shorten};
+
+/// What precedes a message of gRPC.
+const FRAME_HEADER: usize = 5;
+/// The largest request that the services accept.
+const MAX_REQUEST_BYTES: usize = FRAME_HEADER + (4 << 20);
+/// How long its arrival may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// No valid request has longer details, or a longer tenant.
+const MAX_DETAILS_BYTES: usize = 8 << 10;
+const MAX_TENANT_BYTES: usize = 128;
+/// So many refusals of callers without a certificate are recorded in a second. Anybody can cause them, and could fill a database.
+const MAX_REFUSALS: u32 = 10;
+
+/// Makes the entries of actions.
+pub(crate) struct Auditor {
+    recorder: Recorder,
+    state: watch::Receiver<Arc<ClusterState>>,
+    random: Arc<dyn Randomness>,
+    /// When this second began, and its refusals.
+    refusals: Mutex<(Instant, u32)>,
+}
+
+impl Auditor {
+    pub(crate) fn new(
+        recorder: Recorder,
+        state: watch::Receiver<Arc<ClusterState>>,
+        random: Arc<dyn Randomness>,
+    ) -> Arc<Self> {
+        Arc::new(Self { recorder, state, random, refusals: Mutex::new((Instant::now(), 0)) })
+    }
+
+    /// Returns what records the actions that their callers have no right to.
+    pub(crate) fn on_refusal(self: Arc<Self>) -> OnRefusal {
+        Arc::new(move |path, context, refusal| {
+            if let Some((method, _)) = actions::find(path) {
+                let entry = self.begin(method, context, &Action::default(), &[]);
+                self.refuse(RecordEntry { outcome: outcome(refusal), ..entry }, context);
+            }
+        })
+    }
+
+    fn begin(&self, method: &str, context: &CallContext, action: &Action, message: &[u8]) -> RecordEntry {
+        let operator = caller(context);
+        let attempt = if action.is_numbered { 0 } else { self.random.next_u64() };
+        let request_id = context.request_id.to_string();
+        let id = record_id(&[
+            operator.as_bytes(),
+            request_id.as_bytes(),
+            method.as_bytes(),
+            message,
+            &attempt.to_le_bytes(),
+        ]);
+        let tenant = TenantId::new(action.tenant.as_str()).ok();
+        let details = if action.details.is_null() { String::new() } else { action.details.to_string() };
+        RecordEntry {
+            request_id,
+            operation: method.to_owned(),
+            tenant: shorten(&action.tenant, MAX_TENANT_BYTES),
+            permitted_regions: tenant
+                .map(|tenant| permitted_regions(&self.state.borrow(), &tenant))
+                .unwrap_or_default(),
+            operator,
+            address: context
+                .address
+                .map(|address| address.ip().to_canonical().to_string())
+                .unwrap_or_default(),
+            details: shorten(&details, MAX_DETAILS_BYTES),
+            ..self.recorder.begin(RecordKind::Audit, id)
+        }
+    }
+
+    fn refuse(&self, mut entry: RecordEntry, context: &CallContext) {
+        if !matches!(context.peer, Peer::Certified { .. }) {
+            let mut second = self.refusals.lock();
+            if second.0.elapsed() >= Duration::from_secs(1) {
+                *second = (Instant::now(), 0);
+            }
+            second.1 = second.1.saturating_add(1);
+            if second.1 > MAX_REFUSALS {
+                metrics::counter!("helixflow_records_unrecorded_refusals_total").increment(1);
+                return;
+            }
+        }
+        self.recorder.append_refusal(&mut entry);
+    }
+
+    /// Makes a call between its two entries.
+    async fn record<S>(
+        self: Arc<Self>,
+        (method, describe): (&str, Describe),
+        request: Request<Body>,
+        inner: S,
+    ) -> Result<Response<Body>, Status>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    {
+        let context: Option<CallContext> = request.extensions().get().cloned();
+        let context = context
+            .ok_or_else(|| status(Reason::Internal, "the call has no context: please report this bug"))?;
+        let (head, body) = request.into_parts();
+        let body = timeout(REQUEST_TIMEOUT, Limited::new(body, MAX_REQUEST_BYTES).collect()).await;
+        let incomplete =
+            || status(Reason::InvalidParameter, "the request is incomplete, or larger than 4 MiB");
+        let body = body.ok().and_then(Result::ok).ok_or_else(incomplete)?.to_bytes();
+        let message = first_message(&body);
+        let entry = self.begin(method, &context, &describe(message).unwrap_or_default(), message);
+        let mut call = AuditedCall { auditor: self, entry, context, began: Instant::now() };
+        if !call.is_anonymous() {
+            call.auditor.recorder.append(&mut call.entry).wait().await;
+        }
+        let Ok(response) = inner.oneshot(Request::from_parts(head, Body::new(Full::new(body)))).await;
+        if response.headers().contains_key(Status::GRPC_STATUS) {
+            call.end(response.headers()).await;
+            return Ok(response);
+        }
+        Ok(response.map(|body| call.end_with_trailers(body)))
+    }
+}
+
+/// The services read only this one.
+fn first_message(body: &[u8]) -> &[u8] {
+    let length =
+        body.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |length| u32::from_be_bytes(*length) as usize);
+    body.get(FRAME_HEADER..).and_then(|rest| rest.get(..length)).unwrap_or_default()
+}
+
+struct AuditedCall {
+    auditor: Arc<Auditor>,
+    entry: RecordEntry,
+    context: CallContext,
+    began: Instant,
+}
+
+impl Drop for AuditedCall {
+    /// An anonymous caller that has left has no entry yet, and may have joined.
+    fn drop(&mut self) {
+        if self.is_anonymous() && self.entry.outcome == UNFINISHED {
+            self.auditor.refuse(std::mem::take(&mut self.entry), &self.context);
+        }
+    }
+}
+
+impl AuditedCall {
+    /// Anybody may try to join.
+    fn is_anonymous(&self) -> bool {
+        self.context.peer == Peer::Anonymous
+    }
+
+    async fn end(mut self, trailers: &HeaderMap) {
+        self.entry.outcome =
+            Status::from_header_map(trailers).map_or_else(|| OK.to_owned(), |status| outcome(&status));
+        self.entry.duration_us = self.began.elapsed().as_micros() as u64;
+        if self.is_anonymous() && self.entry.outcome != OK {
+            return self.auditor.refuse(std::mem::take(&mut self.entry), &self.context);
+        }
+        self.auditor.recorder.append(&mut self.entry).wait().await;
+    }
+
+    fn end_with_trailers(self, body: Body) -> Body {
+        let mut call = Some(self);
+        let frames = BodyStream::new(body).then(move |frame| {
+            let trailers = frame.as_ref().ok().and_then(|frame| frame.trailers_ref()).cloned();
+            let ended = trailers.and_then(|trailers| Some((call.take()?, trailers)));
+            async move {
+                if let Some((call, trailers)) = ended {
+                    call.end(&trailers).await;
+                }
+                frame
+            }
+        });
+        Body::new(StreamBody::new(frames))
+    }
+}
+
+fn outcome(status: &Status) -> String {
+    match (status.code(), Reason::of(status)) {
+        (Code::Ok, _) => OK.to_owned(),
+        (_, Some(reason)) => reason.to_lowercase(),
+        (_, None) => "error".to_owned(),
+    }
+}
+
+/// Names who calls, as far as the connection and its credentials prove that.
+fn caller(context: &CallContext) -> String {
+    match (&context.peer, &context.key) {
+        (Peer::Certified { identity, .. }, _) => identity.to_string(),
+        (Peer::Local { same_user: true }, _) => "the coordinator's own user".to_owned(),
+        (_, Some(key)) => format!("API key {key}"),
+        (Peer::Local { .. }, None) => "another user of the coordinator's machine".to_owned(),
+        (Peer::Unchecked | Peer::Anonymous | Peer::Unencrypted, None) => "anonymous".to_owned(),
+    }
+}
+
+/// A service whose actions are recorded.
+#[derive(Clone)]
+pub(crate) struct Audited<S>(pub(crate) S, pub(crate) Arc<Auditor>);
+
+impl<S: NamedService> NamedService for Audited<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<Request<Body>> for Audited<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let (inner, auditor) = (self.0.clone(), Arc::clone(&self.1));
+        let Some(action) = actions::find(request.uri().path()) else { return inner.oneshot(request).boxed() };
+        auditor
+            .record(action, request, inner)
+            .map(|reply| Ok(reply.unwrap_or_else(Status::into_http)))
+            .boxed()
+    }
+}
