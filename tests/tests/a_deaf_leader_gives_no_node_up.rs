@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use helixflow_env::disk::{Disk, RealDisk};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
+use helixflow_tests::recorded_load::start_cluster;
 
 /// The time without a report after which a node is lost.
 const LEASE: Duration = Duration::from_secs(4);
@@ -33,7 +34,7 @@ fn lost(cluster: &TestCluster) -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_believes_what_others_hear_from_silent_nodes() -> Result<()> {
-    let cluster = TestCluster::start(&["--threads", "1"])?;
+    let cluster = start_cluster(&[], &[])?;
     let proxy = FaultProxy::between(&cluster, set_lease)?;
     let leader = || cluster.status().ok()?["leader"].as_u64();
     cluster.wait_for("a leader and three nodes", |cluster| {

@@ -42,13 +42,20 @@ async fn a_saturated_cluster_holds_no_election_and_loses_no_node() -> Result<()>
 
     let usage = ProcessUsage::begin(&cluster.record()?)?;
     let origin = Instant::now();
-    let loads = [(LONG, 64), (SHORT, 1)].map(|(clients, tokens)| {
-        let prompts = prompts(u64::from(tokens), 16, tokens);
-        let spec =
-            LoadSpec { clients, model: model.clone(), prompts, deadline: DEADLINE, ..LoadSpec::default() };
-        LoadGenerator::start(target.env(), &target.endpoints()?, &spec, origin)
-            .context("starting the clients")
-    });
+    let loads = [(LONG, if helixflow_tests::full_counts() { 64 } else { 16 }), (SHORT, 1)].map(
+        |(clients, tokens)| {
+            let prompts = prompts(u64::from(tokens), 16, tokens);
+            let spec = LoadSpec {
+                clients,
+                model: model.clone(),
+                prompts,
+                deadline: DEADLINE,
+                ..LoadSpec::default()
+            };
+            LoadGenerator::start(target.env(), &target.endpoints()?, &spec, origin)
+                .context("starting the clients")
+        },
+    );
     let mut oldest_quorum = Duration::ZERO;
     while origin.elapsed() < window() {
         for (endpoint, view) in statuses(&target).await? {

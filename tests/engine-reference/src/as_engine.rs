@@ -142,7 +142,8 @@ fn product(weights: &[Weights], activations: &[Activations]) -> f32 {
     let mut sum = 0.0;
     for (weights, activations) in weights.iter().zip(activations) {
         let products = weights.numbers.iter().zip(&activations.numbers);
-        let dot: i32 = products.map(|(a, b)| i32::from(*a) * i32::from(*b)).sum();
+        // It cannot overflow, and a check for that would keep it from being vectorized.
+        let dot = products.map(|(a, b)| i32::from(*a) * i32::from(*b)).fold(0, i32::wrapping_add);
         sum = (dot as f32 * activations.scale).mul_add(weights.scale, sum);
         if let Some(minimum) = weights.minimum {
             sum = minimum.mul_add(activations.scaled_sum, sum);

@@ -30,11 +30,15 @@ impl Arithmetic for Plain {
     fn multiply(&self, rows: &Rows, kind: TensorType, matrix: &[u8], columns: usize) -> Result<Rows> {
         let row_bytes = columns / kind.block_elements() * kind.block_bytes();
         let mut products = Rows::zeros(rows.count(), matrix.len() / row_bytes);
-        let mut weights = vec![0.0; columns];
-        for (index, row) in matrix.chunks_exact(row_bytes).enumerate() {
-            dequantize(kind as u32, row, &mut weights);
+        // So many rows of weights stay in the cache while the inputs are read once.
+        const GROUP: usize = 8;
+        let mut weights = vec![0.0; GROUP * columns];
+        for (index, group) in matrix.chunks(GROUP * row_bytes).enumerate() {
+            dequantize(kind as u32, group, &mut weights);
             for (inputs, out) in rows.iter().zip(products.iter_mut()) {
-                out[index] = dot(inputs, &weights);
+                for (out, weights) in out[index * GROUP..].iter_mut().zip(weights.chunks(columns)) {
+                    *out = dot(inputs, weights);
+                }
             }
         }
         Ok(products)
