@@ -168,26 +168,26 @@ impl Store {
         self.folder.clone().join(name)
     }
 
-    fn failed(&self, error: object_store::Error) -> StoreError {
+    fn failed(&self, error: &object_store::Error) -> StoreError {
         StoreError::Request { address: self.address.clone(), cause: without_body(&error.to_string()) }
     }
 
     pub(crate) async fn contains(&self, name: &str) -> Result<bool, StoreError> {
         match self.objects.head(&self.path(name)).await {
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            found => found.map(|_| true).map_err(|error| self.failed(error)),
+            found => found.map(|_| true).map_err(|error| self.failed(&error)),
         }
     }
 
     /// Returns the objects in it, and in its folders.
     pub(crate) async fn list(&self) -> Result<Vec<ObjectMeta>, StoreError> {
-        self.objects.list(Some(&self.folder)).try_collect().await.map_err(|error| self.failed(error))
+        self.objects.list(Some(&self.folder)).try_collect().await.map_err(|error| self.failed(&error))
     }
 
     pub(crate) async fn remove(&self, name: &str) -> Result<(), StoreError> {
         match self.objects.delete(&self.path(name)).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
-            removed => removed.map_err(|error| self.failed(error)),
+            removed => removed.map_err(|error| self.failed(&error)),
         }
     }
 
@@ -195,7 +195,7 @@ impl Store {
         let compressed = off_thread(move || zstd::bulk::compress(&content, COMPRESSION_LEVEL)).await;
         let compressed = compressed.map_err(|error| StoreError::Read(error.into()))?;
         let bytes = compressed.len() as u64;
-        self.objects.put(&self.path(name), compressed.into()).await.map_err(|error| self.failed(error))?;
+        self.objects.put(&self.path(name), compressed.into()).await.map_err(|error| self.failed(&error))?;
         Ok(Uploaded { bytes })
     }
 
@@ -213,9 +213,9 @@ impl Store {
         let damaged = || StoreError::Damaged(path.to_string());
         let compressed = match self.objects.get(path).await {
             Ok(found) if found.meta.size > MAX_OBJECT_BYTES as u64 => return Err(damaged()),
-            Ok(found) => found.bytes().await.map_err(|error| self.failed(error))?,
+            Ok(found) => found.bytes().await.map_err(|error| self.failed(&error))?,
             Err(object_store::Error::NotFound { .. }) => return Err(StoreError::Missing(path.to_string())),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) => return Err(self.failed(&error)),
         };
         let content = off_thread(move || zstd::bulk::decompress(&compressed, capacity).map(check)).await;
         content.ok().flatten().ok_or_else(damaged)
@@ -250,7 +250,7 @@ impl Store {
             return Ok(());
         }
         let folder =
-            LocalFileSystem::new().path_to_filesystem(&self.folder).map_err(|error| self.failed(error))?;
+            LocalFileSystem::new().path_to_filesystem(&self.folder).map_err(|error| self.failed(&error))?;
         let made = DirBuilder::new()
             .recursive(true)
             .create(&folder)
