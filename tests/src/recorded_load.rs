@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, ClientOptions};
+use helixflow_env::net::ClientTls;
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_gguf_reference::byte_model;
 use helixflow_proto::v1::generate_request::Prompt;
@@ -16,6 +17,7 @@ use serde_json::Value;
 
 use crate::cluster::{TestCluster, new_data_dir};
 use crate::full_counts;
+use crate::program::stdout_of;
 use crate::stream::Answer;
 
 /// The model's id.
@@ -80,9 +82,17 @@ impl SentRequests {
         let (runtime, random) = (tokio::runtime::Runtime::new()?, SeededRandom::new(1));
         let (answers, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let (mut endpoints, mut clients, mut sent) = (cluster.endpoints()?, Vec::new(), Self::default());
+        // A local client without TLS would be served as anonymous by a coordinator that does not know its key yet.
+        let authorities = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
+        let env = Env::real().with_client_tls(ClientTls::new(Some(&authorities))?);
         for _ in 0..CLIENTS {
             endpoints.rotate_left(1);
-            let work = send(endpoints.clone(), key.to_owned(), Arc::clone(&answers), Arc::clone(&stop));
+            let work = send(
+                (env.clone(), endpoints.clone()),
+                key.to_owned(),
+                Arc::clone(&answers),
+                Arc::clone(&stop),
+            );
             clients.push(runtime.spawn(work));
         }
         while answers.load(Relaxed) < requests || sent.faults < faults {
@@ -123,7 +133,7 @@ impl SentRequests {
 }
 
 async fn send(
-    endpoints: Vec<String>,
+    (env, endpoints): (Env, Vec<String>),
     key: String,
     answers: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -131,7 +141,7 @@ async fn send(
     let mut sent = SentRequests::default();
     while !stop.load(Relaxed) {
         // A client stays with a coordinator that answers, so after some kills all would be at the same one.
-        let client = Client::new(&Env::real(), &endpoints, ClientOptions::default())?.with_key(&key)?;
+        let client = Client::new(&env, &endpoints, ClientOptions::default())?.with_key(&key)?;
         for tokens in [1, 2, 3, 16].repeat(4) {
             let read = async {
                 let mut stream = client.generate(request(MODEL, tokens)).await?;

@@ -123,11 +123,8 @@ fn a_schema_is_migrated_once_and_whole_and_keeps_its_rows() -> Result<()> {
         "1 2"
     );
     let partitions = "SELECT tableoid::regclass::text ~ '_other', to_regclass('helixflow.usage_2020_01') FROM helixflow.usage ORDER BY began";
-    assert_eq!(
-        database.query(partitions)?,
-        "t|\nf|",
-        "this month has its partition, and the expired one is gone"
-    );
+    let is_kept = || database.query(partitions).is_ok_and(|rows| rows == "t|\nf|");
+    wait_until("a partition for this month, and none for an expired one", is_kept)?;
     drop(writers);
     database.query("INSERT INTO helixflow.migrations VALUES (3)")?;
     assert!(idle.earlier_keys().is_err_and(|error| error.contains("update HelixFlow")));

@@ -70,10 +70,12 @@ fn check_exports(cluster: &TestCluster) -> Result<()> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     runtime.block_on(async { client.open_session().await?.put_tenant("-2-2", USER, None).await })?;
     let token = runtime.block_on(client.issue_access_token("-2-2", USER, 600))?.0;
-    cluster.wait_for("the token to be known", |cluster| {
-        complete(cluster, &token, MODEL).is_ok_and(|answer| answer["error"].is_null())
-    })?;
     let export = |command: &[&str]| stdout_of(cluster.run(&[command, &["--tenant=-2-2"]].concat())?);
+    // Until the coordinator knows the token's key, it takes a local client for anonymous.
+    cluster.wait_for("a request with the token", |cluster| {
+        complete(cluster, &token, MODEL).is_ok()
+            && export(&["usage"]).is_ok_and(|table| table.contains(MODEL))
+    })?;
     let as_text = "'-2-2,\"'=1+1,\"\"Zoë\"\";'@x\r\n'-2\u{1b}[2J\",";
     for command in [&["usage", "--by", "tenant,user", "--csv"][..], &["usage", "--requests", "--csv"]] {
         let csv = export(command)?;
