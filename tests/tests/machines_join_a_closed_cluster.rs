@@ -228,7 +228,7 @@ fn a_configuration_is_checked(machines: &Machines) -> Result<()> {
     Ok(())
 }
 
-/// Private keys are only in files that nobody else can read, and logs contain neither them nor tokens and API keys.
+/// Private keys are only in files that nobody else can read, and logs and records contain neither them nor tokens and API keys.
 fn secrets_are_kept(machines: &Machines) -> Result<()> {
     let mut secrets = machines.secrets.borrow().clone();
     let (mut logs, mut folders) = (Vec::new(), vec![machines.folder.path().to_owned()]);
@@ -238,7 +238,7 @@ fn secrets_are_kept(machines: &Machines) -> Result<()> {
             let metadata = path.symlink_metadata()?;
             if metadata.is_dir() {
                 folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "log") {
+            } else if path.extension().is_some_and(|extension| extension == "log" || extension == "records") {
                 logs.push(path);
             } else if metadata.is_file() && metadata.len() < MAX_SECRET_FILE {
                 let keys = private_keys(&String::from_utf8_lossy(&std::fs::read(&path)?));
@@ -254,7 +254,11 @@ fn secrets_are_kept(machines: &Machines) -> Result<()> {
     ensure!(secrets.len() > 15 && logs.len() > 5, "{} secrets, {} logs", secrets.len(), logs.len());
     for log in logs {
         let text = String::from_utf8_lossy(&std::fs::read(&log)?).into_owned();
-        ensure!(text.contains("TRACE"), "{} is incomplete", log.display());
+        ensure!(
+            text.contains("TRACE") || log.extension() != Some("log".as_ref()),
+            "{} is incomplete",
+            log.display()
+        );
         // The other parts of a token are public.
         let parts = secrets.iter().map(|secret| secret.split('.').nth(1).unwrap_or(secret));
         let found = parts.filter(|secret| text.contains(*secret)).count();

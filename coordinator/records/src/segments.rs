@@ -13,6 +13,8 @@ use crate::frame::{self, Decoded};
 
 /// How long a segment is appended to. Entries are removed with their segment, so they outlive the retention by this much at most.
 pub(crate) const SEGMENT_LIFE: Duration = Duration::from_hours(1);
+/// Not `.log`, or a tool that rotates logs would take it for one.
+const ENDING: &str = ".records";
 /// The size at which a segment ends: a reader holds one in memory.
 const MAX_SEGMENT_BYTES: u64 = 4 << 20;
 /// A small log has this many segments, so that the removal of one leaves most entries.
@@ -38,14 +40,14 @@ impl Segments {
             return Ok(Vec::new());
         }
         let dated =
-            |path: PathBuf| Some((path.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()?, path));
+            |path: PathBuf| Some((path.file_name()?.to_str()?.strip_suffix(ENDING)?.parse().ok()?, path));
         Ok(self.env.disk.list(&self.folder)?.into_iter().filter_map(dated).collect())
     }
 
     /// Returns the path of a new segment, which follows all others also if the clock was set back.
     pub(crate) fn next_path(&self) -> io::Result<PathBuf> {
         let after_last = self.list()?.last().map_or(0, |(began, _)| began.saturating_add(1));
-        Ok(self.folder.join(format!("{:016}.log", self.env.wall_clock.now_unix_ms().max(after_last))))
+        Ok(self.folder.join(format!("{:016}{ENDING}", self.env.wall_clock.now_unix_ms().max(after_last))))
     }
 
     /// Returns the size of a segment.
