@@ -92,6 +92,7 @@ spec:
               - /helixflow.v1.DigestService/*
               - /helixflow.v1.QuotaService/*
               - /helixflow.v1.PlacementService/*
+              - /helixflow.v1.RecordService/ReadEntries
               - /helixflow.v1.ClusterService/Status
               - /helixflow.v1.ClusterService/ListCoordinators
               - /helixflow.v1.ClusterService/AddCoordinator
@@ -130,6 +131,7 @@ spec:
               - /helixflow.v1.ClusterService/*
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
+              - /helixflow.v1.RecordService/ReadRecords
             notPaths: [/helixflow.v1.ClusterService/JoinNode, /helixflow.v1.ClusterService/WatchNode]
         - operation:
             ports: ["8000"]
