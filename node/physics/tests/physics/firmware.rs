@@ -60,7 +60,14 @@ proptest! {
         run(&mut slow, 300, work);
         run(&mut free, 300, work);
         prop_assert!(f64::from(slow.clock().0) <= limit.max(product.clocks.min));
-        prop_assert!(slow.speed() <= free.speed() + 1e-9 && slow.power() <= free.power() + 0.5 && slow.die_temperature() <= free.die_temperature() + 0.1);
+        // At the power limit the clock alternates between steps, so the highest values of a minute are compared.
+        let [slow, free] = [slow, free].map(|mut board| {
+            (0..600).fold([0.0_f64; 3], |[speed, power, die], _| {
+                board.step(0.1, work);
+                [speed.max(board.speed()), power.max(board.power()), die.max(board.die_temperature())]
+            })
+        });
+        prop_assert!(slow[0] <= free[0] + 1e-9 && slow[1] <= free[1] + 0.5 && slow[2] <= free[2] + 0.1, "{slow:?} {free:?}");
     }
 
     #[test]

@@ -37,7 +37,8 @@ proptest! {
         for work in loads {
             board.step(seconds, work);
             let truth = board.true_state();
-            prop_assert!(truth.sink >= inlet - 1e-9 && truth.die >= truth.sink - 1e-9 && truth.memory >= truth.sink - 1e-9, "{truth:?}");
+            // Idle memory lags behind a heat sink that the die warms, so it is only warmer than the air.
+            prop_assert!(truth.sink >= inlet - 1e-9 && truth.die >= truth.sink - 1e-9 && truth.memory >= inlet - 1e-9, "{truth:?}");
             prop_assert!(truth.die <= inlet + most * path, "{truth:?}");
         }
     }
@@ -46,10 +47,15 @@ proptest! {
     fn in_equilibrium_a_board_emits_as_much_heat_as_it_draws_power(product in product(), work in work(), inlet in 10.0..30.0f64) {
         let mut board = board(product, inlet);
         run(&mut board, SETTLED, work);
-        let (truth, cooling) = (board.true_state(), product.cooling);
-        let air = (cooling.passive + (1.0 - cooling.passive) * truth.fan) / product.thermal.sink.resistance;
-        let emitted = air * (truth.sink - inlet);
-        prop_assert!((emitted - truth.power).abs() < 0.01 * truth.power, "{emitted} W are emitted, {truth:?}");
+        // At a limit the clock alternates between steps, so the power of one moment says little.
+        let (mut emitted, mut drawn, cooling) = (0.0, 0.0, product.cooling);
+        for _ in 0..300 {
+            drawn += board.step(1.0, work).joules;
+            let truth = board.true_state();
+            let air = (cooling.passive + (1.0 - cooling.passive) * truth.fan) / product.thermal.sink.resistance;
+            emitted += air * (truth.sink - inlet);
+        }
+        prop_assert!((emitted - drawn).abs() < 0.01 * drawn, "{emitted} J are emitted and {drawn} J drawn, {:?}", board.true_state());
     }
 
     #[test]
