@@ -21,6 +21,8 @@ use crate::data_dir::DataDir;
 
 /// How often the cluster's status is polled.
 const POLL: Duration = Duration::from_millis(50);
+/// A busy disk can outlast the deadline of the first write, and a repetition does no harm.
+const BOOTSTRAP_ATTEMPTS: u32 = 4;
 /// Limit for each coordinator to answer, and to know a leader. Both take seconds even on a busy machine.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for a node to join.
@@ -198,10 +200,16 @@ impl ClusterStart {
     /// Forms the cluster. A restarted cluster already has members, possibly others than at first.
     async fn bootstrap(&self) -> anyhow::Result<()> {
         let members = self.any.status().await.context("reading the cluster's members")?.coordinators;
-        let raft = self.layout.coordinators.iter().map(|coordinator| coordinator.raft.clone()).collect();
-        match self.any.bootstrap(raft).await {
-            Err(error) if members.is_empty() => Err(error).context("forming the cluster"),
-            _ => Ok(()),
+        let raft: Vec<_> =
+            self.layout.coordinators.iter().map(|coordinator| coordinator.raft.clone()).collect();
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.any.bootstrap(raft.clone()).await {
+                Err(_) if members.is_empty() && attempts < BOOTSTRAP_ATTEMPTS => sleep(POLL).await,
+                Err(error) if members.is_empty() => return Err(error).context("forming the cluster"),
+                _ => return Ok(()),
+            }
         }
     }
 
