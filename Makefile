@@ -1,5 +1,5 @@
 # The commands that build, start, test and check HelixFlow. `make` without a target lists them.
-# They need the Rust toolchain, gcc, Python 3 with pip and venv, and for tests Node 20 with npm, curl and micromamba; everything else is fetched into target/.
+# They need the Rust toolchain, gcc, g++, Python 3 with pip and venv, and for tests Node 20 with npm, curl and micromamba; everything else is fetched into target/.
 
 # The paths below need this target folder, so the environment must not override it.
 export CARGO_TARGET_DIR := $(CURDIR)/target
@@ -55,7 +55,7 @@ ARGS ?=
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help up install deb release build model tools stores deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-records verify-chaos \
+.PHONY: help up install deb release build model tools stores deployment-tools litellm openapi sdk sdk-version test test-rust test-deployment verify-terraform verify-discovery verify-sdk verify-clients verify-engine verify-gemma verify-gpu bench-gpu kernels check-kernels verify-nftables verify-saturation verify-idle verify-quotas verify-records verify-answer-cache verify-chaos \
         verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-join verify-package verify-regions verify-vllm verify-page verify-stress verify-restarts verify-reaction verify-random verify-simulation verify-cluster-simulation simulate chaos heat route bench-simulator bench-engine bench-raft \
         bench-pipeline bench-placement bench-router bench-attached bench-tls bench-records bench-telemetry fmt lint docs audit clean
 
@@ -362,6 +362,10 @@ verify-records: export HELIXFLOW_FULL_COUNTS := 1
 verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-records: release model stores ## Send 100,000 requests while processes and databases are killed; expect one record of each
 	cargo test --workspace --locked --test records_survive_lost_databases --test requests_and_actions_are_recorded each_request -- --nocapture
+
+verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
+verify-answer-cache: ## Compare the answer cache at 100,000 entries with an exact search: recall, memory and time
+	cargo test --workspace --locked --test recall -- --nocapture
 
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	cargo test --workspace --locked --test an_idle_cluster_uses_no_cpu -- --nocapture

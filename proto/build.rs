@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -16,6 +16,7 @@ const FILES: [&str; 11] = [
     "helixflow/v1/identity.proto",
     "helixflow/v1/quotas.proto",
     "helixflow/v1/records.proto",
+    "helixflow/v1/compliance.proto",
     "inference/open_inference.proto",
 ];
 

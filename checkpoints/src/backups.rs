@@ -100,6 +100,16 @@ impl Backups {
         for time in expired {
             self.0.within("times").remove(&name(time)).await?;
         }
+        self.remove_blocks(kept, now_unix_ms - UPLOAD_MS).await
+    }
+
+    /// Removes every block that no backup names, however young. No backup may be uploaded meanwhile.
+    pub async fn remove_unused(&self) -> Result<(), StoreError> {
+        self.remove_blocks(self.times().await?, i64::MAX).await
+    }
+
+    /// Removes the blocks from before a time that none of these backups needs.
+    async fn remove_blocks(&self, kept: Vec<i64>, before_unix_ms: i64) -> Result<(), StoreError> {
         let mut needed = BTreeSet::new();
         let mut lists = stream::iter(kept).map(|time| self.blocks(time)).buffer_unordered(TRANSFERS);
         while let Some(list) = lists.next().await {
@@ -109,7 +119,7 @@ impl Backups {
         }
         let blocks = self.0.within("blocks");
         for object in blocks.list().await? {
-            let is_old = object.last_modified.timestamp_millis() < now_unix_ms - UPLOAD_MS;
+            let is_old = object.last_modified.timestamp_millis() < before_unix_ms;
             if let Some(name) = object.location.filename().filter(|name| is_old && !needed.contains(*name)) {
                 blocks.remove(name).await?;
             }

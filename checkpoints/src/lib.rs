@@ -20,4 +20,4 @@ mod store;
 
 pub use backups::Backups;
 pub use models::{PushedModel, StoredModel};
-pub use store::{Block, Store, StoreError, TRANSFERS, Uploaded, is_store_address};
+pub use store::{Block, Store, StoreError, TRANSFERS, Uploaded, endpoints, is_store_address};

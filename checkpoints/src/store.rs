@@ -113,6 +113,19 @@ pub fn is_store_address(text: &str) -> bool {
     text.split_once("://").is_some_and(|(scheme, _)| ["s3", "gs", "az", "file"].contains(&scheme))
 }
 
+/// Returns the URLs that the environment puts in the place of the cloud's own, which have TLS, for the store at an address.
+pub fn endpoints(address: &str) -> Vec<String> {
+    let variables: &[&str] = match address.split_once("://") {
+        Some(("s3", _)) => {
+            &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL_STS"]
+        }
+        Some(("az", _)) => &["AZURE_ENDPOINT", "AZURE_STORAGE_ENDPOINT", "AZURITE_BLOB_STORAGE_URL"],
+        Some(("gs", _)) => &["GOOGLE_BASE_URL"],
+        _ => &[],
+    };
+    variables.iter().filter_map(|name| std::env::var(name).ok()).collect()
+}
+
 /// A folder of an object store. Clones share its connections.
 #[derive(Clone, Debug)]
 pub struct Store {

@@ -12,6 +12,7 @@ mod chat;
 mod check;
 mod cluster;
 mod completion;
+mod compliance;
 mod coordinator;
 mod credentials;
 mod data_dir;
@@ -107,7 +108,7 @@ enum Command {
         #[command(subcommand)]
         command: key::Command,
     },
-    /// List the tenants, and restrict where their requests are served
+    /// List, restrict, export and erase tenants
     Tenant {
         #[command(subcommand)]
         command: tenant::Command,
@@ -116,6 +117,11 @@ enum Command {
     Usage(records::UsageArgs),
     /// Show what operators have done
     Audit(records::Selection),
+    /// Check the cluster against policies for SOC 2 and the GDPR, and verify the reports
+    Compliance {
+        #[command(subcommand)]
+        command: compliance::Command,
+    },
     /// Join and inspect the PostgreSQL databases with the records
     Database {
         #[command(subcommand)]
@@ -215,6 +221,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Tenant { command } => tenant::run(command),
         Command::Usage(args) => records::usage(args),
         Command::Audit(selection) => records::audit(&selection),
+        Command::Compliance { command } => compliance::run(command),
         Command::Database { command } => database::run(command),
         Command::Certificate { command } => certificate::run(command),
         Command::Generate(args) => generate::run(args),

@@ -1,5 +1,7 @@
 //! `helixflow tenant`: lists the tenants, restricts where their requests are served, and sets how much they may use.
 
+mod data;
+
 use std::process::ExitCode;
 
 use helixflow_model::{Region, TenantId};
@@ -48,6 +50,15 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
+    /// Print all data of a tenant as JSON: settings, keys, cached answers, requests and actions
+    Export {
+        /// The tenant, as `helixflow key create` names it
+        tenant: TenantId,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a tenant, erase its data wherever the cluster keeps it, and search each place again
+    Erase(data::EraseArgs),
 }
 
 /// Whom a quota is for.
@@ -108,6 +119,8 @@ impl Limits {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
+        Command::Export { tenant, target } => return data::export(&tenant, &target),
+        Command::Erase(args) => return data::erase(&args),
         Command::List { json, target } => {
             let session = target.open()?;
             list(session.wait(session.client.tenants())?, json)?;
@@ -186,22 +199,24 @@ fn quota_to_json(quota: Option<Quota>) -> Value {
     })
 }
 
+fn to_json(tenant: TenantSummary) -> Value {
+    let TenantSummary { tenant, display_name, regions, max_staleness_s, tokens_this_month, quotas } = tenant;
+    let TenantQuotas { tenant: whole, each_user, each_key } = quotas.unwrap_or_default();
+    let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota_to_json);
+    json!({
+        "tenant": tenant, "display_name": display_name, "regions": regions,
+        "max_staleness_s": max_staleness_s, "tokens_this_month": tokens_this_month,
+        "quotas": { "tenant": whole, "each_user": each_user, "each_key": each_key },
+    })
+}
+
 fn places(regions: &[String]) -> String {
     if regions.is_empty() { "every region".to_owned() } else { regions.join(", ") }
 }
 
 fn list(tenants: Vec<TenantSummary>, as_json: bool) -> anyhow::Result<()> {
     if as_json {
-        let row = |tenant: TenantSummary| {
-            let TenantQuotas { tenant: whole, each_user, each_key } = tenant.quotas.unwrap_or_default();
-            let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota_to_json);
-            json!({
-                "tenant": tenant.tenant, "display_name": tenant.display_name, "regions": tenant.regions,
-                "max_staleness_s": tenant.max_staleness_s, "tokens_this_month": tenant.tokens_this_month,
-                "quotas": { "tenant": whole, "each_user": each_user, "each_key": each_key },
-            })
-        };
-        let rows: Vec<_> = tenants.into_iter().map(row).collect();
+        let rows: Vec<_> = tenants.into_iter().map(to_json).collect();
         return terminal::line(serde_json::to_string_pretty(&rows)?);
     }
     let mut table = terminal::table(&["tenant", "name", "served in", "max. staleness", "quotas"]);

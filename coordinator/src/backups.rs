@@ -1,4 +1,4 @@
-//! Backups on a schedule: the leader writes them to an object store, and removes those that have expired.
+//! Backups in an object store: the leader writes them on a schedule, removes those that have expired, and takes erased tenants out of them.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -8,9 +8,10 @@ use futures::FutureExt;
 use helixflow_checkpoints::{Backups, Store, StoreError};
 use helixflow_env::Env;
 use helixflow_env::config::ConfigError;
-use helixflow_model::{ClusterId, RequestId};
+use helixflow_model::{ClusterId, RequestId, TenantId};
 use helixflow_proto::context::CallContext;
 use serde::Deserialize;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft::{Backup, Consistency, Handle, READ_DEADLINE, RaftRole};
@@ -56,9 +57,72 @@ impl BackupConfig {
     }
 }
 
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The backups of this cluster.
+pub(crate) struct BackupStore {
+    pub(crate) config: BackupConfig,
+    pub(crate) backups: Backups,
+    /// Held while they are changed.
+    writing: Mutex<()>,
+}
+
+impl BackupStore {
+    pub(crate) fn open(config: BackupConfig, cluster: &ClusterId) -> Result<Arc<Self>, StoreError> {
+        let backups = Store::open(&config.store)?.backups(cluster);
+        Ok(Arc::new(Self { config, backups, writing: Mutex::default() }))
+    }
+
+    pub(crate) async fn read(&self, unix_ms: i64) -> Result<Backup, AnyError> {
+        Ok(Backup::from_bytes(&self.backups.get(unix_ms).await?)?)
+    }
+
+    /// Whether it is a folder, of which each coordinator may have its own.
+    pub(crate) fn is_folder(&self) -> bool {
+        self.config.store.starts_with("file:")
+    }
+
+    /// Returns the number of backups that have a tenant, and replaces each by one without it if `erases`.
+    pub(crate) async fn find_tenant(
+        &self,
+        tenant: &TenantId,
+        erases: bool,
+        raft: &Handle,
+    ) -> Result<u64, AnyError> {
+        // A backup that is being uploaded may have the tenant.
+        drop(self.writing.lock().await);
+        let (mut count, mut unreadable) = (0, None);
+        for time in self.backups.times().await? {
+            let _writing = self.writing.lock().await;
+            let Backup { taken_unix_ms, state } = match self.read(time).await {
+                Ok(backup) => backup,
+                Err(error) => {
+                    unreadable =
+                        Some(format!("backup {time} cannot be read: try again, or remove it ({error})"));
+                    continue;
+                }
+            };
+            let others = state.without_tenant(tenant);
+            count += u64::from(others != state);
+            if erases && others != state {
+                self.backups.put(time, Backup { taken_unix_ms, state: others }.to_bytes()?.into()).await?;
+            }
+        }
+        let _writing = self.writing.lock().await;
+        // Only the leader knows that no backup is being uploaded. It comes first, so what another one finds in a folder is its own.
+        if erases && (raft.status().role == RaftRole::Leader || (self.is_folder() && count > 0)) {
+            self.backups.remove_unused().await?;
+        } else if erases && !self.is_folder() {
+            return Err(
+                "only a leader that is configured with this store removes old blocks: try again".into()
+            );
+        }
+        unreadable.map_or(Ok(count), |problem| Err(problem.into()))
+    }
+}
+
 pub(crate) struct BackupSchedule {
-    config: BackupConfig,
-    backups: Backups,
+    store: Arc<BackupStore>,
     raft: Handle,
     env: Env,
     /// When the newest backup was taken, as far as this leader knows.
@@ -67,20 +131,14 @@ pub(crate) struct BackupSchedule {
 }
 
 impl BackupSchedule {
-    pub(crate) fn new(
-        config: BackupConfig,
-        cluster: &ClusterId,
-        raft: Handle,
-        env: Env,
-    ) -> Result<Self, StoreError> {
-        let backups = Store::open(&config.store)?.backups(cluster);
-        Ok(Self { config, backups, raft, env, newest: None, next_prune: Instant::now() })
+    pub(crate) fn new(store: Arc<BackupStore>, raft: Handle, env: Env) -> Self {
+        Self { store, raft, env, newest: None, next_prune: Instant::now() }
     }
 
     pub(crate) async fn run(mut self) {
         metrics::counter!("helixflow_backup_errors_total").increment(0);
         loop {
-            sleep(CHECK_INTERVAL.min(Duration::from_secs(self.config.interval_s.into()))).await;
+            sleep(CHECK_INTERVAL.min(Duration::from_secs(self.store.config.interval_s.into()))).await;
             if self.raft.status().role != RaftRole::Leader {
                 self.newest = None;
                 continue;
@@ -98,13 +156,15 @@ impl BackupSchedule {
     }
 
     /// Takes a backup if one is due.
-    async fn back_up(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn back_up(&mut self) -> Result<(), AnyError> {
+        let BackupStore { config, backups, writing } = &*self.store;
+        let _writing = writing.lock().await;
         let now = self.env.wall_clock.now_unix_ms();
         if self.newest.is_none() {
-            self.newest = self.backups.times().await?.pop();
+            self.newest = backups.times().await?.pop();
         }
         // One from the future, of a wrong clock, must not hold up the next.
-        let interval = 0..i64::from(self.config.interval_s) * 1000;
+        let interval = 0..i64::from(config.interval_s) * 1000;
         if self.newest.is_none_or(|newest| !interval.contains(&(now - newest))) {
             let id = RequestId::from_random(self.env.random.next_u64());
             let context =
@@ -112,14 +172,14 @@ impl BackupSchedule {
             let state = self.raft.read(Consistency::Confirmed, context).await?.state;
             let taken_unix_ms = self.env.wall_clock.now_unix_ms();
             let bytes = Backup { taken_unix_ms, state: Arc::unwrap_or_clone(state) }.to_bytes()?;
-            let uploaded = self.backups.put(taken_unix_ms, bytes.into()).await?;
+            let uploaded = backups.put(taken_unix_ms, bytes.into()).await?;
             tracing::debug!(bytes = uploaded.bytes, "backup is taken");
             self.newest = Some(taken_unix_ms);
         }
         metrics::gauge!("helixflow_backup_timestamp_seconds").set((self.newest.unwrap_or(0) / 1000) as f64);
         if Instant::now() >= self.next_prune {
             self.next_prune = Instant::now() + PRUNE_INTERVAL;
-            self.backups.prune(now - i64::from(self.config.retention_days) * 86_400_000, now).await?;
+            backups.prune(now - i64::from(config.retention_days) * 86_400_000, now).await?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use helixflow_cache::AnswerCacheConfig;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
@@ -65,6 +66,9 @@ pub struct CoordinatorConfig {
     /// Backups on a schedule; without it there are none.
     #[serde(default)]
     pub backups: Option<BackupConfig>,
+    /// Answers questions with the answers to earlier ones that mean the same; off without it.
+    #[serde(default)]
+    pub answer_cache: Option<AnswerCacheConfig>,
     /// Heartbeats, elections and leases.
     #[serde(default)]
     pub timings: Timings,
@@ -154,6 +158,7 @@ impl CoordinatorConfig {
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;
         self.backups.iter().try_for_each(BackupConfig::check)?;
+        self.answer_cache.iter().try_for_each(AnswerCacheConfig::check)?;
         self.timings.check()
     }
 
@@ -252,6 +257,13 @@ mod tests {
             ),
             ("id = 1", "id = 1\nbackups.store = 'bucket'", "backups.store"),
             ("id = 1", "id = 1\nbackups = { store = 's3://b', interval_s = 0 }", "backups.interval_s"),
+            ("id = 1", "id = 1\nanswer_cache.threshold = 0.9", "embedding_model"),
+            (
+                "id = 1",
+                "id = 1\nanswer_cache = { embedding_model = 'e', threshold = 95 }",
+                "answer_cache.threshold",
+            ),
+            ("id = 1", "id = 1\nanswer_cache = { embedding_model = 'e', qdrant.url = 'q:1' }", "qdrant.url"),
             ("id = 1", "id = 1\ncolour = 3", "colour"),
             ("heartbeat_ms = 50", "heartbeat_ms = 0", "timings.heartbeat_ms"),
             ("heartbeat_ms = 50", "heartbeat_ms = 200", "timings.election_min_ms"),

@@ -124,7 +124,6 @@ impl CoordinatorServer {
         let mut tasks =
             Tasks { config, env, raft, advice: latest_advice, stop, drained, running, recorder, recording };
         tasks.keep_records(&threads);
-        tasks.schedule_backups()?;
         let exposition = Exposition::new(&tasks.env, tls.clone(), gauges::HELP);
         let trust = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());

@@ -9,6 +9,7 @@ use helixflow_model::{CoordinatorId, Incarnation};
 
 use crate::quotas::RedisError;
 use crate::raft::{RaftStartError, RaftStopped, UnreadableEntry};
+use helixflow_cache::CacheError;
 use helixflow_checkpoints::StoreError;
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::TlsError;
@@ -26,6 +27,9 @@ pub enum CoordinatorError {
     /// Redis cannot be used as configured.
     #[error(transparent)]
     Redis(#[from] RedisError),
+    /// The answer cache cannot be used as configured.
+    #[error(transparent)]
+    Cache(#[from] CacheError),
     /// PostgreSQL cannot be used as configured.
     #[error(transparent)]
     Database(#[from] DatabaseError),

@@ -14,6 +14,7 @@ use helixflow_policy::state;
 use helixflow_proto::context::{ContextLayer, FindClient, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
+use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
 use helixflow_proto::v1::identity_service_server::IdentityServiceServer;
 use helixflow_proto::v1::placement_service_server::PlacementServiceServer;
@@ -33,14 +34,15 @@ use tower::ServiceBuilder;
 use tower::util::MapResponseLayer;
 
 use crate::access::Access;
-use crate::backups::BackupSchedule;
+use crate::backups::{BackupSchedule, BackupStore};
 use crate::certificates::{self, CertificateKeeper, Issuer};
 use crate::cluster::LeaderPlan;
+use crate::compliance::{self, Stores};
 use crate::config::CoordinatorConfig;
 use crate::coordinator::{DRAIN_TIMEOUT, identity};
 use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
 use crate::error::CoordinatorError;
-use crate::gateway::{self, Gateway, Requests};
+use crate::gateway::{self, Gateway, GatewayCache, Requests};
 use crate::gauges::Gauges;
 use crate::http::HttpState;
 use crate::membership_monitor::{self, MembershipMonitor};
@@ -109,13 +111,28 @@ impl Tasks {
         self.recording.spawn_on(Box::pin(self.recorder.clone().maintain()), threads.records.handle());
     }
 
-    pub(crate) fn schedule_backups(&mut self) -> Result<(), CoordinatorError> {
-        if let Some(config) = self.config.backups.clone() {
-            let schedule =
-                BackupSchedule::new(config, &self.config.cluster, self.raft.clone(), self.env.clone())?;
-            self.run_until_stopped(Box::pin(schedule.run()));
+    /// Opens the stores that the configuration names, and starts what looks after them.
+    fn open_stores(&mut self) -> Result<Stores, CoordinatorError> {
+        let (config, env, raft) = (self.config.clone(), self.env.clone(), self.raft.clone());
+        let backups =
+            config.backups.clone().map(|backups| BackupStore::open(backups, &config.cluster)).transpose()?;
+        if let Some(store) = backups.clone() {
+            self.run_until_stopped(Box::pin(BackupSchedule::new(store, raft.clone(), env.clone()).run()));
         }
-        Ok(())
+        let cache =
+            config.answer_cache.clone().map(|cache| GatewayCache::open(cache, env.clone())).transpose()?;
+        if let Some(cache) = cache.clone() {
+            self.run_until_stopped(Box::pin(cache.expire()));
+        }
+        Ok(Stores {
+            config,
+            env,
+            raft,
+            recorder: self.recorder.clone(),
+            cache,
+            redis: self.connect_redis()?,
+            backups,
+        })
     }
 
     /// Asks the coordinators that the configuration names to add this one, as long as it is in no cluster.
@@ -246,12 +263,18 @@ impl Tasks {
             last_plan,
         };
         self.run_until_stopped(reconciler.run());
-        let (quotas, ledger) = self.keep_quotas()?;
-        let gateway = self.gateway(&telemetry, quotas);
+        let stores = self.open_stores()?;
+        let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
+        let gateway = self.gateway(&telemetry, quotas, stores.cache.clone());
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
-        let (other_routes, cluster) =
-            self.add_operator_routes(members, &telemetry, (planned.clone(), trust), &auditor, threads);
+        let (other_routes, cluster) = self.add_operator_routes(
+            members,
+            &telemetry,
+            (planned.clone(), trust),
+            &auditor,
+            (stores, threads),
+        );
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
@@ -310,32 +333,35 @@ impl Tasks {
         });
     }
 
-    /// Starts what admits requests within the quotas. Returns it with the ledger that it uses as the leader.
-    fn keep_quotas(&mut self) -> Result<(Arc<Quotas>, Arc<QuotaLedger>), CoordinatorError> {
-        let redis = match self.config.redis.clone() {
-            Some(redis) => {
-                let (counters, work) =
-                    RedisCounters::new(redis, self.env.disk.as_ref(), self.env.random.as_ref())?;
-                let stop = self.stop.clone();
-                // The last requests still have to give back their places.
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = work => {}
-                        () = async { stop.cancelled().await; sleep(gateway::DRAIN_PERIOD + DRAIN_TIMEOUT).await } => {}
-                    }
-                });
-                Some(counters)
+    fn connect_redis(&self) -> Result<Option<Arc<RedisCounters>>, CoordinatorError> {
+        let Some(redis) = self.config.redis.clone() else { return Ok(None) };
+        let (counters, work) = RedisCounters::new(redis, self.env.disk.as_ref(), self.env.random.as_ref())?;
+        let stop = self.stop.clone();
+        // The last requests still have to give back their places.
+        tokio::spawn(async move {
+            tokio::select! {
+                () = work => {}
+                () = async { stop.cancelled().await; sleep(gateway::DRAIN_PERIOD + DRAIN_TIMEOUT).await } => {}
             }
-            None => None,
-        };
+        });
+        Ok(Some(counters))
+    }
+
+    /// Starts what admits requests within the quotas. Returns it with the ledger that it uses as the leader.
+    fn keep_quotas(&mut self, redis: Option<Arc<RedisCounters>>) -> (Arc<Quotas>, Arc<QuotaLedger>) {
         let (hello, ledger) = (Hello::new(self.config.cluster.clone()), Arc::default());
         let (quotas, exchange) =
             quotas::Exchange::new(self.raft.clone(), &self.env, hello, Arc::clone(&ledger), redis);
         self.run_until_stopped(exchange.run());
-        Ok((quotas, ledger))
+        (quotas, ledger)
     }
 
-    fn gateway(&self, telemetry: &Telemetry, quotas: Arc<Quotas>) -> Gateway {
+    fn gateway(
+        &self,
+        telemetry: &Telemetry,
+        quotas: Arc<Quotas>,
+        cache: Option<Arc<GatewayCache>>,
+    ) -> Gateway {
         let raft = self.raft.clone();
         Gateway::new(gateway::Inputs {
             env: self.env.clone(),
@@ -348,6 +374,7 @@ impl Tasks {
             reports: telemetry.watch(),
             quotas,
             recorder: self.recorder.clone(),
+            cache,
             stop: self.stop.clone(),
         })
     }
@@ -380,7 +407,7 @@ impl Tasks {
         telemetry: &Telemetry,
         (planned, trust): (watch::Receiver<Option<LastPlan>>, watch::Receiver<TrustUpdate>),
         auditor: &Arc<Auditor>,
-        threads: &Threads,
+        (stores, threads): (Stores, &Threads),
     ) -> (Routes, cluster::Client) {
         let name = self.config.cluster.clone();
         let leader_plan = LeaderPlan::new(self.raft.clone(), planned, &self.env, name);
@@ -405,6 +432,7 @@ impl Tasks {
         );
         let records =
             records::Service::new(self.recorder.clone(), us, network, threads.records.handle().clone());
+        let compliance = compliance::Service::new(stores, threads.records.handle().clone());
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
         let client = cluster::Client::new(cluster.clone());
@@ -414,6 +442,7 @@ impl Tasks {
                 &here,
             ))
             .add_service(Audited(RecordServiceServer::new(records), Arc::clone(auditor)))
+            .add_service(Audited(ComplianceServiceServer::new(compliance), Arc::clone(auditor)))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(cluster);
         (routes, client)

@@ -53,6 +53,8 @@ pub struct CallContext {
     pub priority: Priority,
     /// The time at which the caller stops waiting.
     pub deadline: Option<Instant>,
+    /// Whether the caller wants no answer from the answer cache, and none put there.
+    pub no_cache: bool,
     /// The W3C trace context of the caller, if it sent one.
     pub traceparent: Option<String>,
     /// Who has opened the connection.
@@ -71,6 +73,7 @@ impl CallContext {
             key: None,
             priority: Priority::default(),
             deadline: None,
+            no_cache: false,
             traceparent: None,
             peer: Peer::Unchecked,
             address: None,

@@ -34,6 +34,12 @@ pub fn post_json(address: &str, path: &str, json: &str) -> Result<(u16, String)>
     send_json("POST", address, path, json)
 }
 
+/// Whether a port accepts connections.
+#[must_use]
+pub fn is_open(address: &str) -> bool {
+    TcpStream::connect(address).is_ok()
+}
+
 fn send_json(method: &str, address: &str, path: &str, json: &str) -> Result<(u16, String)> {
     let head = "Content-Type: application/json\r\nContent-Length";
     let length = json.len();

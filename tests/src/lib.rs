@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 
 pub mod answers;
 pub mod bench;
+pub mod cached_answers;
 pub mod cluster;
 pub mod default_model;
 pub mod embedding_model;

@@ -1,4 +1,4 @@
-//! Real servers for a test: PostgreSQL, and S3 as rclone serves it. Each has a temporary folder and a port of this machine.
+//! Real servers for a test: PostgreSQL, S3 as rclone serves it, Redis and Qdrant. Each has a temporary folder and a port of this machine.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::cluster::TIMEOUT;
 use crate::program::{TestProcess, stdout_of};
-use crate::{configured, existing, http};
+use crate::{configured, existing, http, python, workspace_root};
 
 /// The password of all users of a [`TestDatabase`].
 pub const PASSWORD: &str = "it's a \\ password";
@@ -243,5 +243,94 @@ impl TestBucket {
             }
         }
         Ok(objects)
+    }
+}
+
+/// One Redis server.
+#[derive(Debug)]
+pub struct TestRedis {
+    _server: TestProcess,
+    port: String,
+}
+
+impl TestRedis {
+    fn command(name: &str) -> Result<Command> {
+        let program = existing(configured("HELIXFLOW_TEST_REDIS", "target/tools/redis").join(name));
+        Ok(Command::new(program.context("install Redis with `make tools`")?))
+    }
+
+    /// Starts one.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn start() -> Result<Self> {
+        let (mut server, port) = (Self::command("redis-server")?, free_port()?.to_string());
+        server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).stdout(Stdio::null());
+        let redis = Self { _server: TestProcess::start(&mut server)?, port };
+        wait_until("Redis", || redis.keys().is_ok())?;
+        Ok(redis)
+    }
+
+    /// Returns its address.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// Returns all its keys, one in each line.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub fn keys(&self) -> Result<String> {
+        stdout_of(Self::command("redis-cli")?.args(["-p", &self.port, "keys", "*"]).output()?)
+    }
+}
+
+/// The server that `HELIXFLOW_TEST_QDRANT` names. No registry has one, so without that it is Qdrant's local mode behind its gRPC interface.
+#[derive(Debug)]
+pub struct TestQdrant {
+    _server: TestProcess,
+    folder: TempDir,
+    port: u16,
+}
+
+impl TestQdrant {
+    /// Starts one that asks for an API key.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn start() -> Result<Self> {
+        const KEY: &str = "a-key";
+        let (folder, ports) = (tempfile::tempdir()?, pick_free_ports(&Env::real(), 2)?);
+        let [port, http_port] = [0, 1].map(|place| ports[place].port());
+        std::fs::write(folder.path().join("key"), format!("{KEY}\r\n"))?;
+        let mut server = match std::env::var_os("HELIXFLOW_TEST_QDRANT") {
+            Some(program) => Command::new(program),
+            None => {
+                let mut local = Command::new(python()?);
+                local
+                    .arg(workspace_root().join("tests/scripts/qdrant_local.py"))
+                    .args([&port.to_string(), KEY]);
+                local
+            }
+        };
+        server.current_dir(folder.path()).stdout(Stdio::null()).env("QDRANT__TELEMETRY_DISABLED", "true");
+        server.env("QDRANT__SERVICE__HOST", "127.0.0.1").env("QDRANT__SERVICE__API_KEY", KEY);
+        server
+            .env("QDRANT__SERVICE__GRPC_PORT", port.to_string())
+            .env("QDRANT__SERVICE__HTTP_PORT", http_port.to_string());
+        let server = TestProcess::start(&mut server)?;
+        wait_until("Qdrant", || http::is_open(&format!("127.0.0.1:{port}")))?;
+        Ok(Self { _server: server, folder, port })
+    }
+
+    /// Returns the table `answer_cache.qdrant`.
+    #[must_use]
+    pub fn table(&self) -> String {
+        format!(
+            "{{ url = 'http://127.0.0.1:{}', api_key_file = {:?} }}",
+            self.port,
+            self.folder.path().join("key")
+        )
     }
 }

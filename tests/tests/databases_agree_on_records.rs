@@ -9,7 +9,7 @@ use helixflow_env::Env;
 use helixflow_model::CoordinatorId;
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use helixflow_records::entry::record_id;
-use helixflow_records::postgres::{Administrator, replicate, status};
+use helixflow_records::postgres::{Administrator, find_tenant, replicate, status};
 use helixflow_records::{PostgresConfig, Recorder, RecordsConfig};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stores::{PASSWORD, TestDatabase, postgres_table, wait_until};
@@ -102,7 +102,7 @@ fn a_schema_is_migrated_once_and_whole_and_keeps_its_rows() -> Result<()> {
     )?;
     database.query(&format!(
         "CREATE SCHEMA helixflow; CREATE TABLE helixflow.migrations AS SELECT 1::bigint AS version; {first}
-         INSERT INTO helixflow.usage SELECT gen_random_uuid(), now() - age, now(), 0, 1, 'eu', NULL, name, '', 'ok', 0, '', '', '{{}}', 0, 0, 0, 0, 0, ''
+         INSERT INTO helixflow.usage SELECT gen_random_uuid(), now() - age, now(), 0, 1, 'eu', NULL, name, '', 'ok', 0, '', '', '{{}}', 0, 0, 0, 0, 0, false, ''
          FROM (VALUES ('new', interval '0'), ('old', '399 days'), ('expired', '401 days')) AS requests (name, age);
          CREATE TABLE helixflow.usage_2020_01 PARTITION OF helixflow.usage FOR VALUES FROM ('2020-01-01') TO ('2020-02-01');
          ALTER TABLE helixflow.migrations ADD CONSTRAINT planted CHECK (version = 1)"
@@ -258,4 +258,32 @@ fn regions_agree_on_what_both_have_changed_and_keep_restricted_records_to_themse
         "a ok 9, b unfinished 40, c ok 1, d ok 2, restricted unfinished 0, second unfinished 0",
     )?;
     wait_for_rows(&us, "a ok 9, b unfinished 40, c ok 1, d ok 2")
+}
+
+#[test]
+fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back() -> Result<()> {
+    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let writer = Writer::start("eu", &[("eu", eu.url()), ("us", us.url())])?;
+    writer.replicate()?;
+    writer.append("a", ends("ok", 1));
+    wait_for_rows(&us, "a ok 1")?;
+    us.crash()?;
+    writer.append("b", ends("unfinished", 2));
+    writer.append("c", |entry| entry.tenant = "globex".to_owned());
+    wait_for_rows(&eu, "a ok 1, b unfinished 2, c unfinished 0")?;
+    let (config, disk, tenant) = (&writer.config, Env::real().disk, "acme".parse()?);
+    let find = |place: usize, erases| {
+        writer.runtime.block_on(find_tenant(config, &config.databases[place], disk.as_ref(), &tenant, erases))
+    };
+    assert_eq!(find(0, true)?, 2);
+    // As from a coordinator that was down.
+    writer.append("b", ends("ok", 9));
+    writer.append("d", |entry| entry.tenant = "globex".to_owned());
+    us.start()?;
+    for database in [&eu, &us] {
+        let rows = "SELECT string_agg(concat(request_id, generated_tokens), ' ' ORDER BY request_id, generated_tokens) FROM helixflow.usage";
+        wait_until("the same rows", || database.query(rows).is_ok_and(|rows| rows == "1 2 c0 d0"))?;
+    }
+    assert_eq!((find(0, false)?, find(1, false)?), (0, 0));
+    Ok(())
 }

@@ -73,6 +73,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         redis: None,
         records: Default::default(),
         backups: None,
+        answer_cache: None,
         timings: Timings::default(),
         reflection: false,
         join: Vec::new(),

@@ -56,6 +56,7 @@ impl Running {
             redis: None,
             records: Default::default(),
             backups: None,
+            answer_cache: None,
             timings: Timings::default(),
             reflection: false,
             join: Vec::new(),

@@ -54,6 +54,8 @@ pub(crate) struct Answer {
     request_id: String,
     replica: u64,
     numerics_class: String,
+    /// Whether it comes from the answer cache.
+    cached: bool,
     choices: Vec<Choice>,
     usage: Usage,
 }
@@ -102,6 +104,7 @@ impl Answer {
         self.request_id = start.request_id;
         self.replica = start.replica;
         self.numerics_class = start.numerics_class;
+        self.cached = start.cached;
     }
 
     fn extend(&mut self, chunk: TokenChunk) {

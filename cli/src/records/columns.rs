@@ -29,6 +29,7 @@ pub(super) const REQUESTS: &[Column] = &[
     ("first_token_ms", true, |record| record.first_token_us.map(thousandths).into()),
     ("duration_ms", true, |record| thousandths(record.duration_us).into()),
     ("joules", true, |record| record.microjoules.map(millionths).into()),
+    ("cached", false, |record| record.cached.into()),
     ("coordinator", false, |record| record.coordinator.into()),
     ("id", false, |record| record.id.as_str().into()),
 ];

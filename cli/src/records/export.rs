@@ -24,6 +24,8 @@ pub(crate) struct Format {
 }
 
 impl Format {
+    pub(super) const JSON: Self = Self { json: true, csv: false };
+
     pub(super) const fn is_table(self) -> bool {
         !self.json && !self.csv
     }

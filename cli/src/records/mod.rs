@@ -70,6 +70,13 @@ pub(crate) fn audit(selection: &Selection) -> anyhow::Result<ExitCode> {
     list(selection, RecordKind::Audit, ACTIONS)
 }
 
+/// Prints all records of a tenant as a list in JSON.
+pub(crate) fn print_all_of(tenant: &TenantId, kind: RecordKind, target: &Target) -> anyhow::Result<ExitCode> {
+    let (tenant, target) = (Some(tenant.clone()), target.clone());
+    let selection = Selection { since: 0, until: None, tenant, format: Format::JSON, target };
+    list(&selection, kind, if kind == RecordKind::Usage { REQUESTS } else { ACTIONS })
+}
+
 fn list(selection: &Selection, kind: RecordKind, columns: &[Column]) -> anyhow::Result<ExitCode> {
     let (reader, is_table) = (Reader::open(selection, kind)?, selection.format.is_table());
     let columns: Vec<_> = columns.iter().filter(|(_, in_tables, _)| *in_tables || !is_table).collect();

@@ -25,11 +25,17 @@ pub fn record_id(parts: &[&[u8]]) -> String {
     format!("{:032x}", digest(parts))
 }
 
+/// Added to the progress of an entry without a tenant, so that no original replaces what an erasure has left of it.
+pub(crate) const ANONYMOUS: i64 = 1 << 40;
+
 /// Returns how far it got: success counts most, then tokens, then any end.
 pub(crate) fn progress(entry: &RecordEntry) -> i64 {
     let (is_ok, is_finished) = (entry.outcome == OK, entry.outcome != UNFINISHED);
     let tokens = i64::from(entry.prompt_tokens) + i64::from(entry.generated_tokens);
-    (i64::from(is_ok) << 34) | (tokens << 1) | i64::from(is_finished)
+    (i64::from(entry.tenant.is_empty()) * ANONYMOUS)
+        | (i64::from(is_ok) << 34)
+        | (tokens << 1)
+        | i64::from(is_finished)
 }
 
 /// Of the entries with one id, that with the highest precedence is the record; of equal ones the first, so that no repetition rewrites it. The databases compare the same.

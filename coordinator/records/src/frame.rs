@@ -1,17 +1,37 @@
 //! An entry in a file: a CRC-32C of what follows, the length, and the entry as protobuf. Both numbers have four bytes, little-endian.
 
+use std::ops::Range;
+
 use helixflow_proto::v1::RecordEntry;
 use prost::Message;
 
-const HEADER_BYTES: usize = 8;
+pub(crate) const HEADER_BYTES: usize = 8;
 /// Far more than any entry has. The search for the next frame after damage checks no longer ones.
 pub(crate) const MAX_ENTRY_BYTES: usize = 64 << 10;
 
+/// Protobuf for `kind = 0` in two and in three bytes. It changes nothing, since a later value of a field wins.
+const PADDING: (&[u8], &[u8]) = (&[0x10, 0], &[0x10, 0x80, 0]);
+
 /// Appends the frame of an entry.
 pub(crate) fn encode(entry: &RecordEntry, to: &mut Vec<u8>) {
+    encode_after(&[], entry, to);
+}
+
+/// Returns the frame of an entry that has lost a field, with the length that it had.
+pub(crate) fn encode_padded(entry: &RecordEntry, length: usize) -> Vec<u8> {
+    let missing = length.saturating_sub(HEADER_BYTES + entry.encoded_len());
+    let odd = PADDING.1.repeat(missing % 2);
+    let padding = [PADDING.0.repeat(missing.saturating_sub(odd.len()) / 2), odd].concat();
+    let mut frame = Vec::new();
+    encode_after(&padding, entry, &mut frame);
+    frame
+}
+
+fn encode_after(padding: &[u8], entry: &RecordEntry, to: &mut Vec<u8>) {
     let start = to.len();
     to.extend([0; 4]);
-    to.extend((entry.encoded_len() as u32).to_le_bytes());
+    to.extend(((padding.len() + entry.encoded_len()) as u32).to_le_bytes());
+    to.extend(padding);
     // A vector has room for everything.
     let _ = entry.encode(to);
     let checksum = crc32c::crc32c(&to[start + 4..]);
@@ -28,19 +48,24 @@ pub(crate) struct Decoded {
     pub(crate) damaged: usize,
 }
 
-/// Reads every sound frame, also those after damage.
+/// Returns every sound frame with its place, also those after damage.
+pub(crate) fn frames(bytes: &[u8]) -> impl Iterator<Item = (Range<usize>, RecordEntry)> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let (start, (entry, length)) =
+            (end..bytes.len()).find_map(|at| Some((at, first_frame(&bytes[at..])?)))?;
+        end = start + length;
+        Some((start..end, entry))
+    })
+}
+
+/// Reads a file.
 pub(crate) fn decode(bytes: &[u8]) -> Decoded {
     let mut decoded = Decoded::default();
-    let mut at = 0;
-    while at < bytes.len() {
-        let Some((entry, length)) = first_frame(&bytes[at..]) else {
-            at += 1;
-            continue;
-        };
+    for (place, entry) in frames(bytes) {
         decoded.entries.push(entry);
-        decoded.damaged += at - decoded.length;
-        at += length;
-        decoded.length = at;
+        decoded.damaged += place.start - decoded.length;
+        decoded.length = place.end;
     }
     let rest = &bytes[decoded.length..];
     let is_incomplete =
@@ -84,6 +109,15 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn an_anonymised_entry_takes_the_place_of_the_original(tenant in "[a-z]{1,64}", user in "\\PC{0,80}", kind in 0..2) {
+            let (mut entry, mut original) = (RecordEntry { tenant, user, kind, ..Default::default() }, Vec::new());
+            encode(&entry, &mut original);
+            crate::erasure::anonymise(&mut entry);
+            let entries = vec![RecordEntry { kind, ..Default::default() }];
+            prop_assert_eq!(decode(&encode_padded(&entry, original.len())), Decoded { entries, length: original.len(), damaged: 0 });
+        }
+
         #[test]
         fn a_file_that_ends_anywhere_has_its_complete_entries(
             tenants in prop::collection::vec("\\PC{0,20}", 1..8), cut in any::<prop::sample::Index>(),

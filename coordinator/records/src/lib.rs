@@ -9,18 +9,22 @@
 //! log        the queue of one folder, and its writer
 //! segments   the files of that folder: read and expired
 //! frame      an entry in a file
+//! erasure    takes the names of a tenant out of the files
 //! merge      entries from many places as records
 //! postgres   moves entries to the region's database, which encrypts and replicates them
 //! ```
 
 mod config;
 pub mod entry;
+mod erasure;
 mod frame;
 mod log;
 mod merge;
 pub mod postgres;
 mod segments;
 
+use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -28,8 +32,9 @@ use futures::future::join_all;
 use futures::stream::BoxStream;
 use futures::{StreamExt, future};
 use helixflow_env::Env;
-use helixflow_model::{CoordinatorId, Region};
+use helixflow_model::{CoordinatorId, Region, TenantId};
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
+use parking_lot::RwLock;
 
 pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig};
 pub use log::Receipt;
@@ -39,6 +44,8 @@ use postgres::{DatabaseError, Shipper};
 
 /// Refusals get this part of the space that the other records have.
 const REFUSALS_DIVISOR: u64 = 8;
+/// No request runs for so long after its tenant was erased.
+const ERASURE_MEMORY_MS: i64 = 24 * 60 * 60 * 1000;
 
 /// Entries in the order in which they were written. An error says why some may be missing, and does not end the stream.
 pub type Entries = BoxStream<'static, Result<RecordEntry, String>>;
@@ -54,6 +61,8 @@ struct Logs {
     region: Region,
     usage: LogPair,
     audit: LogPair,
+    /// When tenants were erased: their requests that still ran are recorded without names.
+    erased: RwLock<BTreeMap<String, i64>>,
 }
 
 /// The logs of one kind.
@@ -81,7 +90,7 @@ impl Recorder {
                 max_bytes / REFUSALS_DIVISOR,
             ),
         });
-        Ok(Self(Arc::new(Logs { config, env, coordinator, region, usage, audit })))
+        Ok(Self(Arc::new(Logs { config, env, coordinator, region, usage, audit, erased: RwLock::default() })))
     }
 
     /// Whether requests are recorded. Actions always are.
@@ -104,12 +113,12 @@ impl Recorder {
 
     /// Dates an entry and queues it for its file.
     pub fn append(&self, entry: &mut RecordEntry) -> Receipt {
-        self.0.of(entry.kind()).accepted.append(entry)
+        self.0.append(&self.0.of(entry.kind()).accepted, entry)
     }
 
     /// The same for a request that no replica has accepted, or an action of somebody without the right to it.
     pub fn append_refusal(&self, entry: &mut RecordEntry) -> Receipt {
-        self.0.of(entry.kind()).refused.append(entry)
+        self.0.append(&self.0.of(entry.kind()).refused, entry)
     }
 
     /// Writes the queued entries for as long as it is polled. It blocks its thread.
@@ -151,6 +160,31 @@ impl Recorder {
         entries.boxed()
     }
 
+    /// Returns the number of a tenant's entries in this coordinator's files, and anonymises them if `erases`. It blocks its thread, which must be
+    /// that of [`Self::maintain`].
+    pub async fn find_tenant(&self, tenant: &TenantId, erases: bool) -> io::Result<u64> {
+        if erases {
+            let (now, mut erased) = (self.0.env.wall_clock.now_unix_ms(), self.0.erased.write());
+            erased.retain(|_, at| *at > now - ERASURE_MEMORY_MS);
+            erased.insert(tenant.to_string(), now);
+        }
+        let mut count = 0;
+        for log in self.0.all() {
+            count += log.find_tenant(tenant.as_str(), erases).await?;
+        }
+        Ok(count)
+    }
+
+    /// Returns when the oldest file was begun, and whether new records displace older ones before their time.
+    pub fn describe_files(&self) -> io::Result<(Option<i64>, bool)> {
+        let lists: io::Result<Vec<_>> = self.0.all().into_iter().map(|log| log.segments().list()).collect();
+        let oldest = lists?.iter().filter_map(|segments| Some(segments.first()?.0)).min();
+        Ok((
+            oldest,
+            self.0.usage.accepted.segments().is_full()? || self.0.audit.accepted.segments().is_full()?,
+        ))
+    }
+
     /// Reads entries from each database. All are needed, since that of a restricted tenant is not in every region.
     pub fn read_databases(&self, request: &ReadRecordsRequest) -> Vec<Entries> {
         let Some(postgres) = &self.0.config.postgres else { return Vec::new() };
@@ -160,6 +194,15 @@ impl Recorder {
 }
 
 impl Logs {
+    /// An erasure waits for this, so it finds the entry in the queue.
+    fn append(&self, log: &RecordLog, entry: &mut RecordEntry) -> Receipt {
+        let erased = self.erased.read();
+        if erased.get(&entry.tenant).is_some_and(|at| entry.began_unix_ms <= *at) {
+            erasure::anonymise(entry);
+        }
+        log.append(entry)
+    }
+
     const fn all(&self) -> [&RecordLog; 4] {
         [&self.audit.accepted, &self.usage.accepted, &self.audit.refused, &self.usage.refused]
     }

@@ -50,6 +50,8 @@ pub(crate) struct RecordLog {
     open: Mutex<Option<PathBuf>>,
     unsynced: Mutex<BTreeSet<PathBuf>>,
     written: Notify,
+    /// Held while entries are on their way from a file to the database.
+    pub(crate) shipment: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -77,6 +79,7 @@ impl RecordLog {
             open: Mutex::default(),
             unsynced: Mutex::default(),
             written: Notify::new(),
+            shipment: tokio::sync::Mutex::default(),
         }
     }
 
@@ -113,6 +116,11 @@ impl RecordLog {
         queue.receipts.push(sender);
         self.queued.notify_one();
         Receipt(Some((written, deadline)))
+    }
+
+    /// Whether entries wait in memory for a disk that hangs or fails.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.queue.lock().deadline.is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Waits for what is queued, and syncs it.

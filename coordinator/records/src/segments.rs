@@ -55,6 +55,12 @@ impl Segments {
         self.env.disk.open(path)?.size()
     }
 
+    /// Whether the next segments will displace the oldest.
+    pub(crate) fn is_full(&self) -> io::Result<bool> {
+        let sizes: io::Result<u64> = self.list()?.iter().map(|(_, path)| self.size(path)).sum();
+        Ok(sizes? + 2 * self.segment_bytes() > self.max_bytes)
+    }
+
     /// Removes the segments that are too old or too many, but for the open one.
     pub(crate) fn expire(&self, retention: Duration, is_open: impl Fn(&Path) -> bool) -> io::Result<()> {
         let oldest = self.env.wall_clock.now_unix_ms() - (retention + SEGMENT_LIFE).as_millis() as i64;

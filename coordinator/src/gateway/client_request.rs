@@ -38,6 +38,8 @@ pub(super) struct ClientRequest {
     pub(super) prefix: PrefixHashes,
     pub(super) context: CallContext,
     pub(super) after_loss: AfterLoss,
+    /// Whether its client leaves the answer to chance, so that an earlier one does as well.
+    pub(super) may_be_cached: bool,
     /// Where its decisions are recorded.
     pub(super) record: Arc<RequestRecord>,
     pub(super) footprint: Footprint,

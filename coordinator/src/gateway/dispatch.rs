@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::answer_cache::{GatewayCache, Lookup};
 use super::channels::MAX_MESSAGE;
 use super::client_request::{ClientRequest, Received, Target};
 use super::meter::{Meter, operation};
@@ -25,7 +26,7 @@ use super::replica_stream::ReplicaStream;
 use super::request_log::RequestLog;
 use super::search::{Call, Search};
 use super::snapshot::CurrentSnapshot;
-use super::stream::{DRAIN_PERIOD, Relay, StreamDeadline};
+use super::stream::{DRAIN_PERIOD, Relay, Source, StreamDeadline};
 use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use super::upstream::MAX_STREAMS;
@@ -62,6 +63,7 @@ pub(super) struct Dispatch {
     pub(super) prefixes: Arc<PrefixMemory>,
     quotas: Arc<Quotas>,
     pub(super) recorder: Recorder,
+    pub(super) cache: Option<Arc<GatewayCache>>,
     stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
@@ -96,6 +98,7 @@ impl Dispatch {
             prefixes: Arc::default(),
             quotas,
             recorder,
+            cache: None,
             stop,
             thread: 0,
         }
@@ -114,7 +117,7 @@ impl Dispatch {
     ) -> Result<Relay, RequestError> {
         let mut meter = self.begin_meter(&mut request, &transcript);
         let request = Arc::new(request);
-        let (permits, stream) = match self.start_first(&request, &transcript).await {
+        let (permits, source) = match self.start_first(&request, &transcript).await {
             Ok(started) => started,
             Err(error) => {
                 meter.end(Some(&error)).wait().await;
@@ -125,7 +128,7 @@ impl Dispatch {
         let drain_period = if can_resume { Duration::ZERO } else { DRAIN_PERIOD };
         let deadline =
             StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
-        Ok(Relay::new(Arc::clone(self), request, transcript, stream, deadline, (meter, permits)))
+        Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, (meter, permits)))
     }
 
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
@@ -155,21 +158,36 @@ impl Dispatch {
         self: &Arc<Self>,
         request: &Arc<ClientRequest>,
         transcript: &Transcript,
-    ) -> Result<(Permits, ReplicaStream), RequestError> {
+    ) -> Result<(Permits, Source), RequestError> {
         // Only tags prove that an answer was admitted before.
         let is_new = transcript.sent_tokens() == 0;
         let mut permits = self.permit(&request.context, is_new, request.message.encoded_len()).await?;
-        let stream = if transcript.is_begun() {
-            Arc::clone(self)
-                .continue_stream(Arc::clone(request), Received::resumed(transcript), None, false)
-                .await?
+        let source = if transcript.is_begun() {
+            let received = Received::resumed(transcript);
+            Source::Replica(
+                Arc::clone(self).continue_stream(Arc::clone(request), received, None, false).await?,
+                None,
+            )
         } else {
-            self.start(request, &request.target, Received::default(), &[]).await?
+            self.start_new(request).await?
         };
         if is_new {
             permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
         }
-        Ok((permits, stream))
+        Ok((permits, source))
+    }
+
+    async fn start_new(&self, request: &ClientRequest) -> Result<Source, RequestError> {
+        let lookup = match &self.cache {
+            Some(cache) => Box::pin(cache.look_up(self, request)).await,
+            None => Lookup::Skipped,
+        };
+        let pending = match lookup {
+            Lookup::Hit(messages) => return Ok(Source::Cache(messages)),
+            Lookup::Miss(pending) => Some(pending),
+            Lookup::Skipped => None,
+        };
+        Ok(Source::Replica(self.start(request, &request.target, Received::default(), &[]).await?, pending))
     }
 
     /// Starts a stream, or continues it after what the client has received, on a replica that is not excluded.

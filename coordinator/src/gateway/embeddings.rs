@@ -58,6 +58,26 @@ impl Dispatch {
         response
     }
 
+    /// Returns the embedding of a question for the answer cache, with the model's version; `None` if the model cannot read all of it.
+    pub(super) async fn embed_question(
+        &self,
+        target: &Target,
+        text: &str,
+        request: (&CallContext, &Footprint),
+    ) -> Result<Option<(String, Vec<f32>)>, RequestError> {
+        let message = ShardEmbedRequest { texts: vec![text.to_owned()], ..Default::default() };
+        let (start, mut replica) = match self.begin_embedding(target, &message, request, &[]).await {
+            Err(error) if error.reason == Reason::PromptTooLong => return Ok(None),
+            Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
+            begun => begun?,
+        };
+        loop {
+            if let Some(embedding) = replica.next().await?.pop() {
+                return Ok(Some((start.model_version, embedding.values)));
+            }
+        }
+    }
+
     /// Counts the request towards the quotas of its client.
     async fn embed_admitted(
         &self,

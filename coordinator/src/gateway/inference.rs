@@ -119,6 +119,7 @@ impl ClientPrompt {
             prefix,
             context: context.clone(),
             after_loss: self.after_loss,
+            may_be_cached: self.seed.is_none() && !context.no_cache,
             footprint: Footprint::default(),
         })
     }
@@ -192,6 +193,10 @@ impl InferenceService for Inference {
             Begun::Chat(request) => request.try_into()?,
         };
         let start = start.filter(|start| !start.stream_id.is_empty()).ok_or_else(|| missing("start"))?;
+        if start.cached {
+            let text = "an answer from the answer cache cannot be continued: send the request again";
+            return Err(RequestError::new(Reason::CannotResume, text).into());
+        }
         let request =
             ClientPrompt { after_loss, ..prompt }.into_request(&start, &context, &self.dispatch.log)?;
         if choices.len() != request.choices() as usize {

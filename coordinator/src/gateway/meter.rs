@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use helixflow_proto::v1::Usage;
 use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{StreamStart, Usage};
 use helixflow_records::Receipt;
 use helixflow_records::entry::{CANCELLED, OK};
 use metrics::Label;
@@ -53,6 +53,12 @@ impl Meter {
         if let Some(usage) = &mut self.usage {
             usage.accept(version, prompt_tokens, self.began.elapsed());
         }
+    }
+
+    /// Records that the answer cache has the answer.
+    pub(super) fn accept_cached(&mut self, start: &StreamStart) {
+        self.usage.iter_mut().for_each(|usage| usage.set_cached());
+        self.accept(&start.model_version, start.prompt_tokens);
     }
 
     /// Records what the client is told that it has used.

@@ -7,6 +7,7 @@
 //! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
 //!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
+//! answer_cache                answers a request with the answer to an earlier one that means the same
 //! embeddings                  has texts embedded by a replica
 //! request_log                 what was decided for the latest requests
 //! meter, usage                a request's metrics, and its record
@@ -31,6 +32,7 @@
 //! here tokenizes.
 
 mod answer;
+mod answer_cache;
 mod channels;
 mod client_request;
 mod dispatch;
@@ -87,6 +89,7 @@ use tonic_reflection::server::Error as ReflectionError;
 use crate::cluster;
 use crate::quotas::Quotas;
 use crate::telemetry::Reports;
+pub(crate) use answer_cache::GatewayCache;
 use channels::Channels;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;
@@ -121,6 +124,7 @@ pub(crate) struct Inputs {
     pub(crate) reports: watch::Receiver<Arc<Reports>>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) recorder: Recorder,
+    pub(crate) cache: Option<Arc<GatewayCache>>,
     /// Cancelled when the process stops.
     pub(crate) stop: CancellationToken,
 }
@@ -155,7 +159,8 @@ impl Gateway {
         let Inputs { env, region, quotas, recorder, stop, .. } = &inputs;
         let (random, region) = (Arc::clone(&env.random), region.clone());
         let ends = (Arc::clone(quotas), recorder.clone(), stop.clone());
-        let dispatch = Dispatch::new(Arc::clone(&current), Arc::clone(&streams), region, random, ends);
+        let mut dispatch = Dispatch::new(Arc::clone(&current), Arc::clone(&streams), region, random, ends);
+        dispatch.cache.clone_from(&inputs.cache);
         Self { current, streams, dispatch, health, bodies: Bodies::default(), inputs }
     }
 

@@ -21,6 +21,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
+use super::answer_cache::PendingAnswer;
 use super::client_request::{ClientRequest, Received};
 use super::dispatch::{Dispatch, Permits};
 use super::meter::Meter;
@@ -75,6 +76,14 @@ impl StreamDeadline {
     }
 }
 
+/// Where a stream comes from at first.
+#[expect(clippy::large_enum_variant, reason = "the larger variant is the usual one")]
+pub(super) enum Source {
+    /// With what collects the answer for the answer cache.
+    Replica(ReplicaStream, Option<Box<PendingAnswer>>),
+    Cache(Vec<GenerateResponse>),
+}
+
 /// A stream that is about to continue at another replica.
 struct Continuation {
     /// With the number of tokens that it has computed.
@@ -109,6 +118,9 @@ pub(super) struct Relay {
     transcript: Transcript,
     /// The replica that sends; none after its loss.
     current: Option<ReplicaStream>,
+    /// What is left of an answer from the answer cache.
+    cached: std::vec::IntoIter<GenerateResponse>,
+    pending: Option<Box<PendingAnswer>>,
     /// The next replica, while it is being found.
     next: Option<Continuation>,
     /// The replica that takes over from a draining one.
@@ -136,15 +148,21 @@ impl Relay {
         dispatch: Arc<Dispatch>,
         request: Arc<ClientRequest>,
         transcript: Transcript,
-        stream: ReplicaStream,
+        source: Source,
         deadline: StreamDeadline,
         (meter, permits): (Meter, Permits),
     ) -> Self {
+        let (current, pending, cached) = match source {
+            Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
+            Source::Cache(messages) => (None, None, messages),
+        };
         Self {
             dispatch,
             request,
             transcript,
-            current: Some(stream),
+            current,
+            cached: cached.into_iter(),
+            pending,
             next: None,
             successor: None,
             stays: false,
@@ -200,7 +218,7 @@ impl Relay {
                 Err(_) => (self.successor, self.stays) = (None, true),
             }
         }
-        let Some(current) = &mut self.current else { return Poll::Pending };
+        let Some(current) = &mut self.current else { return self.poll_cached() };
         let received = ready!(current.poll_message(cx));
         let ReplicaStream { node, fence, is_silent, .. } = *current;
         match received {
@@ -233,6 +251,14 @@ impl Relay {
             }
             Err(error) => Poll::Ready(self.continue_inexactly(error, fence.replica).map(|()| None)),
         }
+    }
+
+    fn poll_cached(&mut self) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
+        let Some(message) = self.cached.next() else { return Poll::Pending };
+        if let Some(Event::Start(start)) = &message.event {
+            self.meter.accept_cached(start);
+        }
+        Poll::Ready(self.transcript.add(message))
     }
 
     /// Goes on after an attached engine has not repeated the answer, if the client prefers that to the error.
@@ -300,6 +326,7 @@ impl Relay {
     }
 
     fn record(&mut self, message: &mut GenerateResponse) {
+        self.pending.iter_mut().for_each(|pending| pending.add(message));
         match &mut message.event {
             Some(Event::Chunk(chunk)) => {
                 if let Some(tags) = &mut self.tags {
@@ -334,6 +361,9 @@ impl Relay {
         self.current = None;
         self.next = None;
         self.successor = None;
+        if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
+            pending.keep(&self.request.footprint);
+        }
         self.last = Some(self.meter.end(last.as_ref().err()).wait().map(|()| last).boxed());
     }
 

@@ -90,6 +90,7 @@ mod tests {
             CallContext { tenant: TenantId::new(tenant).expect("a valid name"), ..CallContext::new(id) };
         let record = RequestLog::default().begin(&context.request_id, "m");
         let request = ClientRequest {
+            may_be_cached: false,
             prefix: PrefixHashes::new(&target.model, ""),
             target,
             message: Default::default(),

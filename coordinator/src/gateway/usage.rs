@@ -33,6 +33,10 @@ impl Footprint {
         self.0.lock().0.insert(region.clone());
     }
 
+    pub(super) fn microjoules(&self) -> u64 {
+        self.0.lock().1
+    }
+
     pub(super) fn add_energy(&self, microjoules: u64) {
         let sum = &mut self.0.lock().1;
         *sum = sum.saturating_add(microjoules);
@@ -99,6 +103,10 @@ impl RequestUsage {
             (self.entry.prompt_tokens, self.entry.generated_tokens) = (prompt_tokens, self.earlier.1);
             self.write(age);
         }
+    }
+
+    pub(super) const fn set_cached(&mut self) {
+        self.entry.cached = true;
     }
 
     pub(super) fn add_tokens(&mut self, count: usize, now: Instant, age: Duration) {

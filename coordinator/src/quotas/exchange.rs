@@ -243,7 +243,7 @@ impl Exchange {
 
     /// Records the tokens of the month in the replicated state, while this coordinator leads.
     fn record(&self) {
-        let records = self.ledger.take_records(self.quotas.month());
+        let records = self.ledger.take_records(self.quotas.month(), &self.raft.state().borrow());
         if records.is_empty() {
             return;
         }

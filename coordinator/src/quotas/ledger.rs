@@ -121,9 +121,10 @@ impl QuotaLedger {
         self.inner.lock().alone = None;
     }
 
-    /// Returns the commands that record what was used since the last time.
-    pub(super) fn take_records(&self, month: Month) -> Vec<Command> {
-        let unrecorded: Vec<_> = std::mem::take(&mut self.inner.lock().unrecorded).into_iter().collect();
+    /// Returns the commands that record what was used since the last time. None brings the name of an erased tenant back into the log.
+    pub(super) fn take_records(&self, month: Month, state: &ClusterState) -> Vec<Command> {
+        let mut unrecorded: Vec<_> = std::mem::take(&mut self.inner.lock().unrecorded).into_iter().collect();
+        unrecorded.retain(|(consumer, _)| state.tenants().contains_key(consumer.tenant()));
         let record = |tokens: &[(Consumer, u64)]| Command::RecordUsage { month, tokens: tokens.to_vec() };
         unrecorded.chunks(MAX_USAGES).map(record).collect()
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::{Disk, Randomness};
+use helixflow_model::TenantId;
 use helixflow_policy::quotas::{Level, QuotaExceeded, QuotaKind};
 use helixflow_policy::state::{Consumer, Quota};
 use parking_lot::Mutex;
@@ -18,7 +19,8 @@ use redis::cluster::ClusterClientBuilder;
 use redis::cluster_async::ClusterConnection;
 use redis::sentinel::{SentinelClient, SentinelNodeConnectionInfo, SentinelServerType};
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo, Script, TlsMode,
+    AsyncConnectionConfig, Client, ConnectionInfo, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo,
+    Script, ScriptInvocation, TlsMode,
 };
 use serde::Deserialize;
 use tokio::sync::{mpsc, watch};
@@ -40,6 +42,8 @@ const MAX_AT_ONCE: usize = 64;
 /// How often Redis is told what it has missed, and of how many consumers at most.
 const MISSED_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_MISSED: usize = 65_536;
+/// How often the search for a tenant's counters begins again.
+const MAX_SCAN_FAILURES: u32 = 5;
 
 /// Redis, as the configuration has it.
 #[derive(Clone, Debug, Deserialize)]
@@ -134,6 +138,21 @@ enum Connection {
     One(MultiplexedConnection),
     /// It follows the cluster by itself.
     Cluster(ClusterConnection),
+}
+
+impl Connection {
+    async fn invoke<T: FromRedisValue>(self, call: &ScriptInvocation<'_>) -> Result<T, String> {
+        let answer = async {
+            match self {
+                Self::One(mut server) => call.invoke_async(&mut server).await,
+                Self::Cluster(mut cluster) => call.invoke_async(&mut cluster).await,
+            }
+        };
+        match timeout(ANSWER_TIMEOUT, answer).await {
+            Ok(answer) => answer.map_err(|error: redis::RedisError| error.to_string()),
+            Err(_) => Err("no answer in time".to_owned()),
+        }
+    }
 }
 
 /// What a consumer has used.
@@ -399,15 +418,34 @@ impl RedisCounters {
         for argument in arguments {
             call.arg(argument);
         }
-        let answer = async {
-            match connection {
-                Connection::One(mut server) => call.invoke_async(&mut server).await,
-                Connection::Cluster(mut cluster) => call.invoke_async(&mut cluster).await,
+        connection.invoke(&call).await
+    }
+
+    /// Returns the number of a tenant's counters, and removes them if `erases`.
+    pub(crate) async fn find_tenant(&self, tenant: &TenantId, erases: bool) -> Result<u64, String> {
+        let (script, any_key) = (
+            Script::new(include_str!("redis_erase.lua")),
+            key(&Consumer::Tenant(tenant.clone()), "requests"),
+        );
+        let (mut cursor, mut count, mut failures) = (0_u64, 0, 0);
+        loop {
+            let mut call = script.key(&any_key);
+            call.arg(cursor).arg(format!("helixflow:{{{tenant}}}:*")).arg(u8::from(erases));
+            let connection = self.connection.lock().clone();
+            let page: Result<(u64, u64), String> = match connection {
+                Some((_, connection)) => connection.invoke(&call).await,
+                None => Err("it does not answer: try again".to_owned()),
+            };
+            match page {
+                Ok((0, found)) => return Ok(count + found),
+                Ok((next, found)) => (cursor, count) = (next, count + found),
+                Err(problem) if failures == MAX_SCAN_FAILURES => return Err(problem),
+                Err(_) => {
+                    // The next server may be another one, with other cursors.
+                    (cursor, failures) = (0, failures + 1);
+                    sleep(CONNECT_TIMEOUT).await;
+                }
             }
-        };
-        match timeout(ANSWER_TIMEOUT, answer).await {
-            Ok(answer) => answer.map_err(|error: redis::RedisError| error.to_string()),
-            Err(_) => Err("no answer in time".to_owned()),
         }
     }
 

@@ -100,6 +100,10 @@ impl<R: Platform> Group<R> {
         &self.raft
     }
 
+    pub(super) const fn disk_space(&self) -> &DiskSpace {
+        &self.local.disk_space
+    }
+
     pub(super) fn peers(&self) -> &Arc<Peers> {
         &self.local.peers
     }

@@ -24,10 +24,12 @@ use super::codec::size;
 use super::describe::{CoordinatorIdentity, describe, identify};
 use super::group::Group;
 use super::leader_call::{change_membership, confirm_read, propose};
+use super::log::Scrubber;
 use super::membership_change::{GroupStatus, MembershipChange};
 use super::platform::Platform;
 use super::record::{UnreadableEntry, WriteRecord};
 use super::results::{AppliedWrite, Consistency, MembershipChangeError, ProposeError, ReadError, ReadResult};
+use super::scrub::scrub;
 use super::status::RaftStatus;
 use super::types::DiskId;
 
@@ -39,6 +41,9 @@ const MAX_READS: usize = 4096;
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// How long the log may take to write the last batches when the process ends.
 const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// For a snapshot, and for a leader to finish sending the entries that it covers.
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why Raft has stopped by itself.
 #[derive(Clone, Debug)]
@@ -65,6 +70,7 @@ trait Consensus: Send + Sync {
     fn identity(&self) -> (CoordinatorId, DiskId);
     fn status(&self) -> RaftStatus;
     async fn wait_until_stopped(&self) -> RaftStopped;
+    async fn scrub(&self, scrubber: &Scrubber) -> Result<(), String>;
     async fn stop(&self);
 }
 
@@ -122,6 +128,10 @@ impl<R: Platform> Consensus for Group<R> {
         })
     }
 
+    async fn scrub(&self, scrubber: &Scrubber) -> Result<(), String> {
+        scrub(self, scrubber).await
+    }
+
     async fn stop(&self) {
         if let Err(error) = self.raft().shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
@@ -137,6 +147,7 @@ pub struct Handle {
     proposals: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     runtime: Runtime,
+    scrubber: Scrubber,
     log_writer: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
@@ -146,6 +157,7 @@ impl Handle {
     pub(super) fn new<R: Platform>(
         group: Arc<Group<R>>,
         state: watch::Receiver<Arc<ClusterState>>,
+        scrubber: Scrubber,
         log_writer: JoinHandle<()>,
     ) -> Self {
         Self {
@@ -154,6 +166,7 @@ impl Handle {
             proposals: Arc::new(Semaphore::new(MAX_PROPOSALS)),
             reads: Arc::new(Semaphore::new(MAX_READS)),
             runtime: Runtime::current(),
+            scrubber,
             log_writer: Arc::new(Mutex::new(Some(log_writer))),
         }
     }
@@ -268,6 +281,15 @@ impl Handle {
     /// Waits until Raft has stopped by itself, and returns why. The process has to end then.
     pub async fn wait_until_stopped(&self) -> RaftStopped {
         self.consensus.wait_until_stopped().await
+    }
+
+    /// Takes what the state no longer has out of the log and the snapshot of this coordinator.
+    pub(crate) async fn scrub(&self) -> Result<(), String> {
+        let (consensus, scrubber) = (Arc::clone(&self.consensus), self.scrubber.clone());
+        let work = async move { consensus.scrub(&scrubber).await };
+        let done =
+            self.runtime.spawn(async { timeout(SCRUB_TIMEOUT, work).await }).await.ok().and_then(Result::ok);
+        done.unwrap_or_else(|| Err("no snapshot has replaced the log in time: try again".to_owned()))
     }
 
     /// Stops Raft, once everything is written and the log's file is closed.

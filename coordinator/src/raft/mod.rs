@@ -25,6 +25,7 @@ mod platform;
 mod record;
 mod results;
 mod runtime;
+mod scrub;
 mod server;
 mod settings;
 mod snapshot;
@@ -207,6 +208,7 @@ struct Launcher {
 struct RaftLog<S> {
     storage: S,
     first_index: FirstIndex,
+    scrubber: log::Scrubber,
     /// Ends once everything is written.
     writer: JoinHandle<()>,
 }
@@ -215,13 +217,13 @@ impl Launcher {
     fn load_log<R: Platform>(&self, store: impl LogStore) -> Result<RaftLog<LogStorage<R>>, RaftStartError> {
         let started = LogStorage::start(store, &self.log_runtime);
         let (storage, writer) = started.map_err(|error| RaftStartError::Load(Box::new(error)))?;
-        Ok(RaftLog { first_index: storage.first_index(), storage, writer })
+        Ok(RaftLog { first_index: storage.first_index(), scrubber: storage.scrubber(), storage, writer })
     }
 
     /// Starts openraft over a log and a state machine; `state` is what the state machine has applied.
     async fn start<R: Platform>(
         self,
-        RaftLog { storage, first_index, writer }: RaftLog<impl RaftLogStorage<TypeConfig<R>>>,
+        RaftLog { storage, first_index, scrubber, writer }: RaftLog<impl RaftLogStorage<TypeConfig<R>>>,
         state_machine: R::StateMachine,
         state: watch::Receiver<Arc<ClusterState>>,
     ) -> Result<(Arc<Group<R>>, Handle), RaftStartError> {
@@ -235,7 +237,7 @@ impl Launcher {
         let detection = replace_crashed_leaders(id, raft.clone(), Arc::clone(peers), stream_ends);
         Runtime::current().spawn(detection);
         let group = Arc::new(Group::<R>::new(self.member, raft, state.clone(), stream_ended));
-        let handle = Handle::new(Arc::clone(&group), state, writer);
+        let handle = Handle::new(Arc::clone(&group), state, scrubber, writer);
         Ok((group, handle))
     }
 }

@@ -67,6 +67,9 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "CloseCluster", _r: CloseClusterRequest => Action::default();
     "AddAuthority", r: AddAuthorityRequest => Action::new(json!({ "own": !r.certificate.is_empty(), "certificate_life_s": r.certificate_life_s }));
     "ReadRecords", r: ReadRecordsRequest => read_records(r);
+    "FindTenant", r: FindTenantRequest => Action::new(json!({ "tenant_sha256": sha256(&r.tenant), "export_answers": r.export_answers }));
+    "EraseTenant", r: EraseTenantRequest => Action::new(json!({ "tenant_sha256": sha256(&r.tenant) }));
+    "CollectEvidence", r: CollectEvidenceRequest => Action::new(json!({ "previous_report": super::shorten(&r.previous_report, 64) }));
 };
 
 /// The length of a join token's id. A whole token that is given by mistake must not be recorded.
@@ -76,6 +79,11 @@ const TOKEN_ID_BYTES: usize = 8;
 pub(super) fn find(path: &str) -> Option<(&'static str, Describe)> {
     let (_, method) = path.strip_prefix("/helixflow.v1.")?.split_once('/')?;
     ACTIONS.iter().find(|(name, _)| *name == method).copied()
+}
+
+/// Whoever knows the name of an erased tenant can find its erasure by this.
+fn sha256(tenant: &str) -> String {
+    format!("{:?}", crate::certificates::digest_of(tenant))
 }
 
 fn add_model(request: v1::AddModelRequest) -> Action {
@@ -115,7 +123,7 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 13] = [
+    const NO_ACTIONS: [&str; 14] = [
         "Status",
         "JoinNode",
         "WatchNode",
@@ -129,6 +137,7 @@ mod tests {
         "WatchTrust",
         "ListJoinTokens",
         "ReadEntries",
+        "Inspect",
     ];
 
     #[test]
@@ -136,7 +145,8 @@ mod tests {
         let files = FileDescriptorSet::decode(helixflow_proto::DESCRIPTORS).expect("descriptors").file;
         let services = files.iter().flat_map(|file| &file.service);
         let audited = services.filter(|service| {
-            ["ClusterService", "IdentityService", "RecordService"].contains(&service.name())
+            ["ClusterService", "IdentityService", "RecordService", "ComplianceService"]
+                .contains(&service.name())
         });
         let methods: Vec<_> =
             audited.flat_map(|service| &service.method).map(|method| method.name()).collect();

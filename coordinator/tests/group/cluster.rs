@@ -157,6 +157,7 @@ impl Cluster {
             redis: self.redis.clone(),
             records: Default::default(),
             backups: None,
+            answer_cache: None,
             timings: self.timings.clone(),
             reflection: true,
             join: Vec::new(),

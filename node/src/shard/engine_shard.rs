@@ -117,13 +117,15 @@ impl EngineShard {
     ) -> Result<EmbeddingStream, Status> {
         let texts = texts.tokenize(&self.text, self.context()).await?;
         let (count, tokens) = (texts.len(), embedding::count_tokens(&texts));
+        let unknown = self.text.tokenizer.unknown();
+        let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
         let request = self.engine.embed(texts, sender, false)?;
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         self.metrics.record_usage(&Usage { prompt: prompt_tokens, ..Usage::default() });
         let (model, model_version) = self.model();
-        let start = v1::EmbedStart { model, model_version, prompt_tokens };
+        let start = v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens };
         Ok(embedding::messages(start, count, receiver, deadline, request))
     }
 
@@ -210,6 +212,7 @@ impl EngineShard {
             prompt_tokens: u32::try_from(request.prompt.len()).unwrap_or(u32::MAX),
             replica: fence.replica.0,
             generation: fence.generation.0,
+            cached: false,
         }
     }
 }

@@ -115,6 +115,7 @@ pub struct Tokenizer {
     texts: Vec<String>,
     bos: Option<TokenId>,
     eos: Option<TokenId>,
+    unknown: Option<TokenId>,
     added_bos: Option<TokenId>,
     added_eos: Option<TokenId>,
     end_tokens: BTreeSet<TokenId>,
@@ -171,11 +172,17 @@ impl Tokenizer {
             texts: vocabulary.tokens,
             bos,
             eos,
+            unknown: vocabulary.unk.or(defaults.unk),
             added_bos: bos.filter(|_| add_bos),
             added_eos: eos.filter(|_| add_eos),
             end_tokens,
             warnings,
         })
+    }
+
+    /// Returns the token for text that the vocabulary lacks.
+    pub const fn unknown(&self) -> Option<TokenId> {
+        self.unknown
     }
 
     /// Encodes text to ids, as long as `proceed` returns true.

@@ -5,6 +5,7 @@
 
 mod backup;
 mod cluster;
+mod compliance;
 mod coordinators;
 mod endpoints;
 mod error;
@@ -17,6 +18,7 @@ mod session;
 mod token_stream;
 mod transport;
 
+pub use compliance::Findings;
 pub use endpoints::{Client, ClientOptions};
 pub use error::{ClientError, InvalidKey};
 pub use members::Addition;

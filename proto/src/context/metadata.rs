@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use helixflow_model::RequestId;
 use http::HeaderMap;
+use http::header::CACHE_CONTROL;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
@@ -35,6 +36,11 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
     context.deadline =
         timeout(headers).and_then(|timeout| Instant::now().checked_add(timeout.min(MAX_DEADLINE)));
     context.traceparent = parse(headers, TRACEPARENT);
+    let directives =
+        headers.get_all(CACHE_CONTROL).into_iter().flat_map(|value| value.as_bytes().split(|c| *c == b','));
+    context.no_cache = directives.map(<[u8]>::trim_ascii).any(|directive| {
+        directive.eq_ignore_ascii_case(b"no-cache") || directive.eq_ignore_ascii_case(b"no-store")
+    });
     context
 }
 

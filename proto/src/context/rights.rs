@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 24] = [
+const TABLE: [Row; 26] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -52,6 +52,8 @@ const TABLE: [Row; 24] = [
     row("helixflow.v1.QuotaService", &[Coordinator], &["ShareQuotas"]),
     row("helixflow.v1.RecordService", &[Coordinator], &["ReadEntries"]),
     row("helixflow.v1.RecordService", &[Operator], &["ReadRecords"]),
+    row("helixflow.v1.ComplianceService", &[Coordinator], &["Inspect"]),
+    row("helixflow.v1.ComplianceService", &[Operator], &["FindTenant", "EraseTenant", "CollectEvidence"]),
     row("helixflow.v1.PlacementService", &[Coordinator], &["ListShortfalls", "Plan"]),
     row("helixflow.v1.RaftService", &[Coordinator], &["Describe", "PreVote", "Vote", "Append", "Snapshot", "TransferLeader", "Propose", "ReadIndex", "Change"]),
     row("helixflow.v1.ClusterService", &[Node], &["JoinNode", "WatchNode"]),

@@ -93,6 +93,7 @@ spec:
               - /helixflow.v1.QuotaService/*
               - /helixflow.v1.PlacementService/*
               - /helixflow.v1.RecordService/ReadEntries
+              - /helixflow.v1.ComplianceService/Inspect
               - /helixflow.v1.ClusterService/Status
               - /helixflow.v1.ClusterService/ListCoordinators
               - /helixflow.v1.ClusterService/AddCoordinator
@@ -132,6 +133,9 @@ spec:
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords
+              - /helixflow.v1.ComplianceService/FindTenant
+              - /helixflow.v1.ComplianceService/EraseTenant
+              - /helixflow.v1.ComplianceService/CollectEvidence
             notPaths: [/helixflow.v1.ClusterService/JoinNode, /helixflow.v1.ClusterService/WatchNode]
         - operation:
             ports: ["8000"]

@@ -39,8 +39,8 @@ pub struct SigningKey {
     pub key: PrivateKey,
     /// Its name in the tokens.
     pub added: Epoch,
-    /// By the clock of the state.
-    since: UnixMillis,
+    /// When it was added, by the clock of the state.
+    pub since: UnixMillis,
 }
 
 impl AccessTokens {

@@ -98,6 +98,20 @@ impl ClusterState {
         Some((id, self.keys.by_id.get(id)?))
     }
 
+    /// Returns a copy in which nothing names a tenant, for a backup. Raft must never apply this: it also drops sessions.
+    pub fn without_tenant(&self, id: &TenantId) -> Self {
+        let mut state = self.clone();
+        let _ = state.remove_tenant(id);
+        let names_it = |outcome: &CommandOutcome| {
+            use CommandRefusal::{RevisionDiffers, UnknownTenant};
+            matches!(outcome, CommandOutcome::Refused { reason: RevisionDiffers { tenant, .. } | UnknownTenant { tenant } } if tenant == id)
+        };
+        super::retain(&mut state.sessions, |session| {
+            !session.last_write.iter().any(|write| names_it(&write.outcome))
+        });
+        state
+    }
+
     pub(super) fn put_tenant(
         &mut self,
         id: TenantId,

@@ -47,7 +47,7 @@ pub struct Authority {
     /// The number of the certificates that were issued when it was added.
     added: u64,
     /// When, by the clock of the state.
-    since: UnixMillis,
+    pub since: UnixMillis,
 }
 
 /// A private key in PEM, which no message shows.

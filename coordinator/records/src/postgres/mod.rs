@@ -3,6 +3,7 @@
 //! The rule that merges entries is a trigger, in `migrations/1_tables.sql`. Only inserts are replicated: each database removes and
 //! encrypts anew by itself.
 
+mod compliance;
 mod keys;
 mod replication;
 mod shipper;
@@ -23,10 +24,11 @@ use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{DatabaseConfig, PostgresConfig};
+pub use compliance::{DatabaseAges, ages, find_tenant, protection};
 use keys::EncryptionKeys;
 pub use replication::{Administrator, DatabaseStatus, replicate, status};
 pub(crate) use shipper::Shipper;
-pub(crate) use tables::read;
+pub use tables::read;
 
 /// For a connection to another region, with TLS and the password.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,6 +74,9 @@ pub enum DatabaseError {
     /// The server cannot be the source of logical replication.
     #[error("its wal_level is not `logical`: set that in postgresql.conf, and restart the server")]
     WalLevel,
+    /// Some rows cannot be read.
+    #[error("some names are encrypted with the key {0}: add it to the coordinators' keys")]
+    UnknownKey(String),
     /// One of these in a named database.
     #[error("the database of {0}: {1}")]
     In(Region, Box<Self>),
@@ -103,17 +108,20 @@ pub(crate) fn parse_url(url: &str) -> Option<Config> {
     let url =
         url.replace("sslmode=verify-full", "sslmode=require").replace("sslmode=verify-ca", "sslmode=require");
     let mut server: Config = url.parse().ok().filter(|server: &Config| !server.get_hosts().is_empty())?;
+    if server.get_ssl_mode() == SslMode::Prefer {
+        server.ssl_mode(if is_local(&server) { SslMode::Disable } else { SslMode::Require });
+    }
+    Some(server)
+}
+
+fn is_local(server: &Config) -> bool {
     let is_local = |host: &Host| match host {
         Host::Tcp(name) => {
             name == "localhost" || name.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
         }
         Host::Unix(_) => true,
     };
-    if server.get_ssl_mode() == SslMode::Prefer {
-        let is_local = server.get_hosts().iter().all(is_local) && server.get_hostaddrs().is_empty();
-        server.ssl_mode(if is_local { SslMode::Disable } else { SslMode::Require });
-    }
-    Some(server)
+    server.get_hosts().iter().all(is_local) && server.get_hostaddrs().is_empty()
 }
 
 /// Reads the password and the authorities.

@@ -162,6 +162,7 @@ impl Shipper {
         keys: &EncryptionKeys,
     ) -> Result<(), DatabaseError> {
         let Some((place, database)) = &self.connected else { return Ok(()) };
+        let _shipment = log.shipment.lock().await;
         let mut sent = self.sent.get(path).copied().unwrap_or_default();
         sent.is_complete = !log.is_open(path);
         let decoded = self.env.disk.read_from(path, sent.length).map(|bytes| frame::decode(&bytes));

@@ -29,20 +29,24 @@ pub(super) struct Table {
     plain: &'static str,
     /// Those that identify somebody.
     encrypted: &'static [&'static str],
+    /// What an erasure puts in the place of a tenant's names, as JSON.
+    pub(super) anonymous: &'static str,
 }
 
 pub(super) const TABLES: [Table; 2] = [
     Table {
         name: "usage",
         kind: RecordKind::Usage,
-        plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules",
+        plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules, cached",
         encrypted: &["tenant", "user", "api_key"],
+        anonymous: r#"{"tenant": null, "user": null, "api_key": null, "request_id": ""}"#,
     },
     Table {
         name: "audit",
         kind: RecordKind::Audit,
         plain: "",
         encrypted: &["tenant", "operator", "address", "details"],
+        anonymous: r#"{"tenant": null, "details": null}"#,
     },
 ];
 
@@ -185,7 +189,7 @@ fn without_nul(json: &str) -> String {
 }
 
 /// Reads the entries that a reader asks for.
-pub(crate) fn read(
+pub fn read(
     config: &PostgresConfig,
     database: &DatabaseConfig,
     env: &Env,
@@ -222,8 +226,7 @@ fn to_entries(row: &Row, request: &ReadRecordsRequest) -> Vec<Result<RecordEntry
     };
     entry.id.retain(|digit| digit != '-');
     let unknown_key = row.try_get::<_, Option<&str>>(1).ok().flatten();
-    let warning = unknown_key
-        .map(|id| format!("some names are encrypted with the key {id}: add it to the coordinators' keys"));
+    let warning = unknown_key.map(|id| DatabaseError::UnknownKey(id.to_owned()).to_string());
     warning.map(Err).into_iter().chain(matches(&entry, request).then_some(Ok(entry))).collect()
 }
 

@@ -24,6 +24,9 @@ pub(super) struct MessageObject {
     stop_reason: Option<&'static str>,
     stop_sequence: Option<String>,
     usage: MessageUsage,
+    /// Present if the answer comes from the answer cache.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cached: Option<bool>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -74,6 +77,7 @@ impl MessageObject {
             stop_reason: None,
             stop_sequence: None,
             usage: usage.into(),
+            cached: start.cached.then_some(true),
         }
     }
 

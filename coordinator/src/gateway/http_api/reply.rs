@@ -15,6 +15,9 @@ pub(super) struct Head {
     model: String,
     /// Answers to the same request with the same fingerprint and seed have the same tokens.
     system_fingerprint: String,
+    /// Present if the answer comes from the answer cache.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cached: Option<bool>,
 }
 
 impl Head {
@@ -25,6 +28,7 @@ impl Head {
             created: start.render_time_unix_ms / 1000,
             model: start.model.clone(),
             system_fingerprint: start.numerics_class.clone(),
+            cached: start.cached.then_some(true),
         }
     }
 }

@@ -106,12 +106,17 @@ impl Replies {
 
     fn reply(&self, outputs: Vec<(InferOutputTensor, Vec<u8>)>, is_last: bool) -> ModelInferResponse {
         let (outputs, raw_output_contents) = outputs.into_iter().unzip();
+        let mut reply = without_outputs(&self.id, is_last);
+        if self.answer.start.cached {
+            let cached = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+            reply.parameters.insert("cached".to_owned(), cached);
+        }
         ModelInferResponse {
             model_name: self.model.clone(),
             model_version: self.answer.start.model_version.clone(),
             outputs,
             raw_output_contents,
-            ..without_outputs(&self.id, is_last)
+            ..reply
         }
     }
 }

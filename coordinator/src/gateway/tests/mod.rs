@@ -121,6 +121,7 @@ impl TestGateway {
         writer.spawn(recorder.clone().write());
         let gateway = Gateway::new(Inputs {
             recorder: recorder.clone(),
+            cache: None,
             env: env.clone(),
             hello: hello(),
             id: US,

@@ -268,6 +268,7 @@ impl ShardService for Service {
             _ => texts.len(),
         };
         let start = EmbedStart {
+            has_unknown_tokens: false,
             model: "m".to_owned(),
             model_version: "1".to_owned(),
             prompt_tokens: texts.iter().map(|text| text.len() as u32).sum(),

@@ -37,7 +37,7 @@ impl Marks {
             Write::Vote(vote) => self.vote = Some(*vote),
             Write::Committed(committed) => self.committed = committed.or(self.committed),
             Write::Purge(upto) => self.purged = Some(*upto),
-            Write::Entries(_) | Write::TruncateAfter(_) => {}
+            Write::Entries(_) | Write::TruncateAfter(_) | Write::Scrub => {}
         }
     }
 }
@@ -59,7 +59,7 @@ impl Contents {
                     self.entries.insert(*index, (decode(bytes)?, bytes.len()));
                 }
             }
-            Write::Vote(_) | Write::Committed(_) => {}
+            Write::Vote(_) | Write::Committed(_) | Write::Scrub => {}
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ pub(crate) use contents::Contents;
 pub use segmented::OpenLogError;
 pub(crate) use segmented::{LogLocation, SEGMENT_BYTES, SegmentedLog};
 pub(crate) use storage::{FirstIndex, LogStorage};
+pub(crate) use writer::Scrubber;
 
 /// A disk format of the log.
 pub(crate) trait LogStore: Send + 'static {
@@ -45,6 +46,8 @@ pub(crate) enum Write {
     Purge(LogIdRecord),
     /// The last entry known to be committed. This mark may be lost: the leader sends it again.
     Committed(Option<LogIdRecord>),
+    /// Changes no contents: later writes go to a new file, and each file with only purged entries is removed.
+    Scrub,
 }
 
 impl Write {

@@ -76,7 +76,7 @@ fn apply(transaction: &WriteTransaction, write: &Write) -> Result<(), StoreError
     match write {
         Write::Vote(vote) => put_mark(transaction, VOTE, vote),
         Write::Committed(Some(at)) => put_mark(transaction, COMMITTED, at),
-        Write::Committed(None) => Ok(()),
+        Write::Committed(None) | Write::Scrub => Ok(()),
         Write::Entries(entries) => put_entries(transaction, entries),
         Write::TruncateAfter(last) => {
             remove(transaction, last.map_or(0, |index| index.saturating_add(1))..=u64::MAX)

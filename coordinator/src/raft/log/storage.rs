@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::writer::Writer;
+use super::writer::{Scrubber, Writer};
 use super::{Contents, LogStore, StoreError, Write};
 use crate::raft::codec::encode;
 use crate::raft::record::EntryRecord;
@@ -66,6 +66,10 @@ impl<R> LogStorage<R> {
     /// Returns the index of the first entry, which follows every purge.
     pub(crate) fn first_index(&self) -> FirstIndex {
         self.first_index.clone()
+    }
+
+    pub(crate) fn scrubber(&self) -> Scrubber {
+        self.writer.scrubber()
     }
 }
 

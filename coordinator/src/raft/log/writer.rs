@@ -74,6 +74,24 @@ impl Writer {
     pub(super) fn set_committed(&self, mark: CommitMark) {
         *self.committed.lock() = mark;
     }
+
+    pub(super) fn scrubber(&self) -> Scrubber {
+        Scrubber { queue: self.queue.downgrade(), committed: Arc::clone(&self.committed) }
+    }
+}
+
+/// Queues [`Write::Scrub`], and does not keep the writer from ending.
+#[derive(Clone)]
+pub(crate) struct Scrubber {
+    queue: mpsc::WeakSender<Job>,
+    committed: Arc<Mutex<CommitMark>>,
+}
+
+impl Scrubber {
+    pub(crate) async fn scrub(&self) -> io::Result<()> {
+        let queue = self.queue.upgrade().ok_or_else(stopped)?;
+        Writer { queue, committed: Arc::clone(&self.committed) }.write(Write::Scrub).await
+    }
 }
 
 fn stopped() -> io::Error {

@@ -189,8 +189,8 @@ impl Host {
         env.disk.create_dir_all("/data".as_ref())?;
         let LoadedMember { launcher, store, state_machine } = LoadedMember::load(setup).await?;
         let log = launcher.load_log::<SimulatedRuntime>(PlantedStore::new(store, self.bug))?;
-        let RaftLog { storage, first_index, writer } = log;
-        let log = RaftLog { storage: PlantedStorage::new(storage, self.bug), first_index, writer };
+        let RaftLog { storage, first_index, scrubber, writer } = log;
+        let log = RaftLog { storage: PlantedStorage::new(storage, self.bug), first_index, scrubber, writer };
         let state = state_machine.watch();
         let state_machine = PlantedStateMachine::new(state_machine, self.bug, self.id, level);
         let (group, handle) = launcher.start::<SimulatedRuntime>(log, state_machine, state).await?;

@@ -37,6 +37,7 @@ CREATE TABLE helixflow.usage (
     generated_tokens bigint NOT NULL,
     first_token_us bigint,
     microjoules bigint,
+    cached boolean NOT NULL DEFAULT false,
     encryption_key text NOT NULL,
     tenant bytea,
     "user" bytea,

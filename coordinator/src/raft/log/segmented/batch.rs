@@ -56,7 +56,7 @@ pub(super) fn put(payload: &mut Vec<u8>, write: &Write) -> Result<(), CodecError
         Write::TruncateAfter(None) => put_record(payload, TRUNCATE_ALL, &[]),
         Write::Purge(upto) => put_record(payload, PURGE, &encode(upto)?),
         Write::Committed(Some(at)) => put_record(payload, COMMITTED, &encode(at)?),
-        Write::Committed(None) => {}
+        Write::Committed(None) | Write::Scrub => {}
     }
     Ok(())
 }

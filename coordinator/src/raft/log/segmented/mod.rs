@@ -148,6 +148,8 @@ pub(crate) struct SegmentedLog {
     active: Active,
     spare: Spare,
     next_sequence: u64,
+    /// Whether it was scrubbed. From then on no segment is reused, since it would bring its old entries along.
+    is_scrubbed: bool,
 }
 
 impl SegmentedLog {
@@ -180,7 +182,16 @@ impl SegmentedLog {
         let active = active.map_err(OpenLogError::io(&location.folder))?;
         spare.allocate();
         let loaded = Contents::default();
-        Ok(Self { location, loaded, marks, closed: VecDeque::new(), active, spare, next_sequence: 1 })
+        Ok(Self {
+            location,
+            loaded,
+            marks,
+            closed: VecDeque::new(),
+            active,
+            spare,
+            next_sequence: 1,
+            is_scrubbed: false,
+        })
     }
 
     async fn read(
@@ -216,7 +227,7 @@ impl SegmentedLog {
         sync_last(&location, &mut active, &last_frame).await.map_err(OpenLogError::io(&active.path))?;
         let next_sequence = replay.next_sequence.unwrap_or_default();
         let (marks, loaded) = (replay.contents.marks, replay.contents);
-        Ok(Self { location, loaded, marks, closed, active, spare, next_sequence })
+        Ok(Self { location, loaded, marks, closed, active, spare, next_sequence, is_scrubbed: false })
     }
 
     fn failed(&self, source: io::Error) -> StoreError {
@@ -250,11 +261,22 @@ impl SegmentedLog {
         let Active { path, highest, .. } = std::mem::replace(&mut self.active, next);
         self.closed.push_back(Closed { path, highest });
         // A purged segment becomes the next spare: its blocks are allocated already.
-        if let Some(purged) = self.pop_purged() {
+        if !self.is_scrubbed
+            && let Some(purged) = self.pop_purged()
+        {
             self.location.disk.rename_durably(&purged.path, self.spare.path())?;
         }
         self.spare.allocate();
         Ok(())
+    }
+
+    async fn scrub(&mut self) -> io::Result<()> {
+        if !std::mem::replace(&mut self.is_scrubbed, true) {
+            self.spare.wipe().await?;
+        }
+        self.roll().await?;
+        self.remove_purged()?;
+        self.location.disk.sync_directory(&self.location.folder)
     }
 
     /// Removes and returns the oldest segment, if all its entries are purged.
@@ -265,7 +287,7 @@ impl SegmentedLog {
 
     /// Removes the files of purged segments. One is kept to become the next spare.
     fn remove_purged(&mut self) -> io::Result<()> {
-        while self.closed.len() > 1
+        while (self.closed.len() > 1 || self.is_scrubbed)
             && let Some(purged) = self.pop_purged()
         {
             self.location.disk.remove_file(&purged.path)?;
@@ -286,12 +308,15 @@ impl LogStore for SegmentedLog {
             batch::put(&mut payload, write).map_err(|source| self.unreadable(source))?;
             highest = highest.max(write.highest());
         }
-        if payload.is_empty() {
-            return Ok(());
+        if !payload.is_empty() {
+            self.append(&payload, highest).await.map_err(|source| self.failed(source))?;
+            batch.iter().for_each(|write| self.marks.apply(write));
+            self.remove_purged().map_err(|source| self.failed(source))?;
         }
-        self.append(&payload, highest).await.map_err(|source| self.failed(source))?;
-        batch.iter().for_each(|write| self.marks.apply(write));
-        self.remove_purged().map_err(|source| self.failed(source))
+        if batch.iter().any(|write| matches!(write, Write::Scrub)) {
+            self.scrub().await.map_err(|source| self.failed(source))?;
+        }
+        Ok(())
     }
 }
 

@@ -47,6 +47,14 @@ impl Spare {
         self.allocation = Some(self.runtime.spawn(async move { fill(disk.as_ref(), &path, size).await }));
     }
 
+    /// Overwrites what a reused segment still contains.
+    pub(super) async fn wipe(&mut self) -> io::Result<()> {
+        let mut file = self.take().await?;
+        // A large batch may have made it longer than a new one.
+        file.write_at(0, &vec![0; file.size()? as usize])?;
+        file.sync().await
+    }
+
     /// Returns the allocated file. On a full disk this waits for space, and fails after a timeout.
     pub(super) async fn take(&mut self) -> io::Result<Box<dyn DiskFile>> {
         let deadline = Instant::now() + FULL_DISK_TIMEOUT;

@@ -73,6 +73,7 @@ impl Run {
                 *indexes = upto + 1..upto + 1;
                 Write::Purge(at(upto))
             }
+            6 if self.below(300) == 0 => Write::Scrub,
             _ => {
                 indexes.end = next + 1 + self.below(4);
                 entries(next..indexes.end)

@@ -199,3 +199,26 @@ async fn writes_to_a_full_disk_fill_the_reserve_and_then_wait_for_space() {
     tokio::join!(more, free_space);
     assert_eq!(reopened(&disk).await.entries.len() as u64, index + 400);
 }
+
+#[tokio::test]
+async fn two_scrubs_around_a_purge_leave_no_byte_of_the_purged_entries() {
+    let disk = MemoryDisk::default();
+    let mut log = open(&disk).await.expect("a new log");
+    let marked = |index| Write::Entries(vec![(index, b"a name ".repeat(40))]);
+    // Purged segments are reused, with their old contents behind the new ones.
+    for index in 0..200 {
+        log.commit(&[marked(index), Write::Purge(at(index.saturating_sub(30)))]).await.expect("a commit");
+    }
+    let has_name = || {
+        let files = disk.list("/log".as_ref()).expect("the folder");
+        files.iter().any(|file| String::from_utf8_lossy(&disk.read(file).expect("a file")).contains("a name"))
+    };
+    log.commit(&[Write::Scrub]).await.expect("a commit");
+    log.commit(&[entries(200..900), Write::Purge(at(199))]).await.expect("a commit");
+    log.commit(&[entries(900..903)]).await.expect("a commit");
+    log.commit(&[Write::Scrub]).await.expect("a commit");
+    assert!(!has_name());
+    disk.crash(&SeededRandom::new(5));
+    assert!(!has_name());
+    assert_eq!(indexes(&reopened(&disk).await), (200..903).collect::<Vec<_>>());
+}

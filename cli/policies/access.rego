@@ -1,0 +1,22 @@
+package helixflow.access
+
+title := "Every caller proves its rights"
+
+controls := ["SOC 2 CC6.1", "SOC 2 CC6.2", "GDPR Art. 32(1)(b)"]
+
+evidence := ["coordinators", "join_tokens"]
+
+violations contains sprintf("%s lets anybody do anything: run `helixflow cluster secure`", [coordinator.name]) if {
+	some coordinator in input.coordinators
+	not coordinator.requires_tls
+}
+
+violations contains sprintf("%s serves programs on its machine without credentials: remove tls.local_plaintext", [coordinator.name]) if {
+	some coordinator in input.coordinators
+	coordinator.local_plaintext
+}
+
+violations contains sprintf("a join token for the role %s is valid for too long: revoke it with `helixflow token revoke`", [token.role]) if {
+	some token in input.join_tokens
+	token.expires_unix_ms > input.cluster.now_unix_ms + (data.settings.max_join_token_days * 86400000)
+}

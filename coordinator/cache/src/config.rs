@@ -1,0 +1,103 @@
+//! The table `answer_cache` of a coordinator's configuration.
+
+use std::path::PathBuf;
+
+use helixflow_env::config::{self, ConfigError};
+use helixflow_model::{ModelId, TenantId};
+use serde::Deserialize;
+
+/// Whose answers are cached, and for how long.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AnswerCacheConfig {
+    /// The model of the cluster that computes the embeddings of questions.
+    pub embedding_model: ModelId,
+    /// Only the answers of these models; all by default.
+    #[serde(default)]
+    pub models: Vec<ModelId>,
+    /// Only those for these tenants; all by default.
+    #[serde(default)]
+    pub tenants: Vec<TenantId>,
+    /// The least cosine similarity of two questions with the same answer.
+    #[serde(default = "default_threshold")]
+    pub threshold: f32,
+    /// How long an answer is kept.
+    #[serde(default = "number::<3600>")]
+    pub lifetime_s: u32,
+    /// How long a request waits for its embedding and the look-up.
+    #[serde(default = "number::<250>")]
+    pub timeout_ms: u32,
+    /// The most memory that answers take in this coordinator.
+    #[serde(default = "number::<256>")]
+    pub max_mib: u32,
+    /// Whether the index has a byte for each dimension, instead of four.
+    #[serde(default = "default_quantization")]
+    pub quantization: bool,
+    /// The server that keeps the answers; without it each coordinator has its own in memory.
+    #[serde(default)]
+    pub qdrant: Option<QdrantConfig>,
+}
+
+/// Qdrant.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QdrantConfig {
+    /// Its port for gRPC: `https://HOST:6334`, or `http://` without TLS.
+    pub url: String,
+    /// A file with its API key.
+    #[serde(default, deserialize_with = "config::path")]
+    pub api_key_file: Option<PathBuf>,
+    /// How the names of the collections begin. Each cluster needs its own.
+    #[serde(default = "default_collection")]
+    pub collection: String,
+}
+
+const fn number<const N: u32>() -> u32 {
+    N
+}
+
+const fn default_threshold() -> f32 {
+    0.95
+}
+
+const fn default_quantization() -> bool {
+    true
+}
+
+fn default_collection() -> String {
+    "helixflow".to_owned()
+}
+
+impl AnswerCacheConfig {
+    /// Checks what can be checked without files and connections.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let value = |key, problem: &str| Err(ConfigError::Value { key, problem: problem.to_owned() });
+        if !(self.threshold > 0.0 && self.threshold < 1.0) {
+            return value("answer_cache.threshold", "give a similarity between 0 and 1, such as 0.95");
+        }
+        let numbers = [
+            ("answer_cache.lifetime_s", self.lifetime_s),
+            ("answer_cache.timeout_ms", self.timeout_ms),
+            ("answer_cache.max_mib", self.max_mib),
+        ];
+        if let Some((key, _)) = numbers.into_iter().find(|(_, number)| *number == 0) {
+            return value(key, "give at least 1");
+        }
+        let Some(QdrantConfig { url, collection, .. }) = &self.qdrant else { return Ok(()) };
+        let host = url.strip_prefix("https://").or(url.strip_prefix("http://")).unwrap_or_default();
+        if host.is_empty() || host.contains(['@', ' ']) {
+            return value("answer_cache.qdrant.url", "write it as https://HOST:6334");
+        }
+        if collection.is_empty() || !collection.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+        {
+            return value("answer_cache.qdrant.collection", "use letters, digits, - and _");
+        }
+        Ok(())
+    }
+
+    /// Whether the answers of a model to a tenant are cached.
+    pub fn covers(&self, tenant: &TenantId, model: &ModelId) -> bool {
+        (self.tenants.is_empty() || self.tenants.contains(tenant))
+            && (self.models.is_empty() || self.models.contains(model))
+    }
+}

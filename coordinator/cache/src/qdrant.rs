@@ -1,0 +1,202 @@
+//! The answers in Qdrant: a collection for each length of embeddings, and a point for each answer, with its tenant, its scope and its end.
+
+use std::time::Duration;
+
+use helixflow_env::{Disk, config};
+use helixflow_model::TenantId;
+use qdrant_client::qdrant::{
+    Condition, CountPointsBuilder, CreateCollectionBuilder, CreateFieldIndexCollectionBuilder,
+    DeletePointsBuilder, Distance, FieldType, Filter, HnswConfigDiffBuilder, PointStruct,
+    QuantizationSearchParamsBuilder, QueryPointsBuilder, Range, ScalarQuantizationBuilder,
+    ScrollPointsBuilder, SearchParamsBuilder, UpsertPointsBuilder, Value, VectorParamsBuilder,
+};
+use qdrant_client::{Payload, Qdrant, QdrantError};
+use tokio::sync::Mutex;
+
+use crate::{CacheError, CachedAnswer, QdrantConfig, Question};
+
+/// For any call. A request waits for its look-up only as long as the configuration says.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The answers in one message.
+const PAGE: u32 = 64;
+/// The neighbours of a node in the graph of each scope.
+const CONNECTIVITY: u64 = 16;
+/// gRPC's code for a collection that does not exist.
+const NOT_FOUND: i32 = 5;
+
+pub(crate) struct QdrantStore {
+    client: Qdrant,
+    prefix: String,
+    is_quantized: bool,
+    /// The collection that is known to exist with its indexes.
+    prepared: Mutex<Option<String>>,
+}
+
+impl From<QdrantError> for CacheError {
+    fn from(error: QdrantError) -> Self {
+        Self::Qdrant(match error {
+            QdrantError::ResponseError { status } => status.message().to_owned(),
+            other => other.to_string(),
+        })
+    }
+}
+
+fn is_missing(error: &QdrantError) -> bool {
+    matches!(error, QdrantError::ResponseError { status } if status.code() as i32 == NOT_FOUND)
+}
+
+fn of_tenant(tenant: &TenantId) -> Condition {
+    Condition::matches("tenant", tenant.to_string())
+}
+
+fn scope(question: &Question) -> String {
+    format!("{:032x}", question.scope)
+}
+
+fn read_answer(value: Option<&Value>) -> Option<CachedAnswer> {
+    serde_json::from_str(value?.as_str()?).ok()
+}
+
+impl QdrantStore {
+    pub(crate) fn open(
+        config: &QdrantConfig,
+        is_quantized: bool,
+        disk: &dyn Disk,
+    ) -> Result<Self, CacheError> {
+        let key = config.api_key_file.as_ref().map(|path| disk.read(path).and_then(config::decode));
+        let key = key.transpose().map_err(CacheError::KeyFile)?.map(|key| key.trim().to_owned());
+        // The check would block, and print to standard output.
+        let client = Qdrant::from_url(&config.url).api_key(key).timeout(TIMEOUT).skip_compatibility_check();
+        let prefix = format!("{}_answers_", config.collection);
+        Ok(Self { client: client.build()?, prefix, is_quantized, prepared: Mutex::default() })
+    }
+
+    fn collection(&self, question: &Question) -> String {
+        format!("{}{}", self.prefix, question.embedding.len())
+    }
+
+    /// Returns all collections, also those of earlier embedding models.
+    async fn collections(&self) -> Result<Vec<String>, CacheError> {
+        let all = self.client.list_collections().await?.collections.into_iter().map(|found| found.name);
+        let is_ours =
+            |name: &String| name.strip_prefix(&self.prefix).is_some_and(|n| n.parse::<u32>().is_ok());
+        Ok(all.filter(is_ours).collect())
+    }
+
+    pub(crate) async fn nearest(
+        &self,
+        question: &Question,
+        now_unix_ms: i64,
+    ) -> Result<Option<(f32, CachedAnswer)>, CacheError> {
+        let valid = Condition::range("expires", Range { gt: Some(now_unix_ms as f64), ..Range::default() });
+        let filter = [of_tenant(&question.tenant), Condition::matches("scope", scope(question)), valid];
+        let query = QueryPointsBuilder::new(self.collection(question))
+            .query(question.embedding.clone())
+            .filter(Filter::must(filter))
+            .params(
+                SearchParamsBuilder::default()
+                    .quantization(QuantizationSearchParamsBuilder::default().rescore(true)),
+            )
+            .limit(1)
+            .with_payload(true);
+        let points = match self.client.query(query).await {
+            Err(error) if is_missing(&error) => return Ok(None),
+            found => found?.result,
+        };
+        Ok(points.first().and_then(|point| Some((point.score, read_answer(point.payload.get("answer"))?))))
+    }
+
+    pub(crate) async fn insert(
+        &self,
+        question: &Question,
+        answer: &CachedAnswer,
+        id: u64,
+    ) -> Result<(), CacheError> {
+        let collection = self.collection(question);
+        self.prepare(&collection, question.embedding.len()).await?;
+        let payload = Payload::from([
+            ("tenant", question.tenant.to_string().into()),
+            ("scope", scope(question).into()),
+            ("expires", answer.expires_unix_ms.into()),
+            ("answer", serde_json::json!(answer).to_string().into()),
+        ]);
+        let point = PointStruct::new(id, question.embedding.clone(), payload);
+        let inserted =
+            self.client.upsert_points(UpsertPointsBuilder::new(collection, [point]).wait(true)).await;
+        if inserted.as_ref().is_err_and(is_missing) {
+            *self.prepared.lock().await = None;
+        }
+        Ok(inserted.map(drop)?)
+    }
+
+    /// Creates a collection and its indexes as far as they are missing.
+    async fn prepare(&self, name: &str, dimensions: usize) -> Result<(), CacheError> {
+        let mut prepared = self.prepared.lock().await;
+        if prepared.as_deref() == Some(name) {
+            return Ok(());
+        }
+        // Each search is within one scope, so a graph over all points would never be used.
+        let graphs = HnswConfigDiffBuilder::default().m(0).payload_m(CONNECTIVITY);
+        let vectors =
+            VectorParamsBuilder::new(dimensions as u64, Distance::Cosine).on_disk(self.is_quantized);
+        let mut collection = CreateCollectionBuilder::new(name).vectors_config(vectors).hnsw_config(graphs);
+        if self.is_quantized {
+            collection =
+                collection.quantization_config(ScalarQuantizationBuilder::default().always_ram(true));
+        }
+        if let Err(error) = self.client.create_collection(collection).await
+            && !self.client.collection_exists(name).await?
+        {
+            return Err(error.into());
+        }
+        let fields =
+            [("tenant", FieldType::Keyword), ("scope", FieldType::Keyword), ("expires", FieldType::Integer)];
+        for (field, kind) in fields {
+            self.client
+                .create_field_index(CreateFieldIndexCollectionBuilder::new(name, field, kind).wait(true))
+                .await?;
+        }
+        *prepared = Some(name.to_owned());
+        Ok(())
+    }
+
+    /// Removes the points that meet a condition, and returns their number.
+    async fn remove(&self, condition: Condition) -> Result<u64, CacheError> {
+        let (filter, mut removed) = (Filter::must([condition]), 0);
+        for name in self.collections().await? {
+            let count = CountPointsBuilder::new(&name).filter(filter.clone()).exact(true);
+            removed += self.client.count(count).await?.result.map_or(0, |result| result.count);
+            self.client
+                .delete_points(DeletePointsBuilder::new(name).points(filter.clone()).wait(true))
+                .await?;
+        }
+        Ok(removed)
+    }
+
+    pub(crate) async fn remove_expired(&self, now_unix_ms: i64) -> Result<(), CacheError> {
+        let expired = Range { lte: Some(now_unix_ms as f64), ..Range::default() };
+        self.remove(Condition::range("expires", expired)).await.map(drop)
+    }
+
+    pub(crate) async fn erase(&self, tenant: &TenantId) -> Result<u64, CacheError> {
+        self.remove(of_tenant(tenant)).await
+    }
+
+    pub(crate) async fn answers_of(&self, tenant: &TenantId) -> Result<Vec<CachedAnswer>, CacheError> {
+        let mut answers = Vec::new();
+        for name in self.collections().await? {
+            let own = ScrollPointsBuilder::new(name).filter(Filter::must([of_tenant(tenant)]));
+            let mut request = own.limit(PAGE).with_payload(true).build();
+            loop {
+                let page = self.client.scroll(request.clone()).await?;
+                let read = page.result.iter().map(|point| read_answer(point.payload.get("answer")));
+                answers.extend(read.map(Option::unwrap_or_default));
+                request.offset = page.next_page_offset;
+                if request.offset.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(answers)
+    }
+}

@@ -1,0 +1,84 @@
+//! Finds and erases a tenant in a database, and tells what compliance policies ask of one.
+//!
+//! An erasure inserts an anonymous copy of each row that counts as further than any entry with a name. So it replaces the row here and in every database that
+//! it is replicated to, and an original that is still on its way, from a file or from another region, is dropped when it arrives.
+
+use helixflow_env::Disk;
+use helixflow_model::TenantId;
+use serde::Serialize;
+use tokio_postgres::config::SslMode;
+
+use super::keys::EncryptionKeys;
+use super::tables::{BATCH_ROWS, TABLES, Table};
+use super::{Database, DatabaseError, in_time, is_local, parse_url};
+use crate::entry::ANONYMOUS;
+use crate::{DatabaseConfig, PostgresConfig};
+
+/// Returns the number of a tenant's rows, and anonymises them if `erases`. It decrypts the tenant of every row, so the caller sets a time limit.
+pub async fn find_tenant(
+    config: &PostgresConfig,
+    database: &DatabaseConfig,
+    disk: &dyn Disk,
+    tenant: &TenantId,
+    erases: bool,
+) -> Result<u64, DatabaseError> {
+    let keys = EncryptionKeys::read(config, disk)?;
+    let Database { client, _connection } = Database::open(config, database, disk).await?;
+    let (mut count, mut unknown_key) = (0, None);
+    for Table { name, anonymous, .. } in &TABLES {
+        let find = format!(
+            "CREATE TEMPORARY TABLE own_{name} AS SELECT (row_number() OVER () - 1) / {BATCH_ROWS} AS batch, id, began
+             FROM helixflow.{name} WHERE helixflow.decrypt(tenant, $1::text::jsonb ->> encryption_key) = $2::text"
+        );
+        let rows = client.execute(&find, &[&keys.to_json(), &tenant.as_str()]).await?;
+        count += rows;
+        if erases {
+            client.batch_execute(&format!("CREATE INDEX ON own_{name} (batch); ANALYZE own_{name}")).await?;
+            let replace = format!(
+                "INSERT INTO helixflow.{name} SELECT copy.* FROM helixflow.{name} AS original JOIN own_{name} USING (id, began),
+                 jsonb_populate_record(original, '{anonymous}'::jsonb || jsonb_build_object('progress', original.progress | {ANONYMOUS})) AS copy
+                 WHERE batch = $1"
+            );
+            for batch in 0..rows.div_ceil(BATCH_ROWS as u64) {
+                in_time(client.execute(&replace, &[&(batch as i64)])).await?;
+            }
+        }
+        let unreadable = format!(
+            "SELECT encryption_key FROM helixflow.{name} WHERE encryption_key <> ALL ($1) AND tenant IS NOT NULL LIMIT 1"
+        );
+        unknown_key = unknown_key.or(client.query_opt(&unreadable, &[&keys.ids()]).await?);
+    }
+    match unknown_key {
+        Some(row) => Err(DatabaseError::UnknownKey(row.try_get(0)?)),
+        None => Ok(count),
+    }
+}
+
+/// How old the contents of a database are.
+#[derive(Debug, Serialize)]
+pub struct DatabaseAges {
+    /// When its oldest record began.
+    pub oldest_unix_ms: Option<i64>,
+    /// Since when the current key encrypts there.
+    pub key_since_unix_ms: Option<i64>,
+}
+
+/// Returns how old the contents of a database are.
+pub async fn ages(
+    config: &PostgresConfig,
+    database: &DatabaseConfig,
+    disk: &dyn Disk,
+) -> Result<DatabaseAges, DatabaseError> {
+    let (keys, connection) =
+        (EncryptionKeys::read(config, disk)?, Database::open(config, database, disk).await?);
+    let ages = "SELECT (extract(epoch FROM least((SELECT min(began) FROM helixflow.usage), (SELECT min(began) FROM helixflow.audit))) * 1000)::bigint,
+                       (SELECT (extract(epoch FROM first_used) * 1000)::bigint FROM helixflow.encryption_keys WHERE id = $1)";
+    let row = in_time(connection.client.query_one(ages, &[&keys.current])).await?;
+    Ok(DatabaseAges { oldest_unix_ms: row.try_get(0)?, key_since_unix_ms: row.try_get(1)? })
+}
+
+/// Returns whether the connection to an address is encrypted, and whether it stays on this machine.
+pub fn protection(url: &str) -> (bool, bool) {
+    parse_url(url)
+        .map_or((false, false), |server| (server.get_ssl_mode() == SslMode::Require, is_local(&server)))
+}

@@ -1,0 +1,167 @@
+//! Searches and erases the data of a tenant in the places that one coordinator reaches.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::ErrorKind::{IsADirectory, NotFound};
+use std::path::Path;
+
+use helixflow_model::TenantId;
+use helixflow_policy::state::ClusterState;
+use helixflow_proto::v1::Finding;
+use helixflow_records::postgres;
+use memchr::memmem;
+use serde_json::json;
+
+use super::evidence::is_local;
+use super::{Stores, database_place, documents, problem};
+use crate::raft::Backup;
+
+/// A shorter name would be found by chance among checksums and keys.
+const MIN_SEARCHED_BYTES: usize = 4;
+const RAFT: &str = "Raft log and snapshot";
+const RECORDS: &str = "records";
+
+/// Tells whether no other coordinator has been in a shared place.
+pub(super) type IsLeft<'a> = &'a (dyn Fn(&String) -> bool + Sync);
+
+fn counted(place: String, count: Result<u64, impl Display>, is_erased: bool) -> Finding {
+    match count {
+        Ok(erased) if is_erased => Finding { place, erased, ..Finding::default() },
+        Ok(found) => Finding { place, found, ..Finding::default() },
+        Err(error) => problem(place, error),
+    }
+}
+
+/// Returns a name as the log, snapshots and backups have it, unless it could be found there for another reason.
+fn stored_name(tenant: &TenantId, state: &ClusterState) -> Option<Vec<u8>> {
+    // A length below 251 is one byte there.
+    let name = [&[tenant.as_str().len() as u8], tenant.as_str().as_bytes()].concat();
+    let others = Backup { taken_unix_ms: 0, state: state.without_tenant(tenant) }.to_bytes().ok()?;
+    (name.len() > MIN_SEARCHED_BYTES && memmem::find(&others, &name).is_none()).then_some(name)
+}
+
+impl Stores {
+    pub(super) async fn search(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
+        let records = self.recorder.find_tenant(tenant, false).await;
+        let mut findings = vec![self.search_raft(tenant), counted(self.own(RECORDS), records, false)];
+        if let Some(cache) = self.cache.as_ref().filter(|_| is_left(&self.cache_place())) {
+            let answers = cache.answers.answers_of(tenant).await.map(|answers| answers.len() as u64);
+            findings.push(counted(self.cache_place(), answers, false));
+        }
+        findings.extend(self.find_in_shared(tenant, false, is_left).await);
+        for issuer in &self.config.issuers {
+            let note = "its access tokens for the tenant stay valid: end them there".to_owned();
+            findings.push(Finding { place: format!("issuer {}", issuer.issuer), note, ..Finding::default() });
+        }
+        findings
+    }
+
+    /// Every coordinator erases in its Qdrant, since each may have been adding an answer.
+    pub(super) async fn erase_own(&self, tenant: &TenantId) -> Vec<Finding> {
+        let mentions = self.search_raft(tenant).found;
+        let mut findings = vec![counted(self.own(RAFT), self.raft.scrub().await.map(|()| mentions), true)];
+        findings.push(counted(self.own(RECORDS), self.recorder.find_tenant(tenant, true).await, true));
+        if let Some(cache) = &self.cache {
+            findings.push(counted(self.cache_place(), cache.erase(tenant).await, true));
+        }
+        findings
+    }
+
+    /// Counts what databases, backups and Redis have, and erases it if `erases`.
+    pub(super) async fn find_in_shared(
+        &self,
+        tenant: &TenantId,
+        erases: bool,
+        is_left: IsLeft<'_>,
+    ) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        if let Some(config) = &self.config.records.postgres {
+            for database in
+                config.databases.iter().filter(|database| is_left(&database_place(&database.region)))
+            {
+                let rows =
+                    postgres::find_tenant(config, database, self.env.disk.as_ref(), tenant, erases).await;
+                findings.push(counted(database_place(&database.region), rows, erases));
+            }
+        }
+        if let Some(store) = self.backups.as_ref().filter(|store| is_left(&self.backup_place(store))) {
+            findings.push(counted(
+                self.backup_place(store),
+                store.find_tenant(tenant, erases, &self.raft).await,
+                erases,
+            ));
+        }
+        // Nothing tells whether two coordinators have the same one.
+        if let Some(redis) = &self.redis {
+            findings.push(counted(self.own("Redis"), redis.find_tenant(tenant, erases).await, erases));
+        }
+        findings
+    }
+
+    pub(super) async fn export_answers(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
+        let place = self.cache_place();
+        let Some(cache) = self.cache.as_ref().filter(|_| is_left(&place)) else { return Vec::new() };
+        match cache.answers.answers_of(tenant).await {
+            Ok(answers) => documents(&place, "cached_answers", answers.iter().map(|answer| json!(answer))),
+            Err(error) => vec![problem(place, error)],
+        }
+    }
+
+    fn cache_place(&self) -> String {
+        match self.config.answer_cache.as_ref().and_then(|cache| cache.qdrant.as_ref()) {
+            Some(qdrant) if is_local(&qdrant.url) => self.own("Qdrant"),
+            Some(qdrant) => format!("Qdrant of {} at {}", self.config.region, qdrant.url),
+            None => self.own("answer cache"),
+        }
+    }
+
+    /// Searches the bytes of the files, and so depends on nothing that an erasure does.
+    fn search_raft(&self, tenant: &TenantId) -> Finding {
+        let (place, state) = (self.own(RAFT), self.raft.state().borrow().clone());
+        let (name, is_in_state) = (stored_name(tenant, &state), state.without_tenant(tenant) != *state);
+        let files = match self.files_with(name.as_deref()) {
+            Ok(files) => files,
+            Err(error) => return problem(place, error),
+        };
+        let leftovers: Vec<_> = files.keys().filter(|path| is_leftover(path)).cloned().collect();
+        let note = if !leftovers.is_empty() {
+            format!("remove what a recovery has left: {}", leftovers.join(", "))
+        } else if is_in_state && !state.tenants().contains_key(tenant) {
+            "a refused command names it, and is forgotten with the first change after ten minutes".to_owned()
+        } else if name.is_none() {
+            "not searched: the name is too short, or something else has it too".to_owned()
+        } else {
+            String::new()
+        };
+        Finding {
+            place,
+            found: files.values().sum::<u64>().max(is_in_state.into()),
+            note,
+            ..Finding::default()
+        }
+    }
+
+    /// Returns the files of Raft that contain some bytes, and how often. Without any, it returns those that no erasure reaches.
+    fn files_with(&self, name: Option<&[u8]>) -> Result<BTreeMap<String, u64>, String> {
+        let (disk, folder, mut files) = (&self.env.disk, &self.config.data_dir, BTreeMap::new());
+        let list =
+            |folder: &Path| disk.list(folder).map_err(|error| format!("{}: {error}", folder.display()));
+        for file in [list(folder)?, list(&folder.join("log"))?].concat() {
+            let path = file.display().to_string();
+            let count = match name.map(|name| (name, disk.read(&file))) {
+                None => u64::from(is_leftover(&path)),
+                Some((name, Ok(bytes))) => memmem::find_iter(&bytes, name).count() as u64,
+                Some((_, Err(error))) if matches!(error.kind(), NotFound | IsADirectory) => 0,
+                Some(_) if path.ends_with("/lost+found") => 0,
+                Some((_, Err(error))) => return Err(format!("{path}: {error}")),
+            };
+            files.extend((count > 0).then_some((path, count)));
+        }
+        Ok(files)
+    }
+}
+
+/// Whether a restore or a recovery has left a file, with the state from before.
+fn is_leftover(path: &str) -> bool {
+    path.rsplit('/').next().is_some_and(|name| name.contains(".before-") || name.ends_with(".backup"))
+}

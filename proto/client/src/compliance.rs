@@ -1,0 +1,42 @@
+//! The data of a tenant, and the evidence for compliance policies.
+
+use helixflow_proto::v1::compliance_service_client::ComplianceServiceClient;
+use helixflow_proto::v1::{CollectEvidenceRequest, EraseTenantRequest, FindTenantRequest, Finding};
+use tonic::Streaming;
+
+use crate::retry::CallKind;
+use crate::{Client, ClientError};
+
+impl Client {
+    /// Searches every place of the cluster for the data of a tenant.
+    pub async fn find_tenant(&self, request: FindTenantRequest) -> Result<Findings, ClientError> {
+        let call = async |channel, request| ComplianceServiceClient::new(channel).find_tenant(request).await;
+        self.call(request, CallKind::ReadOnly, call).await.map(Findings)
+    }
+
+    /// Removes a tenant and erases its data. That is complete if the findings end without an error.
+    pub async fn erase_tenant(&self, tenant: &str) -> Result<Findings, ClientError> {
+        let call = async |channel, request| ComplianceServiceClient::new(channel).erase_tenant(request).await;
+        let request = EraseTenantRequest { tenant: tenant.to_owned() };
+        self.call(request, CallKind::UnnumberedWrite, call).await.map(Findings)
+    }
+
+    /// Collects the evidence for compliance policies.
+    pub async fn collect_evidence(&self, request: CollectEvidenceRequest) -> Result<Findings, ClientError> {
+        let call =
+            async |channel, request| ComplianceServiceClient::new(channel).collect_evidence(request).await;
+        self.call(request, CallKind::ReadOnly, call).await.map(Findings)
+    }
+}
+
+/// What was found or done, place by place.
+#[derive(Debug)]
+pub struct Findings((Streaming<Finding>, String));
+
+impl Findings {
+    /// Waits for the next one; `None` after the last.
+    pub async fn next(&mut self) -> Result<Option<Finding>, ClientError> {
+        let (findings, endpoint) = &mut self.0;
+        findings.message().await.map_err(|status| ClientError::from_stream(status, endpoint.clone()))
+    }
+}
