@@ -1,6 +1,7 @@
 """Qdrant's local mode behind Qdrant's gRPC interface, for tests on machines without its server.
 
-Messages, filters and search are those of Qdrant's own Python package, which searches exactly and ignores indexes. Usage: PORT KEY
+Messages, filters and search are those of Qdrant's own Python package, which searches exactly and ignores indexes.
+Usage: PORT KEY
 """
 
 import sys

@@ -57,16 +57,22 @@ impl Asker {
         let key = stdout_of(cluster.run(&["key", "create", tenant, "--days", "30"])?)?.trim().to_owned();
         let api = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
         let asker = Self { tenant: tenant.to_owned(), api, key };
-        let embedding = json!({ "model": EMBEDDING_MODEL, "input": "Hi" });
-        let is_served = || {
-            asker.post("/v1/embeddings", "", &embedding).is_ok()
-                && asker.ask("Hi", &json!({ "seed": 1 })).is_ok()
-                && cluster
-                    .json(&["usage", "--tenant", tenant, "--json"])
-                    .is_ok_and(|usage| usage != json!([]))
-        };
-        wait_until("an answer for a new key", is_served)?;
+        asker.wait_until_served(cluster)?;
         Ok(asker)
+    }
+
+    /// Waits until the coordinator knows the key and both models, as it may not after a restart. The cache is not asked.
+    ///
+    /// # Errors
+    /// When that does not happen.
+    pub fn wait_until_served(&self, cluster: &TestCluster) -> Result<()> {
+        let embedding = json!({ "model": EMBEDDING_MODEL, "input": "Hi" });
+        let usage = ["usage", "--tenant", &self.tenant, "--json"];
+        wait_until("an answer for the tenant", || {
+            self.post("/v1/embeddings", "", &embedding).is_ok()
+                && self.ask("Hi", &json!({ "seed": 1 })).is_ok()
+                && cluster.json(&usage).is_ok_and(|usage| usage != json!([]))
+        })
     }
 
     /// Sends JSON with further header lines, and returns the body of the response.

@@ -236,9 +236,11 @@ impl TestBucket {
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(folder)? {
                 let entry = entry?;
-                match entry.metadata()? {
-                    found if found.is_dir() => folders.push(entry.path()),
-                    found => objects.push((entry.path(), found.len())),
+                match entry.metadata() {
+                    Ok(found) if found.is_dir() => folders.push(entry.path()),
+                    Ok(found) => objects.push((entry.path(), found.len())),
+                    // It was removed meanwhile.
+                    Err(_) => {}
                 }
             }
         }

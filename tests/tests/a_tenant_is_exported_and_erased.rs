@@ -138,8 +138,7 @@ fn an_erasure_reaches_every_store_says_when_it_does_not_and_leaves_the_others() 
     wait_until("the other tenant's traces", || is_everywhere(&kept, KEPT))?;
     // Each coordinator starts from its snapshot now.
     cluster.configure_coordinators("")?;
-    wait_until("the other tenant's answer", || kept.ask(QUESTION, &json!({})).is_ok())?;
+    kept.wait_until_served(cluster)?;
     assert_eq!(stores.with(ERASED)?, [""; 0]);
-    assert_eq!(stores.export(ERASED)?[..3], [0; 3]);
-    Ok(())
+    wait_until("an empty export", || stores.export(ERASED).is_ok_and(|counts| counts[..3] == [0; 3]))
 }

@@ -102,6 +102,7 @@ fn the_cache_in_memory_and_that_in_qdrant_answer_only_the_same_question_of_the_s
     cluster.configure_coordinators(&format!("answer_cache.qdrant = {}", qdrant.table()))?;
     let acme = check_hits_and_misses(&cluster)?;
     cluster.restart("coordinator-1")?;
+    acme.wait_until_served(&cluster)?;
     assert_eq!(acme.ask(SAME, &json!({}))?["cached"], true, "Qdrant outlasts a coordinator");
     stdout_of(cluster.run(&["tenant", "erase", "acme", "--yes"])?)?;
     let kept = |tenant| {
@@ -110,6 +111,7 @@ fn the_cache_in_memory_and_that_in_qdrant_answer_only_the_same_question_of_the_s
     assert_eq!((kept("acme")?, kept("globex")?), (Some(0), Some(1)));
 
     cluster.configure_coordinators("answer_cache.lifetime_s = 1")?;
+    asker.wait_until_served(&cluster)?;
     let answer = asker.fill(&cluster, OTHER)?;
     let is_new = |again: Value| again["cached"].is_null() && again["choices"] != answer["choices"];
     wait_until("the end of its lifetime", || asker.ask(OTHER, &json!({})).is_ok_and(is_new))?;

@@ -84,7 +84,7 @@ fn damage(folder: &Path) -> Result<()> {
     for file in std::fs::read_dir(folder)? {
         let path = file?.path();
         let mut bytes = std::fs::read(&path)?;
-        *bytes.get_mut(20).context("a longer file")? ^= 1;
+        bytes.iter_mut().skip(20).take(1).for_each(|byte| *byte ^= 1);
         std::fs::write(path, bytes)?;
     }
     Ok(())

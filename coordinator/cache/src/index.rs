@@ -6,7 +6,7 @@ use crate::CacheError;
 
 /// The neighbours of a node in the graph; twice as many on its lowest level.
 const CONNECTIVITY: usize = 16;
-/// The candidates that an insertion and a search keep. With half as many, one search in a hundred among 100,000 ends in another topic.
+/// The candidates that an insertion and a search keep. With 128, more than one search in a hundred misses among 100,000 embeddings.
 const CANDIDATES: (usize, usize) = (128, 256);
 /// What an embedding takes besides its values: its neighbours, its key and their tables.
 const NODE_BYTES: usize = 2 * CONNECTIVITY * size_of::<u32>() + 96;

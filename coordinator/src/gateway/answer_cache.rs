@@ -266,7 +266,7 @@ impl PendingAnswer {
                 answer.token_ids.extend(&chunk.token_ids);
             }
             Some(Event::ChoiceEnd(end)) => {
-                (answer.finish_reason, answer.stop) = (end.reason, end.stop.clone())
+                (answer.finish_reason, answer.stop) = (end.reason, end.stop.clone());
             }
             Some(Event::End(end)) => answer.prompt_tokens = end.usage.unwrap_or_default().prompt_tokens,
             Some(Event::Chunk(_)) | None => {}
