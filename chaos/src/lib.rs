@@ -23,6 +23,7 @@ pub mod kill_each;
 pub mod load;
 mod parallel;
 pub mod route;
+#[cfg(all(feature = "simulation", tokio_unstable))]
 pub mod simulation;
 pub mod target;
 

@@ -15,6 +15,8 @@
 //! Each object is one frame of Zstandard; all but the blocks contain JSON.
 
 mod backups;
+#[cfg(feature = "cloud-storage")]
+mod cloud;
 mod models;
 mod store;
 

@@ -5,16 +5,12 @@ use std::fs::{DirBuilder, Permissions, set_permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use ring::digest::{SHA256, digest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,9 +24,6 @@ pub(crate) const MAX_BLOCK_BYTES: usize = 4 << 20;
 const MAX_OBJECT_BYTES: usize = 32 << 20;
 /// Weights compress by a few percent at any level.
 const COMPRESSION_LEVEL: i32 = 1;
-/// A request is repeated so often, and for this long at most.
-const RETRIES: usize = 6;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a checkpoint cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +34,11 @@ pub enum StoreError {
          credentials come from the environment"
     )]
     Address,
+    /// The address is that of a cloud, and this build has no client for it.
+    #[error(
+        "this build lacks the Cargo feature `cloud-storage`: install HelixFlow again with `--features cloud-storage`, or use file:///FOLDER"
+    )]
+    MissingFeature,
     /// A variable of the environment would make every request fail.
     #[error(
         "the variable {0} cannot be used: remove line breaks from it, and write an endpoint as https://HOST:PORT"
@@ -147,18 +145,10 @@ impl Store {
             std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
         )?;
-        // The HTTP client takes the provider of the process. An error says that there is one already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let retry =
-            RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-        fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
-            Arc::new(store)
-        }
-        let objects = match url.scheme() {
-            "s3" => AmazonS3Builder::from_env().with_url(url).with_retry(retry).build().map(shared),
-            "gs" => GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry).build().map(shared),
-            "az" => MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry).build().map(shared),
-            _ => Ok(shared(LocalFileSystem::new().with_fsync(true))),
+        let objects: object_store::Result<Arc<dyn ObjectStore>> = match url.scheme() {
+            #[cfg(feature = "cloud-storage")]
+            "s3" | "gs" | "az" => crate::cloud::open(url),
+            _ => Ok(Arc::new(LocalFileSystem::new().with_fsync(true))),
         };
         let address = address.trim_end_matches('/').to_owned();
         match objects {
@@ -306,6 +296,9 @@ fn parse(address: &str) -> Result<(Url, Path), StoreError> {
     if has_more || url.port().is_some() || url.has_host() == (url.scheme() == "file") {
         return Err(StoreError::Address);
     }
+    if url.scheme() != "file" && !cfg!(feature = "cloud-storage") {
+        return Err(StoreError::MissingFeature);
+    }
     let folder = Path::from_url_path(url.path()).map_err(|_| StoreError::Address)?;
     Ok((url, folder))
 }
@@ -346,6 +339,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "cloud-storage")]
     fn an_address_names_a_bucket_or_a_folder_and_no_secret() {
         for good in
             ["s3://bucket", "s3://bucket/a/b/", "gs://bucket/a", "az://container/a", "file:///srv/my models"]

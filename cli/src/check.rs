@@ -17,8 +17,9 @@ use helixflow_node::NodeConfig;
 use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
 
+use crate::config_error::hide_keys;
 use crate::endpoint::runtime;
-use crate::error_events::{self, hide_keys};
+use crate::error_events;
 use crate::terminal::{self, shell_word};
 
 /// How long a coordinator may take to answer.

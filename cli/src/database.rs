@@ -13,8 +13,8 @@ use helixflow_records::PostgresConfig;
 use helixflow_records::postgres::{self, Administrator, DatabaseStatus};
 use serde_json::json;
 
+use crate::config_error::hide_keys;
 use crate::endpoint::runtime;
-use crate::error_events::hide_keys;
 use crate::terminal;
 
 /// Subcommands of `database`.

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
+use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_env::certificates::{CERTIFICATE_LIFE, CertificateAuthority};
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Member { cluster: &cluster, region: &args.region, host: &host, coordinators: &[], observer: false };
     let (text, endpoint) = args.machine.coordinator(&files, id, &member)?;
     let config: CoordinatorConfig = toml::from_str(&text).context("reading the new configuration")?;
-    let data = OfflineDataDir::open(&config, &env)?;
+    let data = config.open_offline(&env)?;
     runtime()?.block_on(data.create(&authority, life)).context("making the cluster")?;
     let saved = operator.save(&env, cluster.as_str(), &[endpoint])?;
     files.write(&env, &text)?;

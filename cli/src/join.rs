@@ -13,8 +13,8 @@ use helixflow_proto::convert::role;
 use helixflow_proto::v1::{JoinRequest, JoinResponse};
 
 use crate::authority;
+use crate::config_error::hide_keys;
 use crate::endpoint::{parse_endpoint, runtime};
-use crate::error_events::hide_keys;
 use crate::machine::{MachineFiles, MachineOptions, Member};
 use crate::operator::OperatorFolder;
 use crate::terminal;

@@ -12,12 +12,16 @@ mod chat;
 mod check;
 mod cluster;
 mod completion;
+#[cfg(feature = "compliance")]
 mod compliance;
+mod config_error;
 mod coordinator;
 mod credentials;
 mod data_dir;
+#[cfg(feature = "postgres")]
 mod database;
 mod endpoint;
+#[cfg_attr(not(feature = "sentry"), path = "error_events_disabled.rs")]
 mod error_events;
 mod explain;
 mod generate;
@@ -51,6 +55,27 @@ use clap::{Parser, Subcommand};
 use helixflow_coordinator::CoordinatorError;
 
 use terminal::OutputClosed;
+
+/// Declares the module of a command whose Cargo feature this build may lack. The command then says so, whatever its arguments are.
+macro_rules! unless_feature {
+    ($feature:literal, $command:ident) => {
+        #[cfg(not(feature = $feature))]
+        mod $command {
+            #[derive(Debug, clap::Subcommand)]
+            pub(crate) enum Command {
+                #[command(external_subcommand)]
+                Any(Vec<std::ffi::OsString>),
+            }
+
+            pub(crate) fn run(Command::Any(_arguments): Command) -> anyhow::Result<std::process::ExitCode> {
+                anyhow::bail!(helixflow_env::config::missing_feature($feature))
+            }
+        }
+    };
+}
+
+unless_feature!("compliance", compliance);
+unless_feature!("postgres", database);
 
 /// Exit code of a coordinator that its cluster has removed. Process supervisors must not restart it.
 const REMOVED: u8 = 3;

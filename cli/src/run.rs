@@ -15,9 +15,10 @@ use helixflow_node::device::DriverProgram;
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
-use crate::error_events::{Daemon, Origin, hide_keys};
+use crate::config_error::hide_keys;
 use crate::interrupt::Interrupt;
 use crate::telemetry::{self, Service};
+use crate::telemetry::{Daemon, Origin};
 
 /// Completes when the daemon is asked to stop.
 type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;

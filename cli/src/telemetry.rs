@@ -1,10 +1,12 @@
 //! Logs, traces, metrics and events for Sentry: brief logs for commands, structured telemetry for daemons.
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
 use helixflow_env::sentry::SentryConfig;
+use helixflow_model::{ClusterId, CoordinatorId, Region};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_sdk::trace::SdkTracerProvider;
@@ -14,7 +16,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::error_events::{self, ErrorEvents, LIMITS, Origin};
+use crate::error_events::{self, ErrorEvents};
 use crate::traces;
 
 /// Environment variable with the log filter, for instance `helixflow=debug,openraft=warn`.
@@ -68,6 +70,23 @@ pub(crate) struct Service {
     pub(crate) sentry: Option<SentryConfig>,
 }
 
+/// The process that events come from.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "sentry"), expect(dead_code, reason = "only Sentry is told"))]
+pub(crate) struct Origin {
+    pub(crate) cluster: ClusterId,
+    pub(crate) region: Region,
+    pub(crate) daemon: Daemon,
+}
+
+/// The role of a process, with what tells its id.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "sentry"), expect(dead_code, reason = "only Sentry is told"))]
+pub(crate) enum Daemon {
+    Coordinator(CoordinatorId),
+    Node { data_dir: PathBuf },
+}
+
 /// Sets up the telemetry of a daemon: logs on standard error, metrics, and traces and Sentry if they are configured.
 ///
 /// Needs a running tokio runtime.
@@ -92,7 +111,7 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
         let own_spans = Targets::new().with_target("helixflow", Level::INFO);
         tracing_opentelemetry::layer().with_tracer(traces.tracer("helixflow")).with_filter(own_spans)
     });
-    let errors = start_sentry(service)?;
+    let errors = error_events::start(service)?;
     tracing_subscriber::registry()
         .with(own_spans_layer)
         .with(errors.as_ref().map(ErrorEvents::layer))
@@ -109,14 +128,6 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
     let metrics = metrics.install_recorder().context("starting the metrics")?;
     tokio::spawn(run_upkeep_loop(metrics.clone()));
     Ok(Telemetry { metrics, errors, traces })
-}
-
-fn start_sentry(Service { sentry, origin, .. }: &Service) -> anyhow::Result<Option<ErrorEvents>> {
-    let Some(config) = sentry else { return Ok(None) };
-    let Some(options) = error_events::options(config, &origin.region)? else { return Ok(None) };
-    let errors = ErrorEvents::start(options, origin.clone(), LIMITS)?;
-    errors.watch_panics();
-    Ok(Some(errors))
 }
 
 /// Whether standard error leads to systemd's journal. Programs inherit the variable, also when their output goes elsewhere.

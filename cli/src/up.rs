@@ -61,6 +61,10 @@ pub(crate) struct Args {
     /// Region names of a new cluster, assigned to coordinators and nodes in turn [default: local]
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     regions: Vec<Region>,
+    /// Port of the first coordinator's HTTP API and web page; 0 for a random one [default: as before, at first 8000 if
+    /// that is free]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
     /// Model to serve: an id from `helixflow model list`, or a GGUF file [default: those of the cluster; for a new one
     /// the catalogue's default]
     #[arg(long, value_name = "ID|FILE", value_hint = ValueHint::FilePath)]
@@ -132,9 +136,13 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
         Some(file) if file.as_os_str() == BUILT_IN => Vec::new(),
         Some(file) => EngineConfig::load(env.disk.as_ref(), file)?,
     };
-    let shape =
-        ClusterShape { coordinators: args.coordinators, nodes: args.nodes, regions: args.regions.clone() };
-    let layout = Layout::open(&env, &dir, &shape)?;
+    let shape = ClusterShape {
+        coordinators: args.coordinators,
+        nodes: args.nodes,
+        regions: args.regions.clone(),
+        port: args.port,
+    };
+    let layout = Layout::open(&env, &dir, &shape).await?;
     layout.check_ports(&env).await?;
     let model = tokio::select! {
         model = wanted_model(&args, is_new, &dir, &layout) => model?,

@@ -1,6 +1,6 @@
-# The image of coordinators and nodes: the binary of `make release` on top of a base image.
+# The image of coordinators and nodes: the binary of `make dist` on top of a base image.
 #
-#   docker build --file cluster-configs/kubernetes/Dockerfile --tag REGISTRY/helixflow:0.1.0 target/release
+#   docker build --file cluster-configs/kubernetes/Dockerfile --tag REGISTRY/helixflow:0.1.0 target/dist
 #
 # The base needs glibc, libgcc and the public certificate authorities, and pip for the models of the catalogue. NVIDIA's runtime adds
 # the driver's libraries. For an attached engine or for AMD's ROCm, name their image with --build-arg BASE=IMAGE.

@@ -10,11 +10,10 @@ use helixflow_env::Env;
 use helixflow_env::config::ConfigError;
 use helixflow_model::{ClusterId, RequestId, TenantId};
 use helixflow_proto::context::CallContext;
+use helixflow_raft::{Backup, Consistency, Handle, READ_DEADLINE, RaftRole};
 use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::raft::{Backup, Consistency, Handle, READ_DEADLINE, RaftRole};
 
 /// How often a coordinator looks whether it leads and a backup is due, and the pause after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

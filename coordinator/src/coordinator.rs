@@ -9,8 +9,10 @@ use helixflow_env::exposition::Exposition;
 use helixflow_env::limits::raise_open_file_limit;
 use helixflow_env::net::Tls;
 use helixflow_env::{Env, service};
+use helixflow_gateway::{ActiveRequests, RoutingView};
 use helixflow_model::Identity;
 use helixflow_proto::hello::Hello;
+use helixflow_raft::{Handle, LogSizes, RaftSetup};
 use helixflow_records::Recorder;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle as Runtime;
@@ -22,12 +24,10 @@ use tonic::service::Routes;
 
 use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
-use crate::gateway::{Requests, RoutingView};
+use crate::gauges;
 use crate::ports::{Addresses, Ports};
-use crate::raft::{Handle, LogSizes, RaftSetup, SlowTickRuntime};
 use crate::tasks::Tasks;
 use crate::threads::Threads;
-use crate::{gauges, raft};
 
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
@@ -52,7 +52,7 @@ pub struct CoordinatorServer {
     addresses: Addresses,
     raft: Handle,
     routing: RoutingView,
-    requests: Requests,
+    requests: ActiveRequests,
     stop: CancellationToken,
     drained: CancellationToken,
     tasks: JoinSet<Result<(), CoordinatorError>>,
@@ -247,11 +247,7 @@ pub(crate) fn lock_data_dir(config: &CoordinatorConfig, env: &Env) -> Result<Loc
 }
 
 async fn start_raft(setup: RaftSetup, runtime: &Runtime) -> Result<(Handle, Routes), CoordinatorError> {
-    let started = runtime.spawn(async {
-        SlowTickRuntime::delay_ticks(setup.timings.heartbeat, Arc::clone(&setup.env.random));
-        raft::start::<SlowTickRuntime>(setup).await
-    });
-    let started = started.await;
+    let started = runtime.spawn(helixflow_raft::start(setup)).await;
     let panicked = |source| CoordinatorError::Server { name: "Raft", source: Box::new(source) };
     Ok(started.map_err(panicked)??)
 }

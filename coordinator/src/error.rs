@@ -5,14 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_model::{CoordinatorId, Incarnation};
-
-use crate::quotas::RedisError;
-use crate::raft::{RaftStartError, RaftStopped, UnreadableEntry};
 use helixflow_cache::CacheError;
 use helixflow_checkpoints::StoreError;
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::TlsError;
+use helixflow_gateway::quotas::RedisError;
+use helixflow_model::{CoordinatorId, Incarnation};
+use helixflow_raft::{RaftStartError, RaftStopped, UnreadableEntry};
 use helixflow_records::postgres::DatabaseError;
 
 /// Why a coordinator does not start, or stops by itself.

@@ -19,10 +19,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(crate) use self::help::HELP;
-use crate::gateway::RoutingView;
-use crate::raft::{RaftRole, RaftStatus};
 use crate::reconcile::LastPlan;
-use crate::telemetry::Reports;
+use helixflow_gateway::RoutingView;
+use helixflow_gateway::telemetry::NodeReports;
+use helixflow_raft::{RaftRole, RaftStatus};
 
 /// The values of the label `health`: those of `helixflow status`, and `retired` for a lost node that an operator has drained.
 const HEALTHS: [&str; 5] = ["live", "silent", "unreachable", "lost", "retired"];
@@ -38,7 +38,7 @@ const REGION_STATUSES: [RegionStatus; 5] = [
 #[derive(Clone)]
 pub(crate) struct Gauges {
     pub(crate) routing: RoutingView,
-    pub(crate) reports: watch::Receiver<Arc<Reports>>,
+    pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     pub(crate) planned: watch::Receiver<Option<LastPlan>>,
     /// The time without a report after which a node counts as silent.
     pub(crate) lease: Duration,

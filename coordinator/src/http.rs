@@ -13,11 +13,11 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use helixflow_env::exposition::Exposition;
 use helixflow_env::net::Listener;
+use helixflow_raft::Handle;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::gauges::{Gauges, open_counters};
-use crate::raft::Handle;
 
 /// The gateway's label for the models that the cluster does not have.
 const OTHER_MODEL: &str = "other";

@@ -1,10 +1,10 @@
-//! The coordinator: Raft, the reconcile loop, node telemetry, the gateway, and the services for operators and nodes.
+//! The coordinator: connects Raft and the gateway, runs the reconcile loop, and serves operators and nodes.
 //!
-//! [`run`] is the daemon. [`raft`] holds the replicated state and `telemetry` the nodes' reports; `digests` exchanges reports
+//! [`run`] is the daemon. [`raft`] holds the replicated state, `telemetry` receives the nodes' reports, and `digests` exchanges them
 //! between regions; `reconcile` compares both with the desired state and proposes changes; `cluster` serves operators and
-//! nodes, `gateway` clients; `certificates` lets machines and operators join; `access` knows clients by their keys and tokens, and
-//! `quotas` how much they may use; `records` says who has done what; `membership_monitor` keeps this coordinator's own membership correct.
-//! [`OfflineDataDir`] works on the data directory of a stopped coordinator.
+//! nodes; `certificates` lets machines and operators join; `access` knows clients by their keys and tokens, and `quotas` shares
+//! their rate limits between coordinators; `records` says who has done what; `membership_monitor` keeps this coordinator's own
+//! membership correct. [`CoordinatorConfig::open_offline`] opens the data directory of a stopped coordinator.
 
 mod access;
 mod backups;
@@ -15,17 +15,17 @@ pub mod config;
 mod coordinator;
 mod digests;
 mod error;
-mod gateway;
 mod gauges;
 mod http;
 mod membership_monitor;
+mod offline;
 mod offload;
 mod ports;
 mod quotas;
-pub mod raft;
 mod reconcile;
 mod records;
-mod request_error;
+#[cfg(test)]
+mod simulation;
 mod tasks;
 mod telemetry;
 mod threads;
@@ -36,9 +36,9 @@ pub use certificates::hosts;
 pub use config::CoordinatorConfig;
 pub use coordinator::{CoordinatorServer, run};
 pub use error::CoordinatorError;
-pub use gateway::RoutingView;
 pub use helixflow_cache::AnswerCacheConfig;
+pub use helixflow_gateway::RoutingView;
+pub use helixflow_gateway::quotas::{OnRedisFailure, RedisConfig, RedisError, RedisMode};
+pub use helixflow_raft::{self as raft, OfflineDataDir};
 pub use helixflow_records::RecordsConfig;
 pub use ports::Addresses;
-pub use quotas::{OnRedisFailure, RedisConfig, RedisError, RedisMode};
-pub use raft::OfflineDataDir;

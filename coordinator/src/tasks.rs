@@ -8,6 +8,9 @@ use helixflow_env::exposition::Exposition;
 use helixflow_env::net::{Listener, Tls, grpc};
 use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_env::{Env, Randomness};
+use helixflow_gateway::quotas::{Quotas, RedisCounters};
+use helixflow_gateway::telemetry::Telemetry;
+use helixflow_gateway::{ActiveRequests, DRAIN_PERIOD, Gateway, GatewayCache, GatewaySetup};
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state;
@@ -22,6 +25,7 @@ use helixflow_proto::v1::quota_service_server::QuotaServiceServer;
 use helixflow_proto::v1::record_service_server::RecordServiceServer;
 use helixflow_proto::v1::telemetry_service_server::TelemetryServiceServer;
 use helixflow_proto::v1::{AddCoordinatorRequest, TrustUpdate};
+use helixflow_raft::Handle;
 use helixflow_records::Recorder;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle as Runtime;
@@ -30,8 +34,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tower::ServiceBuilder;
-use tower::util::MapResponseLayer;
 
 use crate::access::Access;
 use crate::backups::{BackupSchedule, BackupStore};
@@ -42,17 +44,15 @@ use crate::config::CoordinatorConfig;
 use crate::coordinator::{DRAIN_TIMEOUT, identity};
 use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
 use crate::error::CoordinatorError;
-use crate::gateway::{self, Gateway, GatewayCache, Requests};
 use crate::gauges::Gauges;
 use crate::http::HttpState;
 use crate::membership_monitor::{self, MembershipMonitor};
 use crate::offload::Offloaded;
 use crate::ports::Addresses;
-use crate::quotas::{QuotaLedger, Quotas, RedisCounters};
-use crate::raft::Handle;
+use crate::quotas::QuotaLedger;
 use crate::reconcile::{LastPlan, Reconciler};
 use crate::records::{Audited, Auditor};
-use crate::telemetry::{MAX_REPORT_BYTES, Telemetry};
+use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
 use crate::{cluster, digests, http, quotas, records, telemetry};
 
@@ -213,27 +213,20 @@ impl Tasks {
         Issuer { cluster: self.config.cluster.clone(), env: self.env.clone() }
     }
 
-    /// Serves the HTTP interface, on the same threads as gRPC. The server is tonic's: it serves any router, with the bounds of all ports.
+    /// Serves the HTTP interface, on the same threads as gRPC.
     fn serve_api(
         &mut self,
         port: Listener,
         runtimes: &[DedicatedRuntime],
         gateway: &Gateway,
         find_client: &FindClient,
-        cluster: &cluster::Client,
+        cluster: &Routes,
     ) {
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
-            let server = grpc::server()
-                .accept_http1(true)
-                .layer(MapResponseLayer::new(gateway::translate_refusal))
-                .layer(context.with_keys(Arc::clone(find_client)))
-                .serve_with_incoming_shutdown(
-                    gateway.http_api(thread, cluster.clone()),
-                    incoming,
-                    self.stop.clone().cancelled_owned(),
-                );
+            let context = context.with_keys(Arc::clone(find_client));
+            let server = gateway.serve_http(thread, cluster.clone(), context, incoming);
             let serve =
                 async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
             self.running.spawn_on(serve, runtime.handle());
@@ -246,8 +239,8 @@ impl Tasks {
         (port, api): (Listener, Option<Listener>),
         threads: &Threads,
         trust: watch::Receiver<TrustUpdate>,
-    ) -> Result<(Gauges, Requests), CoordinatorError> {
-        let (telemetry, runtimes) = (Telemetry::new(), &threads.gateways);
+    ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
+        let (telemetry, runtimes) = (Telemetry::default(), &threads.gateways);
         self.run_until(self.drained.clone(), telemetry.clone().publish());
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
@@ -285,17 +278,12 @@ impl Tasks {
         let views = (gauges, gateway.requests());
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
-            let routes = gateway
-                .add_to(other_routes.clone(), thread)
-                .map_err(|source| server_error("gRPC", source))?;
             let context =
                 context_layer(Trust::Clients, Arc::clone(&random)).with_keys(Arc::clone(&find_client));
-            let service = ServiceBuilder::new()
-                .layer(HelloLayer::new(Hello::new(self.config.cluster.clone())))
-                .layer(context.on_refusal(Arc::clone(&auditor).on_refusal()))
-                .layer(MapResponseLayer::new(gateway::explain_reply))
-                .service(routes);
-            let server = gateway::serve(service, incoming, self.stop.clone());
+            let context = context.on_refusal(Arc::clone(&auditor).on_refusal());
+            let server = gateway
+                .serve_grpc(thread, other_routes.clone(), context, incoming)
+                .map_err(|source| server_error("gRPC", source))?;
             self.running.spawn_on(server.map(Ok), runtime.handle());
         }
         self.run_until(self.drained.clone(), gateway.keep_current());
@@ -341,7 +329,7 @@ impl Tasks {
         tokio::spawn(async move {
             tokio::select! {
                 () = work => {}
-                () = async { stop.cancelled().await; sleep(gateway::DRAIN_PERIOD + DRAIN_TIMEOUT).await } => {}
+                () = async { stop.cancelled().await; sleep(DRAIN_PERIOD + DRAIN_TIMEOUT).await } => {}
             }
         });
         Ok(Some(counters))
@@ -363,7 +351,7 @@ impl Tasks {
         cache: Option<Arc<GatewayCache>>,
     ) -> Gateway {
         let raft = self.raft.clone();
-        Gateway::new(gateway::Inputs {
+        Gateway::new(GatewaySetup {
             env: self.env.clone(),
             hello: Hello::new(self.config.cluster.clone()),
             id: self.config.id,
@@ -400,7 +388,7 @@ impl Tasks {
             .add_service(Offloaded::new(quotas, &here))
     }
 
-    /// Adds the services that operators call. Returns them with the client by which the HTTP interface calls one.
+    /// Adds the services that operators call. Returns them with the one that the HTTP interface calls.
     fn add_operator_routes(
         &self,
         routes: Routes,
@@ -408,7 +396,7 @@ impl Tasks {
         (planned, trust): (watch::Receiver<Option<LastPlan>>, watch::Receiver<TrustUpdate>),
         auditor: &Arc<Auditor>,
         (stores, threads): (Stores, &Threads),
-    ) -> (Routes, cluster::Client) {
+    ) -> (Routes, Routes) {
         let name = self.config.cluster.clone();
         let leader_plan = LeaderPlan::new(self.raft.clone(), planned, &self.env, name);
         let cluster = cluster::Service::new(
@@ -435,7 +423,7 @@ impl Tasks {
         let compliance = compliance::Service::new(stores, threads.records.handle().clone());
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
-        let client = cluster::Client::new(cluster.clone());
+        let for_http = Routes::new(cluster.clone());
         let routes = routes
             .add_service(Offloaded::new(
                 Audited(IdentityServiceServer::new(certificates), Arc::clone(auditor)),
@@ -445,7 +433,7 @@ impl Tasks {
             .add_service(Audited(ComplianceServiceServer::new(compliance), Arc::clone(auditor)))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(cluster);
-        (routes, client)
+        (routes, for_http)
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use helixflow_env::runtime::DedicatedRuntime;
+use helixflow_gateway::MAX_THREADS;
 use tokio::time::timeout;
 
 use crate::error::CoordinatorError;
-use crate::gateway::MAX_THREADS;
 
 /// Threads for slow disk work: the log's next segment, and a snapshot at the same time.
 const DISK_THREADS: usize = 2;

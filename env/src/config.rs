@@ -53,6 +53,20 @@ pub enum ConfigError {
     },
 }
 
+impl ConfigError {
+    /// Returns the error for a key that needs a Cargo feature which this build lacks.
+    pub fn missing_feature(key: &'static str, feature: &str) -> Self {
+        Self::Value { key, problem: missing_feature(feature) }
+    }
+}
+
+/// Returns what to tell a user who needs a Cargo feature that this build lacks.
+pub fn missing_feature(feature: &str) -> String {
+    format!(
+        "this build lacks the Cargo feature `{feature}`: install HelixFlow again with `--features {feature}`"
+    )
+}
+
 /// Reads a configuration file; its values are not checked yet.
 pub fn read<T: DeserializeOwned>(disk: &dyn Disk, path: &Path) -> Result<T, ConfigError> {
     read_with(disk, path, Vec::new())

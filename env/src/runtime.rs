@@ -49,3 +49,24 @@ impl DedicatedRuntime {
         Ok(Self { handle, _shutdown: shutdown })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// The binary has tokio's `test-util` for `helixflow chaos simulate`. A paused clock would jump to the timer of the idle runtime.
+    #[tokio::test(start_paused = true)]
+    async fn the_clock_of_a_daemon_is_real_even_beside_a_paused_runtime() {
+        for runtime in [DedicatedRuntime::single_threaded("one"), DedicatedRuntime::multi_threaded("two", 2)]
+        {
+            let runtime = runtime.unwrap();
+            let tomorrow = runtime.handle().spawn(async { sleep(Duration::from_hours(24)).await });
+            thread::park_timeout(Duration::from_millis(100));
+            assert!(!tomorrow.is_finished());
+        }
+    }
+}

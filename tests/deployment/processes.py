@@ -9,13 +9,18 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import NoReturn, TypeVar
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
 # Only a failing test waits this long, so it is generous towards a loaded machine.
 PATIENCE_SECONDS = 120.0
 POLL_SECONDS = 0.05
+
+REMEDIES = {name: f"put {name} or micromamba on the PATH" for name in ("helm", "terraform", "tflint")}
+REMEDIES["node"] = "install Node.js 20 or later"
 
 T = TypeVar("T")
 
@@ -42,21 +47,29 @@ def model_file() -> Path:
     return _configured_file("HELIXFLOW_TEST_MODEL", "target/models/smollm2-135m-instruct.gguf")
 
 
+def skip_without(what: str, remedy: str) -> NoReturn:
+    """Skips the running test, since something that it needs could not be installed. In CI the test fails."""
+    reason = f"{what} is missing: {remedy}, then run make test-tools"
+    if os.environ.get("CI") == "true":
+        pytest.fail(reason)
+    pytest.skip(reason)
+
+
 def program(name: str) -> str:
     """Returns the path of a program that `make test` puts on the PATH."""
     path = shutil.which(name)
     if path is None:
-        raise FileNotFoundError(f"{name} is not on the PATH: run make test")
+        skip_without(name, REMEDIES.get(name, f"put {name} on the PATH"))
     return path
 
 
 def free_port() -> int:
     """Returns a free port of 127.0.0.1 that no earlier call has returned.
 
-    It lies below the range that Linux gives to outgoing connections, which could take it before its server starts.
+    It lies below the ports of outgoing connections and of `helixflow up`, which could take it first.
     """
-    first = 20_000 + os.getpid() % 100 * 100
-    for port in range(first, 32_768):
+    first = 10_000 + os.getpid() % 100 * 100
+    for port in range(first, 20_000):
         if port not in _given_ports:
             _given_ports.add(port)
             with socket.socket() as probe, suppress(OSError):

@@ -26,7 +26,7 @@ from charts import (
     sync,
 )
 from kubelet import Resource, of_kind
-from processes import PATIENCE_SECONDS, ROOT, binary, program
+from processes import PATIENCE_SECONDS, REMEDIES, ROOT, binary, program, skip_without
 
 SCHEMAS = ROOT / "target/tools/schemas"
 # The oldest version that the chart accepts, and the newest one with schemas.
@@ -45,7 +45,8 @@ def problems(resources: list[Resource]) -> list[str]:
             except kubernetes_validate.ValidationError as error:
                 found.append(f"{resource['kind']} in {version}: {error.message}")
     if custom := [resource for resource in resources if resource["apiVersion"] not in BUILT_IN]:
-        assert SCHEMAS.is_dir(), f"there is no {SCHEMAS}: run make test"
+        if not (SCHEMAS / "installed").is_file():
+            skip_without("the package with the schemas", REMEDIES["node"])
         command = [program("node"), str(ROOT / "tests/deployment/schemas/validate.mjs"), str(SCHEMAS)]
         output = subprocess.check_output(command, input=json.dumps(custom), text=True, timeout=PATIENCE_SECONDS)
         found += [

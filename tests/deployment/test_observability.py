@@ -267,7 +267,14 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     """Three coordinators and three nodes with certificates. It has served requests; now a board is hot, a node dead."""
     folder = tmp_path_factory.mktemp("watched")
     cluster = Watched(folder, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}", [], time.time())
-    up = ["up", f"--data-dir={folder / 'cluster'}", f"--model={model_file()}", "--context=2048", "--no-example"]
+    up = [
+        "up",
+        "--port=0",
+        f"--data-dir={folder / 'cluster'}",
+        f"--model={model_file()}",
+        "--context=2048",
+        "--no-example",
+    ]
     with ExitStack() as stack:
         stack.enter_context(running([binary(), *up], folder / "up.log"))
         wait_until("up has started its processes", cluster.processes)

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from cloud import IDENTITIES, PACKAGE_SHA256, PACKAGE_URL, SECRETS, Cloud, Machine, running_cloud
-from processes import ROOT, program, wait_until
+from processes import ROOT, program, skip_without, wait_until
 
 MODULES = ROOT / "cluster-configs/terraform"
 CLOUDS = ["aws", "azure", "gcp"]
@@ -184,7 +184,8 @@ def test_a_bad_variable_is_refused_with_advice(fleet: Path, variable: str, value
 def test_the_user_data_is_valid_for_cloud_init(fleet: Path) -> None:
     unpacked = Path(os.environ.get("HELIXFLOW_TEST_CLOUD_INIT", ROOT / "target/tools/cloud-init"))
     schemas = list(unpacked.rglob("schema-cloud-config-v1.json"))
-    assert schemas, f"cloud-init is not in {unpacked}: run make test"
+    if not schemas:
+        skip_without("cloud-init", "name a folder with its schemas in HELIXFLOW_TEST_CLOUD_INIT")
     schema = json.loads(schemas[0].read_text())
     validator = jsonschema.Draft4Validator(schema)
     for text in plan(fleet)["cloud_init"].values():

@@ -1,18 +1,16 @@
 //! A local cluster for a test: `helixflow up` as a user starts it, in a temporary directory, stopped with the test.
-//!
-//! The tests of one file may share a cluster in a `static`, which is never dropped: a watchdog stops it when the test
-//! process ends.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use helixflow_env::Env;
 use helixflow_env::net::{Tls, TlsConfig, pick_free_ports};
+use helixflow_gguf_reference::byte_model;
 use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -25,6 +23,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between two checks of a condition.
 const POLL: Duration = Duration::from_millis(50);
+/// The arguments before the data directory. Port 8000 is left to the user.
+pub(crate) const UP: [&str; 4] = ["up", "--no-example", "--port=0", "--data-dir"];
 /// Waits until its standard input is closed, which happens when the test process ends, then kills `up` and removes its
 /// data.
 const WATCHDOG: &str = "cat > /dev/null; kill -KILL \"$1\"; rm -rf \"$2\"";
@@ -32,8 +32,17 @@ const WATCHDOG: &str = "cat > /dev/null; kill -KILL \"$1\"; rm -rf \"$2\"";
 /// A running cluster.
 #[derive(Debug)]
 pub struct TestCluster {
+    data_dir: PathBuf,
+    up_pid: u32,
+    /// `None` if several tests share the cluster, so that none of them may end it.
+    owner: Option<Owner>,
+}
+
+/// Ends a cluster and removes its data when it is dropped.
+#[derive(Debug)]
+struct Owner {
     data_dir: TempDir,
-    up: Mutex<Child>,
+    up: Child,
     watchdog: Child,
 }
 
@@ -67,30 +76,6 @@ pub struct ClusterProcess {
     pub api: Option<String>,
 }
 
-/// A cluster that the tests of one file share. The first test that needs it starts it.
-#[derive(Debug)]
-pub struct SharedCluster {
-    options: &'static [&'static str],
-    started: OnceLock<Result<TestCluster>>,
-}
-
-impl SharedCluster {
-    /// Sets the options of `helixflow up`; starts nothing yet.
-    #[must_use]
-    pub const fn new(options: &'static [&'static str]) -> Self {
-        Self { options, started: OnceLock::new() }
-    }
-
-    /// Returns the running cluster.
-    ///
-    /// # Errors
-    /// When it did not start.
-    pub fn get(&self) -> Result<&TestCluster> {
-        let started = self.started.get_or_init(|| TestCluster::start(self.options));
-        started.as_ref().map_err(|error| anyhow!("{error:#}"))
-    }
-}
-
 /// Returns a port for `--port` of `helixflow init` and `helixflow join`, which use the ports 100, 200 and 900 above it too.
 ///
 /// # Errors
@@ -119,6 +104,19 @@ pub fn new_data_dir() -> Result<TempDir> {
     Ok(data_dir)
 }
 
+/// The id of a model with two layers and random weights, whose tokens are bytes.
+pub const TINY_MODEL: &str = "tiny";
+
+/// Writes [`TINY_MODEL`] into a folder, and returns the path of its file.
+///
+/// # Errors
+/// When it cannot be written.
+pub fn write_tiny_model(folder: &Path) -> Result<String> {
+    let file = folder.join(format!("{TINY_MODEL}.gguf"));
+    std::fs::write(&file, byte_model::gguf_file())?;
+    Ok(file.to_str().context("the temporary path is not UTF-8")?.to_owned())
+}
+
 impl TestCluster {
     /// Starts a cluster with these options of `helixflow up` and waits until it is ready.
     ///
@@ -138,7 +136,7 @@ impl TestCluster {
         let output =
             std::fs::File::create(data_dir.path().join("up.log")).context("creating the log file of `up`")?;
         let mut up = Command::new(binary()?)
-            .args(["up", "--no-example", "--data-dir"])
+            .args(UP)
             .arg(data_dir.path())
             .args(options)
             .envs(variables.iter().copied())
@@ -151,15 +149,34 @@ impl TestCluster {
         if watchdog.is_err() {
             up.kill()?;
         }
-        let cluster = Self { data_dir, up: Mutex::new(up), watchdog: watchdog? };
-        cluster.wait_for("the cluster to be ready", |cluster| cluster.record().is_ok())?;
-        Ok(cluster)
+        let (path, up_pid) = (data_dir.path().to_owned(), up.id());
+        Self { data_dir: path, up_pid, owner: Some(Owner { data_dir, up, watchdog: watchdog? }) }.ready()
+    }
+
+    /// Starts a cluster that serves [`TINY_MODEL`], for tests that do not read its answers. It needs a fraction of the CPU time.
+    ///
+    /// # Errors
+    /// When it does not start; the error contains the output of `up`.
+    pub fn start_tiny(options: &[&str]) -> Result<Self> {
+        let data_dir = new_data_dir()?;
+        let model = write_tiny_model(data_dir.path())?;
+        Self::start_in(data_dir, &[options, &["--model", &model]].concat(), &[])
+    }
+
+    /// Waits for a cluster that another process has started and will end.
+    pub(crate) fn attach(data_dir: PathBuf, up_pid: u32) -> Result<Self> {
+        Self { data_dir, up_pid, owner: None }.ready()
+    }
+
+    fn ready(self) -> Result<Self> {
+        self.wait_for("the cluster to be ready", |cluster| cluster.record().is_ok())?;
+        Ok(self)
     }
 
     /// Returns the data directory.
     #[must_use]
     pub fn data_dir(&self) -> &Path {
-        self.data_dir.path()
+        &self.data_dir
     }
 
     /// Reads `cluster.json`.
@@ -167,7 +184,7 @@ impl TestCluster {
     /// # Errors
     /// While the cluster is not ready.
     pub fn record(&self) -> Result<ClusterRecord> {
-        let text = std::fs::read_to_string(self.data_dir.path().join("cluster.json"))?;
+        let text = std::fs::read_to_string(self.data_dir.join("cluster.json"))?;
         Ok(serde_json::from_str(&text)?)
     }
 
@@ -194,7 +211,7 @@ impl TestCluster {
     /// # Errors
     /// When the cluster has none.
     pub fn certificate(&self) -> Result<Arc<Tls>> {
-        let path = self.data_dir.path().join("operator.pem");
+        let path = self.data_dir.join("operator.pem");
         Ok(Tls::open(TlsConfig::new(path), Arc::clone(&Env::real().disk))?)
     }
 
@@ -211,7 +228,7 @@ impl TestCluster {
     /// # Errors
     /// As [`Self::run`].
     pub fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Output> {
-        let data_dir = self.data_dir.path().to_str().context("the temporary path is not UTF-8")?;
+        let data_dir = self.data_dir.to_str().context("the temporary path is not UTF-8")?;
         program::run_with_input(&[arguments, &["--data-dir", data_dir]].concat(), input)
     }
 
@@ -260,7 +277,7 @@ impl TestCluster {
     /// When one does not start.
     pub fn configure_coordinators(&self, line: &str) -> Result<()> {
         for process in self.record()?.processes.iter().filter(|process| process.role == "coordinator") {
-            let config = self.data_dir.path().join(&process.id).join("config.toml");
+            let config = self.data_dir.join(&process.id).join("config.toml");
             std::fs::write(&config, format!("{line}\n{}", std::fs::read_to_string(&config)?))?;
             self.restart(&process.id)?;
         }
@@ -280,7 +297,7 @@ impl TestCluster {
     /// # Errors
     /// When the signal cannot be sent.
     pub fn hold_restarts(&self, held: bool) -> Result<()> {
-        signal(self.up().id(), if held { "-STOP" } else { "-CONT" })
+        signal(self.up_pid, if held { "-STOP" } else { "-CONT" })
     }
 
     /// Asks the process with this id to end, as systemd does.
@@ -298,8 +315,8 @@ impl TestCluster {
     pub fn wait_for(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<()> {
         let began = Instant::now();
         while !holds(self) {
-            if let Some(status) = self.up().try_wait()? {
-                bail!("`helixflow up` ended with {status} while waiting for {what}:\n{}", self.output());
+            if !is_alive(self.up_pid) {
+                bail!("`helixflow up` ended while waiting for {what}:\n{}", self.output());
             }
             if began.elapsed() > TIMEOUT {
                 bail!("waited {TIMEOUT:?} for {what}; `helixflow up` printed:\n{}", self.output());
@@ -312,7 +329,7 @@ impl TestCluster {
     /// Returns the output of `up` so far.
     #[must_use]
     pub fn output(&self) -> String {
-        std::fs::read_to_string(self.data_dir.path().join("up.log")).unwrap_or_default()
+        std::fs::read_to_string(self.data_dir.join("up.log")).unwrap_or_default()
     }
 
     /// Stops the cluster as Ctrl-C does, and returns its data directory.
@@ -332,10 +349,11 @@ impl TestCluster {
     }
 
     fn end(mut self, with: &str) -> Result<(ExitStatus, TempDir)> {
-        signal(self.up().id(), with)?;
+        let mut owner = self.owner.take().context("other tests share this cluster")?;
+        signal(self.up_pid, with)?;
         let began = Instant::now();
         let status = loop {
-            if let Some(status) = self.up().try_wait()? {
+            if let Some(status) = owner.up.try_wait()? {
                 break status;
             }
             if began.elapsed() > STOP_TIMEOUT {
@@ -343,24 +361,19 @@ impl TestCluster {
             }
             std::thread::sleep(POLL);
         };
-        let data_dir = std::mem::replace(&mut self.data_dir, tempfile::tempdir()?);
+        let data_dir = std::mem::replace(&mut owner.data_dir, tempfile::tempdir()?);
         Ok((status, data_dir))
-    }
-
-    fn up(&self) -> MutexGuard<'_, Child> {
-        self.up.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for TestCluster {
+impl Drop for Owner {
     fn drop(&mut self) {
         // The watchdog goes first: it would kill by process id, and the id of `up` may be reused once `up` has ended.
         let _ = self.watchdog.kill();
         let _ = self.watchdog.wait();
-        let mut up = self.up();
         // Its children end with it: each has a parent-death signal.
-        let _ = up.kill();
-        let _ = up.wait();
+        let _ = self.up.kill();
+        let _ = self.up.wait();
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::OnceLock;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 
+use crate::shared_cluster::lock;
 use crate::{model_file, python, workspace_root};
 
 /// Its id.
@@ -16,12 +16,8 @@ pub const EMBEDDING_MODEL: &str = "all-minilm-l6-v2";
 /// # Errors
 /// When it cannot be downloaded.
 pub fn embedding_model_file() -> Result<PathBuf> {
-    static FILE: OnceLock<Result<PathBuf>> = OnceLock::new();
-    FILE.get_or_init(convert).as_ref().cloned().map_err(|error| anyhow!("{error:#}"))
-}
-
-fn convert() -> Result<PathBuf> {
     let file = model_file()?.with_file_name(format!("{EMBEDDING_MODEL}.gguf"));
+    let _lock = lock(&file.with_extension("converting"))?;
     if !file.is_file() {
         let script = workspace_root().join("tests/scripts/bert_to_gguf.py");
         let output = Command::new(python()?).arg(script).arg(&file).output()?;

@@ -23,6 +23,7 @@ pub mod program;
 pub mod recorded_load;
 pub mod rust_file;
 pub mod scrape;
+pub mod shared_cluster;
 pub mod stores;
 pub mod stream;
 pub mod teacher_forced;
@@ -37,9 +38,6 @@ const MODEL: &str = "target/models/smollm2-135m-instruct.gguf";
 
 /// The Python interpreter with the pinned packages as `make tools` installs it, relative to the workspace.
 const PYTHON: &str = "target/tools/venv/bin/python";
-
-/// The program that checks systemd's units, as `make tools` provides it, relative to the workspace.
-const SYSTEMD_ANALYZE: &str = "target/tools/systemd/systemd-analyze";
 
 /// Returns the directory of the workspace's `Cargo.toml`.
 #[must_use]
@@ -67,13 +65,13 @@ pub fn python() -> Result<PathBuf> {
     existing(path).context("some tests compare with Python packages: install them with `make tools`")
 }
 
-/// Returns the program `systemd-analyze`: `HELIXFLOW_TEST_SYSTEMD`, or the one that `make tools` finds or unpacks.
+/// Returns a program that `make test` has put into `target/tools/bin`.
 ///
 /// # Errors
 /// When it does not exist.
-pub fn systemd_analyze() -> Result<PathBuf> {
-    let path = configured("HELIXFLOW_TEST_SYSTEMD", SYSTEMD_ANALYZE);
-    existing(path).context("systemd's units are checked with its own program: install it with `make tools`")
+pub fn tool(name: &str) -> Result<PathBuf> {
+    existing(workspace_root().join("target/tools/bin").join(name))
+        .with_context(|| format!("install {name} with `make test-tools`"))
 }
 
 /// Returns the binary `helixflow`: `HELIXFLOW_TEST_BINARY`, which `make verify-…` sets to the optimised one, or the one in
@@ -97,7 +95,7 @@ pub fn binary() -> Result<PathBuf> {
 /// Returns whether a binary was built with optimisation, judging by cargo's output directory.
 #[must_use]
 pub fn is_optimised(binary: &Path) -> bool {
-    binary.parent().is_some_and(|profile| profile.ends_with("release"))
+    binary.parent().is_some_and(|profile| profile.ends_with("release") || profile.ends_with("dist"))
 }
 
 /// Returns whether to run the full test data (`make verify-…` sets `HELIXFLOW_FULL_COUNTS=1`) instead of the small

@@ -5,11 +5,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-/// Returns the stub library of the same build as the running test. Cargo builds it if necessary.
+/// Returns the stub library: `HELIXFLOW_TEST_NVML_STUB`, which `make test` sets, or the one of the same build as the running test.
+/// Cargo builds that one if necessary.
 ///
 /// # Errors
 /// When it cannot be built or is missing; the error names the command that builds it.
 pub fn nvml_stub() -> io::Result<PathBuf> {
+    if let Some(built) = std::env::var_os("HELIXFLOW_TEST_NVML_STUB") {
+        return Ok(built.into());
+    }
     let test = std::env::current_exe()?;
     let missing = || io::Error::other("the test is not in target/<profile>/deps: run it with cargo");
     let folder = test.parent().and_then(Path::parent).ok_or_else(missing)?;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::cluster::TIMEOUT;
 use crate::program::{TestProcess, stdout_of};
-use crate::{configured, existing, http, python, workspace_root};
+use crate::{http, python, tool, workspace_root};
 
 /// The password of all users of a [`TestDatabase`].
 pub const PASSWORD: &str = "it's a \\ password";
@@ -35,12 +35,6 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
 pub fn files_with(folder: &Path, text: &str) -> String {
     let found = Command::new("grep").args(["-rlsaF", "--", text]).arg(folder).output();
     found.map_or_else(|error| error.to_string(), |found| String::from_utf8_lossy(&found.stdout).into_owned())
-}
-
-/// Returns a program in the folder that a variable names, or in that which `make stores` fills.
-fn program(variable: &str, name: &str) -> Result<PathBuf> {
-    existing(configured(variable, "target/tools/stores/bin").join(name))
-        .context("install PostgreSQL and rclone with `make stores`")
 }
 
 fn free_port() -> Result<u16> {
@@ -92,7 +86,7 @@ impl TestDatabase {
 
     /// PostgreSQL refuses to run as root. In a namespace, root has another name and keeps its files.
     fn command(name: &str) -> Result<Command> {
-        let program = program("HELIXFLOW_TEST_POSTGRES", name)?;
+        let program = tool(name)?;
         if !rustix::process::geteuid().is_root() {
             return Ok(Command::new(program));
         }
@@ -165,7 +159,7 @@ impl TestDatabase {
     }
 
     fn psql(url: &str, statements: &str) -> Result<String> {
-        let mut psql = Command::new(program("HELIXFLOW_TEST_POSTGRES", "psql")?);
+        let mut psql = Command::new(tool("psql")?);
         psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statements, url]).env("PGPASSWORD", PASSWORD);
         Ok(stdout_of(psql.output()?)?.trim().to_owned())
     }
@@ -209,7 +203,7 @@ impl TestBucket {
     pub fn start() -> Result<Self> {
         let (folder, address) = (tempfile::tempdir()?, format!("127.0.0.1:{}", free_port()?));
         std::fs::create_dir(folder.path().join("bucket"))?;
-        let mut server = Command::new(program("HELIXFLOW_TEST_RCLONE", "rclone")?);
+        let mut server = Command::new(tool("rclone")?);
         server.args(["serve", "s3", "--config=", "--quiet", "--auth-key=tester,secret", "--addr", &address]);
         let server = TestProcess::start(server.arg(folder.path()).stderr(Stdio::null()))?;
         wait_until("the S3 server", || http::get(&address, "/").is_ok())?;
@@ -257,8 +251,7 @@ pub struct TestRedis {
 
 impl TestRedis {
     fn command(name: &str) -> Result<Command> {
-        let program = existing(configured("HELIXFLOW_TEST_REDIS", "target/tools/redis").join(name));
-        Ok(Command::new(program.context("install Redis with `make tools`")?))
+        Ok(Command::new(tool(name)?))
     }
 
     /// Starts one.

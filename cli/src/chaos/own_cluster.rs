@@ -39,7 +39,7 @@ impl OwnCluster {
         let errors = output.try_clone().with_context(|| format!("opening {}", log.display()))?;
         let program = std::env::current_exe().context("finding the path of this program")?;
         let mut command = Command::new(program);
-        command.args(["up", "--no-example", "--data-dir"]).arg(data_dir);
+        command.args(["up", "--no-example", "--port=0", "--data-dir"]).arg(data_dir);
         command.args(options).arg(format!("--parent={}", std::process::id()));
         command.stdin(Stdio::null()).stdout(output).stderr(errors).kill_on_drop(true);
         let mut up = command.spawn().context("starting `helixflow up`")?;

@@ -2,12 +2,6 @@
 
 use std::process::ExitCode;
 
-use helixflow_chaos::simulation::simulate;
-use serde_json::json;
-use tokio::time::Instant;
-
-use crate::terminal;
-
 const MAX_HOURS: f64 = 1_000_000.0;
 
 /// Options of `chaos simulate`.
@@ -29,7 +23,23 @@ fn hours(text: &str) -> Result<f64, String> {
     hours.ok_or_else(|| format!("give a number above 0, and of at most {MAX_HOURS}"))
 }
 
+#[cfg(not(all(feature = "simulation", tokio_unstable)))]
+pub(super) fn run(_: &SimulateArgs) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(cfg!(feature = "simulation"), helixflow_env::config::missing_feature("simulation"));
+    anyhow::bail!(
+        "this build cannot seed tokio's scheduler, so a seed would not repeat its run: install HelixFlow again with \
+         RUSTFLAGS=\"--cfg tokio_unstable\", or with `make install`"
+    )
+}
+
+#[cfg(all(feature = "simulation", tokio_unstable))]
 pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
+    use helixflow_chaos::simulation::simulate;
+    use serde_json::json;
+    use tokio::time::Instant;
+
+    use crate::terminal;
+
     let (began, first) = (Instant::now(), u64::from(args.seed));
     let summary = simulate(first, args.hours, &mut super::show_progress(), &mut terminal::message);
     let (last, speed) =

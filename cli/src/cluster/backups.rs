@@ -4,15 +4,15 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use helixflow_checkpoints::{Store, StoreError};
+use helixflow_coordinator::CoordinatorConfig;
 use helixflow_coordinator::raft::Backup;
-use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
 use helixflow_env::Env;
 use helixflow_model::ClusterId;
 use serde_json::json;
 
 use super::print_next_steps;
+use crate::config_error::hide_keys;
 use crate::endpoint::{Target, runtime};
-use crate::error_events::hide_keys;
 use crate::progress::bar;
 use crate::records::record_offline;
 use crate::{terminal, time};
@@ -101,7 +101,7 @@ pub(super) fn restore(file: &Path, at: Option<i64>, config: &Path) -> anyhow::Re
     };
     let backup = Backup::from_bytes(&bytes).with_context(|| file.display().to_string())?;
     let (summary, taken) = (summary(&backup), time::format(backup.taken_unix_ms));
-    let offline = OfflineDataDir::open(&config, &env)?;
+    let offline = config.open_offline(&env)?;
     let recovery = runtime()?.block_on(offline.restore(backup))?;
     let details = json!({ "taken": taken, "incarnation": recovery.incarnation });
     runtime()?.block_on(record_offline(&env, &config, "Restore", &details))?;

@@ -14,8 +14,8 @@ use helixflow_env::net::Tls;
 use helixflow_model::CoordinatorId;
 use tokio::time::{Instant, sleep};
 
+use crate::config_error::hide_keys;
 use crate::endpoint::runtime;
-use crate::error_events::hide_keys;
 use crate::terminal;
 
 /// The time limit of one call. A coordinator without a cluster looks for a leader for two seconds before it answers.
@@ -35,7 +35,7 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration) -> anyhow::R
     }
     let tls = Tls::of_process(config.tls.as_ref(), &config.data_dir, &env.disk)?;
     let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
-    let data = OfflineDataDir::open(&config, &env)?;
+    let data = config.open_offline(&env)?;
     let own = config.grpc.advertised(config.grpc.listen);
     runtime()?.block_on(async {
         let deadline = Instant::now() + wait;

@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use helixflow_coordinator::CoordinatorConfig;
 use helixflow_coordinator::raft::Survivor;
-use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
 use helixflow_env::Env;
 use serde_json::json;
 
 use crate::cluster::print_next_steps;
+use crate::config_error::hide_keys;
 use crate::endpoint::runtime;
-use crate::error_events::hide_keys;
 use crate::records::record_offline;
 use crate::terminal;
 
@@ -21,7 +21,7 @@ const CONFIRMATION: &str = "yes";
 pub(crate) fn run(config: &Path, yes: bool) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let config = CoordinatorConfig::load(env.disk.as_ref(), config).map_err(hide_keys)?;
-    let offline = OfflineDataDir::open(&config, &env)?;
+    let offline = config.open_offline(&env)?;
     let runtime = runtime()?;
     let survivor = runtime.block_on(offline.survivor())?;
     terminal::line(warning(&config, &survivor))?;

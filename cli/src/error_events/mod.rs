@@ -30,8 +30,9 @@ use tracing_subscriber::{Layer, Registry};
 
 use mask::MASK;
 use sender::Task;
-pub(crate) use sender::{Daemon, Origin};
-pub(crate) use settings::{hide_keys, options};
+pub(crate) use settings::options;
+
+use crate::telemetry::{Origin, Service};
 
 /// What the targets of HelixFlow's own log calls begin with.
 const OWN: &str = "helixflow";
@@ -58,7 +59,7 @@ pub(crate) struct Limits {
 }
 
 /// Enough to see what goes wrong, while a loop of errors on every node of a fleet does not use up Sentry's quota at once.
-pub(crate) const LIMITS: Limits = Limits {
+const LIMITS: Limits = Limits {
     per_location: 3,
     total: 30,
     breadcrumbs: 30,
@@ -224,6 +225,15 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for ErrorEvents {
             self.remember(Breadcrumb { category, level, message, data, ..Breadcrumb::default() });
         }
     }
+}
+
+/// Starts reporting errors and panics, if the region of the daemon has a DSN.
+pub(crate) fn start(Service { sentry, origin, .. }: &Service) -> anyhow::Result<Option<ErrorEvents>> {
+    let Some(config) = sentry else { return Ok(None) };
+    let Some(options) = options(config, &origin.region)? else { return Ok(None) };
+    let errors = ErrorEvents::start(options, origin.clone(), LIMITS)?;
+    errors.watch_panics();
+    Ok(Some(errors))
 }
 
 fn new_event(level: Level, exception: Exception, request: Option<String>) -> Event<'static> {

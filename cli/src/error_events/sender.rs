@@ -1,36 +1,22 @@
 //! The thread that completes events and hands them to the SDK, so that no thread of the daemon waits for Sentry.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::{ClusterId, CoordinatorId, NodeId, Region};
+use helixflow_model::NodeId;
 use sentry::protocol::Event;
 use sentry::{Client, ClientOptions};
 
 use super::mask;
+use crate::telemetry::{Daemon, Origin};
 
 /// How many connections that Sentry never answers may be open, each with two threads. Beyond that, events are dropped.
 const MAX_HANGING: usize = 8;
-
-/// The process that events come from.
-#[derive(Clone)]
-pub(crate) struct Origin {
-    pub(crate) cluster: ClusterId,
-    pub(crate) region: Region,
-    pub(crate) daemon: Daemon,
-}
-
-/// The role of a process, with what tells its id.
-#[derive(Clone)]
-pub(crate) enum Daemon {
-    Coordinator(CoordinatorId),
-    Node { data_dir: PathBuf },
-}
 
 /// What the thread is asked to do.
 pub(super) enum Task {

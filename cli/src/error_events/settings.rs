@@ -1,10 +1,8 @@
-//! Checks the table `sentry`, and keeps the keys of DSNs out of error messages.
+//! Checks the table `sentry`.
 
-use anyhow::anyhow;
 use helixflow_env::config::ConfigError;
 use helixflow_env::sentry::SentryConfig;
 use helixflow_model::Region;
-use regex::{Captures, Regex};
 use sentry::ClientOptions;
 use sentry::transports::DefaultTransportFactory;
 use sentry::types::Dsn;
@@ -41,20 +39,4 @@ pub(crate) fn options(config: &SentryConfig, region: &Region) -> Result<Option<C
         options = options.environment(name.clone());
     }
     Ok(options.dsn.is_some().then_some(options))
-}
-
-/// Hides keys in the line that an error of TOML quotes. The stars keep the length, so that the mark below still fits.
-pub(crate) fn hide_keys(error: ConfigError) -> anyhow::Error {
-    let (ConfigError::Parse { source, .. } | ConfigError::Overridden { source, .. }) = &error else {
-        return error.into();
-    };
-    let Ok(keys) = Regex::new(r#"postgres(ql)?://[^"\s]+|[\w:%-]+@|[0-9a-f]{32}"#) else {
-        return anyhow!("{error}");
-    };
-    let stars = |key: &Captures<'_>| match &key[0] {
-        // The example in the advice.
-        "KEY@" => "KEY@".to_owned(),
-        key => key.replace(|c: char| c != '@', "*"),
-    };
-    anyhow!("{error}: {}", keys.replace_all(&source.to_string(), stars))
 }

@@ -20,7 +20,7 @@ use helixflow_node::device::{DriverPaths, run_driver_process};
 use helixflow_node::{NodeConfig, run_engine_guard, serve_device};
 use helixflow_proto::v1::Duty;
 
-use crate::error_events::hide_keys;
+use crate::config_error::hide_keys;
 use crate::run::{self, DaemonArgs};
 use crate::{endpoint, terminal};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use helixflow_coordinator::{CoordinatorConfig, OfflineDataDir};
+use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
 use helixflow_env::certificates::{AuthorityFiles, CERTIFICATE_LIFE, CertificateAuthority};
 use helixflow_env::net::Tls;
@@ -76,7 +76,7 @@ impl LocalAuthority {
     /// Reads the authority from the data of a coordinator that does not run.
     async fn of_stopped(env: &Env, dir: &DataDir, process: &str) -> Option<Self> {
         let config = CoordinatorConfig::load(env.disk.as_ref(), &dir.config(process)).ok()?;
-        let found = OfflineDataDir::open(&config, env).ok()?.survivor().await.ok()?;
+        let found = config.open_offline(env).ok()?.survivor().await.ok()?;
         let trust = found.backup.state.trust();
         let now = UnixMillis(u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or(0));
         let issuer = trust.issuer(now)?;

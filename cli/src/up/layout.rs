@@ -23,14 +23,18 @@ const PORT_POLL: Duration = Duration::from_millis(50);
 const DEFAULT_PROCESSES: u16 = 3;
 /// The region of a new cluster unless the user names some.
 const DEFAULT_REGION: &str = "local";
+/// The port of the first coordinator's HTTP API in a new cluster, if it is free. vLLM has the same.
+const DEFAULT_API_PORT: u16 = 8000;
 
-/// The size and regions of the cluster as far as the command line gives them.
+/// The size, regions and port of the cluster as far as the command line gives them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterShape {
     pub(crate) coordinators: Option<u16>,
     pub(crate) nodes: Option<u16>,
     /// Empty if not given.
     pub(crate) regions: Vec<Region>,
+    /// The port of the first coordinator's HTTP API; 0 for any free one.
+    pub(crate) port: Option<u16>,
 }
 
 /// A local cluster's processes and their ports.
@@ -81,7 +85,7 @@ impl NodeProcess {
 
 impl Layout {
     /// Reads the layout and checks that `shape` does not contradict it; a new directory gets a new layout.
-    pub(crate) fn open(env: &Env, dir: &DataDir, shape: &ClusterShape) -> anyhow::Result<Self> {
+    pub(crate) async fn open(env: &Env, dir: &DataDir, shape: &ClusterShape) -> anyhow::Result<Self> {
         let path = dir.layout();
         if env.disk.exists(&path) {
             let bytes = env.disk.read(&path).with_context(|| format!("reading {}", path.display()))?;
@@ -96,11 +100,47 @@ impl Layout {
                 }
                 layout.save(env, &path)?;
             }
+            if let Some(port) = shape.port {
+                layout.choose_port(env, port).await?;
+                layout.save(env, &path)?;
+            }
             return Ok(layout);
         }
-        let layout = Self::create(env, shape)?;
+        let mut layout = Self::create(env, shape)?;
+        match shape.port {
+            Some(port) => layout.choose_port(env, port).await?,
+            None if env.network.reserve(loopback(DEFAULT_API_PORT)).is_ok() => {
+                layout.move_api(DEFAULT_API_PORT);
+            }
+            // The API keeps its random port, which `up` prints.
+            None => {}
+        }
         layout.save(env, &path)?;
         Ok(layout)
+    }
+
+    /// Moves the HTTP API of the first coordinator to the port of `--port`; with 0 it stays where it is.
+    async fn choose_port(&mut self, env: &Env, port: u16) -> anyhow::Result<()> {
+        let text = loopback(port).to_string();
+        if port == 0 || self.coordinators.first().is_some_and(|first| first.api == text) {
+            return Ok(());
+        }
+        if let Some((purpose, _)) = self.addresses().iter().find(|(_, used)| *used == text) {
+            bail!("--port {port} is the port for {purpose}: choose another one");
+        }
+        if let Err(error) = env.network.bind(loopback(port)).await {
+            bail!(
+                "--port {port} cannot be used ({error}): stop the process that uses it, or choose another one"
+            );
+        }
+        self.move_api(port);
+        Ok(())
+    }
+
+    fn move_api(&mut self, port: u16) {
+        if let Some(first) = self.coordinators.first_mut() {
+            first.api = loopback(port).to_string();
+        }
     }
 
     fn save(&self, env: &Env, path: &Path) -> anyhow::Result<()> {
@@ -204,9 +244,14 @@ impl Layout {
                     sleep(PORT_POLL).await;
                     continue;
                 }
+                let is_movable = self.coordinators.first().is_some_and(|first| first.api == address);
+                let remedy = if is_movable {
+                    "choose another port with --port"
+                } else {
+                    "name another directory with --data-dir"
+                };
                 bail!(
-                    "{address}, the port for {purpose}, cannot be used ({error}): stop the process that uses it, or name \
-                     another directory with --data-dir"
+                    "{address}, the port for {purpose}, cannot be used ({error}): stop the process that uses it, or {remedy}"
                 );
             }
         }
@@ -227,47 +272,87 @@ impl Layout {
     }
 }
 
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn shape(coordinators: u16, nodes: u16, regions: &[&str]) -> ClusterShape {
         let regions = regions.iter().map(|name| Region::new(*name).expect("a valid name")).collect();
-        ClusterShape { coordinators: Some(coordinators), nodes: Some(nodes), regions }
+        ClusterShape { coordinators: Some(coordinators), nodes: Some(nodes), regions, port: None }
     }
 
     fn dir() -> DataDir {
         DataDir::new(Path::new("/")).expect("a path")
     }
 
-    #[test]
-    fn a_layout_is_created_once_and_read_back_without_its_options() {
+    #[tokio::test]
+    async fn a_layout_is_created_once_and_read_back_without_its_options() {
         let env = Env::simulated(1);
-        let created = Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).expect("a layout");
+        let created = Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout");
         assert_eq!(
             created.coordinators.iter().map(|c| c.region.as_str()).collect::<Vec<_>>(),
             ["a", "b", "a"]
         );
         assert_eq!(created.addresses().len(), 16);
         for again in [ClusterShape::default(), shape(3, 2, &[]), shape(3, 2, &["a", "b"])] {
-            assert_eq!(Layout::open(&env, &dir(), &again).expect("the layout"), created);
+            assert_eq!(Layout::open(&env, &dir(), &again).await.expect("the layout"), created);
         }
     }
 
-    #[test]
-    fn options_that_contradict_a_layout_are_refused_with_its_own() {
+    #[tokio::test]
+    async fn options_that_contradict_a_layout_are_refused_with_its_own() {
         let env = Env::simulated(1);
-        Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).expect("a layout");
+        Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout");
         for other in [shape(2, 2, &[]), shape(3, 1, &[]), shape(3, 2, &["a"])] {
-            let refused = Layout::open(&env, &dir(), &other).map_err(|e| e.to_string());
+            let refused = Layout::open(&env, &dir(), &other).await.map_err(|e| e.to_string());
             let options = "--coordinators 3 --nodes 2 --regions a,b,";
             assert!(refused.as_ref().is_err_and(|text| text.contains(options)), "{refused:?}");
         }
     }
 
-    #[test]
-    fn a_region_without_a_process_is_refused_by_name() {
-        let refused = Layout::open(&Env::simulated(1), &dir(), &shape(2, 2, &["a", "b", "c"]));
+    async fn api(env: &Env, folder: &str, port: Option<u16>) -> Result<String, String> {
+        env.disk.create_dir_all(Path::new(folder)).expect("a folder");
+        let (dir, shape) = (
+            DataDir::new(Path::new(folder)).expect("a path"),
+            ClusterShape { port, ..ClusterShape::default() },
+        );
+        Layout::open(env, &dir, &shape)
+            .await
+            .map(|layout| layout.coordinators[0].api.clone())
+            .map_err(|error| error.to_string())
+    }
+
+    #[tokio::test]
+    async fn a_new_cluster_takes_port_8000_if_it_is_free_and_keeps_its_port() {
+        let env = Env::simulated(1);
+        assert_eq!(api(&env, "/first", None).await.as_deref(), Ok("127.0.0.1:8000"));
+        let _first = env.network.bind(([127, 0, 0, 1], 8000).into()).await.expect("a free port");
+        let second = api(&env, "/second", None).await.expect("another port");
+        assert_ne!(second, "127.0.0.1:8000");
+        assert_eq!(api(&env, "/second", Some(0)).await, Ok(second));
+    }
+
+    #[tokio::test]
+    async fn the_option_moves_the_api_unless_its_port_is_in_use() {
+        let env = Env::simulated(1);
+        let _other = env.network.bind(([127, 0, 0, 1], 9002).into()).await.expect("a free port");
+        assert_eq!(api(&env, "/a", Some(9000)).await.as_deref(), Ok("127.0.0.1:9000"));
+        assert_eq!(api(&env, "/a", Some(9001)).await.as_deref(), Ok("127.0.0.1:9001"));
+        assert!(
+            api(&env, "/a", Some(9002))
+                .await
+                .is_err_and(|error| error.contains("--port 9002 cannot be used"))
+        );
+        assert_eq!(api(&env, "/a", None).await.as_deref(), Ok("127.0.0.1:9001"));
+    }
+
+    #[tokio::test]
+    async fn a_region_without_a_process_is_refused_by_name() {
+        let refused = Layout::open(&Env::simulated(1), &dir(), &shape(2, 2, &["a", "b", "c"])).await;
         assert!(refused.is_err_and(|error| error.to_string().contains("region c")));
     }
 }

@@ -84,6 +84,9 @@ impl AnswerCacheConfig {
             return value(key, "give at least 1");
         }
         let Some(QdrantConfig { url, collection, .. }) = &self.qdrant else { return Ok(()) };
+        if !cfg!(feature = "qdrant") {
+            return Err(ConfigError::missing_feature("answer_cache.qdrant", "qdrant"));
+        }
         let host = url.strip_prefix("https://").or(url.strip_prefix("http://")).unwrap_or_default();
         if host.is_empty() || host.contains(['@', ' ']) {
             return value("answer_cache.qdrant.url", "write it as https://HOST:6334");

@@ -1,99 +1,161 @@
-//! Finds the nearest of many embeddings: HNSW by the library USearch, with or without scalar quantization.
+//! Finds the nearest of many embeddings: HNSW by the library `hnsw-stable`, with or without scalar quantization.
+//!
+//! A graph of that library has a fixed capacity, and a removed embedding keeps its memory. So an index consists of segments, each a
+//! graph. Answers leave the cache in the order in which they came, so the oldest segment empties first and is then freed as a whole.
 
-use usearch::{Index, IndexOptions, MetricKind, ScalarKind};
+use std::collections::BTreeMap;
+
+use hnsw_stable::{Cosine, CosineQi8, Hnsw, HnswConfig, InMemoryQi8VectorStore, InMemoryVectorStore, Qi8Ref};
 
 use crate::CacheError;
 
 /// The neighbours of a node in the graph; twice as many on its lowest level.
 const CONNECTIVITY: usize = 16;
-/// The candidates that an insertion and a search keep. With 128, more than one search in a hundred misses among 100,000 embeddings.
-const CANDIDATES: (usize, usize) = (128, 256);
-/// What an embedding takes besides its values: its neighbours, its key and their tables.
-const NODE_BYTES: usize = 2 * CONNECTIVITY * size_of::<u32>() + 96;
-/// What an index takes with its first embedding.
-const EMPTY_BYTES: usize = 32 << 10;
+/// The candidates that an insertion keeps.
+const EF_CONSTRUCTION: usize = 128;
+/// The candidates that a search keeps in each segment.
+const EF_SEARCH: usize = 96;
+/// The capacity of the first segments. Later ones get half the size of the index, so that a search visits few of them.
+const MIN_CAPACITY: usize = 64;
+/// A segment takes no more embeddings once its capacity is this many times what a new one would get. So the memory of a burst is freed.
+const OVERSIZED: usize = 8;
+/// What a segment allocates for each embedding that it can hold: neighbours, key, locks and marks of searches.
+const SLOT_BYTES: usize = (2 * CONNECTIVITY + 1) * size_of::<u32>() + 88;
+/// What an embedding takes besides its slot and its values: two allocations and an entry in the table of keys.
+const ENTRY_BYTES: usize = 88;
+/// What an empty segment takes besides its slots.
+const SEGMENT_BYTES: usize = 8 << 10;
 
-/// Embeddings of one length by their keys.
+/// Embeddings of one length by their keys, which must rise.
 pub(crate) struct VectorIndex {
-    index: Index,
+    /// By their first keys.
+    segments: BTreeMap<u64, Segment>,
+    dimensions: usize,
     is_quantized: bool,
-    /// The most embeddings that it has had. The place of a removed one is kept for the next.
-    places: usize,
+}
+
+struct Segment {
+    graph: Graph,
+    capacity: usize,
+    inserted: usize,
+    /// The inserted embeddings that were not removed.
+    live: usize,
+}
+
+enum Graph {
+    Quantized(Hnsw<u64, CosineQi8>, InMemoryQi8VectorStore),
+    Plain(Hnsw<u64, Cosine>, InMemoryVectorStore<f32>),
 }
 
 fn failed(error: impl std::fmt::Display) -> CacheError {
     CacheError::Index(error.to_string())
 }
 
-/// Uses the whole range of a byte, whereas the library's own conversion leaves about four bits to a typical value. The cosine does not depend on
-/// the scale.
+/// Uses the whole range of a byte. The cosine does not depend on the scale.
 fn quantize(embedding: &[f32]) -> Vec<i8> {
     let largest = embedding.iter().fold(f32::MIN_POSITIVE, |largest, value| largest.max(value.abs()));
     embedding.iter().map(|value| (value / largest * 127.0).round() as i8).collect()
 }
 
-impl VectorIndex {
-    /// Creates an empty one.
-    pub(crate) fn new(dimensions: usize, is_quantized: bool) -> Result<Self, CacheError> {
-        let options = IndexOptions {
-            dimensions,
-            metric: MetricKind::Cos,
-            quantization: if is_quantized { ScalarKind::I8 } else { ScalarKind::F32 },
-            connectivity: CONNECTIVITY,
-            expansion_add: CANDIDATES.0,
-            expansion_search: CANDIDATES.1,
-            multi: false,
-        };
-        Ok(Self { index: Index::new(&options).map_err(failed)?, is_quantized, places: 0 })
-    }
+const fn unscaled(data: &[i8]) -> Qi8Ref<'_> {
+    Qi8Ref { data, scale: 1.0, zero_point: 0 }
+}
 
-    fn check(&self, embedding: &[f32]) -> Result<(), CacheError> {
-        let is_valid = embedding.len() == self.index.dimensions() && embedding.iter().all(|x| x.is_finite());
-        is_valid.then_some(()).ok_or_else(|| failed("an embedding has another length, or is no number"))
-    }
-
-    /// Adds an embedding under a new key.
-    pub(crate) fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
-        self.check(embedding)?;
-        if self.places >= self.index.capacity() {
-            self.index.reserve_capacity_and_threads(self.places + self.places / 2 + 16, 1).map_err(failed)?;
-        }
-        if self.is_quantized {
-            self.index.add(key, &quantize(embedding))
+impl Segment {
+    fn new(dimensions: usize, capacity: usize, is_quantized: bool) -> Self {
+        let config = HnswConfig::new(dimensions, capacity)
+            .m(CONNECTIVITY)
+            .ef_construction(EF_CONSTRUCTION)
+            .ef_search(EF_SEARCH)
+            .label_operation_locks(1);
+        let graph = if is_quantized {
+            Graph::Quantized(Hnsw::new(CosineQi8, config), InMemoryQi8VectorStore::new(dimensions, capacity))
         } else {
-            self.index.add(key, embedding)
+            Graph::Plain(Hnsw::new(Cosine::new(), config), InMemoryVectorStore::new(dimensions, capacity))
+        };
+        Self { graph, capacity, inserted: 0, live: 0 }
+    }
+
+    fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
+        self.inserted += 1;
+        match &self.graph {
+            Graph::Quantized(graph, vectors) => graph.insert(vectors, key, unscaled(&quantize(embedding))),
+            Graph::Plain(graph, vectors) => graph.insert(vectors, key, embedding),
         }
         .map_err(failed)?;
-        self.places = self.places.max(self.index.size());
+        self.live += 1;
         Ok(())
     }
 
-    /// Returns the key of the nearest embedding, with their cosine similarity. It needs the one buffer for searches.
-    pub(crate) fn nearest(&mut self, embedding: &[f32]) -> Result<Option<(u64, f32)>, CacheError> {
-        self.check(embedding)?;
-        let found = if self.is_quantized {
-            self.index.search(&quantize(embedding), 1)
-        } else {
-            self.index.search(embedding, 1)
+    fn remove(&mut self, key: u64) {
+        let removed = match &self.graph {
+            Graph::Quantized(graph, _) => graph.delete(&key),
+            Graph::Plain(graph, _) => graph.delete(&key),
         };
-        let found = found.map_err(failed)?;
-        Ok(found.keys.first().zip(found.distances.first()).map(|(key, distance)| (*key, 1.0 - distance)))
+        self.live -= usize::from(removed.unwrap_or(false));
+    }
+}
+
+impl VectorIndex {
+    /// Creates an empty one.
+    pub(crate) const fn new(dimensions: usize, is_quantized: bool) -> Self {
+        Self { segments: BTreeMap::new(), dimensions, is_quantized }
+    }
+
+    fn check(&self, embedding: &[f32]) -> Result<(), CacheError> {
+        let has_length = embedding.len() == self.dimensions && !embedding.is_empty();
+        let is_valid = has_length && embedding.iter().all(|x| x.is_finite());
+        is_valid.then_some(()).ok_or_else(|| failed("an embedding has another length, or is no number"))
+    }
+
+    /// Adds an embedding under a key that is higher than all earlier ones.
+    pub(crate) fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
+        self.check(embedding)?;
+        let capacity =
+            MIN_CAPACITY.max(self.segments.values().map(|segment| segment.live).sum::<usize>() / 2);
+        let is_open = |newest: &&mut Segment| {
+            newest.inserted < newest.capacity && newest.capacity < capacity * OVERSIZED
+        };
+        if let Some(newest) = self.segments.values_mut().next_back().filter(is_open) {
+            return newest.insert(key, embedding);
+        }
+        let mut segment = Segment::new(self.dimensions, capacity, self.is_quantized);
+        segment.insert(key, embedding)?;
+        self.segments.insert(key, segment);
+        Ok(())
+    }
+
+    /// Returns the key of the nearest embedding, with their cosine similarity.
+    pub(crate) fn nearest(&self, embedding: &[f32]) -> Result<Option<(u64, f32)>, CacheError> {
+        self.check(embedding)?;
+        let (quantized, mut hits) = (quantize(embedding), Vec::new());
+        for segment in self.segments.values() {
+            let found = match &segment.graph {
+                Graph::Quantized(graph, vectors) => graph.search(vectors, unscaled(&quantized), 1, None),
+                Graph::Plain(graph, vectors) => graph.search(vectors, embedding, 1, None),
+            };
+            hits.extend(found.map_err(failed)?);
+        }
+        let nearest = hits.into_iter().min_by(|a, b| a.distance.total_cmp(&b.distance));
+        Ok(nearest.map(|hit| (hit.key, 1.0 - hit.distance)))
     }
 
     /// Removes an embedding.
     pub(crate) fn remove(&mut self, key: u64) {
-        // If it stays for lack of memory, its key leads to no answer.
-        let _ = self.index.remove(key);
-    }
-
-    /// Whether removed embeddings are most of a large graph. A search walks through them, and they keep their memory.
-    pub(crate) fn is_sparse(&self) -> bool {
-        self.places > 1024 && self.index.size() < self.places / 8
+        let Some((&first, segment)) = self.segments.range_mut(..=key).next_back() else { return };
+        segment.remove(key);
+        if segment.live == 0 {
+            self.segments.remove(&first);
+        }
     }
 
     /// Returns about how much memory it takes.
     pub(crate) fn bytes(&self) -> usize {
-        let value_bytes = if self.is_quantized { 1 } else { size_of::<f32>() };
-        EMPTY_BYTES + self.places * (NODE_BYTES + self.index.dimensions() * value_bytes)
+        let entry_bytes =
+            ENTRY_BYTES + self.dimensions * if self.is_quantized { 1 } else { size_of::<f32>() };
+        let bytes = |segment: &Segment| {
+            SEGMENT_BYTES + segment.capacity * SLOT_BYTES + segment.inserted * entry_bytes
+        };
+        self.segments.values().map(bytes).sum()
     }
 }

@@ -6,10 +6,12 @@
 //! index    HNSW over embeddings
 //! qdrant   the answers of all coordinators that use one Qdrant
 //! ```
+#![cfg_attr(not(feature = "qdrant"), expect(unused_variables, reason = "only Qdrant needs them"))]
 
 mod config;
 mod index;
 mod memory;
+#[cfg(feature = "qdrant")]
 mod qdrant;
 
 use helixflow_env::Disk;
@@ -20,6 +22,7 @@ use serde::{Deserialize, Serialize};
 pub use config::{AnswerCacheConfig, QdrantConfig};
 use index::VectorIndex;
 use memory::MemoryStore;
+#[cfg(feature = "qdrant")]
 use qdrant::QdrantStore;
 
 /// What an answer is looked up by.
@@ -81,6 +84,7 @@ pub struct AnswerCache {
 
 enum Store {
     Memory(Mutex<MemoryStore>),
+    #[cfg(feature = "qdrant")]
     Qdrant(Box<QdrantStore>),
 }
 
@@ -88,8 +92,9 @@ impl AnswerCache {
     /// Opens it. Qdrant is not called before the first question.
     pub fn open(config: &AnswerCacheConfig, disk: &dyn Disk) -> Result<Self, CacheError> {
         let store = match &config.qdrant {
+            #[cfg(feature = "qdrant")]
             Some(qdrant) => Store::Qdrant(Box::new(QdrantStore::open(qdrant, config.quantization, disk)?)),
-            None => Store::Memory(Mutex::new(MemoryStore::new(
+            _ => Store::Memory(Mutex::new(MemoryStore::new(
                 (config.max_mib as usize) << 20,
                 config.quantization,
             ))),
@@ -105,6 +110,7 @@ impl AnswerCache {
     ) -> Result<Option<CachedAnswer>, CacheError> {
         let nearest = match &self.store {
             Store::Memory(memory) => memory.lock().nearest(question, now_unix_ms)?,
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.nearest(question, now_unix_ms).await?,
         };
         let is_hit = |(similarity, answer): &(f32, CachedAnswer)| {
@@ -122,6 +128,7 @@ impl AnswerCache {
     ) -> Result<(), CacheError> {
         match &self.store {
             Store::Memory(memory) => memory.lock().insert(question, answer),
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.insert(&question, &answer, random).await,
         }
     }
@@ -130,6 +137,7 @@ impl AnswerCache {
     pub async fn remove_expired(&self, now_unix_ms: i64) -> Result<(), CacheError> {
         match &self.store {
             Store::Memory(memory) => memory.lock().remove_expired(now_unix_ms),
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.remove_expired(now_unix_ms).await?,
         }
         Ok(())
@@ -139,6 +147,7 @@ impl AnswerCache {
     pub async fn answers_of(&self, tenant: &TenantId) -> Result<Vec<CachedAnswer>, CacheError> {
         match &self.store {
             Store::Memory(memory) => Ok(memory.lock().answers_of(tenant)),
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.answers_of(tenant).await,
         }
     }
@@ -147,6 +156,7 @@ impl AnswerCache {
     pub async fn erase(&self, tenant: &TenantId) -> Result<u64, CacheError> {
         match &self.store {
             Store::Memory(memory) => Ok(memory.lock().erase(tenant)),
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.erase(tenant).await,
         }
     }
@@ -155,6 +165,7 @@ impl AnswerCache {
     pub fn memory_bytes(&self) -> usize {
         match &self.store {
             Store::Memory(memory) => memory.lock().bytes(),
+            #[cfg(feature = "qdrant")]
             Store::Qdrant(_) => 0,
         }
     }

@@ -7,7 +7,7 @@ use helixflow_model::TenantId;
 
 use crate::{CacheError, CachedAnswer, Question, VectorIndex};
 
-/// Each index maps memory of its own, and a process may have only some ten thousand mappings.
+/// Every insertion visits all scopes to keep the memory limit.
 const MAX_SCOPES: usize = 1024;
 
 type ScopeKey = (TenantId, u128);
@@ -36,11 +36,6 @@ fn bytes_of(answer: &CachedAnswer) -> usize {
 }
 
 impl Scope {
-    /// Whether its answers are too few for what its index costs.
-    fn is_spent(&self) -> bool {
-        self.answers.is_empty() || self.index.is_sparse()
-    }
-
     fn remove_oldest(&mut self) {
         if let Some((key, answer)) = self.answers.pop_first() {
             self.index.remove(key);
@@ -69,8 +64,8 @@ impl MemoryStore {
             return Ok(None);
         };
         scope.remove_expired(now_unix_ms);
-        if scope.is_spent() {
-            self.scopes.retain(|_, scope| !scope.is_spent());
+        if scope.answers.is_empty() {
+            self.scopes.retain(|_, scope| !scope.answers.is_empty());
             return Ok(None);
         }
         let nearest = scope.index.nearest(&question.embedding)?;
@@ -82,7 +77,7 @@ impl MemoryStore {
         let scope = match self.scopes.entry((tenant, scope)) {
             Entry::Occupied(scope) => scope.into_mut(),
             Entry::Vacant(place) => {
-                let index = VectorIndex::new(embedding.len(), self.is_quantized)?;
+                let index = VectorIndex::new(embedding.len(), self.is_quantized);
                 place.insert(Scope { index, answers: BTreeMap::new(), answer_bytes: 0 })
             }
         };
@@ -107,14 +102,14 @@ impl MemoryStore {
         while self.bytes() > self.max_bytes {
             let oldest = self.scopes.values_mut().min_by_key(|scope| scope.answers.keys().next().copied());
             oldest.into_iter().for_each(Scope::remove_oldest);
-            self.scopes.retain(|_, scope| !scope.is_spent());
+            self.scopes.retain(|_, scope| !scope.answers.is_empty());
         }
     }
 
     pub(crate) fn remove_expired(&mut self, now_unix_ms: i64) {
         self.scopes.retain(|_, scope| {
             scope.remove_expired(now_unix_ms);
-            !scope.is_spent()
+            !scope.answers.is_empty()
         });
     }
 
@@ -199,8 +194,12 @@ mod tests {
                 .insert(question(0, 0, number), answer(String::new(), 1 + i64::from(number >= 1990)))
                 .unwrap();
         }
+        let burst = store.bytes();
         store.remove_expired(1);
-        assert_eq!(store.bytes(), 0);
+        assert_eq!(store.answers_of(&question(0, 0, 0).tenant).len(), 10);
+        store.insert(question(0, 0, 0), answer(String::new(), 3)).unwrap();
+        store.remove_expired(2);
+        assert!((1..burst / 20).contains(&store.bytes()), "{} of {burst} bytes", store.bytes());
     }
 
     #[test]
@@ -221,7 +220,7 @@ mod tests {
     fn an_embedding_of_another_length_or_without_numbers_is_refused() {
         let mut store = MemoryStore::new(usize::MAX, true);
         store.insert(question(0, 0, 1), answer(String::new(), 1)).unwrap();
-        for embedding in [vec![1.0; 3], vec![f32::NAN; 32]] {
+        for embedding in [vec![], vec![1.0; 3], vec![f32::NAN; 32]] {
             let wrong = Question { embedding, ..question(0, 0, 0) };
             assert!(
                 store.nearest(&wrong, 0).is_err() && store.insert(wrong, answer(String::new(), 1)).is_err()

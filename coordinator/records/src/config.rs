@@ -9,7 +9,7 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_model::Region;
 use serde::Deserialize;
 
-use crate::postgres::parse_url;
+use crate::postgres::check_url;
 
 /// A hundred years, which every calendar can still compute with.
 const MAX_RETENTION_DAYS: u32 = 36_500;
@@ -87,12 +87,7 @@ impl RecordsConfig {
         if databases.is_empty() || regions.len() < databases.len() {
             return value(key, "give at least one database, and at most one in each region".to_owned());
         }
-        match databases.iter().find(|database| parse_url(&database.url).is_none()) {
-            Some(DatabaseConfig { region, .. }) => {
-                value(key, format!("write the url of {region} as postgres://USER@HOST:PORT/DATABASE"))
-            }
-            None => Ok(()),
-        }
+        databases.iter().try_for_each(check_url)
     }
 
     pub(crate) fn retention(&self) -> Duration {

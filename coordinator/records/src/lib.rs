@@ -20,6 +20,7 @@ mod erasure;
 mod frame;
 mod log;
 mod merge;
+#[cfg_attr(not(feature = "postgres"), path = "postgres_disabled.rs")]
 pub mod postgres;
 mod segments;
 
@@ -40,7 +41,7 @@ pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig};
 pub use log::Receipt;
 use log::RecordLog;
 pub use merge::{interleave, to_records, widen};
-use postgres::{DatabaseError, Shipper};
+use postgres::DatabaseError;
 
 /// Refusals get this part of the space that the other records have.
 const REFUSALS_DIVISOR: u64 = 8;
@@ -129,16 +130,19 @@ impl Recorder {
     /// Syncs and expires the files, and moves their entries to the database, for as long as it is polled. It blocks its thread, which must
     /// not be that of [`Self::write`].
     pub async fn maintain(self) {
-        let Logs { config, env, region, .. } = &*self.0;
         // A rate needs the value before the first.
         for counter in ["helixflow_records_write_errors_total", "helixflow_records_dropped_bytes_total"] {
             metrics::counter!(counter).increment(0);
         }
-        let files = self.0.all().map(|log| log.maintain(config.retention()));
-        let shipper = config.postgres.clone().map(|postgres| {
-            Shipper::new(postgres, env.clone(), region, config.retention()).run(self.0.all())
-        });
-        tokio::join!(join_all(files), future::OptionFuture::from(shipper));
+        let retention = self.0.config.retention();
+        let files = join_all(self.0.all().map(|log| log.maintain(retention)));
+        #[cfg(feature = "postgres")]
+        if let Some(config) = self.0.config.postgres.clone() {
+            let shipper = postgres::Shipper::new(config, self.0.env.clone(), &self.0.region, retention);
+            tokio::join!(files, shipper.run(self.0.all()));
+            return;
+        }
+        files.await;
     }
 
     /// Waits until what is queued is on the disk, for a second at most.

@@ -9,13 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use helixflow_env::Disk;
 use helixflow_env::config::ConfigError;
-use helixflow_env::net::public_tls;
-use http::Uri;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use helixflow_env::net::{HttpClient, read_body};
+use http::{Request, Uri};
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::JwkSet;
 use serde::Deserialize;
@@ -173,17 +168,13 @@ impl KnownIssuer {
         let Some(uri) = self.config.url() else {
             return Ok(disk.read(Path::new(&self.config.keys))?.into());
         };
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        let tls = HttpsConnectorBuilder::new().with_tls_config(public_tls()?);
-        let client = Client::builder(TokioExecutor::new())
-            .build::<_, Empty<Bytes>>(tls.https_or_http().enable_http1().wrap_connector(tcp));
+        let client = HttpClient::with_public_roots(FETCH_TIMEOUT)?;
         let answer = async {
-            let reply = client.get(uri).await?;
+            let reply = client.send(Request::get(uri).body(Bytes::new())?).await?;
             if !reply.status().is_success() {
                 return Err(format!("the issuer answers {}", reply.status()).into());
             }
-            Ok(Limited::new(reply.into_body(), MAX_KEY_SET).collect().await?.to_bytes())
+            read_body(reply.into_body(), MAX_KEY_SET).await
         };
         timeout(FETCH_TIMEOUT, answer).await?
     }

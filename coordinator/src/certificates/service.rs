@@ -23,6 +23,7 @@ use helixflow_proto::v1::{
     RevokeCertificatesResponse, RevokeJoinTokenRequest, RevokeJoinTokenResponse, TrustUpdate,
     WatchTrustRequest,
 };
+use helixflow_raft::{AppliedWrite, Consistency, Handle};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_stream::wrappers::WatchStream;
@@ -32,7 +33,6 @@ use tonic::{Request, Response, Status};
 use super::{Issuer, digest_of};
 use crate::access;
 use crate::cluster::{check_outcome, context, refusal_status, unexpected_outcome};
-use crate::raft::{AppliedWrite, Consistency, Handle};
 
 /// The longest life of a join token.
 const MAX_TOKEN_LIFE: Duration = Duration::from_secs(30 * 24 * 60 * 60);

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
+use helixflow_raft::{Consistency, ReadResult};
 use tonic::Status;
-
-use crate::raft::{Consistency, ReadResult};
 
 /// Reads the consistency that a request asks for; `default` when it names none.
 pub(super) fn consistency(wire: i32, default: Consistency) -> Result<Consistency, Status> {

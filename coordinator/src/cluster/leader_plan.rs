@@ -17,6 +17,7 @@ use helixflow_proto::v1::placement_service_server::PlacementService;
 use helixflow_proto::v1::{
     self, ListShortfallsRequest, ListShortfallsResponse, NodeObstacle, PlanRequest, PlanResponse,
 };
+use helixflow_raft::{Handle, RaftRole};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
@@ -24,7 +25,6 @@ use tonic::{Request, Response, Status};
 
 use super::changes;
 use super::writes::{deadline_within, refusal_status};
-use crate::raft::{Handle, RaftRole};
 use crate::reconcile::LastPlan;
 
 /// Time limit for the leader's answer: a connection and a call between far regions.

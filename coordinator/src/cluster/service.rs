@@ -8,6 +8,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
     BoardTraits, Bytes, ClusterId, CoordinatorId, FeatureLevel, Incarnation, NodeId, Region,
 };
@@ -33,6 +34,7 @@ use helixflow_proto::v1::{
     SetTrafficRequest, SetTrafficResponse, StatusRequest, StatusResponse, TransferLeaderRequest,
     TransferLeaderResponse, WatchNodeRequest,
 };
+use helixflow_raft::{AppliedWrite, Consistency, CoordinatorIdentity, Handle, ProposeError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -52,8 +54,6 @@ use super::warnings::{unreachable_nodes, warnings};
 use super::watch::{desired_states, quorum_lost};
 use super::writes::{check_outcome, context, unexpected_outcome, write_id};
 use crate::certificates::{check_node, check_region, is_shared};
-use crate::raft::{AppliedWrite, Consistency, CoordinatorIdentity, Handle, ProposeError};
-use crate::telemetry::Reports;
 
 /// Progress messages of an addition that may wait to be read.
 const PROGRESS_BUFFER: usize = 4;
@@ -65,7 +65,7 @@ pub(crate) struct Service {
     cluster: ClusterId,
     raft: Handle,
     state: watch::Receiver<Arc<ClusterState>>,
-    reports: watch::Receiver<Arc<Reports>>,
+    reports: watch::Receiver<Arc<NodeReports>>,
     plan: LeaderPlan,
     advice: watch::Receiver<Option<Advice>>,
     lease: Duration,
@@ -79,7 +79,7 @@ impl Service {
     /// not reported for `lease` is shown as silent; `clock` dates backups; `stop` ends the streams.
     pub(crate) fn new(
         cluster: ClusterId,
-        reports: watch::Receiver<Arc<Reports>>,
+        reports: watch::Receiver<Arc<NodeReports>>,
         plan: LeaderPlan,
         advice: watch::Receiver<Option<Advice>>,
         lease: Duration,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
 use helixflow_policy::check::check;
 use helixflow_policy::state::{
@@ -12,19 +13,18 @@ use helixflow_proto::v1::{
     self, Band, CoordinatorStatus, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus, PlacedPart,
     PlacedReplica, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
 };
+use helixflow_raft::{RaftStatus, ReadResult};
 use tokio::time::Instant;
 
 use super::freshness::{freshness, millis};
 use super::member::to_wire;
-use crate::raft::{RaftStatus, ReadResult};
-use crate::telemetry::Reports;
 
 /// What a status is made from.
 pub(super) struct Sources<'a> {
     pub(super) cluster: &'a ClusterId,
     pub(super) raft: &'a RaftStatus,
     pub(super) reading: &'a ReadResult,
-    pub(super) reports: &'a Reports,
+    pub(super) reports: &'a NodeReports,
     /// Of the leader's last plan.
     pub(super) shortfalls: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -167,12 +167,12 @@ fn placed_replica(id: ReplicaId, replica: &Replica) -> PlacedReplica {
 mod tests {
     use std::sync::Arc;
 
+    use helixflow_gateway::telemetry::fixtures::{replica, report, reports_of};
     use helixflow_model::{Architecture, Bytes, Incarnation, ModelId, Region, Requirements, ShardPhase};
     use helixflow_policy::state::{Capacity, Command, NodeUuid};
+    use helixflow_raft::{Consistency, RaftRole};
 
     use super::*;
-    use crate::raft::{Consistency, RaftRole};
-    use crate::telemetry::{replica, report, reports_of};
 
     const LEASE: Duration = Duration::from_secs(10);
 

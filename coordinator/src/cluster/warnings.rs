@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_policy::failover::{Advice, fragility};
 use helixflow_policy::state::{ClusterState, NodeHealth};
-
-use crate::raft::RaftStatus;
-use crate::telemetry::Reports;
+use helixflow_raft::RaftStatus;
 
 /// Without a quorum for this long, the majority is missing: many times the duration of an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +20,7 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
 }
 
 /// Warns of live nodes that nobody can connect to.
-pub(super) fn unreachable_nodes(state: &ClusterState, reports: &Reports) -> Option<String> {
+pub(super) fn unreachable_nodes(state: &ClusterState, reports: &NodeReports) -> Option<String> {
     let unreachable = reports.unreachable();
     let live = unreachable.iter().filter_map(|id| Some((id, state.nodes().get(id)?)));
     let mut live = live.filter(|(_, node)| node.health == NodeHealth::Live);

@@ -8,11 +8,10 @@ use helixflow_model::{NodeId, SchedulingState, ShardAssignment};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
 use helixflow_proto::v1::{Assignment, NodePart};
+use helixflow_raft::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_stream::wrappers::WatchStream;
-
-use crate::raft::Handle;
 
 /// A coordinator that has known of no quorum for this long sends its nodes to another one, which may have newer orders for
 /// them. An election takes less.

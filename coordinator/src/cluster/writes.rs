@@ -7,10 +7,9 @@ use helixflow_policy::state::{CommandOutcome, CommandRefusal, WriteId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
+use helixflow_raft::{AppliedWrite, WRITE_DEADLINE};
 use tokio::time::Instant;
 use tonic::{Request, Status};
-
-use crate::raft::{AppliedWrite, WRITE_DEADLINE};
 
 /// Time reserved for the response to reach the caller: a round trip between far regions.
 const RESPONSE_TIME: Duration = Duration::from_millis(200);

@@ -14,15 +14,15 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use helixflow_env::Env;
+use helixflow_gateway::GatewayCache;
+use helixflow_gateway::quotas::RedisCounters;
 use helixflow_proto::v1::Finding;
+use helixflow_raft::Handle;
 use helixflow_records::Recorder;
 use serde_json::Value;
 
 use crate::backups::BackupStore;
 use crate::config::CoordinatorConfig;
-use crate::gateway::GatewayCache;
-use crate::quotas::RedisCounters;
-use crate::raft::Handle;
 pub(crate) use service::Service;
 
 /// The documents of one message.

@@ -17,6 +17,7 @@ use helixflow_proto::v1::inspect_request::Step;
 use helixflow_proto::v1::{
     CollectEvidenceRequest, EraseTenantRequest, FindTenantRequest, Finding, InspectRequest,
 };
+use helixflow_raft::Consistency;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -26,7 +27,6 @@ use tonic::{Code, Request, Response, Status};
 use super::{Stores, evidence, problem};
 use crate::cluster::check_outcome;
 use crate::digests::CHANNEL_OPTIONS;
-use crate::raft::Consistency;
 
 /// The calls that run at the same time at one coordinator.
 const MAX_CALLS: usize = 8;

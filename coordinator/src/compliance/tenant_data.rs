@@ -8,13 +8,13 @@ use std::path::Path;
 use helixflow_model::TenantId;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::v1::Finding;
+use helixflow_raft::Backup;
 use helixflow_records::postgres;
 use memchr::memmem;
 use serde_json::json;
 
 use super::evidence::is_local;
 use super::{Stores, database_place, documents, problem};
-use crate::raft::Backup;
 
 /// A shorter name would be found by chance among checksums and keys.
 const MIN_SEARCHED_BYTES: usize = 4;

@@ -30,8 +30,8 @@ pub(crate) use self::liveness::PeerLiveness;
 pub(crate) use self::others::{ANSWER_TIMEOUT, Others};
 pub(crate) use self::peer::OPTIONS as CHANNEL_OPTIONS;
 use self::peer::Peer;
-pub(crate) use self::service::{MAX_DIGEST_BYTES, Service, WINDOW};
-use crate::telemetry::Reports;
+pub(crate) use self::service::{MAX_DIGEST_BYTES, Service};
+use helixflow_gateway::telemetry::NodeReports;
 
 /// Older reports are left out of digests; the other regions keep the last one, whose age continues to grow.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ pub(crate) struct Exchange {
     pub(crate) us: CoordinatorId,
     pub(crate) region: Region,
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
-    pub(crate) reports: watch::Receiver<Arc<Reports>>,
+    pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     pub(crate) liveness: PeerLiveness,
     /// Receives whether this coordinator is the regional reporter.
     pub(crate) is_reporter: watch::Sender<bool>,
@@ -122,7 +122,7 @@ impl Exchange {
 
 /// Returns the condensed reports of a region's nodes. Reports that another region sent are never relayed, so none can
 /// circulate.
-fn region_reports(region: &Region, reports: &Reports, now: Instant) -> Vec<NodeReport> {
+fn region_reports(region: &Region, reports: &NodeReports, now: Instant) -> Vec<NodeReport> {
     let aged =
         reports.iter().map(|(_, received)| (&received.report, now.saturating_duration_since(received.at)));
     let recent = aged.filter(|(report, age)| report.region == *region && *age < MAX_REPORT_AGE);

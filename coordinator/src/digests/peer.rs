@@ -138,6 +138,7 @@ impl Delivery {
 #[cfg(test)]
 mod tests {
     use helixflow_env::net::Listener;
+    use helixflow_gateway::WINDOW;
     use helixflow_model::ClusterId;
     use helixflow_policy::state::MAX_NODES;
     use helixflow_proto::hello::HelloLayer;
@@ -150,7 +151,7 @@ mod tests {
     use tonic::transport::Server;
 
     use super::*;
-    use crate::digests::{MAX_DIGEST_BYTES, WINDOW};
+    use crate::digests::MAX_DIGEST_BYTES;
 
     /// Duration of a slow call.
     const SLOW: Duration = Duration::from_millis(1500);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_gateway::telemetry::Telemetry;
 use helixflow_model::{CoordinatorId, NodeId, NodeReport, Region};
 use helixflow_policy::state::{ClusterState, MAX_NODES};
 use helixflow_proto::error::{Reason, status};
@@ -16,15 +17,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::PeerLiveness;
-use crate::telemetry::Telemetry;
 
 /// The largest digest, 64 MiB: four kibibytes for each node of the largest cluster. One with eight boards and four
 /// replicas on all of them takes three.
 pub(crate) const MAX_DIGEST_BYTES: usize = MAX_NODES << 12;
-
-/// HTTP/2 flow control window of this port, in bytes: no more is sent in about one and a half round trips. The largest digest
-/// then arrives over a round trip of 200 ms in 1.3 s, within the time limit of a call; with the usual mebibyte it takes 19 s.
-pub(crate) const WINDOW: u32 = 16 << 20;
 
 /// Serves the other coordinators.
 pub(crate) struct Service {

@@ -8,10 +8,9 @@ use helixflow_model::{RequestId, Role};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::v1::AddCoordinatorRequest;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_raft::Handle;
 use tokio::time::sleep;
 use tonic::{Request, Status};
-
-use crate::raft::Handle;
 
 const OPTIONS: ChannelOptions = ChannelOptions {
     connect_timeout: Some(Duration::from_secs(3)),

@@ -25,7 +25,7 @@ pub(crate) use self::joining::join;
 use self::round_trips::RoundTrips;
 use crate::config::Timings;
 use crate::error::CoordinatorError;
-use crate::raft::{CoordinatorIdentity, Handle, RaftRole, RaftStatus};
+use helixflow_raft::{CoordinatorIdentity, Handle, RaftRole, RaftStatus};
 
 /// How often the membership is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,9 +4,9 @@
 //! same member. Change addresses one coordinator at a time, since the others must be a majority meanwhile.
 
 use helixflow_policy::state::{Command, CommandOutcome};
+use helixflow_raft::{MembershipChange, RaftStatus};
 
 use super::MembershipMonitor;
-use crate::raft::{MembershipChange, RaftStatus};
 
 impl MembershipMonitor {
     /// Proposes what differs. The next check repeats what fails.

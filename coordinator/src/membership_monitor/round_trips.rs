@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use helixflow_model::CoordinatorId;
 use helixflow_policy::failover::{Advice, advise};
+use helixflow_raft::Handle;
 use tokio::time::Instant;
 
 use crate::config::Timings;
-use crate::raft::Handle;
 
 /// Calls to one coordinator: odd, so that there is a middle one.
 const SAMPLES: usize = 5;

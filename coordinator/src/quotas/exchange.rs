@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer};
 use helixflow_env::{Env, Network};
+use helixflow_gateway::quotas::{MAX_WAITING, Quotas, RedisCounters, Waiting};
 use helixflow_model::{CoordinatorId, RequestId, Role};
 use helixflow_policy::quotas::{Grant, QuotaReport, Source};
 use helixflow_policy::state::{ClusterState, Consumer};
@@ -13,6 +14,7 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::ShareQuotasRequest;
 use helixflow_proto::v1::quota_service_client::QuotaServiceClient;
+use helixflow_raft::{Handle, RaftRole};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tonic::Status;
@@ -20,9 +22,7 @@ use tonic::transport::Channel;
 
 use super::ledger::{MAX_CONSUMERS, QuotaLedger};
 use super::wire::{grant_from_wire, usage_to_wire};
-use super::{MAX_WAITING, Quotas, RedisCounters, Waiting};
 use crate::cluster::check_outcome;
-use crate::raft::{Handle, RaftRole};
 
 /// How often shares are reported: often enough that what is not needed soon goes back.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ impl Exchange {
         self.ledger.forget_idle();
         let leader = self.raft.status().leader;
         let is_new_leader = leader.is_some() && std::mem::replace(&mut self.reported_to, leader) != leader;
-        let report = self.quotas.shares.lock().report_all(is_new_leader, self.quotas.now());
+        let report = self.quotas.shares().report_all(is_new_leader, self.quotas.now());
         if !report.is_empty() || !self.untold.is_empty() {
             self.settle(report).await;
         }
@@ -135,10 +135,10 @@ impl Exchange {
     async fn serve(&mut self, waiting: Vec<Waiting>) {
         let consumers =
             waiting.iter().flat_map(|waiting| waiting.quotas.iter().map(|(consumer, _)| consumer));
-        let report = self.quotas.shares.lock().report_waiting(consumers, self.quotas.now());
+        let report = self.quotas.shares().report_waiting(consumers, self.quotas.now());
         self.settle(report).await;
         for one in waiting {
-            let admitted = self.quotas.shares.lock().admit(&one.quotas, self.quotas.now());
+            let admitted = self.quotas.shares().admit(&one.quotas, self.quotas.now());
             match admitted {
                 Err(exceeded)
                     if exceeded.may_pass
@@ -148,7 +148,7 @@ impl Exchange {
                     self.postponed.push(one);
                 }
                 // Whoever does not wait any more drops the admission.
-                admitted => drop(one.answer.send(admitted.map(|()| self.quotas.admission(one.quotas, None)))),
+                admitted => drop(one.answer.send(admitted.map(|()| self.quotas.admission(one.quotas)))),
             }
         }
     }
@@ -169,7 +169,7 @@ impl Exchange {
                 (self.ledger.settle_alone(self.raft.status().id, &report, &state), Source::Alone)
             }
         };
-        let (mut shares, now) = (self.quotas.shares.lock(), self.quotas.now());
+        let (mut shares, now) = (self.quotas.shares(), self.quotas.now());
         for ((consumer, _), grant) in report.into_iter().zip(grants) {
             shares.accept(consumer, grant, source, now);
         }

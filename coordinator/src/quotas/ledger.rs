@@ -10,12 +10,12 @@ use helixflow_policy::state::{ClusterState, Command, Consumer, MAX_USAGES, Month
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::quota_service_server::QuotaService;
 use helixflow_proto::v1::{ShareQuotasRequest, ShareQuotasResponse};
+use helixflow_raft::{Handle, RaftRole};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
 
 use super::wire::{grant_to_wire, usage_from_wire};
-use crate::raft::{Handle, RaftRole};
 
 /// The most consumers in one report.
 pub(super) const MAX_CONSUMERS: usize = 4096;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use helixflow_model::CoordinatorId;
 use helixflow_policy::failover::{GroupView, VoterView, successor};
+use helixflow_raft::{GroupStatus, MembershipChange};
 use tokio::time::Instant;
 
 use super::{ReplicatedLog, Round};
-use crate::raft::{GroupStatus, MembershipChange};
 
 /// The state of this coordinator's leadership.
 pub(super) struct Leadership {

@@ -15,11 +15,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use helixflow_env::Randomness;
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{RequestId, UnixMillis};
 use helixflow_policy::failover::{HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, judge, judge_regions};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, StreamSecret};
 use helixflow_proto::context::CallContext;
+use helixflow_raft::{
+    AppliedWrite, GroupStatus, Handle, MembershipChange, MembershipChangeError, ProposeError, RaftRole,
+    RaftStatus,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
@@ -28,11 +33,6 @@ use self::leadership::Leadership;
 use self::node_monitor::NodeMonitor;
 use crate::access;
 use crate::digests::{ANSWER_TIMEOUT, Others, PeerLiveness};
-use crate::raft::{
-    AppliedWrite, GroupStatus, Handle, MembershipChange, MembershipChangeError, ProposeError, RaftRole,
-    RaftStatus,
-};
-use crate::telemetry::Reports;
 
 /// The longest time between two rounds: leases run out without any event.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +105,7 @@ pub(crate) struct LastPlan {
 /// The reconcile loop.
 pub(crate) struct Reconciler<L> {
     pub(crate) raft: L,
-    pub(crate) reports: watch::Receiver<Arc<Reports>>,
+    pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     /// Whether this coordinator is the regional reporter.
     pub(crate) is_reporter: watch::Receiver<bool>,
     /// The contact with the other regions.
@@ -188,7 +188,7 @@ struct Round<'a, L> {
     liveness: &'a PeerLiveness,
     context: CallContext,
     state: &'a ClusterState,
-    reports: &'a Reports,
+    reports: &'a NodeReports,
     leases: Leases,
     now: Instant,
     /// Calendar time.

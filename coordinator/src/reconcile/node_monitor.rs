@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
     BoardReport, Bytes, DeviceKind, Fence, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
 };
@@ -12,8 +13,6 @@ use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs};
 use helixflow_policy::state::{ClusterState, Command};
 use tokio::time::Instant;
-
-use crate::telemetry::Reports;
 
 /// When nodes reported, and which shards failed on them.
 pub(super) struct NodeMonitor {
@@ -46,7 +45,12 @@ impl NodeMonitor {
     }
 
     /// Processes the reports since the last round and returns how long each node has been silent.
-    pub(super) fn update_leases(&mut self, state: &ClusterState, reports: &Reports, now: Instant) -> Leases {
+    pub(super) fn update_leases(
+        &mut self,
+        state: &ClusterState,
+        reports: &NodeReports,
+        now: Instant,
+    ) -> Leases {
         for (node, received) in reports.iter() {
             let is_fresh = now.saturating_duration_since(received.at) < self.lease;
             if is_fresh && self.processed.insert(node, received.at) != Some(received.at) {
@@ -81,7 +85,7 @@ impl NodeMonitor {
     pub(super) fn heat_changes(
         &mut self,
         state: &ClusterState,
-        reports: &Reports,
+        reports: &NodeReports,
         scope: &HealthScope<'_>,
         now: Instant,
     ) -> Option<Command> {
@@ -98,7 +102,7 @@ impl NodeMonitor {
     /// Returns what the planner needs beyond the state.
     pub(super) fn placement_inputs(
         &mut self,
-        reports: &Reports,
+        reports: &NodeReports,
         leases: &Leases,
         now: Instant,
     ) -> PlacementInputs {
@@ -123,7 +127,7 @@ impl NodeMonitor {
 }
 
 /// Returns the shards that their nodes report as ready.
-fn ready_shards(reports: &Reports) -> BTreeSet<(Fence, NodeId)> {
+fn ready_shards(reports: &NodeReports) -> BTreeSet<(Fence, NodeId)> {
     let of_node = |report: &NodeReport| {
         let ready = report.replicas.iter().filter(|shard| shard.phase == ShardPhase::Ready);
         ready.map(|shard| (shard.fence, report.node)).collect::<Vec<_>>()
@@ -153,13 +157,13 @@ fn shard_boards(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> 
 
 #[cfg(test)]
 mod tests {
+    use helixflow_gateway::telemetry::fixtures::{board, replica, report, reports_of};
     use helixflow_model::{Band, BoardId, Generation, Permille, ReplicaId};
 
     use super::*;
-    use crate::telemetry::{board, replica, report, reports_of};
 
     /// Returns the report of a node with one ready and one loading shard.
-    fn reports(node: NodeId) -> Reports {
+    fn reports(node: NodeId) -> NodeReports {
         let loading = ShardReport { fence: fence(2), ..replica(ShardPhase::Loading) };
         let replicas = vec![replica(ShardPhase::Ready), loading];
         reports_of(NodeReport { replicas, ..report(node.0, 1) })

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::Env;
+use helixflow_gateway::telemetry::Telemetry;
+use helixflow_gateway::telemetry::fixtures::report;
 use helixflow_model::{Bytes, ClusterId, CoordinatorId, Incarnation, NodeId, Region};
 use helixflow_policy::failover::NODE_LEASE;
 use helixflow_policy::state::{
@@ -12,16 +14,15 @@ use helixflow_policy::state::{
 };
 use helixflow_proto::context::CallContext;
 use helixflow_proto::hello::Hello;
+use helixflow_raft::{
+    AppliedWrite, GroupStatus, MembershipChange, MembershipChangeError, ProposeError, RaftRole, RaftStatus,
+    WRITE_DEADLINE,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Reconciler, ReplicatedLog};
 use crate::digests::{Others, PeerLiveness};
-use crate::raft::{
-    AppliedWrite, GroupStatus, MembershipChange, MembershipChangeError, ProposeError, RaftRole, RaftStatus,
-    WRITE_DEADLINE,
-};
-use crate::telemetry::{Telemetry, report};
 
 /// The log of a group that elects a leader only at `elected`.
 struct SlowElection {
@@ -106,7 +107,7 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
     let started = Instant::now();
     let elected = started + NODE_LEASE + WRITE_DEADLINE + Duration::from_secs(1);
     let (dead, live) = (NodeId(1), NodeId(2));
-    let telemetry = Telemetry::new();
+    let telemetry = Telemetry::default();
     tokio::spawn(telemetry.clone().publish());
     let states = watch::channel(Arc::new(state())).0;
     let reconciler = Reconciler {

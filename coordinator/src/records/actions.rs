@@ -1,6 +1,7 @@
 //! Which calls are actions of operators, and what is recorded of their arguments. Each argument is named here, so no secret gets in.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use helixflow_gateway::shorten;
 use helixflow_proto::v1::{self, WriteId};
 use prost::Message;
 use serde_json::{Value, json};
@@ -60,7 +61,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "Backup", _r: BackupRequest => Action::default();
     "Join", r: JoinRequest => Action::new(json!({ "name": r.name, "region": r.region }));
     "CreateJoinToken", r: CreateJoinTokenRequest => Action::new(json!({ "role": r.role, "region": r.region, "uses": r.uses, "life_s": r.life_s }));
-    "RevokeJoinToken", r: RevokeJoinTokenRequest => Action::new(json!({ "token": super::shorten(&r.id, TOKEN_ID_BYTES) }));
+    "RevokeJoinToken", r: RevokeJoinTokenRequest => Action::new(json!({ "token": shorten(&r.id, TOKEN_ID_BYTES) }));
     "IssueAccessToken", r: IssueAccessTokenRequest => Action::new(json!({ "user": r.user, "life_s": r.life_s })).of(r.tenant);
     "RevokeAccessToken", r: RevokeAccessTokenRequest => Action::new(json!({ "token": access_token_id(&r.token) }));
     "RevokeCertificates", r: RevokeCertificatesRequest => Action::new(json!({ "role": r.role, "name": r.name }));
@@ -69,7 +70,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "ReadRecords", r: ReadRecordsRequest => read_records(r);
     "FindTenant", r: FindTenantRequest => Action::new(json!({ "tenant_sha256": sha256(&r.tenant), "export_answers": r.export_answers }));
     "EraseTenant", r: EraseTenantRequest => Action::new(json!({ "tenant_sha256": sha256(&r.tenant) }));
-    "CollectEvidence", r: CollectEvidenceRequest => Action::new(json!({ "previous_report": super::shorten(&r.previous_report, 64) }));
+    "CollectEvidence", r: CollectEvidenceRequest => Action::new(json!({ "previous_report": shorten(&r.previous_report, 64) }));
 };
 
 /// The length of a join token's id. A whole token that is given by mistake must not be recorded.

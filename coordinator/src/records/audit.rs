@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use helixflow_env::Randomness;
+use helixflow_gateway::{permitted_regions, shorten};
 use helixflow_model::{Peer, TenantId};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{CallContext, OnRefusal};
@@ -26,7 +27,6 @@ use tonic::{Code, Status};
 use tower::{Service, ServiceExt};
 
 use super::actions::{self, Action, Describe};
-use super::{permitted_regions, shorten};
 
 /// What precedes a message of gRPC.
 const FRAME_HEADER: usize = 5;

@@ -27,7 +27,7 @@ fn incarnation(cluster: &Cluster, at: u64) -> Option<Incarnation> {
 }
 
 fn offline(cluster: &Cluster, id: u64) -> OfflineDataDir {
-    OfflineDataDir::open(&cluster.config(id), &cluster.env).expect("a data directory")
+    cluster.config(id).open_offline(&cluster.env).expect("a data directory")
 }
 
 async fn join(cluster: &Cluster, at: u64) -> u64 {

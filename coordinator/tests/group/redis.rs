@@ -11,15 +11,12 @@ use tokio::time::sleep;
 
 use crate::cluster::eventually;
 
-/// Names the variable with the folder of `redis-server` and `redis-cli`, which `make test` sets.
-const PROGRAMS: &str = "HELIXFLOW_TEST_REDIS";
 /// How long a master is silent before the others replace it, in milliseconds.
 const FAILOVER_AFTER_MS: u32 = 1000;
 
 /// Returns the path of one of Redis's programs.
 fn program(name: &str) -> PathBuf {
-    let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/redis");
-    let path = std::env::var_os(PROGRAMS).map_or(installed, PathBuf::from).join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin").join(name);
     assert!(path.exists(), "there is no {}: install it with `make tools`", path.display());
     path
 }

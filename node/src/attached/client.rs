@@ -1,15 +1,13 @@
 //! HTTP requests to an engine, and the events that it streams.
 
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use helixflow_env::net::{HttpBody, HttpClient, read_body};
+use http::header::CONTENT_TYPE;
+use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt;
 use serde_json::Value;
 
 use super::dialect::error_text;
@@ -51,17 +49,14 @@ pub(super) enum EngineError {
 /// Calls one engine.
 #[derive(Clone)]
 pub(super) struct EngineClient {
-    http: Client<HttpConnector, Full<Bytes>>,
+    http: HttpClient,
     /// `host:port`.
     address: String,
 }
 
 impl EngineClient {
-    pub(super) fn new(address: String) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
-        Self { http: Client::builder(TokioExecutor::new()).build(tcp), address }
+    pub(super) fn new(address: String) -> io::Result<Self> {
+        Ok(Self { http: HttpClient::plaintext(CONNECT_TIMEOUT)?, address })
     }
 
     /// Returns the JSON at a path; `None` if there is none.
@@ -71,11 +66,11 @@ impl EngineClient {
 
     /// Returns what is at a path; `None` if there is nothing.
     pub(super) async fn get(&self, path: &str) -> Option<Bytes> {
-        let request = Request::get(format!("http://{}{path}", self.address)).body(Full::default()).ok()?;
+        let request = Request::get(format!("http://{}{path}", self.address)).body(Bytes::new()).ok()?;
         let answer = async {
-            let response = self.http.request(request).await.ok()?;
+            let response = self.http.send(request).await.ok()?;
             let is_ok = response.status().is_success();
-            let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await.ok()?.to_bytes();
+            let body = read_body(response.into_body(), MAX_ANSWER).await.ok()?;
             is_ok.then_some(body)
         };
         tokio::time::timeout(QUESTION_TIMEOUT, answer).await.ok().flatten()
@@ -90,20 +85,19 @@ impl EngineClient {
     /// Sends a request and returns the JSON of the answer.
     pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
         let broke_off = |error| EngineError::Failed(format!("the engine broke off: {error}"));
-        let answer =
-            Limited::new(self.post(path, body).await?, MAX_LINE).collect().await.map_err(broke_off)?;
+        let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(broke_off)?;
         let unreadable = |error| EngineError::Failed(format!("the engine's answer is unreadable: {error}"));
-        serde_json::from_slice(&answer.to_bytes()).map_err(unreadable)
+        serde_json::from_slice(&answer).map_err(unreadable)
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Result<Incoming, EngineError> {
+    async fn post(&self, path: &str, body: &Value) -> Result<HttpBody, EngineError> {
         let request = Request::post(format!("http://{}{path}", self.address))
             .header(CONTENT_TYPE, "application/json")
-            .body(Full::from(body.to_string()))
+            .body(Bytes::from(body.to_string()))
             .map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
         let response = self
             .http
-            .request(request)
+            .send(request)
             .await
             .map_err(|error| EngineError::Failed(format!("the engine does not answer: {error}")))?;
         if response.status().is_success() {
@@ -114,11 +108,11 @@ impl EngineClient {
 }
 
 /// Reads the error of a response: a client's mistake, a full engine or a fault.
-async fn refusal(response: Response<Incoming>) -> EngineError {
+async fn refusal(response: Response<HttpBody>) -> EngineError {
     let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_ANSWER).collect();
+    let body = read_body(response.into_body(), MAX_ANSWER);
     let body = tokio::time::timeout(QUESTION_TIMEOUT, body).await;
-    let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
+    let body = body.ok().and_then(Result::ok).unwrap_or_default();
     let text = match serde_json::from_slice::<Value>(&body) {
         Ok(value) => error_text(value.get("error").unwrap_or(&value)),
         Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
@@ -134,7 +128,7 @@ async fn refusal(response: Response<Incoming>) -> EngineError {
 
 /// The events of an answer.
 pub(super) struct Events {
-    body: Incoming,
+    body: HttpBody,
     buffer: Vec<u8>,
     /// The bytes of the buffer that have no end of a line.
     searched: usize,

@@ -121,7 +121,7 @@ impl AttachedEngines {
         };
         let spec = &shard.assignment.spec;
         let mut calls = Calls {
-            client: EngineClient::new(address),
+            client: EngineClient::new(address).map_err(start)?,
             dialect: config.dialect,
             model: spec.id.to_string(),
             partial: Arc::new(PartialTokens::new(&shard.text.tokenizer)),

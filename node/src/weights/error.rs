@@ -8,7 +8,7 @@ use helixflow_actors::with_causes;
 use helixflow_checkpoints::StoreError;
 use helixflow_engine::gguf::GgufError;
 use helixflow_model::{Bytes, ModelId};
-use hyper::StatusCode;
+use http::StatusCode;
 use tonic::Code;
 
 use super::folder::FolderError;
@@ -98,7 +98,7 @@ pub enum FetchError {
     },
     /// Encryption is impossible.
     #[error("no encrypted connection can be made; report this")]
-    Tls(#[source] helixflow_env::net::TlsError),
+    Tls(#[source] std::io::Error),
     /// The download was interrupted, and so were its retries. The partial file is kept.
     #[error("the download stopped at {received} of {size} bytes; start again to resume it")]
     Interrupted {
@@ -251,7 +251,7 @@ pub enum InterruptionCause {
     WrongRange,
     /// The connection was closed.
     #[error("the connection was closed")]
-    Connection(#[from] hyper::Error),
+    Connection(#[source] helixflow_env::net::HttpError),
 }
 
 impl From<GgufError> for FetchError {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
-use hyper::{StatusCode, Uri};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
+use http::{StatusCode, Uri};
 
 use super::catalogue::is_sha256;
 use super::hub::HubFile;
@@ -122,7 +122,7 @@ pub(super) fn resolve(url: &Uri, location: &str) -> Option<Uri> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hyper::header::HeaderValue;
+    use http::header::HeaderValue;
     use proptest::prelude::*;
 
     fn action(status: u16, header: Option<(HeaderName, &str)>, from: u64) -> ResponseAction {

@@ -8,15 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helixflow_env::net::public_tls;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::body::Incoming;
-use hyper::header::{ACCEPT_ENCODING, HeaderMap, LOCATION, RANGE, USER_AGENT};
-use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use helixflow_env::net::{HttpBody, HttpClient, read_body};
+use http::header::{ACCEPT_ENCODING, HeaderMap, LOCATION, RANGE};
+use http::{Method, Request, Response, StatusCode, Uri};
+use http_body_util::BodyExt;
 use tokio::time::timeout;
 
 use super::error::{FetchError, InterruptionCause};
@@ -29,10 +24,6 @@ use super::settings::FetchLimits;
 
 /// Maximum redirects of one request; the hub needs one or two.
 const MAX_REDIRECTS: usize = 8;
-
-const USER_AGENT_VALUE: &str = concat!("helixflow/", env!("CARGO_PKG_VERSION"));
-
-type HttpClient = Client<HttpsConnector<HttpConnector>, Empty<Bytes>>;
 
 /// Downloads the file at `url`. After a failure, a partial file that can be resumed is kept.
 pub(super) async fn fetch_url(
@@ -96,9 +87,8 @@ pub(super) async fn read(url: &str, limits: &FetchLimits, max_bytes: usize) -> R
 async fn read_once(url: &str, limits: &FetchLimits, max_bytes: usize) -> Result<Bytes, FetchError> {
     let response = follow(Method::GET, url, limits, |_| false).await?;
     let unreachable = |source| FetchError::Unreachable { host: url.to_owned(), source };
-    let body = timeout(limits.response_timeout, Limited::new(response.into_body(), max_bytes).collect());
-    let body = body.await.map_err(|late| unreachable(late.into()))?.map_err(unreachable)?;
-    Ok(body.to_bytes())
+    let body = timeout(limits.response_timeout, read_body(response.into_body(), max_bytes));
+    body.await.map_err(|late| unreachable(late.into()))?.map_err(unreachable)
 }
 
 /// Sends a request and follows redirects, until a response succeeds or has enough headers.
@@ -107,7 +97,7 @@ async fn follow(
     url: &str,
     limits: &FetchLimits,
     is_enough: impl Fn(&HeaderMap) -> bool,
-) -> Result<Response<Incoming>, FetchError> {
+) -> Result<Response<HttpBody>, FetchError> {
     let client = client(limits)?;
     let mut uri: Uri = url.parse().map_err(|_| FetchError::InsecureUrl { url: url.to_owned() })?;
     for _ in 0..=MAX_REDIRECTS {
@@ -116,12 +106,12 @@ async fn follow(
         }
         let host = || uri.host().unwrap_or_default().to_owned();
         let unreachable = |source| FetchError::Unreachable { host: host(), source };
-        let request = Request::builder().method(&method).uri(&uri).header(USER_AGENT, USER_AGENT_VALUE);
-        let request = request.body(Empty::new());
-        let response = client.request(request.map_err(|error| unreachable(error.into()))?);
+        let request = Request::builder().method(&method).uri(&uri);
+        let request = request.body(Bytes::new());
+        let response = client.send(request.map_err(|error| unreachable(error.into()))?);
         let response = timeout(limits.response_timeout, response).await;
         let response = response.map_err(|late| unreachable(late.into()))?;
-        let response = response.map_err(|error| unreachable(error.into()))?;
+        let response = response.map_err(unreachable)?;
         let status = response.status();
         if status.is_success() || is_enough(response.headers()) {
             return Ok(response);
@@ -136,12 +126,7 @@ async fn follow(
 }
 
 fn client(limits: &FetchLimits) -> Result<HttpClient, FetchError> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(limits.connect_timeout));
-    let tls = HttpsConnectorBuilder::new().with_tls_config(public_tls().map_err(FetchError::Tls)?);
-    let tls = tls.https_or_http().enable_http1().wrap_connector(tcp);
-    Ok(Client::builder(TokioExecutor::new()).build(tls))
+    HttpClient::with_public_roots(limits.connect_timeout).map_err(FetchError::Tls)
 }
 
 /// The download of one file.
@@ -221,7 +206,7 @@ impl<'a> Download<'a> {
     }
 
     /// Sends the request, and follows redirects.
-    async fn request(&self, from: u64) -> Result<(ResponseAction, Response<Incoming>), FetchError> {
+    async fn request(&self, from: u64) -> Result<(ResponseAction, Response<HttpBody>), FetchError> {
         let mut uri = self.uri.clone();
         for _ in 0..=MAX_REDIRECTS {
             if !is_secure(&uri) {
@@ -238,9 +223,8 @@ impl<'a> Download<'a> {
         Err(FetchError::BadRedirect { url: self.uri.to_string() })
     }
 
-    async fn send(&self, uri: &Uri, from: u64) -> Result<Response<Incoming>, FetchError> {
-        let mut request =
-            Request::get(uri).header(USER_AGENT, USER_AGENT_VALUE).header(ACCEPT_ENCODING, "identity");
+    async fn send(&self, uri: &Uri, from: u64) -> Result<Response<HttpBody>, FetchError> {
+        let mut request = Request::get(uri).header(ACCEPT_ENCODING, "identity");
         let FetchJob { offset, size, .. } = self.job;
         if self.job.is_chunk() {
             request = request.header(RANGE, format!("bytes={}-{}", offset + from, offset + size - 1));
@@ -249,16 +233,16 @@ impl<'a> Download<'a> {
         }
         let unreachable =
             |source| FetchError::Unreachable { host: uri.host().unwrap_or_default().to_owned(), source };
-        let request = request.body(Empty::new()).map_err(|error| unreachable(error.into()))?;
+        let request = request.body(Bytes::new()).map_err(|error| unreachable(error.into()))?;
         let limit = self.limits.response_timeout;
-        match timeout(limit, self.client.request(request)).await {
-            Ok(response) => response.map_err(|error| unreachable(error.into())),
+        match timeout(limit, self.client.send(request)).await {
+            Ok(response) => response.map_err(unreachable),
             Err(_) => Err(self.interrupted(from, InterruptionCause::Timeout(limit))),
         }
     }
 
     /// Appends a response's body to the partial file.
-    async fn write_body(&self, mut body: Incoming, partial: &mut PartialFile<'a>) -> Result<(), FetchError> {
+    async fn write_body(&self, mut body: HttpBody, partial: &mut PartialFile<'a>) -> Result<(), FetchError> {
         partial.is_resumed = partial.written > 0;
         let limit = self.limits.idle_timeout;
         let cause = loop {
@@ -268,7 +252,7 @@ impl<'a> Download<'a> {
                         partial.append(bytes, FetchStage::Downloading)?;
                     }
                 }
-                Ok(Some(Err(error))) => break error.into(),
+                Ok(Some(Err(error))) => break InterruptionCause::Connection(error.into()),
                 Ok(None) if partial.is_complete() => return Ok(()),
                 Ok(None) => break InterruptionCause::Truncated,
                 Err(_) => break InterruptionCause::Timeout(limit),

@@ -1,6 +1,6 @@
 //! Simulated nodes, each with its own connection, that only send a report once a second.
 //!
-//! They join the cluster and reconnect as real nodes do. [`crate::node_report`] generates their reports.
+//! They join the cluster and reconnect as real nodes do. [`super::node_report`] generates their reports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::node_report;
+use super::node_report;
 
 /// The interval between two reports of a node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,6 +17,7 @@ use serde_json::json;
 use tracing_subscriber::layer::SubscriberExt;
 
 use super::*;
+use crate::telemetry::Daemon;
 use server::SentryServer;
 
 /// The number of random cases, in `make test` and with `HELIXFLOW_FULL_COUNTS`.

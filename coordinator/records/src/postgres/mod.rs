@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use helixflow_env::config::ConfigError;
 use helixflow_env::net::{TlsError, tls_with_authorities};
 use helixflow_env::{Disk, config};
 use helixflow_model::Region;
@@ -100,6 +101,13 @@ fn with_causes(error: &tokio_postgres::Error) -> String {
 fn read_text(disk: &dyn Disk, key: &'static str, path: &Path) -> Result<String, DatabaseError> {
     let text = disk.read(path).and_then(config::decode);
     text.map_err(|source| DatabaseError::File { key, path: path.to_owned(), source })
+}
+
+pub(crate) fn check_url(DatabaseConfig { region, url }: &DatabaseConfig) -> Result<(), ConfigError> {
+    parse_url(url).map(drop).ok_or_else(|| ConfigError::Value {
+        key: "records.postgres.databases",
+        problem: format!("write the url of {region} as postgres://USER@HOST:PORT/DATABASE"),
+    })
 }
 
 /// Reads an address. The keys cross the connection, so one to another machine is encrypted unless the address forbids it. The server's

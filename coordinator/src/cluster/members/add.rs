@@ -9,6 +9,7 @@ use helixflow_policy::state::{Command, CommandOutcome, Voting};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::AddCoordinatorProgress;
+use helixflow_raft::{CoordinatorIdentity, GroupStatus, Handle, MembershipChange};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -16,7 +17,6 @@ use tonic::Status;
 use super::{POLL_INTERVAL, step};
 use crate::cluster::member::to_wire;
 use crate::cluster::writes::{refusal_status, write_context};
-use crate::raft::{CoordinatorIdentity, GroupStatus, Handle, MembershipChange};
 
 /// The maximum number of missing log entries with which a learner becomes a voter: replication sends them within a round
 /// trip.

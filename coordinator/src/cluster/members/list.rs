@@ -7,11 +7,11 @@ use helixflow_model::CoordinatorId;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{GroupMember, ListCoordinatorsResponse};
+use helixflow_raft::{GroupStatus, Handle, MembershipChange, RaftStatus};
 
 use super::context_within;
 use crate::cluster::freshness::millis;
 use crate::cluster::member::to_wire;
-use crate::raft::{GroupStatus, Handle, MembershipChange, RaftStatus};
 
 /// Time limit of asking the leader: one election. After that the list without its view is worth more than a longer wait.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,13 +11,13 @@ use helixflow_model::CoordinatorId;
 use helixflow_policy::state::Command;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
+use helixflow_raft::{
+    CHANGE_DEADLINE, GroupStatus, Handle, MembershipChange, MembershipChangeError, MembershipChangeRefusal,
+};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::writes::{deadline_within, write_context};
-use crate::raft::{
-    CHANGE_DEADLINE, GroupStatus, Handle, MembershipChange, MembershipChangeError, MembershipChangeRefusal,
-};
 
 pub(super) use add::AddCoordinator;
 pub(super) use list::list;

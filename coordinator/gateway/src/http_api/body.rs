@@ -1,0 +1,137 @@
+//! Reads the JSON body of a request. Its size, the time for it and the memory of all bodies together have bounds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use futures::StreamExt;
+use helixflow_proto::error::Reason;
+use serde_json::{Map, Value};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::error::ApiError;
+use crate::dispatch::MAX_REQUEST;
+use crate::request_error::RequestError;
+
+/// How long a body may take: the largest one needs a megabit a second.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The total size of all bodies that are being read, in KiB.
+const MAX_BODIES_KIB: usize = 512 << 10;
+
+/// Reads bodies. Clones share the memory for them.
+#[derive(Clone)]
+pub(crate) struct Bodies(Arc<Semaphore>);
+
+impl Default for Bodies {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_BODIES_KIB)))
+    }
+}
+
+impl Bodies {
+    /// Returns the JSON object that a request has as its body.
+    pub(super) async fn read(&self, request: Request) -> Result<Map<String, Value>, ApiError> {
+        // A web page can send other types to a server that it has no right to call.
+        let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        if !kind.is_some_and(is_json) {
+            let refusal =
+                RequestError::invalid("", "send JSON, with the header `Content-Type: application/json`");
+            return Err(ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal));
+        }
+        let length =
+            request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        if length.is_some_and(|length: usize| length > MAX_REQUEST) {
+            return Err(too_large());
+        }
+        let body = timeout(BODY_TIMEOUT, self.receive(request.into_body())).await.map_err(|_| {
+            let refusal = RequestError::new(
+                Reason::DeadlineExceeded,
+                format!("the request did not arrive within {BODY_TIMEOUT:?}"),
+            );
+            ApiError::with_code(StatusCode::REQUEST_TIMEOUT, refusal)
+        })?;
+        match serde_json::from_slice(&body?) {
+            Ok(Value::Object(members)) => Ok(members),
+            Ok(_) => Err(RequestError::invalid("", "the request must be a JSON object").into()),
+            Err(error) => {
+                Err(RequestError::invalid("", format!("the request is not valid JSON: {error}")).into())
+            }
+        }
+    }
+
+    /// Receives a body. It takes memory as it arrives, so that slow clients do not hold that of others.
+    async fn receive(&self, body: Body) -> Result<Vec<u8>, ApiError> {
+        let (mut received, mut memory) = (Vec::new(), self.0.try_acquire_many(0).ok());
+        let mut pieces = body.into_data_stream();
+        while let Some(piece) = pieces.next().await {
+            let piece = piece
+                .map_err(|error| RequestError::invalid("", format!("the request broke off: {error}")))?;
+            if received.len() + piece.len() > MAX_REQUEST {
+                return Err(too_large());
+            }
+            let kib = u32::try_from(piece.len().div_ceil(1 << 10)).unwrap_or(u32::MAX);
+            let more = self.0.try_acquire_many(kib).map_err(|_| {
+                RequestError::new(
+                    Reason::QueueFull,
+                    "too many long requests are being sent: try again in a moment",
+                )
+            })?;
+            if let Some(memory) = &mut memory {
+                memory.merge(more);
+            }
+            received.extend_from_slice(&piece);
+        }
+        Ok(received)
+    }
+}
+
+/// Whether a type is that of JSON, whatever its parameters say.
+fn is_json(kind: &str) -> bool {
+    let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    kind == "application/json" || kind.ends_with("+json")
+}
+
+fn too_large() -> ApiError {
+    let text = format!("the request is too large: send at most {} MiB", MAX_REQUEST >> 20);
+    ApiError::with_code(StatusCode::PAYLOAD_TOO_LARGE, RequestError::invalid("", text))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    fn request(kind: &str, body: Body) -> Request {
+        Request::builder().header(CONTENT_TYPE, kind).body(body).expect("a request")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_does_not_arrive_ends_with_an_error() {
+        let begun = stream::once(async { Ok::<_, std::io::Error>("{\"model\": ") });
+        let body = Body::from_stream(begun.chain(stream::pending()));
+        let refused = Bodies::default().read(request("application/json", body)).await.expect_err("no end");
+        assert_eq!(
+            axum::response::IntoResponse::into_response(refused).status(),
+            StatusCode::REQUEST_TIMEOUT
+        );
+    }
+
+    #[tokio::test]
+    async fn only_json_is_read() {
+        for (kind, is_read) in [
+            ("application/json", true),
+            ("Application/JSON; charset=utf-8", true),
+            ("application/problem+json", true),
+            ("text/plain;a=json", false),
+            ("application/x-www-form-urlencoded", false),
+        ] {
+            let read = Bodies::default().read(request(kind, Body::from("{}"))).await;
+            assert_eq!(read.is_ok(), is_read, "{kind}");
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! `POST /v1/chat/completions`, as OpenAI defines it.
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::chat_reply::{ChatCompletion, ChatEvents};
+use super::conversation::{Conversation, PastCall, Tool, ToolUse, Turn};
+use super::error::ApiError;
+use super::parameters::{self, SamplingOptions};
+use super::{HttpApi, context, events};
+use crate::answer::Answer;
+use crate::inference::ClientPrompt;
+use crate::request_error::RequestError;
+
+/// Chat templates would pass over a message with another role, or write it as plain text.
+const ROLES: [&str; 6] = ["system", "developer", "user", "assistant", "tool", "function"];
+
+/// The longest answer unless the request says otherwise. The interface knows no limit, but nodes reserve memory for it.
+pub(super) const DEFAULT_MAX_TOKENS: u32 = 2048;
+
+/// A request for the next message of a conversation.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct ChatRequest {
+    /// The id of a served model.
+    model: String,
+    messages: Vec<ChatTurn>,
+    /// Sends the answer in pieces, as server-sent events.
+    #[serde(default)]
+    stream: Option<bool>,
+    #[serde(default)]
+    stream_options: Option<StreamOptions>,
+    /// The most tokens of each choice.
+    #[serde(default)]
+    max_completion_tokens: Option<u32>,
+    /// Tells the log-probability of each token.
+    #[serde(default)]
+    logprobs: Option<bool>,
+    /// Tells this many alternatives for each token.
+    #[serde(default)]
+    top_logprobs: Option<u32>,
+    #[serde(default)]
+    response_format: Option<ResponseFormat>,
+    /// The tools that the model may call.
+    #[serde(default)]
+    tools: Option<Vec<Tool>>,
+    /// `none`, `auto`, `required`, or the tool that the model must call.
+    #[serde(default)]
+    tool_choice: Option<ToolChoice>,
+}
+
+/// How an answer is streamed.
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
+pub(super) struct StreamOptions {
+    /// Sends the number of tokens at the end.
+    #[serde(default)]
+    pub(super) include_usage: bool,
+}
+
+/// A message of the conversation.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct ChatTurn {
+    /// `system`, `user`, `assistant` or `tool`.
+    role: String,
+    #[serde(default)]
+    content: Option<Content>,
+    /// The calls that the model made.
+    #[serde(default)]
+    tool_calls: Option<Vec<ChatCall>>,
+    /// The call that the message answers.
+    #[serde(default)]
+    tool_call_id: Option<String>,
+    #[serde(default)]
+    name: Option<String>,
+}
+
+/// A text, or its parts.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(
+    untagged,
+    expecting = "it must be a text or a list of parts such as {\"type\": \"text\", \"text\": \"…\"}"
+)]
+pub(super) enum Content {
+    Text(String),
+    Parts(Vec<ContentPart>),
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct ContentPart {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default)]
+    text: Option<String>,
+}
+
+impl Content {
+    /// Returns the text. Other parts, such as images, are refused.
+    pub(super) fn into_text(self) -> Result<String, RequestError> {
+        let parts = match self {
+            Self::Text(text) => return Ok(text),
+            Self::Parts(parts) => parts,
+        };
+        let text = |part: ContentPart| match part {
+            ContentPart { text: Some(text), kind } if kind.ends_with("text") => Ok(text),
+            ContentPart { kind, .. } => Err(RequestError::invalid(
+                "messages",
+                format!("{kind:?} is not served as content: send text"),
+            )),
+        };
+        parts.into_iter().map(text).collect::<Result<Vec<_>, _>>().map(|texts| texts.concat())
+    }
+}
+
+/// A call that the model made.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct ChatCall {
+    id: String,
+    function: ChatFunction,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+struct ChatFunction {
+    name: String,
+    /// A JSON object as text.
+    arguments: String,
+}
+
+/// The form of the answer.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum ResponseFormat {
+    /// Any text.
+    Text,
+    /// Any JSON object.
+    JsonObject,
+    /// JSON that matches a schema.
+    JsonSchema { json_schema: NamedSchema },
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct NamedSchema {
+    schema: Value,
+}
+
+impl ResponseFormat {
+    /// Returns the schema of the answer; `None` for any text.
+    pub(super) fn into_schema(self) -> Option<Value> {
+        match self {
+            Self::Text => None,
+            Self::JsonObject => Some(json!({ "type": "object" })),
+            Self::JsonSchema { json_schema } => Some(json_schema.schema),
+        }
+    }
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "it must be \"none\", \"auto\", \"required\", or name a function")]
+enum ToolChoice {
+    Mode(ToolMode),
+    Named { function: FunctionName },
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum ToolMode {
+    None,
+    Auto,
+    Required,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+struct FunctionName {
+    name: String,
+}
+
+impl From<ToolChoice> for ToolUse {
+    fn from(choice: ToolChoice) -> Self {
+        match choice {
+            ToolChoice::Mode(ToolMode::None) => Self::None,
+            ToolChoice::Mode(ToolMode::Auto) => Self::Allowed,
+            ToolChoice::Mode(ToolMode::Required) => Self::Required,
+            ToolChoice::Named { function } => Self::Named(function.name),
+        }
+    }
+}
+
+impl TryFrom<ChatTurn> for Turn {
+    type Error = RequestError;
+
+    fn try_from(message: ChatTurn) -> Result<Self, RequestError> {
+        let ChatTurn { role, content, tool_calls, tool_call_id, name } = message;
+        if !ROLES.contains(&role.as_str()) {
+            let text = format!("there is no role {role:?}: use one of {}", ROLES.join(", "));
+            return Err(RequestError::invalid("messages", text));
+        }
+        let call = |ChatCall { id, function }: ChatCall| {
+            let arguments = serde_json::from_str(&function.arguments);
+            let wrong = |error| {
+                let text = format!("the arguments of {:?} are not valid JSON: {error}", function.name);
+                RequestError::invalid("messages", text)
+            };
+            Ok(PastCall::new(id, function.name.clone(), arguments.map_err(wrong)?))
+        };
+        Ok(Self {
+            // The newer name of the same role, which templates do not know.
+            role: if role == "developer" { "system".to_owned() } else { role },
+            content: content.map(Content::into_text).transpose()?.unwrap_or_default(),
+            tool_calls: tool_calls.into_iter().flatten().map(call).collect::<Result<_, RequestError>>()?,
+            tool_call_id,
+            name,
+        })
+    }
+}
+
+impl ChatRequest {
+    /// Returns the prompt, and the names of the tools that the answer may call.
+    fn into_prompt(self, options: SamplingOptions) -> Result<(ClientPrompt, Vec<String>), RequestError> {
+        let messages = self.messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?;
+        let conversation = Conversation { tools: self.tools.unwrap_or_default(), messages };
+        let seed = options.seed();
+        let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
+        sampling.max_tokens = self.max_completion_tokens.or(sampling.max_tokens);
+        sampling.logprobs = self.logprobs.unwrap_or_default().then(|| self.top_logprobs.unwrap_or(0));
+        let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
+        let form = self.response_format.and_then(ResponseFormat::into_schema);
+        conversation.into_request(self.model, (sampling, seed), (&tool_use, form))
+    }
+}
+
+pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
+    let context = context(&request)?;
+    let (request, options) = parameters::read::<ChatRequest>(api.bodies.read(request).await?)?;
+    let (is_stream, stream_options) =
+        (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
+    let (prompt, tools) = request.into_prompt(options)?;
+    let relay = api.inference.run(prompt, &context).await?;
+    let quota_headers = relay.quota_headers().into_headers();
+    let reply = if is_stream {
+        events::respond(relay, ChatEvents::new(tools, stream_options.include_usage))
+    } else {
+        Json(ChatCompletion::new(Answer::read(relay).await?, &tools)).into_response()
+    };
+    Ok((quota_headers, reply).into_response())
+}

@@ -1,0 +1,132 @@
+//! The HTTP interface, for programs that speak OpenAI's or Anthropic's. Their requests take the same way as those by gRPC.
+//!
+//! ```text
+//! chat, completions, messages   one interface each: its request becomes a prompt, its answer JSON or events
+//! embeddings                    vectors of texts
+//! models                        what is served
+//! status                        the cluster, for operators
+//! page                          shows it to people, and lets them chat
+//! body                          reads a request within bounds
+//! parameters                    sampling, the same for all, and the names that are refused
+//! conversation                  messages and tools, as chat templates read them
+//! tools                         finds the calls of tools in a text
+//! openapi                       describes all of it
+//! events                        server-sent events
+//! error                         errors, in a form that both kinds of client read
+//! ```
+
+mod body;
+mod chat;
+mod chat_reply;
+mod completions;
+mod completions_reply;
+mod conversation;
+mod embeddings;
+mod error;
+mod events;
+mod messages;
+mod messages_reply;
+mod models;
+mod openapi;
+mod page;
+mod parameters;
+mod reply;
+mod status;
+mod tools;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderName, HeaderValue, Response as HttpResponse};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::inference::Inference;
+use super::snapshot::CurrentSnapshot;
+use crate::request_error::RequestError;
+pub(super) use body::Bodies;
+use error::ApiError;
+
+/// The header by which a client names its request, and learns its name.
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+
+/// What the handlers share.
+#[derive(Clone)]
+pub(super) struct HttpApi {
+    inference: Inference,
+    current: Arc<CurrentSnapshot>,
+    bodies: Bodies,
+    cluster: ClusterServiceClient<Routes>,
+}
+
+impl HttpApi {
+    pub(super) fn new(
+        inference: Inference,
+        current: Arc<CurrentSnapshot>,
+        bodies: Bodies,
+        cluster: ClusterServiceClient<Routes>,
+    ) -> Self {
+        Self { inference, current, bodies, cluster }
+    }
+
+    pub(super) fn router(self) -> Router {
+        Router::new()
+            .route("/v1/chat/completions", post(chat::create))
+            .route("/v1/completions", post(completions::create))
+            .route("/v1/messages", post(messages::create))
+            .route("/v1/embeddings", post(embeddings::create))
+            .route("/v1/models", get(models::list))
+            .route("/openapi.json", get(async || Json(openapi::document())))
+            .route("/v1/models/{*id}", get(models::find))
+            .route("/v1/status", get(status::show))
+            .merge(page::router())
+            .fallback(async |request: Request| not_served(&format!("there is no {}", request.uri().path())))
+            .method_not_allowed_fallback(async |request: Request| {
+                not_served(&format!("{} does not know the method {}", request.uri().path(), request.method()))
+            })
+            .layer(from_fn(name_answer))
+            .with_state(self)
+    }
+}
+
+fn not_served(what: &str) -> ApiError {
+    RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists what is served")).into()
+}
+
+/// Returns the context of a call.
+fn context(request: &Request) -> Result<CallContext, RequestError> {
+    let missing =
+        || RequestError::new(Reason::Internal, "the server lacks its context layer: please report this bug");
+    request.extensions().get().cloned().ok_or_else(missing)
+}
+
+/// Adds the id by which `helixflow explain` knows the request to its answer.
+async fn name_answer(request: Request, next: Next) -> Response {
+    let id =
+        context(&request).ok().and_then(|context| HeaderValue::from_str(context.request_id.as_str()).ok());
+    let mut reply = next.run(request).await;
+    if let Some(id) = id {
+        reply.headers_mut().insert(REQUEST_ID, id);
+    }
+    reply
+}
+
+/// Translates the refusal of a call by the layers that all ports share: they answer as gRPC does.
+pub(crate) fn translate_refusal<B>(reply: HttpResponse<B>) -> HttpResponse<Body>
+where
+    B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+    B::Error: Into<axum::BoxError>,
+{
+    match Status::from_header_map(reply.headers()) {
+        Some(status) => ApiError::from(RequestError::from(status)).into_response(),
+        None => reply.map(Body::new),
+    }
+}

@@ -1,0 +1,190 @@
+//! The description of the HTTP interface as an OpenAPI document, made from the types that read requests and write answers.
+
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+
+use super::chat::ChatRequest;
+use super::chat_reply::{ChatChunk, ChatCompletion};
+use super::completions::CompletionRequest;
+use super::completions_reply::Completion;
+use super::embeddings::{EmbeddingList, EmbeddingsRequest};
+use super::error::ErrorBody;
+use super::messages::MessagesRequest;
+use super::messages_reply::MessageObject;
+use super::models::{ModelList, ModelObject};
+use super::parameters::SamplingOptions;
+
+/// Where schemas are in the document.
+const SCHEMAS: &str = "/components/schemas";
+
+/// Collects the schemas that the paths refer to. Requests and answers share no type.
+struct Schemas {
+    requests: SchemaGenerator,
+    answers: SchemaGenerator,
+}
+
+impl Schemas {
+    fn new() -> Self {
+        let settings =
+            SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = SCHEMAS.into());
+        Self {
+            requests: settings.clone().for_deserialize().into_generator(),
+            answers: settings.for_serialize().into_generator(),
+        }
+    }
+
+    /// A part of a request: what has a default may be absent.
+    fn of<T: JsonSchema>(&mut self) -> Value {
+        self.requests.subschema_for::<T>().to_value()
+    }
+
+    /// An answer: only what is not always written may be absent.
+    fn answer<T: JsonSchema>(&mut self) -> Value {
+        self.answers.subschema_for::<T>().to_value()
+    }
+
+    /// A request has the parameters of its interface and the shared ones.
+    fn request<T: JsonSchema>(&mut self) -> Value {
+        json!({ "allOf": [self.of::<T>(), self.of::<SamplingOptions>()] })
+    }
+
+    fn definitions(mut self) -> Map<String, Value> {
+        let mut schemas = self.requests.take_definitions(true);
+        schemas.extend(self.answers.take_definitions(true));
+        describe_unions(&mut schemas);
+        schemas
+    }
+}
+
+/// Describes unions so that generated clients tell their variants apart: exactly one applies, and one with a `type` has a schema of its
+/// own, to which the `type` leads.
+fn describe_unions(schemas: &mut Map<String, Value>) {
+    let mut named = Map::new();
+    for (union, schema) in schemas.iter_mut() {
+        let Some(schema) = schema.as_object_mut() else { continue };
+        if let Some(variants) = schema.remove("anyOf") {
+            schema.insert("oneOf".to_owned(), variants);
+        }
+        let mut mapping = Map::new();
+        for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
+            let Some(kind) =
+                variant.pointer("/properties/type/const").and_then(Value::as_str).map(str::to_owned)
+            else {
+                continue;
+            };
+            let name = format!("{union}{}", in_camel_case(&kind));
+            let reference = format!("#{SCHEMAS}/{name}");
+            named.insert(name, std::mem::replace(variant, json!({ "$ref": reference })));
+            mapping.insert(kind, reference.into());
+        }
+        if !mapping.is_empty() {
+            schema.insert("discriminator".to_owned(), json!({ "propertyName": "type", "mapping": mapping }));
+        }
+    }
+    schemas.extend(named);
+}
+
+/// Returns `ToolUse` for `tool_use`.
+fn in_camel_case(name: &str) -> String {
+    let mut before = '_';
+    let letters = name.chars().map(|letter| {
+        let begins_word = std::mem::replace(&mut before, letter) == '_';
+        if begins_word { letter.to_ascii_uppercase() } else { letter }
+    });
+    letters.filter(|letter| *letter != '_').collect()
+}
+
+fn content(kind: &str, schema: &Value) -> Value {
+    json!({ kind: { "schema": schema } })
+}
+
+/// Describes a path that creates an answer. With `stream`, it may also be sent in pieces.
+fn generate(id: &str, summary: &str, [request, answer, stream]: [Value; 3]) -> Value {
+    let mut answers = content("application/json", &answer);
+    answers["text/event-stream"] = json!({ "schema": stream });
+    create(id, summary, &request, &answers)
+}
+
+fn create(id: &str, summary: &str, request: &Value, answers: &Value) -> Value {
+    json!({ "post": {
+        "operationId": id,
+        "summary": summary,
+        "requestBody": { "required": true, "content": content("application/json", request) },
+        "responses": { "200": { "description": "The answer", "content": answers }, "default": { "$ref": "#/components/responses/Error" } },
+    }})
+}
+
+fn read(id: &str, summary: &str, answer: &Value) -> Value {
+    json!({ "get": {
+        "operationId": id,
+        "summary": summary,
+        "responses": {
+            "200": { "description": "The answer", "content": content("application/json", answer) },
+            "default": { "$ref": "#/components/responses/Error" },
+        },
+    }})
+}
+
+/// Returns the document.
+pub(super) fn document() -> Value {
+    let mut schemas = Schemas::new();
+    let chat = [
+        schemas.request::<ChatRequest>(),
+        schemas.answer::<ChatCompletion>(),
+        schemas.answer::<ChatChunk<'_>>(),
+    ];
+    let completions = [
+        schemas.request::<CompletionRequest>(),
+        schemas.answer::<Completion>(),
+        schemas.answer::<Completion>(),
+    ];
+    let event = json!({ "description": "Events as Anthropic defines them", "type": "object" });
+    let messages = [schemas.request::<MessagesRequest>(), schemas.answer::<MessageObject>(), event];
+    let embeddings = content("application/json", &schemas.answer::<EmbeddingList>());
+    let mut model = read("retrieveModel", "A served model", &schemas.answer::<ModelObject>());
+    model["parameters"] =
+        json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
+    let error = schemas.answer::<ErrorBody>();
+    let paths = json!({
+        "/v1/chat/completions": generate("createChatCompletion", "The next message of a conversation", chat),
+        "/v1/completions": generate("createCompletion", "Text that continues a prompt", completions),
+        "/v1/messages": generate("createMessage", "The next message of a conversation, as Anthropic defines it", messages),
+        "/v1/embeddings": create("createEmbedding", "Vectors that tell how similar texts are", &schemas.of::<EmbeddingsRequest>(), &embeddings),
+        "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),
+        "/v1/models/{id}": model,
+    });
+    json!({
+        "openapi": "3.1.0",
+        "info": { "title": "HelixFlow", "version": env!("CARGO_PKG_VERSION") },
+        "security": [{ "key": [] }],
+        "paths": paths,
+        "components": {
+            "schemas": schemas.definitions(),
+            "responses": { "Error": { "description": "The request was refused or has failed", "content": content("application/json", &error) } },
+            "securitySchemes": { "key": { "type": "http", "scheme": "bearer" } },
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// `make openapi` sets it.
+    const WRITE: &str = "HELIXFLOW_WRITE_OPENAPI";
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test compares a file of the repository")]
+    fn the_document_in_the_repository_is_current() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
+        let current = serde_json::to_string_pretty(&document()).expect("a document") + "\n";
+        if std::env::var_os(WRITE).is_some() {
+            std::fs::write(&path, &current).expect("a file that can be written");
+        }
+        let known = std::fs::read_to_string(&path).unwrap_or_default();
+        assert!(known == current, "docs/openapi.json is out of date: run `make openapi`");
+    }
+}

@@ -1,0 +1,285 @@
+//! The gateway: routes clients' requests to nodes and relays their tokens. Any coordinator serves any request, with or without
+//! a quorum.
+//!
+//! ```text
+//! server                      the connections of the gRPC port
+//! inference, open_inference   the two gRPC services for clients, found by `routes`
+//! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
+//!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
+//!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
+//! answer_cache                answers a request with the answer to an earlier one that means the same
+//! embeddings                  has texts embedded by a replica
+//! quotas                      admits a request within the rate limits of its tenant
+//! telemetry                   the latest report of each node
+//! request_log                 what was decided for the latest requests
+//! meter, usage                a request's metrics, and its record
+//! answer                      the messages of a stream as one answer
+//! client_request, transcript  what a replica needs to start a request, or to continue it
+//! tags                        prove to any coordinator what a stream has sent
+//! table                       builds the routing table from state and reports
+//! own_requests                how many requests were at each replica when it reported
+//! snapshot                    the current table, channels to nodes, requests in flight
+//! silence                     which nodes did not answer lately
+//! channels, upstream          calls to nodes, and the connections that they go over
+//! replies                     reads the messages of such a call
+//! when_woken                  keeps timers out of the way of tokens
+//! forward                     passes calls from other regions on to the nodes of this one
+//! health                      follows the snapshot
+//! ```
+//!
+//! The gateway has threads of its own, and a request stays on one of them: the tokens that arrive together leave together, with one
+//! system call for each client instead of one for each token.
+//!
+//! The path of a request has no mailbox and no Raft, and locks only for a moment: to note it, to count it, and to queue its record. Nothing
+//! here tokenizes.
+//!
+//! The entry points return boxed futures. An `async fn` is compiled in the crate that awaits it, with that crate's optimisation level.
+
+mod answer;
+mod answer_cache;
+mod channels;
+mod client_request;
+mod dispatch;
+mod embeddings;
+mod explain;
+mod forward;
+mod health;
+mod http_api;
+mod inference;
+mod meter;
+mod open_inference;
+mod own_requests;
+pub mod quotas;
+mod reflection;
+mod refusal;
+mod replica_stream;
+mod replies;
+mod request_error;
+mod request_log;
+mod routes;
+mod search;
+mod server;
+mod silence;
+mod snapshot;
+mod stream;
+mod successor;
+mod table;
+mod tags;
+pub mod telemetry;
+#[cfg(test)]
+mod tests;
+mod transcript;
+mod upstream;
+mod usage;
+mod when_woken;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use helixflow_env::Env;
+use helixflow_env::net::{Connection, grpc};
+use helixflow_model::{CoordinatorId, Region};
+use helixflow_policy::state::ClusterState;
+use helixflow_proto::context::ContextLayer;
+use helixflow_proto::hello::{Hello, HelloLayer};
+use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
+use helixflow_records::Recorder;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::codec::CompressionEncoding::{Deflate, Gzip};
+use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_reflection::server::Error as ReflectionError;
+use tower::ServiceBuilder;
+use tower::util::MapResponseLayer;
+
+use crate::quotas::Quotas;
+use crate::telemetry::NodeReports;
+pub use answer_cache::GatewayCache;
+use channels::Channels;
+use dispatch::{Dispatch, MAX_REQUEST};
+use forward::Forwarder;
+use health::{HealthService, statuses};
+use http_api::{Bodies, HttpApi};
+use inference::Inference;
+use open_inference::OpenInference;
+use routes::GatewayRoutes;
+use snapshot::{CurrentSnapshot, Snapshot};
+pub use stream::DRAIN_PERIOD;
+use upstream::MAX_STREAMS;
+
+use explain::explain_reply;
+use http_api::translate_refusal;
+pub use server::WINDOW;
+pub use snapshot::RoutingView;
+pub use upstream::MAX_THREADS;
+pub use usage::{permitted_regions, shorten};
+
+/// The connections that one thread accepts.
+type Connections = BoxStream<'static, io::Result<Connection>>;
+
+/// What the gateway needs.
+pub struct GatewaySetup {
+    /// Clocks, randomness, network and disk.
+    pub env: Env,
+    /// This cluster's identity towards nodes.
+    pub hello: Hello,
+    /// This coordinator.
+    pub id: CoordinatorId,
+    /// This coordinator's region, whose replicas are preferred.
+    pub region: Region,
+    /// The replicated state.
+    pub state: watch::Receiver<Arc<ClusterState>>,
+    /// Returns how long this coordinator has had no contact with a majority; `None` if it has had none since it started.
+    pub quorum_age: Box<dyn Fn() -> Option<Duration> + Send + Sync>,
+    /// Whether server reflection is on.
+    pub reflection: bool,
+    /// The nodes' latest reports.
+    pub reports: watch::Receiver<Arc<NodeReports>>,
+    /// Admits requests.
+    pub quotas: Arc<Quotas>,
+    /// Records requests.
+    pub recorder: Recorder,
+    /// The answer cache, if it is enabled.
+    pub cache: Option<Arc<GatewayCache>>,
+    /// Cancelled when the process stops.
+    pub stop: CancellationToken,
+}
+
+/// The requests that a gateway serves.
+pub struct ActiveRequests(Arc<Semaphore>);
+
+impl ActiveRequests {
+    /// Waits until the last one has ended, which is soon after [`DRAIN_PERIOD`] even if its client does not read.
+    pub async fn wait_until_ended(&self) {
+        let all = self.0.acquire_many(MAX_STREAMS as u32);
+        if timeout(DRAIN_PERIOD + Duration::from_secs(1), all).await.is_err() {
+            tracing::warn!("requests that were still running are aborted");
+        }
+    }
+}
+
+/// The gateway's services, and the task that keeps its snapshot current.
+pub struct Gateway {
+    current: Arc<CurrentSnapshot>,
+    streams: Arc<Semaphore>,
+    dispatch: Dispatch,
+    health: watch::Sender<health::Statuses>,
+    bodies: Bodies,
+    setup: GatewaySetup,
+}
+
+impl Gateway {
+    /// Creates a gateway that serves no port yet.
+    pub fn new(setup: GatewaySetup) -> Self {
+        let (current, streams) = (Arc::default(), Arc::new(Semaphore::new(MAX_STREAMS)));
+        let health = watch::channel(statuses(false, false)).0;
+        let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
+        let (random, region) = (Arc::clone(&env.random), region.clone());
+        let ends = (Arc::clone(quotas), recorder.clone(), stop.clone());
+        let mut dispatch = Dispatch::new(Arc::clone(&current), Arc::clone(&streams), region, random, ends);
+        dispatch.cache.clone_from(&setup.cache);
+        Self { current, streams, dispatch, health, bodies: Bodies::default(), setup }
+    }
+
+    /// Returns a view of the routing table.
+    pub fn routing(&self) -> RoutingView {
+        RoutingView::of(&self.current)
+    }
+
+    /// Returns the requests that it serves.
+    pub fn requests(&self) -> ActiveRequests {
+        ActiveRequests(Arc::clone(&self.streams))
+    }
+
+    /// Adds the services of one thread: native, Open Inference Protocol, calls from other regions, health, and reflection unless it is off.
+    fn add_to(&self, routes: Routes, thread: usize) -> Result<GatewayRoutes, ReflectionError> {
+        let GatewaySetup { env, stop, .. } = &self.setup;
+        let dispatch = Arc::new(self.dispatch.on_thread(thread));
+        let native = Inference::new(Arc::clone(&dispatch), env.clone());
+        let (current, health) = (Arc::clone(&self.current), self.health.subscribe());
+        let open = OpenInference::new(native.clone(), current, health, stop.clone());
+        let native = InferenceServiceServer::new(native).max_decoding_message_size(MAX_REQUEST);
+        let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
+        // Answers are not compressed: a token is shorter than the header of its compressed form.
+        let routes = routes
+            .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
+            .add_service(Forwarder(dispatch))
+            .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
+        let others = if self.setup.reflection { reflection::add_to(routes)? } else { routes };
+        let native = native.accept_compressed(Gzip).accept_compressed(Deflate);
+        Ok(GatewayRoutes { native, others: others.prepare() })
+    }
+
+    /// Serves the gRPC port on one thread: the gateway's services and `routes`.
+    pub fn serve_grpc(
+        &self,
+        thread: usize,
+        routes: Routes,
+        context: ContextLayer,
+        incoming: Connections,
+    ) -> Result<BoxFuture<'static, ()>, ReflectionError> {
+        let service = ServiceBuilder::new()
+            .layer(HelloLayer::new(self.setup.hello.clone()))
+            .layer(context)
+            .layer(MapResponseLayer::new(explain_reply))
+            .service(self.add_to(routes, thread)?);
+        Ok(Box::pin(server::serve(service, incoming, self.setup.stop.clone())))
+    }
+
+    /// Serves the HTTP API on one thread; the status comes from the `ClusterService` in `cluster`. The server is tonic's: it serves any
+    /// router, with the bounds of all ports.
+    pub fn serve_http(
+        &self,
+        thread: usize,
+        cluster: Routes,
+        context: ContextLayer,
+        incoming: Connections,
+    ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+        let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
+        let cluster = ClusterServiceClient::new(cluster);
+        let router = HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router();
+        let server = grpc::server()
+            .accept_http1(true)
+            .layer(MapResponseLayer::new(translate_refusal))
+            .layer(context)
+            .serve_with_incoming_shutdown(router, incoming, self.setup.stop.clone().cancelled_owned());
+        Box::pin(server)
+    }
+
+    /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health
+    /// status is not serving from the stop on.
+    pub fn keep_current(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.follow_state())
+    }
+
+    async fn follow_state(self) {
+        let GatewaySetup { env, hello, id, region, state, quorum_age, reports, stop, .. } = self.setup;
+        let channels = Channels::new(env.network, hello, region);
+        let own = || self.current.load().requests();
+        let health = Mutex::new(Some(self.health));
+        let keep = table::keep_current(id, state, reports, own, |table, state| {
+            let next = Snapshot::next(&self.current.load(), table, (state, quorum_age()), &channels);
+            let now = statuses(next.is_ready(), false);
+            self.current.store(next);
+            if let Some(health) = &*health.lock() {
+                health.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
+            }
+        });
+        let end_health = async {
+            stop.cancelled().await;
+            // Dropping the sender ends the clients' watches.
+            if let Some(health) = health.lock().take() {
+                health.send_replace(statuses(false, true));
+            }
+        };
+        tokio::join!(keep, end_health);
+    }
+}

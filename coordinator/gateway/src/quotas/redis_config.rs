@@ -1,0 +1,76 @@
+//! The table `redis` of a coordinator's configuration.
+
+use std::path::PathBuf;
+
+use helixflow_env::config::{self, ConfigError};
+use serde::Deserialize;
+
+use super::redis::check_urls;
+
+/// Redis, as the configuration has it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RedisConfig {
+    /// What runs at the addresses.
+    #[serde(default)]
+    pub mode: RedisMode,
+    /// `redis://HOST:PORT`, or `rediss://` with TLS: of the server, of some of a cluster's servers, or of the Sentinels.
+    pub urls: Vec<String>,
+    /// The name under which the Sentinels know the master.
+    #[serde(default)]
+    pub master: Option<String>,
+    /// The user at the servers, if it is not the default one.
+    #[serde(default)]
+    pub username: Option<String>,
+    /// A file with the password.
+    #[serde(default, deserialize_with = "optional_path")]
+    pub password_file: Option<PathBuf>,
+    /// What holds while Redis does not answer.
+    #[serde(default)]
+    pub on_failure: OnRedisFailure,
+}
+
+fn optional_path<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<PathBuf>, D::Error> {
+    config::path(value).map(Some)
+}
+
+/// The kinds of Redis.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RedisMode {
+    /// One server.
+    #[default]
+    Single,
+    /// A master with replicas and Sentinels.
+    Sentinel,
+    /// Redis Cluster.
+    Cluster,
+}
+
+/// What happens to requests while Redis does not answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnRedisFailure {
+    /// The coordinators keep the quotas themselves, as they do without Redis.
+    #[default]
+    Shares,
+    /// All are admitted.
+    Open,
+    /// All are refused.
+    Closed,
+}
+
+impl RedisConfig {
+    /// Checks what can be checked without a connection.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let value = |key, problem: &str| Err(ConfigError::Value { key, problem: problem.to_owned() });
+        check_urls(&self.urls)?;
+        if self.mode == RedisMode::Single && self.urls.len() > 1 {
+            return value("redis.urls", "a single server has one address: set mode to sentinel or cluster");
+        }
+        if (self.mode == RedisMode::Sentinel) != self.master.is_some() {
+            return value("redis.master", "name the master if mode is sentinel, and only then");
+        }
+        Ok(())
+    }
+}

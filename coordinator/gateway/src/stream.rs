@@ -1,0 +1,441 @@
+//! Relays a token stream from a node to a client: checks that it is complete, bounds its time and measures it.
+//!
+//! If the replica is lost, another one continues the stream after the last token that the client has. If it drains, it goes on sending
+//! until the other one has caught up.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream};
+use helixflow_model::{NodeId, ReplicaId};
+use helixflow_proto::context::OTHER_NUMERICS_FROM;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::GenerateResponse;
+use helixflow_proto::v1::generate_response::Event;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tracing::{Instrument, Span};
+
+use super::answer_cache::PendingAnswer;
+use super::client_request::{ClientRequest, Received};
+use super::dispatch::{Dispatch, Permits};
+use super::meter::Meter;
+use super::refusal::is_movable;
+use super::replica_stream::ReplicaStream;
+use super::request_log::Step;
+use super::successor::Successor;
+use super::tags::StreamTags;
+use super::transcript::Transcript;
+use super::when_woken::WhenWoken;
+use crate::request_error::RequestError;
+
+/// How long streams may continue while the process shuts down, unless their clients continue them elsewhere. systemd kills a process
+/// 90 s after it has told it to end.
+pub const DRAIN_PERIOD: Duration = Duration::from_secs(60);
+
+/// A stream may lose this many replicas without a message in between. The request itself may be what breaks them, so few are tried.
+const MAX_LOSSES: usize = 2;
+/// The same for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
+const MAX_SILENCES: usize = 10;
+/// The trailers of a stream that has moved: how often, and which nodes it has left.
+const MOVES: &str = "helixflow-moves";
+const LEFT_NODES: &str = "helixflow-left-nodes";
+
+/// When a stream must end.
+pub(super) struct StreamDeadline {
+    pub(super) deadline: Option<Instant>,
+    pub(super) stop: CancellationToken,
+    /// How long the stream may continue after that.
+    pub(super) drain_period: Duration,
+}
+
+impl StreamDeadline {
+    /// Waits until the stream must end, and returns why.
+    async fn expired(self) -> RequestError {
+        let deadline = async {
+            match self.deadline {
+                Some(deadline) => sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        let shutdown = async {
+            self.stop.cancelled().await;
+            sleep(self.drain_period).await;
+        };
+        tokio::select! {
+            () = deadline => RequestError::new(Reason::DeadlineExceeded, "the deadline passed while tokens were generated"),
+            () = shutdown => {
+                RequestError::new(Reason::Draining, "this coordinator is shutting down: send the request to another")
+            }
+        }
+    }
+}
+
+/// Where a stream comes from at first.
+#[expect(clippy::large_enum_variant, reason = "the larger variant is the usual one")]
+pub(super) enum Source {
+    /// With what collects the answer for the answer cache.
+    Replica(ReplicaStream, Option<Box<PendingAnswer>>),
+    Cache(Vec<GenerateResponse>),
+}
+
+/// A stream that is about to continue at another replica.
+struct Continuation {
+    /// With the number of tokens that it has computed.
+    stream: BoxFuture<'static, Result<(ReplicaStream, u32), RequestError>>,
+    /// The replica that the stream leaves.
+    leaving: ReplicaId,
+    /// Whether that one was still sending when the search began.
+    is_planned: bool,
+    /// The number of tokens that the next replica computes again.
+    replaying: u32,
+}
+
+/// The replicas that a stream has lost since the last message for its client.
+#[derive(Default)]
+struct Losses {
+    failed: usize,
+    silent: usize,
+}
+
+impl Losses {
+    /// Counts one more. Returns whether the stream may go on.
+    const fn add(&mut self, is_silent: bool) -> bool {
+        *(if is_silent { &mut self.silent } else { &mut self.failed }) += 1;
+        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES
+    }
+}
+
+/// A request's stream as the client receives it, whichever replicas send it. Dropping it cancels the request on its node.
+pub(super) struct Relay {
+    dispatch: Arc<Dispatch>,
+    request: Arc<ClientRequest>,
+    transcript: Transcript,
+    /// The replica that sends; none after its loss.
+    current: Option<ReplicaStream>,
+    /// What is left of an answer from the answer cache.
+    cached: std::vec::IntoIter<GenerateResponse>,
+    pending: Option<Box<PendingAnswer>>,
+    /// The next replica, while it is being found.
+    next: Option<Continuation>,
+    /// The replica that takes over from a draining one.
+    successor: Option<Successor>,
+    /// Whether no other replica can continue the stream, so that it stays on its draining one.
+    stays: bool,
+    /// The nodes that the stream has left.
+    left: Vec<NodeId>,
+    losses: Losses,
+    expired: WhenWoken<BoxFuture<'static, RequestError>>,
+    meter: Meter,
+    is_finished: bool,
+    /// The end of the stream, while it waits for its record to be written.
+    last: Option<BoxFuture<'static, Result<GenerateResponse, RequestError>>>,
+    /// Whether the client gets tags.
+    has_tags: bool,
+    tags: Option<StreamTags>,
+    permits: Permits,
+    /// The span of the call, outside of which the stream may be polled.
+    span: Span,
+}
+
+impl Relay {
+    pub(super) fn new(
+        dispatch: Arc<Dispatch>,
+        request: Arc<ClientRequest>,
+        transcript: Transcript,
+        source: Source,
+        deadline: StreamDeadline,
+        (meter, permits): (Meter, Permits),
+    ) -> Self {
+        let (current, pending, cached) = match source {
+            Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
+            Source::Cache(messages) => (None, None, messages),
+        };
+        Self {
+            dispatch,
+            request,
+            transcript,
+            current,
+            cached: cached.into_iter(),
+            pending,
+            next: None,
+            successor: None,
+            stays: false,
+            left: Vec::new(),
+            losses: Losses::default(),
+            expired: WhenWoken::new(deadline.expired().boxed()),
+            meter,
+            is_finished: false,
+            last: None,
+            has_tags: false,
+            tags: None,
+            permits,
+            span: Span::current(),
+        }
+    }
+
+    /// Adds what only native clients understand: tags, and trailers if the stream has moved.
+    pub(super) fn for_native_client(mut self) -> NativeStream {
+        self.has_tags = true;
+        if self.transcript.is_begun() {
+            self.begin_tags();
+        }
+        NativeStream(Some(self))
+    }
+
+    /// Returns how much is left of the client's quotas.
+    pub(super) fn quota_headers(&self) -> MetadataMap {
+        self.permits.admission.headers()
+    }
+
+    fn begin_tags(&mut self) {
+        let (start, sent) = (self.transcript.start(), self.transcript.generated());
+        self.tags = self.dispatch.stream_tags(&self.request, start, &sent);
+    }
+
+    /// Makes one step: returns a message for the client, or `None` if there is none yet.
+    fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
+        if let Some(next) = &mut self.next
+            && let Poll::Ready(found) = next.stream.as_mut().poll(cx)
+        {
+            let Continuation { leaving, is_planned, replaying, .. } = *next;
+            self.next = None;
+            return Poll::Ready(self.begin_move(found, (leaving, is_planned), replaying).map(|()| None));
+        }
+        if let Some(successor) = &mut self.successor {
+            match ready!(successor.poll(cx, self.transcript.sent_tokens())) {
+                Ok(false) => {}
+                Ok(true) => {
+                    self.finish_move();
+                    return Poll::Ready(Ok(None));
+                }
+                // Once the draining replica ends, the search begins again.
+                Err(_) => (self.successor, self.stays) = (None, true),
+            }
+        }
+        let Some(current) = &mut self.current else { return self.poll_cached() };
+        let received = ready!(current.poll_message(cx));
+        let ReplicaStream { node, fence, is_silent, .. } = *current;
+        match received {
+            Ok(message) => {
+                match &message.event {
+                    // Heartbeats too show that the request runs.
+                    None => self.permits.admission.spend(0, Instant::now()),
+                    Some(Event::Start(start)) => self.meter.accept(&start.model_version, start.prompt_tokens),
+                    Some(_) => {}
+                }
+                let is_moving = self.next.is_some() || self.successor.is_some();
+                if !self.stays && !is_moving && self.dispatch.is_draining(fence) {
+                    tracing::info!(parent: &self.span, %node, replica = %fence.replica, "stream leaves its draining replica");
+                    self.tell(format!("{} on {node} is draining", fence.replica));
+                    self.find_next(fence.replica);
+                }
+                Poll::Ready(self.transcript.add(message))
+            }
+            Err(_) if self.successor.is_some() => {
+                self.finish_move();
+                Poll::Ready(Ok(None))
+            }
+            Err(error) if is_movable(&error, self.transcript.sent_tokens()) && self.losses.add(is_silent) => {
+                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica and goes on at another");
+                self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
+                self.current = None;
+                self.left.push(node);
+                self.find_next(fence.replica);
+                Poll::Ready(Ok(None))
+            }
+            Err(error) => Poll::Ready(self.continue_inexactly(error, fence.replica).map(|()| None)),
+        }
+    }
+
+    fn poll_cached(&mut self) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
+        let Some(message) = self.cached.next() else { return Poll::Pending };
+        if let Some(Event::Start(start)) = &message.event {
+            self.meter.accept_cached(start);
+        }
+        Poll::Ready(self.transcript.add(message))
+    }
+
+    /// Goes on after an attached engine has not repeated the answer, if the client prefers that to the error.
+    fn continue_inexactly(&mut self, error: RequestError, leaving: ReplicaId) -> Result<(), RequestError> {
+        // An engine would begin a new JSON document in the middle of the first.
+        let is_allowed = self.request.after_loss.any_numerics && self.request.message.json_schema.is_empty();
+        if !(error.reason == Reason::CannotResume && is_allowed && self.transcript.record_divergence()) {
+            return Err(error);
+        }
+        self.tell(format!("the stream goes on inexactly: {error}"));
+        self.left.extend(self.current.take().map(|current| current.node));
+        self.next = None;
+        self.find_next(leaving);
+        Ok(())
+    }
+
+    /// Goes on at a replica that was found, or lets it take over from one that still sends.
+    fn begin_move(
+        &mut self,
+        found: Result<(ReplicaStream, u32), RequestError>,
+        (leaving, is_planned): (ReplicaId, bool),
+        replaying: u32,
+    ) -> Result<(), RequestError> {
+        match found {
+            Ok((stream, computed)) => {
+                let sent = self.transcript.sent_tokens();
+                self.successor = Some(Successor::new(stream, (replaying, computed), sent));
+                if self.current.is_none() {
+                    self.finish_move();
+                }
+            }
+            Err(_) if self.current.is_some() => self.stays = true,
+            // The search for a draining replica's successor may have begun long before its loss.
+            Err(_) if is_planned => self.find_next(leaving),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Begins to look for a replica that continues the stream, unless one is being found.
+    fn find_next(&mut self, leaving: ReplicaId) {
+        if self.next.is_some() {
+            return;
+        }
+        let (dispatch, request) = (Arc::clone(&self.dispatch), Arc::clone(&self.request));
+        let received = Received::of(&self.transcript);
+        let is_planned = self.current.is_some();
+        let stream = async move {
+            let mut stream = dispatch.continue_stream(request, received, Some(leaving), is_planned).await?;
+            let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
+            Ok((stream, computed))
+        };
+        let stream = Box::pin(stream.instrument(self.span.clone()));
+        let replaying = self.transcript.sent_tokens();
+        self.next = Some(Continuation { stream, leaving, is_planned, replaying });
+    }
+
+    /// Goes on at the successor.
+    fn finish_move(&mut self) {
+        let Some(Successor { stream, replaying, .. }) = self.successor.take() else { return };
+        self.transcript.record_move(replaying);
+        self.stays = false;
+        metrics::counter!("helixflow_gateway_stream_moves_total").increment(1);
+        self.left.extend(self.current.replace(stream).map(|left| left.node));
+    }
+
+    fn record(&mut self, message: &mut GenerateResponse) {
+        self.pending.iter_mut().for_each(|pending| pending.add(message));
+        match &mut message.event {
+            Some(Event::Chunk(chunk)) => {
+                if let Some(tags) = &mut self.tags {
+                    tags.add_to(chunk);
+                }
+                if let Some(in_flight) = self.current.as_mut().and_then(|current| current.in_flight.as_mut())
+                {
+                    in_flight.record_first_token();
+                }
+                let now = Instant::now();
+                self.meter.tokens(chunk.token_ids.len(), now);
+                self.permits.admission.spend(chunk.token_ids.len() as u64, now);
+            }
+            Some(Event::End(end)) => {
+                let prompt_tokens = end.usage.as_ref().map_or(0, |usage| usage.prompt_tokens);
+                self.permits.admission.spend_prompt(prompt_tokens);
+                self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
+                end.usage.iter().for_each(|usage| self.meter.set_usage(usage));
+            }
+            Some(Event::Start(_)) if self.has_tags => self.begin_tags(),
+            Some(Event::Start(_) | Event::ChoiceEnd(_)) | None => {}
+        }
+    }
+
+    fn tell(&self, text: String) {
+        self.request.record.add(Step::Told(text));
+    }
+
+    /// Leaves the replicas, and ends the stream with this once it is recorded.
+    fn finish(&mut self, last: Result<GenerateResponse, RequestError>) {
+        self.is_finished = true;
+        self.current = None;
+        self.next = None;
+        self.successor = None;
+        if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
+            pending.keep(&self.request.footprint);
+        }
+        self.last = Some(self.meter.end(last.as_ref().err()).wait().map(|()| last).boxed());
+    }
+
+    fn fail(&mut self, error: RequestError) {
+        tracing::debug!(parent: &self.span, reason = error.reason.as_str(), %error, "stream failed");
+        self.tell(format!("the stream ends with an error: {error}"));
+        self.finish(Err(error));
+    }
+
+    /// Returns the trailers of a stream that has moved, as a status without an error.
+    fn trailers(&self) -> Option<Status> {
+        if self.left.is_empty() {
+            return None;
+        }
+        let nodes: Vec<String> = self.left.iter().map(ToString::to_string).collect();
+        let mut trailers = MetadataMap::new();
+        trailers.insert(MOVES, self.left.len().into());
+        if let Ok(nodes) = nodes.join(", ").parse() {
+            trailers.insert(LEFT_NODES, nodes);
+        }
+        if let Some(tokens) = self.transcript.other_numerics_from() {
+            trailers.insert(OTHER_NUMERICS_FROM, tokens.into());
+        }
+        Some(Status::with_metadata(Code::Ok, "", trailers))
+    }
+}
+
+impl Stream for Relay {
+    type Item = Result<GenerateResponse, RequestError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while !self.is_finished {
+            match self.poll_step(cx) {
+                Poll::Ready(Ok(Some(mut message))) => {
+                    self.losses = Losses::default();
+                    self.record(&mut message);
+                    if !matches!(message.event, Some(Event::End(_))) {
+                        return Poll::Ready(Some(Ok(message)));
+                    }
+                    self.finish(Ok(message));
+                }
+                Poll::Ready(Ok(None)) => {}
+                Poll::Ready(Err(error)) => self.fail(error),
+                // A message that has arrived is still sent.
+                Poll::Pending => {
+                    let error = ready!(self.expired.poll_unpin(cx));
+                    self.fail(error);
+                }
+            }
+        }
+        let Some(last) = &mut self.last else { return Poll::Ready(None) };
+        let last = ready!(last.poll_unpin(cx));
+        self.last = None;
+        Poll::Ready(Some(last))
+    }
+}
+
+/// A stream as native clients receive it.
+pub(super) struct NativeStream(Option<Relay>);
+
+impl Stream for NativeStream {
+    type Item = Result<GenerateResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(relay) = &mut self.0 else { return Poll::Ready(None) };
+        let message = ready!(Pin::new(&mut *relay).poll_next(cx));
+        let result = match message {
+            Some(Ok(message)) => return Poll::Ready(Some(Ok(message))),
+            Some(Err(error)) => Some(error.into()),
+            None => relay.trailers(),
+        };
+        self.0 = None;
+        Poll::Ready(result.map(Err))
+    }
+}

@@ -1,0 +1,71 @@
+//! Reports for the tests of this crate and of the coordinator.
+#![expect(clippy::expect_used, reason = "only tests use this module")]
+
+use std::time::Duration;
+
+use helixflow_model::{
+    Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, Bytes, ClockControl,
+    DeviceKind, Epoch, Fence, Generation, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
+    Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
+};
+use tokio::time::Instant;
+
+use super::NodeReports;
+
+/// Returns the report of a node without boards and replicas.
+pub fn report(node: u64, sequence: u64) -> NodeReport {
+    NodeReport {
+        zone: None,
+        weight_rate: Bytes(0),
+        node: NodeId(node),
+        region: Region::new("eu-1").expect("a valid name"),
+        advertise: "127.0.0.1:7001".to_owned(),
+        sequence,
+        age: Duration::ZERO,
+        boards: Vec::new(),
+        replicas: Vec::new(),
+    }
+}
+
+/// Returns the report of replica 1 of the model `m`.
+pub fn replica(phase: ShardPhase) -> ShardReport {
+    ShardReport {
+        fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
+        epoch: Epoch(1),
+        model: ModelId::new("m").expect("a valid name"),
+        version: "1".to_owned(),
+        phase,
+        detail: String::new(),
+        numerics: NumericsClass("cpu-1".to_owned()),
+        load: LoadReport::default(),
+        boards: Vec::new(),
+    }
+}
+
+/// Returns published reports with only this one, which has just arrived.
+pub fn reports_of(report: NodeReport) -> NodeReports {
+    let mut reports = NodeReports::default();
+    reports.record_direct(report, 1, Instant::now()).expect("fewer nodes than the limit");
+    reports
+}
+
+/// Returns the report of a simulated board.
+pub fn board(band: Band, scheduling: SchedulingState) -> BoardReport {
+    let info = BoardInfo {
+        board: BoardId::new("simulated-1").expect("a valid name"),
+        name: "a board".to_owned(),
+        kind: DeviceKind::Simulated,
+        limits: BoardLimits::default(),
+    };
+    let assessment = BoardAssessment {
+        band,
+        scheduling,
+        control: ClockControl::Governed,
+        target_clock: None,
+        forecast: None,
+        headroom: None,
+        speed: Permille(1000),
+        weight: Permille(1000),
+    };
+    BoardReport { info, reading: BoardReading::default(), age: Duration::ZERO, assessment }
+}

@@ -1,0 +1,335 @@
+//! The gateway through its public services: real clients and gRPC over a network in memory, with state and reports from the
+//! test and fake nodes. Time is tokio's paused clock, so nothing really waits.
+
+mod bad_input;
+mod cancellation;
+mod deadlines;
+mod embeddings;
+mod failover;
+mod health;
+mod moves;
+mod node;
+mod open_inference;
+mod regions;
+mod resume;
+mod slow_clients;
+mod usage;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_env::Env;
+use helixflow_env::net::grpc::{self, ChannelOptions};
+use helixflow_model::{
+    Architecture, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange,
+    LoadReport, ModelId, ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId,
+    Requirements, ShardPhase, ShardReport,
+};
+use helixflow_policy::state::{
+    Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
+    StreamSecret,
+};
+use helixflow_proto::context::{ContextLayer, ContextService, Trust};
+use helixflow_proto::error::Reason;
+use helixflow_proto::hello::Hello;
+use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
+use helixflow_proto::v1::generate_request::Prompt;
+use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
+use helixflow_proto::v1::{GenerateRequest, GenerateResponse};
+use helixflow_records::{Recorder, RecordsConfig};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+use tower::Layer;
+
+use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup};
+use crate::quotas::Quotas;
+use crate::telemetry::Telemetry;
+use node::{Behavior, FakeNode};
+
+/// On the paused clock, what has not happened by then never will.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The coordinator whose gateway is tested; lower ids are for those of other regions.
+const US: CoordinatorId = CoordinatorId(9);
+
+/// A gateway with fake nodes.
+struct TestGateway {
+    nodes: Vec<FakeNode>,
+    state: watch::Sender<Arc<ClusterState>>,
+    telemetry: Telemetry,
+    stop: CancellationToken,
+    requests: ActiveRequests,
+    server: JoinHandle<()>,
+    env: Env,
+    address: String,
+    channel: Channel,
+    routes: GatewayRoutes,
+    recorder: Recorder,
+    writer: JoinSet<()>,
+}
+
+impl TestGateway {
+    /// Starts a gateway with one ready replica of model `m` on each node.
+    async fn start(behaviors: impl IntoIterator<Item = Behavior>) -> Self {
+        let gateway = Self::without_reports(behaviors, true).await;
+        gateway.report(ShardPhase::Ready);
+        gateway.wait_for_health("", ServingStatus::Serving).await;
+        gateway
+    }
+
+    /// Starts it before any node has reported; without `is_member` also before the state has added this coordinator.
+    async fn without_reports(behaviors: impl IntoIterator<Item = Behavior>, is_member: bool) -> Self {
+        Self::with(behaviors, is_member, true).await
+    }
+
+    /// Starts it with reflection on or off.
+    async fn with(behaviors: impl IntoIterator<Item = Behavior>, is_member: bool, reflection: bool) -> Self {
+        let env = Env::simulated(7);
+        let mut nodes = Vec::new();
+        for behavior in behaviors {
+            nodes.push(FakeNode::start(&env, behavior).await);
+        }
+        let gateway = Self::in_region(env, region(), state(&nodes), (is_member, reflection)).await;
+        Self { nodes, ..gateway }
+    }
+
+    /// Starts a gateway without nodes of its own.
+    async fn in_region(
+        env: Env,
+        region: Region,
+        mut state: ClusterState,
+        (is_member, reflection): (bool, bool),
+    ) -> Self {
+        if is_member {
+            state.apply(state.epoch().0 + 1, registration(region.clone()));
+        }
+        let (sender, state) = watch::channel(Arc::new(state));
+        let (telemetry, stop) = (Telemetry::default(), CancellationToken::new());
+        tokio::spawn(telemetry.clone().publish());
+        let (folder, mut writer) = (format!("/{region}"), JoinSet::new());
+        let recorder =
+            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), (US, region.clone()))
+                .expect("no database");
+        writer.spawn(recorder.clone().write());
+        let gateway = Gateway::new(GatewaySetup {
+            recorder: recorder.clone(),
+            cache: None,
+            env: env.clone(),
+            hello: hello(),
+            id: US,
+            region,
+            reflection,
+            quotas: Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None).0,
+            state,
+            quorum_age: Box::new(|| Some(Duration::ZERO)),
+            reports: telemetry.watch(),
+            stop: stop.clone(),
+        });
+        let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
+        let requests = gateway.requests();
+        let (address, server) = serve(&env, &gateway).await;
+        tokio::spawn(gateway.keep_current());
+        let channel = connect(&env, &address);
+        Self {
+            nodes: Vec::new(),
+            state: sender,
+            telemetry,
+            stop,
+            requests,
+            server,
+            env,
+            address,
+            channel,
+            routes,
+            recorder,
+            writer,
+        }
+    }
+
+    fn apply(&self, command: Command) {
+        self.state.send_modify(|state| {
+            let index = state.epoch().0 + 1;
+            Arc::make_mut(state).apply(index, command);
+        });
+    }
+
+    /// Sends a report of each node, with its replica in this phase.
+    fn report(&self, phase: ShardPhase) {
+        for (id, node) in (1..).zip(&self.nodes) {
+            self.telemetry
+                .record_direct(report(id, &node.address, phase), 1, Instant::now())
+                .expect("fewer nodes than the limit");
+        }
+    }
+
+    /// Waits until a service has this status.
+    async fn wait_for_health(&self, name: &str, expected: ServingStatus) {
+        let request = HealthCheckRequest { service: name.to_owned() };
+        let watch = HealthClient::new(self.channel.clone()).watch(request).await;
+        let mut statuses = watch.expect("a watch").into_inner();
+        let wait = async {
+            while statuses.message().await.expect("a status").map(|s| s.status()) != Some(expected) {}
+        };
+        timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("{name:?} is never {expected:?}"));
+    }
+
+    fn client(&self) -> InferenceServiceClient<Channel> {
+        InferenceServiceClient::new(self.channel.clone())
+    }
+
+    /// Returns a client with a connection of its own.
+    fn client_with_own_connection(&self) -> InferenceServiceClient<Channel> {
+        InferenceServiceClient::new(connect(&self.env, &self.address))
+    }
+
+    /// Returns a client without a transport, which would enforce the deadline itself.
+    fn client_without_transport(&self) -> InferenceServiceClient<ContextService<GatewayRoutes>> {
+        InferenceServiceClient::new(context_layer(Trust::Clients).layer(self.routes.clone()))
+    }
+
+    fn open_inference(&self) -> GrpcInferenceServiceClient<Channel> {
+        GrpcInferenceServiceClient::new(self.channel.clone())
+    }
+
+    /// Returns all messages of a stream, or its error.
+    async fn generate(&self, request: GenerateRequest) -> Result<Vec<GenerateResponse>, Status> {
+        collect(self.client().generate(request).await?.into_inner()).await
+    }
+
+    /// Returns the number of requests that all nodes have received.
+    fn request_count(&self) -> usize {
+        self.nodes.iter().map(FakeNode::request_count).sum()
+    }
+}
+
+async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {
+    let port = env.network.bind(([127, 0, 0, 1], 0).into()).await.expect("a port");
+    let address = port.local_addr().to_string();
+    let server =
+        gateway.serve_grpc(0, Routes::default(), context_layer(Trust::Clients), grpc::incoming(port));
+    (address, tokio::spawn(server.expect("good descriptors")))
+}
+
+fn connect(env: &Env, address: &str) -> Channel {
+    grpc::dial(&env.network, address, &ChannelOptions::default()).expect("an address")
+}
+
+async fn collect(mut stream: Streaming<GenerateResponse>) -> Result<Vec<GenerateResponse>, Status> {
+    let mut messages = Vec::new();
+    while let Some(message) = stream.message().await? {
+        messages.push(message);
+    }
+    Ok(messages)
+}
+
+fn context_layer(trust: Trust) -> ContextLayer {
+    ContextLayer::new(trust, || RequestId::new("drawn").expect("a valid name"))
+}
+
+fn hello() -> Hello {
+    Hello::new(ClusterId::new("alpha").expect("a valid name"))
+}
+
+fn region() -> Region {
+    Region::new("eu-1").expect("a valid name")
+}
+
+fn registration(region: Region) -> Command {
+    let (grpc, raft) = ("127.0.0.1:90".to_owned(), "127.0.0.1:91".to_owned());
+    Command::RegisterCoordinator {
+        id: US,
+        coordinator: Coordinator { region, grpc, raft, level: FEATURE_LEVEL },
+    }
+}
+
+fn prompt(text: &str) -> GenerateRequest {
+    GenerateRequest {
+        model: "m".to_owned(),
+        prompt: Some(Prompt::Text(text.to_owned())),
+        ..Default::default()
+    }
+}
+
+/// Returns the code and the reason of an error.
+fn code_and_reason(status: &Status) -> (tonic::Code, String) {
+    (status.code(), Reason::of(status).unwrap_or_default())
+}
+
+/// Returns the state of a cluster in which node n runs replica n of model `m`.
+fn state(nodes: &[FakeNode]) -> ClusterState {
+    let mut state = ClusterState::default();
+    let bootstrap = Command::Bootstrap {
+        cluster: ClusterId::new("alpha").expect("a valid name"),
+        incarnation: Incarnation(1),
+    };
+    let joins = (1..).zip(nodes).map(|(uuid, node)| Command::JoinNode {
+        uuid: NodeUuid(uuid),
+        region: region(),
+        advertise: node.address.clone(),
+        capacity: Capacity { boards: 1, memory: Bytes(1 << 30) },
+    });
+    let key = Command::AddStreamKey { secret: StreamSecret([7; 32]), after: Epoch(0) };
+    let others = [Command::AddModel { spec: spec() }, key];
+    for command in std::iter::once(bootstrap).chain(joins).chain(others) {
+        state.apply(state.epoch().0 + 1, command);
+    }
+    for (node, _) in (1..).zip(nodes) {
+        let place = Move::PlaceReplica {
+            model: ModelId::new("m").expect("a valid name"),
+            version: "1".to_owned(),
+            shards: vec![Shard { node: NodeId(node), layers: LayerRange { first: 0, end: 4 } }],
+            reason: MoveReason::BelowTarget { target: 1 },
+        };
+        let based_on = state.epoch();
+        state.apply(based_on.0 + 1, Command::ApplyPlan { based_on, moves: vec![place] });
+    }
+    state
+}
+
+fn spec() -> ModelSpec {
+    ModelSpec {
+        requires: Requirements::default(),
+        id: ModelId::new("m").expect("a valid name"),
+        version: "1".to_owned(),
+        architecture: Architecture::Llama,
+        layers: 4,
+        context: 128,
+        memory: Bytes(1 << 20),
+        sha256: "0".repeat(64),
+        size: Bytes(1 << 20),
+        sources: Vec::new(),
+        replicas: 1,
+    }
+}
+
+fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
+    let replica = ShardReport {
+        fence: Fence { replica: ReplicaId(id), generation: Generation(1) },
+        epoch: Epoch(1),
+        model: ModelId::new("m").expect("a valid name"),
+        version: "1".to_owned(),
+        phase,
+        detail: String::new(),
+        numerics: NumericsClass("cpu-1".to_owned()),
+        load: LoadReport::default(),
+        boards: Vec::new(),
+    };
+    NodeReport {
+        zone: None,
+        weight_rate: Bytes(0),
+        node: NodeId(id),
+        region: region(),
+        advertise: address.to_owned(),
+        sequence: 1,
+        age: Duration::ZERO,
+        boards: Vec::new(),
+        replicas: vec![replica],
+    }
+}

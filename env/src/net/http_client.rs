@@ -1,0 +1,98 @@
+//! The HTTP client for model hubs, token issuers and attached engines. It uses the real network, even in a simulation.
+//!
+//! It follows no redirect and uses no proxy: each caller decides which addresses it trusts. Only connecting has a timeout.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Limited};
+use reqwest::redirect::Policy;
+use rustls::crypto::ring;
+use rustls::{ClientConfig, RootCertStore};
+
+use super::public_tls;
+
+pub use reqwest::Body as HttpBody;
+
+/// Why a request has failed. It does not contain the URL, which may carry a signature.
+pub type HttpError = Box<dyn Error + Send + Sync>;
+
+const USER_AGENT: &str = concat!("helixflow/", env!("CARGO_PKG_VERSION"));
+
+/// An HTTP/1.1 client. Clones share its connection pool.
+#[derive(Clone, Debug)]
+pub struct HttpClient(reqwest::Client);
+
+impl HttpClient {
+    /// Returns a client that trusts Mozilla's root certificates, and those in the file that `SSL_CERT_FILE` names.
+    pub fn with_public_roots(connect_timeout: Duration) -> io::Result<Self> {
+        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout)
+    }
+
+    /// Returns a client for `http://` URLs, which trusts no certificate.
+    pub fn plaintext(connect_timeout: Duration) -> io::Result<Self> {
+        let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let tls = tls.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+        Self::new(tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth(), connect_timeout)
+    }
+
+    fn new(tls: ClientConfig, connect_timeout: Duration) -> io::Result<Self> {
+        let client = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .http1_only()
+            .no_proxy()
+            .redirect(Policy::none())
+            .user_agent(USER_AGENT)
+            .connect_timeout(connect_timeout)
+            // The default would end the connection to an engine that is too busy to read a long prompt.
+            .tcp_user_timeout(None);
+        client.build().map(Self).map_err(io::Error::other)
+    }
+
+    /// Sends a request, and returns the response once its headers have arrived. Dropping the body cancels the request.
+    pub fn send(&self, request: Request<Bytes>) -> BoxFuture<'static, Result<Response<HttpBody>, HttpError>> {
+        let response = request.try_into().map(|request| self.0.execute(request));
+        Box::pin(async {
+            let response = response.map_err(reqwest::Error::without_url)?.await;
+            Ok(response.map_err(reqwest::Error::without_url)?.into())
+        })
+    }
+}
+
+/// Reads a whole body; fails if it is longer than `max_bytes`.
+pub fn read_body(body: HttpBody, max_bytes: usize) -> BoxFuture<'static, Result<Bytes, HttpError>> {
+    Box::pin(async move { Ok(Limited::new(body, max_bytes).collect().await?.to_bytes()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::response::Redirect;
+    use axum::routing::get;
+
+    use super::*;
+    use crate::Env;
+
+    async fn call(url: String) -> Result<Response<HttpBody>, HttpError> {
+        HttpClient::plaintext(Duration::from_secs(60))?.send(Request::get(url).body(Bytes::new())?).await
+    }
+
+    #[tokio::test]
+    async fn redirects_are_not_followed_bodies_are_bounded_and_errors_hide_the_url() {
+        let port = Env::real().network.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = port.local_addr();
+        let routes = Router::new().route("/a", get(Redirect::to("/b"))).route("/b", get("12345"));
+        tokio::spawn(axum::serve(port, routes).into_future());
+        assert!(call(format!("http://{address}/a")).await.unwrap().status().is_redirection());
+        let body = async || call(format!("http://{address}/b")).await.unwrap().into_body();
+        assert_eq!(read_body(body().await, 5).await.unwrap(), "12345");
+        assert!(read_body(body().await, 4).await.is_err());
+        let error = call(format!("https://{address}/b?signature=secret")).await.unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+    }
+}

@@ -1,0 +1,81 @@
+# Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
+
+.PHONY: bench-gpu heat route bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
+        bench-placement bench-pipeline bench-telemetry
+
+BENCH := $(CARGO_TARGET_DIR)/bench
+
+GGUF        :=
+LLAMA_BENCH := llama-batched-bench
+
+# The development profile optimises the engine.
+bench-gpu: ## Compare a board's speed with llama.cpp's: make bench-gpu DEVICE=cuda GGUF=model.gguf
+	@test -n "$(DEVICE)" || { echo "Name the device: DEVICE=cuda, hip, or emulated for a trial"; exit 1; }
+	cargo build --workspace --locked --example gpu_bench
+	python3 -B tests/scripts/bench_gpu.py --device $(DEVICE) --model "$(GGUF)" --ours $(CARGO_TARGET_DIR)/debug/examples/gpu_bench \
+	    --theirs "$(LLAMA_BENCH)" --kernels $(KERNELS_HASH) --receipts $(RECEIPTS) $(ARGS)
+
+HEAT := $(CARGO_TARGET_DIR)/heat
+
+heat: release ## Compare thermal policies on a simulated fleet (up to an hour; ARGS=--quick for a minute)
+	mkdir -p $(BENCH)
+	$(RELEASE) chaos heat --output $(HEAT) --rows $(BENCH) $(ARGS)
+
+# Sizes, speeds, gateways and ages of reports: 36 fleets.
+route: release ## Compare routing policies on simulated fleets of 8 to 1,000 replicas
+	$(RELEASE) chaos route --replicas 8,64,1000 --speeds equal,unequal --gateways 1,4 --report-age 0,1,5 $(ARGS)
+
+bench-simulator: model ## Measure the error of the heat study's engine model against the real engine
+	mkdir -p $(BENCH)
+	cargo run --profile $(PROFILE) --locked --package helixflow-chaos --example simulator_error -- $(MODEL) \
+	    --output $(BENCH)/simulator.json $(ARGS)
+
+bench-engine: model tools $(GEMMA) ## Compare the engine with llama.cpp; also writes target/bench/engine.json
+	cargo build --profile $(PROFILE) --locked --package helixflow-engine --examples
+	$(PYTHON) tests/scripts/bench_engine.py $(MODEL) --q4-k-m $(GEMMA) --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
+	    --work $(BENCH)/work --output $(BENCH)/engine.json $(ARGS)
+
+bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json
+	@$(MAKE) --no-print-directory --keep-going $(BIN)/strace $(ETCD) || \
+	echo "NOT COMPARED WITH etcd: Debian's package $(ETCD_PACKAGE) $(ETCD_VERSION) for amd64 cannot be fetched"
+	mkdir -p $(BENCH)/work
+	HELIXFLOW_BARE_WRITERS=1,16,64,256 HELIXFLOW_BARE_MILLISECONDS=4000 HELIXFLOW_BARE_FOLDER=$(BENCH)/work \
+	    HELIXFLOW_BARE_OUTPUT=$(BENCH)/raft-bare.json \
+	    cargo test --profile $(PROFILE) --locked --package helixflow-raft --lib bare_openraft -- --ignored
+	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench raft -- --helixflow $(RELEASE) --etcd $(ETCD) \
+	    --bare $(BENCH)/raft-bare.json --work $(BENCH)/work --output $(BENCH)/raft.json $(ARGS)
+
+bench-router: release model ## Compare the gateway's cost for each request and token with Envoy, HAProxy and LiteLLM
+	@$(MAKE) --no-print-directory --keep-going $(BIN)/envoy $(BIN)/haproxy $(LITELLM)/installed || echo "NOT COMPARED WITH a proxy that cannot be fetched"
+	mkdir -p $(BENCH)
+	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
+	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench router -- \
+	    --envoy $(BIN)/envoy --haproxy $(BIN)/haproxy --litellm $(LITELLM)/bin/litellm --output $(BENCH)/router.json $(ARGS)
+
+bench-attached: release model tools ## Compare llama.cpp behind HelixFlow with llama.cpp alone
+	mkdir -p $(BENCH)
+	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) HELIXFLOW_TEST_PYTHON=$(PYTHON) \
+	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench attached -- --output $(BENCH)/attached.json $(ARGS)
+
+bench-tls: release model ## Compare a cluster that encrypts with one that does not
+	mkdir -p $(BENCH)
+	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
+	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench tls -- --output $(BENCH)/tls.json $(ARGS)
+
+bench-records: release model ## Compare a cluster that records its requests with one that does not
+	mkdir -p $(BENCH)
+	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
+	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench records -- --output $(BENCH)/records.json $(ARGS)
+
+bench-placement: ## Measure plans for a thousand nodes, and their distance from the most that could be placed
+	mkdir -p $(BENCH)
+	cargo run --profile $(PROFILE) --locked --package helixflow-policy --example plan_bench -- $(BENCH)/placement.json
+
+bench-pipeline: release model ## Compare a model on one node with the same one split over two and three
+	mkdir -p $(BENCH)
+	python3 tests/scripts/bench_pipeline.py $(RELEASE) $(MODEL) --output $(BENCH)/pipeline.json
+
+bench-telemetry: release ## Measure ten thousand nodes reporting to one coordinator; also writes target/bench/telemetry.json
+	mkdir -p $(BENCH)/work
+	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench telemetry -- --helixflow $(RELEASE) \
+	    --work $(BENCH)/work --output $(BENCH)/telemetry.json $(ARGS)

@@ -1,0 +1,184 @@
+# Long verifications: the tests of `make test` with their full counts, and checks that need root, a GPU or large downloads.
+
+.PHONY: verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
+        verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
+        verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
+        verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
+        verify-nftables verify-cluster-simulation
+
+PRODUCT_TESTS := cargo test --workspace --locked --test product
+
+verify-package: deb model ## As root, install the package in a Debian of its own, ask it a question, and purge it without a trace
+	tests/scripts/verify_package.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
+
+verify-install: model ## Install the last commit with `cargo install --git`, and ask it a question; ARGS=--no-default-features for the small binary
+	tests/scripts/verify_install.sh $(CARGO_TARGET_DIR)/installed $(MODEL) $(ARGS)
+
+verify-terraform: export HELIXFLOW_TEST_PROVIDERS := $(PROVIDERS)/plugins
+verify-terraform: deployment-tools $(PROVIDERS)/installed ## Check the Terraform modules with the clouds' providers, of which two gigabytes are installed
+	$(PYTEST) tests/deployment/test_terraform.py -k provider
+
+verify-discovery: export HELIXFLOW_FULL_COUNTS := 1
+verify-discovery: build model $(BIN)/consul ## Expect a drain to leave Consul within a second, and a killed process to be removed
+	$(PRODUCT_TESTS) coordinators_are_found_through_consul_and_dns:: -- --nocapture --test-threads=1
+
+ENGINE_TESTS := engine_agrees_with_a_plain_reference engine_keeps_the_quality_of_f32 engine_is_exact \
+                engine_reads_every_tensor_type
+
+verify-engine: export HELIXFLOW_FULL_COUNTS := 1
+verify-engine: model tools ## Compare the engine with its references on full texts, and test every split of layers
+	$(PRODUCT_TESTS) -- --nocapture $(ENGINE_TESTS:%=%::)
+
+verify-gemma: export HELIXFLOW_FULL_COUNTS := 1
+verify-gemma: export HELIXFLOW_TEST_MODEL := $(GEMMA)
+verify-gemma: $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 activations and with llama.cpp
+	$(PRODUCT_TESTS) engine_keeps_the_quality_of_f32:: -- --nocapture
+
+# The name has no default, and must not come from the environment.
+DEVICE :=
+# Tests on a board run one at a time, since those of one program would share its context.
+ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE) RUST_TEST_THREADS=1) cargo test --workspace --locked
+GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
+
+verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a board
+	$(ON_DEVICE) --test computing gpu::
+	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test product gpus_answer_as_cpus_do::
+	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test product real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
+	@echo "$(KERNELS_HASH) $(or $(DEVICE),emulated) $$(date -I) $$(sed -n 's/^device: //p' $(GPU_LOG))" | tee --append $(if $(filter cuda hip,$(DEVICE)),$(RECEIPTS))
+
+# The simulation run: a seed, a scenario from coordinator/src/simulation/world.rs, and a planted bug or none.
+# The bugs are in coordinator/raft/src/simulation/planted/mod.rs.
+SEED      ?= 1
+SCENARIO  ?= Faults
+BUG       ?= none
+SIMULATED := $(CARGO_TARGET_DIR)/simulated
+
+simulate: export HELIXFLOW_SIMULATE := $(SCENARIO) $(BUG) $(SEED)
+simulate: export HELIXFLOW_SIMULATE_EVENTS := $(SIMULATED)
+simulate: ## Simulate coordinators with one seed and record all events: make simulate SEED=7
+	mkdir -p $(SIMULATED)
+	cargo test --quiet --workspace --locked --lib the_runs_in_the_environment_are_simulated -- --nocapture
+	@echo "Every event, in order: $(SIMULATED)/$(SEED)-0"
+
+# The profile `simulation` keeps the assertions of all libraries and has some optimisation.
+verify-simulation: export HELIXFLOW_SEEDS := 5000
+verify-simulation: ## Simulate coordinators under faults with 5,000 seeds; HELIXFLOW_FIRST_SEED selects others
+	cargo test --profile simulation --locked --package helixflow-coordinator --lib simulation:: -- --nocapture --test-threads=1
+
+verify-random: export HELIXFLOW_FULL_COUNTS := 1
+verify-random: build model ## Test the Raft log, decoding, the state machine, schemas and error events with the full counts of random inputs
+	cargo test --workspace --locked --no-fail-fast --lib --bins --test policy --test node -- --nocapture \
+	    log::tests::differential tests::decoding replicas_agree:: random_schemas no_name_address_prompt_or_key
+
+# These tests run the optimised binary; the tests themselves need no optimisation.
+verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
+
+verify-saturation: export HELIXFLOW_FULL_COUNTS := 1
+verify-saturation: release model ## Saturate gateways and engines for a minute; expect no election and no lost node
+	$(PRODUCT_TESTS) a_saturated_cluster_holds_no_election:: -- --nocapture
+	cargo test --workspace --locked --test processes busy -- --ignored --nocapture
+
+verify-stress: export HELIXFLOW_WINDOW_SECONDS := 3600
+verify-stress: release ## Keep every core busy for an hour next to a Raft cluster; expect no election
+	cargo test --workspace --locked --test processes busy -- --ignored --nocapture
+
+verify-restarts: release ## Restart coordinators a hundred times with a growing log; expect constant memory and disk usage
+	cargo test --workspace --locked --test processes restart:: -- --include-ignored --nocapture
+
+VERIFY := $(CARGO_TARGET_DIR)/verify
+
+# An interrupted run continues where it stopped. After a complete run the record is renamed, so that the next run starts over.
+verify-kills: export HELIXFLOW_KILLS := 1000
+verify-kills: export HELIXFLOW_KILLS_RECORD := $(VERIFY)/kills.json
+verify-kills: release ## Kill the leader 1,000 times under write load; an interrupted run can be continued
+	mkdir -p $(VERIFY)
+	cargo test --workspace --locked --test processes killed -- --nocapture
+	mv $(HELIXFLOW_KILLS_RECORD) $(VERIFY)/kills-done.json
+
+verify-quorum: export HELIXFLOW_FULL_COUNTS := 1
+verify-quorum: release model ## Answer requests while 50 leaders are killed, and without a quorum for a minute
+	$(PRODUCT_TESTS) requests_go_on_without_leader_or_quorum:: -- --nocapture --test-threads=1
+
+verify-streams: export HELIXFLOW_STREAMS ?= 1000
+verify-streams: release model ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
+	$(PRODUCT_TESTS) streams_survive_lost_processes:: -- --nocapture --test-threads=1
+	$(PRODUCT_TESTS) other_streams_keep_their_pace:: -- --ignored --nocapture
+
+verify-join: build ## As root, let six machines with networks of their own form a cluster by the commands of the README
+	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture
+
+verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
+verify-certificates: release model ## Let every process renew its certificate under load for three minutes, and replace the authority
+	$(PRODUCT_TESTS) certificates_are_renewed_under_load:: -- --nocapture
+
+verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
+verify-deaths: export HELIXFLOW_DEATHS ?= 10000
+verify-deaths: release model ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour
+	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --nocapture
+
+verify-regions: export HELIXFLOW_REGION_LOSSES ?= 10
+verify-regions: release model ## Lose one of three distant regions ten times; expect no lost write and no request that fails after two seconds
+	$(PRODUCT_TESTS) distant_regions_take_over:: -- --nocapture
+
+# The eight nodes share the machine's cores with the coordinator, which makes the measured times longer.
+verify-reaction: export HELIXFLOW_REACTION_NODES := 8
+verify-reaction: release model ## Heat one board after another and measure how long it still gets requests
+	$(PRODUCT_TESTS) a_critical_board_gets_no_requests:: -- --nocapture
+
+verify-quotas: $(BIN)/redis-server ## Let 50 clients use up a quota for two minutes; expect at most 1 % more in any minute
+	cargo test --workspace --locked --test group no_minute_has_more -- --ignored --nocapture
+
+verify-records: export HELIXFLOW_FULL_COUNTS := 1
+verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-records: release model stores ## Send 100,000 requests while processes and databases are killed; expect one record of each
+	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
+
+verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
+verify-answer-cache: ## Compare the answer cache at 100,000 entries with an exact search: recall, memory and time
+	cargo test --profile $(PROFILE) --locked --package helixflow-cache --test recall -- --nocapture
+
+verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
+	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
+
+verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
+verify-vllm: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-vllm: release model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
+	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture
+
+PICTURES := $(CARGO_TARGET_DIR)/page
+
+verify-page: export HELIXFLOW_TEST_BROWSER_PYTHON := $(BROWSER)/bin/python
+verify-page: export HELIXFLOW_TEST_PICTURES := $(PICTURES)
+verify-page: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-page: release model $(BROWSER)/installed ## Use the page of a coordinator in Chromium, which must be installed; pictures in target/page
+	mkdir -p $(PICTURES)
+	$(PRODUCT_TESTS) the_page_works_in_a_browser:: -- --ignored --nocapture
+
+verify-clients verify-sdk: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-clients: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
+verify-clients: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
+	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
+
+verify-sdk: release model tools sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
+	$(PRODUCT_TESTS) generated_clients_work:: -- --ignored
+
+CHAOS := $(CARGO_TARGET_DIR)/chaos
+
+chaos: release model tools ## Run all chaos experiments three times; the report is target/chaos/report.html
+	rm -rf $(CHAOS) && mkdir -p $(CHAOS)
+	printf '%s\n' '[[engines]]' 'name = "llama.cpp"' 'dialect = "llama-server"' 'sequences = 1' \
+	    'command = ["$(PYTHON)", "$(CURDIR)/tests/scripts/llama_server.py", "{model}", "{port}", "{sequences}", "{kv_tokens}", "1"]' \
+	    >$(CHAOS)/engine.toml
+	$(RELEASE) chaos run --all --jobs 4 --model $(MODEL) --engine $(CHAOS)/engine.toml --output $(CHAOS) $(ARGS)
+
+verify-chaos: release model ## Kill each process of a local cluster in turn while requests run, sixty times in all
+	rm -rf $(CHAOS)-kills
+	$(RELEASE) chaos kill-each --start --data-dir $(CHAOS)-kills --model $(MODEL) $(or $(ARGS),--rounds 10 --clients 6)
+
+verify-nftables: release model ## As root, let the kernel drop the packets of a partition and of packet loss
+	rm -rf $(CHAOS)-nftables
+	$(RELEASE) chaos run node-partitioned packet-loss --nftables --runs 1 --model $(MODEL) --output $(CHAOS)-nftables
+
+verify-cluster-simulation: release ## Simulate 1,000 hours of a cluster with three regions under faults
+	$(RELEASE) chaos simulate --seed $(SEED) --hours 1000

@@ -1,0 +1,116 @@
+"""Runs the Rust tests with cargo-nextest and those of deployments with pytest, side by side, and adds up their results.
+
+Usage: run_tests.py test|rust|deployment [ARGUMENT…], through `make test`. The arguments go to the runner.
+A test whose program could not be installed is skipped and listed. With CI=true it fails instead.
+"""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+ROOT = Path(__file__).resolve().parents[2]
+TOOLS = ROOT / "target/tools"
+NEXTEST_REPORT = ROOT / "target/nextest/default/junit.xml"
+PYTEST_REPORT = ROOT / "target/pytest.xml"
+PYTEST_LOG = ROOT / "target/pytest.log"
+FROM_CONDA = "put {0} or micromamba on the PATH, then run make test-tools"
+FROM_DEBIAN = "apt-get install {0}, then run make test-tools"
+
+
+@dataclass(frozen=True)
+class Program:
+    """A program that some Rust tests need."""
+
+    path: str
+    remedy: str
+    # A regular expression for their names.
+    tests: str
+
+
+PROGRAMS = [
+    Program("bin/consul", FROM_CONDA.format("consul"), "through_the_real_agent"),
+    Program(
+        "bin/postgres",
+        FROM_DEBIAN.format("postgresql"),
+        "^a_tenant_is_exported|^databases_agree|^records_survive|each_policy_fails",
+    ),
+    Program("bin/rclone", FROM_CONDA.format("rclone"), "^a_tenant_is_exported|^checkpoints_are_kept"),
+    Program(
+        "bin/redis-server", FROM_DEBIAN.format("redis-server"), "^a_tenant_is_exported|with_sentinels|a_redis_cluster"
+    ),
+    Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), "the_units_are_sound"),
+    Program("litellm/installed", "make litellm", "a_proxy_passes_everything_on"),
+    Program(
+        "node/installed", "install Node.js 20 or later, then run make test-tools", "the_client_for_node|a_proxy_passes"
+    ),
+]
+
+
+def nextest(command: str, *arguments: str) -> list[str]:
+    return ["cargo", "nextest", command, "--workspace", "--lib", "--bins", "--tests", "--locked", *arguments]
+
+
+def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
+    """Returns the exit code, and the reason for each skipped test."""
+    is_ci = os.environ.get("CI") == "true"
+    missing = [program for program in PROGRAMS if not is_ci and not (TOOLS / program.path).exists()]
+    skipped = {}
+    for program in missing:
+        listing = nextest("list", "--cargo-quiet", "--message-format=oneline", f"--filterset=test(/{program.tests}/)")
+        for name in subprocess.check_output(listing, text=True).splitlines():
+            skipped[name] = f"{program.path} is missing: {program.remedy}"
+    filters = [f"--filterset=not test(/{'|'.join(program.tests for program in missing)}/)"] if missing else []
+    environment = os.environ | {"HELIXFLOW_TEST_NVML_STUB": str(ROOT / "target/debug/libhelixflow_nvml_stub.so")}
+    return subprocess.call(nextest("run", *filters, *arguments), env=environment), skipped
+
+
+def start_deployment(arguments: list[str]) -> subprocess.Popen[bytes]:
+    command = [f"{TOOLS}/deployment/bin/pytest", "-p", "no:cacheprovider", "--tb=short", f"--junit-xml={PYTEST_REPORT}"]
+    with PYTEST_LOG.open("wb") as log:
+        return subprocess.Popen(
+            [*command, "tests/deployment", *arguments], cwd=ROOT, stdout=log, stderr=subprocess.STDOUT
+        )
+
+
+def read_report(report: Path) -> tuple[Counter[str], dict[str, str]]:
+    """Returns the numbers of passed and failed tests in a JUnit report, and the reason for each skipped one."""
+    counts: Counter[str] = Counter()
+    skipped = {}
+    for case in ElementTree.parse(report).iter("testcase") if report.is_file() else []:
+        if (skip := case.find("skipped")) is not None:
+            skipped[f"{case.get('classname')} {case.get('name')}"] = skip.get("message", "")
+        else:
+            counts["failed" if any(part.tag in ("failure", "error") for part in case) else "passed"] += 1
+    return counts, skipped
+
+
+def main(suite: str, arguments: list[str]) -> int:
+    if suite == "test" and arguments:
+        sys.exit("ARGS needs one suite: use make test-rust or make test-deployment")
+    for report in (NEXTEST_REPORT, PYTEST_REPORT):
+        report.unlink(missing_ok=True)
+    deployment = start_deployment(arguments) if suite != "rust" else None
+    try:
+        status, skipped = run_rust(arguments) if suite != "deployment" else (0, {})
+        if deployment:
+            print(f"Waiting for the tests of deployments; their output is in {PYTEST_LOG}", flush=True)
+            status = deployment.wait() or status
+            print(PYTEST_LOG.read_text(errors="replace"))
+    finally:
+        if deployment:
+            deployment.terminate()
+    rust_counts, _ = read_report(NEXTEST_REPORT)
+    deployment_counts, skipped_deployments = read_report(PYTEST_REPORT)
+    counts, skipped = rust_counts + deployment_counts, skipped | skipped_deployments
+    for name, reason in sorted(skipped.items()):
+        print(f"SKIPPED {name}: {reason}")
+    print(f"{counts['passed']} passed, {counts['failed']} failed, {len(skipped)} skipped")
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], sys.argv[2:]))

@@ -1,0 +1,105 @@
+//! A coordinator's HTTP interface has a page for everybody, and the status for operators.
+
+use std::future::poll_fn;
+
+use anyhow::{Context, Result};
+use helixflow_env::Env;
+use helixflow_env::net::ClientTls;
+use helixflow_env::net::grpc::{ChannelOptions, dial};
+use helixflow_tests::http::{exchange, get};
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::shared_cluster::READ_ONLY_CLUSTER;
+use serde_json::Value;
+use tonic::client::GrpcService;
+use tonic::codegen::http::Request;
+
+fn address() -> Result<String> {
+    READ_ONLY_CLUSTER.get()?.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")
+}
+
+#[test]
+fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
+    let address = address()?;
+    let (mut waiting, mut checked) = (vec!["/".to_owned()], Vec::new());
+    while let Some(path) = waiting.pop() {
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        let (head, body) = exchange(&address, &request)?;
+        assert!(head.starts_with("HTTP/1.0 200"), "{path}: {head}");
+        assert!(
+            head.contains("content-security-policy: default-src 'none'; script-src 'self';"),
+            "{path}: {head}"
+        );
+        assert!(head.contains("x-content-type-options: nosniff"), "{path}: {head}");
+        checked.push(path);
+        // The files that this one names.
+        let quoted = body.split('"').filter(|text| text.starts_with("/page/") || text.starts_with("./"));
+        let named = quoted.map(|text| text.replacen("./", "/page/", 1));
+        let new: Vec<String> =
+            named.filter(|path| !checked.contains(path) && !waiting.contains(path)).collect();
+        waiting.extend(new);
+    }
+    checked.sort();
+    checked.dedup();
+    assert_eq!(checked.len(), 8, "{checked:?}");
+    Ok(())
+}
+
+/// Returns JSON with its keys only, since temperatures and ages change.
+fn keys(value: &Value) -> Value {
+    match value {
+        Value::Object(members) => members.iter().map(|(key, value)| (key.clone(), keys(value))).collect(),
+        Value::Array(items) if items.iter().any(Value::is_object) => items.iter().map(keys).collect(),
+        _ => Value::Null,
+    }
+}
+
+#[test]
+fn the_status_is_that_of_the_command() -> Result<()> {
+    let (code, body) = get(&address()?, "/v1/status")?;
+    assert_eq!(code, 200, "{body}");
+    let (shown, printed): (Value, Value) = (serde_json::from_str(&body)?, READ_ONLY_CLUSTER.get()?.status()?);
+    assert_eq!(keys(&shown), keys(&printed));
+    for member in ["cluster", "leader", "coordinators", "regions", "models"] {
+        assert_eq!(shown[member], printed[member]);
+    }
+    Ok(())
+}
+
+/// Returns the status code of a path for a caller with TLS.
+async fn code(env: &Env, path: &str, key: &str) -> Result<u16> {
+    let mut channel = dial(&env.network, &address()?, &ChannelOptions::default())?;
+    poll_fn(|context| GrpcService::poll_ready(&mut channel, context)).await?;
+    let mut request = Request::get(path);
+    if !key.is_empty() {
+        request = request.header("authorization", format!("Bearer {key}"));
+    }
+    let answer = GrpcService::call(&mut channel, request.body(tonic::body::Body::empty())?);
+    Ok(answer.await?.status().as_u16())
+}
+
+#[tokio::test]
+async fn only_operators_get_the_status_and_everybody_the_page() -> Result<()> {
+    let cluster = READ_ONLY_CLUSTER.get()?;
+    let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
+    let authorities = stdout_of(cluster.run(&["certificate", "authorities"])?)?;
+    let client = Env::real().with_client_tls(ClientTls::new(Some(&authorities))?);
+    let operator = Env::real().with_tls(cluster.certificate()?);
+    for (who, env, key, codes) in [
+        ("somebody", &client, "", [200, 401, 401]),
+        ("a client", &client, key.trim(), [200, 200, 403]),
+        ("an operator", &operator, "", [200, 200, 200]),
+    ] {
+        for (path, expected) in ["/", "/v1/models", "/v1/status"].into_iter().zip(codes) {
+            assert_eq!(code(env, path, key).await?, expected, "{who} gets {path}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_web_page_with_a_name_of_its_own_has_no_rights_here() -> Result<()> {
+    let request = "GET /v1/status HTTP/1.0\r\nHost: page.example\r\n\r\n";
+    let (head, body) = exchange(&address()?, request)?;
+    assert!(head.starts_with("HTTP/1.0 403") && body.contains("localhost"), "{head}\n{body}");
+    Ok(())
+}

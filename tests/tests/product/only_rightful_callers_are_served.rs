@@ -1,0 +1,112 @@
+//! A closed cluster refuses everybody whose certificate does not permit the call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use helixflow_env::Env;
+use helixflow_env::certificates::{AuthorityFiles, CertificateAuthority, Subject};
+use helixflow_env::disk::MemoryDisk;
+use helixflow_env::net::grpc::{ChannelOptions, dial};
+use helixflow_env::net::{ClientTls, Tls, TlsConfig};
+use helixflow_model::{ClusterId, Identity, Region};
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::{JoinNodeRequest, StatusRequest, WatchNodeRequest};
+use helixflow_tests::cluster::TestCluster;
+use serde_json::Value;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// The authority of a cluster, as `helixflow up` keeps it.
+struct Authority {
+    cluster: ClusterId,
+    files: AuthorityFiles,
+}
+
+impl Authority {
+    fn of(cluster: &TestCluster) -> Result<Self> {
+        let bytes = Env::real().disk.read(&cluster.data_dir().join("authority.json"))?;
+        let saved: Value = serde_json::from_slice(&bytes)?;
+        let text = |key: &str| Ok::<_, anyhow::Error>(saved[key].as_str().context("a text")?.to_owned());
+        let files = AuthorityFiles { key: text("key")?, certificate: text("certificate")? };
+        Ok(Self { cluster: ClusterId::new(cluster.record()?.cluster)?, files })
+    }
+
+    /// Returns an environment with a certificate that ends `ends_in_s` seconds from now.
+    fn issue(&self, identity: &Identity, ends_in_s: i64) -> Result<Env> {
+        let life = Duration::from_secs(3600);
+        let subject = Subject { cluster: &self.cluster, identity, hosts: &[], issued_at: 0, life };
+        let issued_at = Env::real().wall_clock.now_unix_ms() + (ends_in_s - 3600) * 1000;
+        let own = CertificateAuthority::open(&self.files)?.issue_with_key(&subject, issued_at, 1)?;
+        let disk = Arc::new(MemoryDisk::default());
+        let text = format!("{own}{}", self.files.certificate);
+        helixflow_env::Disk::write_durably(disk.as_ref(), "/c.pem".as_ref(), text.as_bytes())?;
+        Ok(Env::real().with_tls(Tls::open(TlsConfig::new("/c.pem".into()), disk)?))
+    }
+}
+
+fn connect(env: &Env, address: &str) -> Result<ClusterServiceClient<Channel>> {
+    Ok(ClusterServiceClient::new(dial(&env.network, address, &ChannelOptions::default())?))
+}
+
+async fn status(env: &Env, address: &str) -> Result<(), Status> {
+    let mut client = connect(env, address).map_err(|error| Status::internal(error.to_string()))?;
+    client.status(StatusRequest::default()).await.map(drop)
+}
+
+#[tokio::test]
+async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
+    let address = cluster.endpoints()?.pop().context("a coordinator")?;
+    let authority = Authority::of(&cluster)?;
+    let (region, operator) = (Region::new("local")?, Identity::operator("ann")?);
+    status(&authority.issue(&operator, 3600)?, &address).await.context("an operator's call")?;
+
+    let expired = status(&authority.issue(&operator, -10)?, &address).await;
+    ensure!(expired.is_err(), "an expired certificate is accepted");
+    let stranger = CertificateAuthority::create(&authority.cluster, Env::real().wall_clock.now_unix_ms())?;
+    let stranger = Authority { cluster: authority.cluster.clone(), files: stranger };
+    let refused = status(&stranger.issue(&operator, 3600)?, &address).await;
+    ensure!(refused.is_err(), "another authority's certificate is accepted");
+    let anonymous = ClientTls::new(Some(&authority.files.certificate))?;
+    let refused = status(&Env::real().with_client_tls(anonymous), &address).await;
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::Unauthenticated));
+
+    let node = authority.issue(&Identity::node("00112233445566778899aabbccddeeff", region), 3600)?;
+    let refused = status(&node, &address).await;
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "an operator's method");
+    let mut client = connect(&node, &address)?;
+    let claimed = JoinNodeRequest {
+        uuid: "ffeeddccbbaa99887766554433221100".to_owned(),
+        region: "local".to_owned(),
+        advertise: "127.0.0.1:9".to_owned(),
+        memory_bytes: 1,
+        boards: Vec::new(),
+    };
+    let refused = client.join_node(claimed).await.map(drop);
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "another node's name");
+    let refused = client.watch_node(WatchNodeRequest { node: 1 }).await.map(drop);
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "another node's orders");
+    Ok(())
+}
+
+#[tokio::test]
+async fn nodes_accept_only_members() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
+    let address = cluster.process("node-1")?.grpc;
+    let authority = Authority::of(&cluster)?;
+    let operator = authority.issue(&Identity::operator("ann")?, 3600)?;
+    for env in [Env::real(), operator] {
+        let channel = dial(&env.network, &address, &ChannelOptions::default())?;
+        let mut client = helixflow_proto::v1::weight_service_client::WeightServiceClient::new(
+            helixflow_proto::hello::HelloClient::new(
+                channel,
+                helixflow_proto::hello::Hello::new(authority.cluster.clone()),
+            ),
+        );
+        let refused = client.read(helixflow_proto::v1::ReadWeightsRequest::default()).await.map(drop);
+        let code = refused.map_err(|status| status.code());
+        ensure!(matches!(code, Err(Code::Unauthenticated | Code::PermissionDenied)), "{code:?}");
+    }
+    Ok(())
+}
