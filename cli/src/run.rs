@@ -17,8 +17,7 @@ use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::config_error::hide_keys;
 use crate::interrupt::Interrupt;
-use crate::telemetry::{self, Service};
-use crate::telemetry::{Daemon, Origin};
+use crate::telemetry::{self, Daemon, Origin, Service};
 
 /// Completes when the daemon is asked to stop.
 type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;

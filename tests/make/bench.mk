@@ -30,7 +30,7 @@ bench-simulator: model ## Measure the error of the heat study's engine model aga
 	cargo run --profile $(PROFILE) --locked --package helixflow-chaos --example simulator_error -- $(MODEL) \
 	    --output $(BENCH)/simulator.json $(ARGS)
 
-bench-engine: model tools $(GEMMA) ## Compare the engine with llama.cpp; also writes target/bench/engine.json
+bench-engine: model $(VENV)/installed $(GEMMA) ## Compare the engine with llama.cpp; also writes target/bench/engine.json
 	cargo build --profile $(PROFILE) --locked --package helixflow-engine --examples
 	$(PYTHON) tests/scripts/bench_engine.py $(MODEL) --q4-k-m $(GEMMA) --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
 	    --work $(BENCH)/work --output $(BENCH)/engine.json $(ARGS)
@@ -52,7 +52,7 @@ bench-router: release model ## Compare the gateway's cost for each request and t
 	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench router -- \
 	    --envoy $(BIN)/envoy --haproxy $(BIN)/haproxy --litellm $(LITELLM)/bin/litellm --output $(BENCH)/router.json $(ARGS)
 
-bench-attached: release model tools ## Compare llama.cpp behind HelixFlow with llama.cpp alone
+bench-attached: release model $(VENV)/installed ## Compare llama.cpp behind HelixFlow with llama.cpp alone
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) HELIXFLOW_TEST_PYTHON=$(PYTHON) \
 	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench attached -- --output $(BENCH)/attached.json $(ARGS)

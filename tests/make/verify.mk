@@ -26,7 +26,7 @@ ENGINE_TESTS := engine_agrees_with_a_plain_reference engine_keeps_the_quality_of
                 engine_reads_every_tensor_type
 
 verify-engine: export HELIXFLOW_FULL_COUNTS := 1
-verify-engine: model tools ## Compare the engine with its references on full texts, and test every split of layers
+verify-engine: model $(VENV)/installed ## Compare the engine with its references on full texts, and test every split of layers
 	$(PRODUCT_TESTS) -- --nocapture $(ENGINE_TESTS:%=%::)
 
 verify-gemma: export HELIXFLOW_FULL_COUNTS := 1
@@ -131,7 +131,7 @@ verify-quotas: $(BIN)/redis-server ## Let 50 clients use up a quota for two minu
 
 verify-records: export HELIXFLOW_FULL_COUNTS := 1
 verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-records: release model stores ## Send 100,000 requests while processes and databases are killed; expect one record of each
+verify-records: release model $(BIN)/postgres ## Send 100,000 requests while processes and databases are killed; expect one record of each
 	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
 verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
@@ -160,12 +160,12 @@ verify-clients: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
 verify-clients: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
 	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
 
-verify-sdk: release model tools sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
+verify-sdk: release model $(VENV)/installed $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
 	$(PRODUCT_TESTS) generated_clients_work:: -- --ignored
 
 CHAOS := $(CARGO_TARGET_DIR)/chaos
 
-chaos: release model tools ## Run all chaos experiments three times; the report is target/chaos/report.html
+chaos: release model $(VENV)/installed ## Run all chaos experiments three times; the report is target/chaos/report.html
 	rm -rf $(CHAOS) && mkdir -p $(CHAOS)
 	printf '%s\n' '[[engines]]' 'name = "llama.cpp"' 'dialect = "llama-server"' 'sequences = 1' \
 	    'command = ["$(PYTHON)", "$(CURDIR)/tests/scripts/llama_server.py", "{model}", "{port}", "{sequences}", "{kv_tokens}", "1"]' \

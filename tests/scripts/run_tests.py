@@ -27,31 +27,29 @@ class Program:
 
     path: str
     remedy: str
-    # A regular expression for their names.
-    tests: str
+    # Parts of their names.
+    tests: list[str]
 
 
+ERASURE = "a_tenant_is_exported_and_erased::"
+PROXY = "a_proxy_passes_everything_on"
 PROGRAMS = [
-    Program("bin/consul", FROM_CONDA.format("consul"), "through_the_real_agent"),
+    Program("bin/consul", FROM_CONDA.format("consul"), ["through_the_real_agent"]),
     Program(
         "bin/postgres",
         FROM_DEBIAN.format("postgresql"),
-        "^a_tenant_is_exported|^databases_agree|^records_survive|each_policy_fails",
+        [ERASURE, "databases_agree_on_records::", "records_survive_lost_databases::", "each_policy_fails"],
     ),
-    Program("bin/rclone", FROM_CONDA.format("rclone"), "^a_tenant_is_exported|^checkpoints_are_kept"),
-    Program(
-        "bin/redis-server", FROM_DEBIAN.format("redis-server"), "^a_tenant_is_exported|with_sentinels|a_redis_cluster"
-    ),
-    Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), "the_units_are_sound"),
-    Program("litellm/installed", "make litellm", "a_proxy_passes_everything_on"),
-    Program(
-        "node/installed", "install Node.js 20 or later, then run make test-tools", "the_client_for_node|a_proxy_passes"
-    ),
+    Program("bin/rclone", FROM_CONDA.format("rclone"), [ERASURE, "checkpoints_are_kept_in_an_object_store::"]),
+    Program("bin/redis-server", FROM_DEBIAN.format("redis-server"), [ERASURE, "with_sentinels", "a_redis_cluster"]),
+    Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), ["the_units_are_sound"]),
+    Program("litellm/installed", "run make litellm", [PROXY]),
+    Program("node/installed", "install Node.js 20 or later, then run make test-tools", ["the_client_for_node", PROXY]),
 ]
 
 
 def nextest(command: str, *arguments: str) -> list[str]:
-    return ["cargo", "nextest", command, "--workspace", "--lib", "--bins", "--tests", "--locked", *arguments]
+    return ["cargo", "nextest", command, "--workspace", "--tests", "--locked", *arguments]
 
 
 def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
@@ -60,12 +58,13 @@ def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
     missing = [program for program in PROGRAMS if not is_ci and not (TOOLS / program.path).exists()]
     skipped = {}
     for program in missing:
-        listing = nextest("list", "--cargo-quiet", "--message-format=oneline", f"--filterset=test(/{program.tests}/)")
+        listing = nextest("list", "--cargo-quiet", "--message-format=oneline", *program.tests)
         for name in subprocess.check_output(listing, text=True).splitlines():
             skipped[name] = f"{program.path} is missing: {program.remedy}"
-    filters = [f"--filterset=not test(/{'|'.join(program.tests for program in missing)}/)"] if missing else []
+    skips = [word for program in missing for part in program.tests for word in ("--skip", part)]
+    separator = [] if "--" in arguments else ["--"]
     environment = os.environ | {"HELIXFLOW_TEST_NVML_STUB": str(ROOT / "target/debug/libhelixflow_nvml_stub.so")}
-    return subprocess.call(nextest("run", *filters, *arguments), env=environment), skipped
+    return subprocess.call(nextest("run", *arguments, *separator, *skips), env=environment), skipped
 
 
 def start_deployment(arguments: list[str]) -> subprocess.Popen[bytes]:

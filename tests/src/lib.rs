@@ -62,7 +62,7 @@ pub fn model_file() -> Result<PathBuf> {
 /// When the interpreter does not exist.
 pub fn python() -> Result<PathBuf> {
     let path = configured("HELIXFLOW_TEST_PYTHON", PYTHON);
-    existing(path).context("some tests compare with Python packages: install them with `make tools`")
+    existing(path).context("some tests compare with Python packages: install them with `make test-tools`")
 }
 
 /// Returns a program that `make test` has put into `target/tools/bin`.

@@ -17,7 +17,7 @@ const FAILOVER_AFTER_MS: u32 = 1000;
 /// Returns the path of one of Redis's programs.
 fn program(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin").join(name);
-    assert!(path.exists(), "there is no {}: install it with `make tools`", path.display());
+    assert!(path.exists(), "there is no {}: install it with `make test-tools`", path.display());
     path
 }
 
