@@ -1,4 +1,4 @@
-//! Backups in an object store: the leader writes them on a schedule, removes those that have expired, and takes erased tenants out of them.
+//! Scheduled backups to an object store: the leader writes them, removes expired ones, and removes erased tenants from them.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -146,11 +146,11 @@ impl BackupSchedule {
                 Ok(Ok(Ok(()))) => continue,
                 Ok(Ok(Err(error))) => error.to_string(),
                 // It would end one leader after the other.
-                Ok(Err(_)) => "the store's client has panicked: check its variables".to_owned(),
-                Err(_) => "it takes too long".to_owned(),
+                Ok(Err(_)) => "the object store client panicked: check its environment variables".to_owned(),
+                Err(_) => "timed out".to_owned(),
             };
             metrics::counter!("helixflow_backup_errors_total").increment(1);
-            tracing::error!(%problem, "a backup has failed, or the removal of old ones");
+            tracing::error!(%problem, "backup or removal of old backups failed");
         }
     }
 
@@ -172,7 +172,7 @@ impl BackupSchedule {
             let taken_unix_ms = self.env.wall_clock.now_unix_ms();
             let bytes = Backup { taken_unix_ms, state: Arc::unwrap_or_clone(state) }.to_bytes()?;
             let uploaded = backups.put(taken_unix_ms, bytes.into()).await?;
-            tracing::debug!(bytes = uploaded.bytes, "backup is taken");
+            tracing::debug!(bytes = uploaded.bytes, "backup completed");
             self.newest = Some(taken_unix_ms);
         }
         metrics::gauge!("helixflow_backup_timestamp_seconds").set((self.newest.unwrap_or(0) / 1000) as f64);

@@ -1,4 +1,4 @@
-//! Why a coordinator does not start, or stops by itself.
+//! Fatal errors: why a coordinator fails to start or exits.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub enum CoordinatorError {
     /// Redis cannot be used as configured.
     #[error(transparent)]
     Redis(#[from] RedisError),
-    /// The answer cache cannot be used as configured.
+    /// The semantic cache cannot be used as configured.
     #[error(transparent)]
     Cache(#[from] CacheError),
     /// PostgreSQL cannot be used as configured.
@@ -37,7 +37,8 @@ pub enum CoordinatorError {
     Store(#[from] StoreError),
     /// Without a certificate it would serve everybody.
     #[error(
-        "the cluster is closed, and this coordinator has no certificate: remove it from the cluster, and let its machine join again"
+        "the cluster requires mTLS, but this coordinator has no certificate: \
+         remove it from the cluster, and let its machine join again"
     )]
     NoCertificate,
     /// The data directory cannot be created.

@@ -1,4 +1,4 @@
-//! The table `answer_cache` of a coordinator's configuration.
+//! Semantic cache configuration: the `answer_cache` table of a coordinator's configuration.
 
 use std::path::PathBuf;
 

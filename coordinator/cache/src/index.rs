@@ -1,4 +1,4 @@
-//! Finds the nearest of many embeddings: HNSW by the library `hnsw-stable`, with or without scalar quantization.
+//! Approximate nearest-neighbour index of embeddings: HNSW from `hnsw-stable`, with optional scalar quantization.
 //!
 //! A graph of that library has a fixed capacity, and a removed embedding keeps its memory. So an index consists of segments, each a
 //! graph. Answers leave the cache in the order in which they came, so the oldest segment empties first and is then freed as a whole.
@@ -105,7 +105,7 @@ impl VectorIndex {
     fn check(&self, embedding: &[f32]) -> Result<(), CacheError> {
         let has_length = embedding.len() == self.dimensions && !embedding.is_empty();
         let is_valid = has_length && embedding.iter().all(|x| x.is_finite());
-        is_valid.then_some(()).ok_or_else(|| failed("an embedding has another length, or is no number"))
+        is_valid.then_some(()).ok_or_else(|| failed("an embedding has the wrong dimension or a non-finite value"))
     }
 
     /// Adds an embedding under a key that is higher than all earlier ones.

@@ -1,4 +1,4 @@
-//! The answer cache: finds the answer to an earlier question that means the same.
+//! The semantic cache: finds the answer to an earlier question with the same meaning.
 //!
 //! ```text
 //! config   the table `answer_cache`
@@ -72,7 +72,7 @@ pub enum CacheError {
     #[error("Qdrant: {0}")]
     Qdrant(String),
     /// The index refuses an embedding, or has no memory for it.
-    #[error("the index of the answer cache: {0}")]
+    #[error("semantic cache index: {0}")]
     Index(String),
 }
 

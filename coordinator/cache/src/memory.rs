@@ -1,4 +1,5 @@
-//! The answers in the memory of one coordinator. Each tenant and scope has an index of its own, so no search can find another's answer.
+//! In-memory backend of the semantic cache, local to one coordinator. Each tenant and scope has its own index, so a search
+//! cannot find another tenant's or scope's answer.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,4 +1,5 @@
-//! The answers in Qdrant: a collection for each length of embeddings, and a point for each answer, with its tenant, its scope and its end.
+//! Qdrant backend of the semantic cache: one collection per embedding dimension, and one point per answer, with its tenant,
+//! scope and expiry time.
 
 use std::time::Duration;
 

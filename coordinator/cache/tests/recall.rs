@@ -1,4 +1,5 @@
-//! The cache in memory against an exact search, with and without quantization. Prints recall, memory and times; only the first two are asserted.
+//! Recall tests of the in-memory semantic cache against an exact search, with and without quantization. Prints recall,
+//! memory and times; only the first two are asserted.
 //!
 //! The embeddings are synthetic: 384 dimensions, and topics of fifty questions each, so that every question has close rivals.
 #![expect(clippy::disallowed_methods, reason = "it measures real time and memory")]

@@ -1,4 +1,4 @@
-//! Assembles the messages of a stream to an answer.
+//! Response aggregation: collects the messages of a stream into one complete answer.
 
 use std::pin::pin;
 

@@ -1,4 +1,5 @@
-//! Which requests the answer cache may answer, and what goes into it. Whatever fails here, the request is computed as without a cache.
+//! Semantic cache lookup and insertion: which requests the cache may answer, and which answers it stores. After any failure
+//! here, the request is computed as without a cache.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +113,7 @@ impl GatewayCache {
         failures.last = Some(Instant::now());
         if failures.logged.is_none_or(|logged| logged.elapsed() >= WARNING_INTERVAL) {
             failures.logged = failures.last;
-            tracing::warn!(problem, "the answer cache fails, and requests are computed without it");
+            tracing::warn!(problem, "semantic cache failed; requests bypass it");
         }
     }
 
@@ -146,7 +147,7 @@ impl GatewayCache {
             Some(Lookup::Skipped) => "unreadable",
             None => "error",
         };
-        request.record.add(Step::Told(format!("the answer cache is asked: {result}")));
+        request.record.add(Step::Told(format!("semantic cache lookup: {result}")));
         metrics::counter!("helixflow_answer_cache_lookups_total", "model" => target.model.to_string(), "result" => result)
             .increment(1);
         found.unwrap_or(Lookup::Skipped)

@@ -1,4 +1,4 @@
-//! gRPC calls to nodes: directly within the region, and through the gateways of any other.
+//! gRPC channels to nodes: direct within the region, and through the remote region's gateways otherwise.
 
 use std::collections::BTreeMap;
 use std::io;

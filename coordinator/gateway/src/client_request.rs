@@ -1,5 +1,4 @@
-//! A client's request, which the gateway keeps until its stream has ended, and how it is sent to several replicas without copying
-//! the prompt.
+//! A client's request, kept until its stream ends and sent to several replicas without copying the prompt.
 
 use std::sync::Arc;
 

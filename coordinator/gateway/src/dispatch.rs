@@ -1,4 +1,5 @@
-//! Sends a checked request to a replica that accepts it. A stream that has begun goes on at a replica that computes the same tokens.
+//! Request dispatch: sends a validated request to a replica that accepts it. A stream that has begun fails over to a replica
+//! that computes the same tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -291,7 +292,7 @@ impl Dispatch {
         if (0..).zip(choices).all(is_proven) {
             return Ok(());
         }
-        let message = "a tag does not belong to these tokens of this request: send them as they were received, or send the request again";
+        let message = "a tag does not match the tokens of this request: send them as received, or send the request again";
         Err(RequestError::invalid("choices", message))
     }
 
@@ -348,7 +349,7 @@ impl Dispatch {
         let place = self.admit()?;
         let size = u32::try_from(bytes >> 10).unwrap_or(u32::MAX);
         let prompt = Arc::clone(&self.prompts_kib).try_acquire_many_owned(size).map_err(|_| {
-            let message = "the requests that this coordinator serves have too long prompts together: try another, or wait";
+            let message = "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
             RequestError::new(Reason::QueueFull, message)
         })?;
         let admission = self.quotas.admit(context, is_new).await?;

@@ -1,4 +1,4 @@
-//! Has texts embedded by a replica of the model. If it is lost before the end, another one embeds the rest.
+//! Embedding requests: sends texts to a replica of the model. If that replica is lost, another one embeds the rest.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -58,7 +58,8 @@ impl Dispatch {
         response
     }
 
-    /// Returns the embedding of a question for the answer cache, with the model's version; `None` if the model cannot read all of it.
+    /// Returns the embedding of a question for the semantic cache, with the model's version; `None` if the model cannot
+    /// read all of it.
     pub(super) async fn embed_question(
         &self,
         target: &Target,
@@ -170,7 +171,7 @@ fn from_older_node(error: Status) -> Status {
     if error.code() != Code::Unimplemented || Reason::of(&error).is_some() {
         return error;
     }
-    let text = "a node of an earlier release computes no embeddings: update it, and send the request again";
+    let text = "the node runs an earlier release without embeddings: update it, and send the request again";
     status(Reason::NoReplica, text)
 }
 

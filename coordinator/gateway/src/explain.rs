@@ -1,4 +1,4 @@
-//! Errors that the gRPC library itself answers with, translated: with a reason, the field, and what to do next.
+//! Rewrites the gRPC library's own errors to include a reason, the field and the next step.
 
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use tonic::{Code, Status};
@@ -37,7 +37,7 @@ pub(super) fn explain(library: &Status) -> Option<Status> {
         }
         Code::Unimplemented if library.message().is_empty() => {
             let message =
-                "this method is not served here: server reflection, where it is on, lists the methods";
+                "unknown method: server reflection, if enabled, lists the methods";
             Some(status(Reason::NotServed, message))
         }
         _ => None,

@@ -1,4 +1,5 @@
-//! Passes the calls of other regions' gateways on to the nodes of this region, so that only coordinators must reach each other across regions.
+//! Cross-region proxy: forwards calls from other regions' gateways to this region's nodes, so that only coordinators need to
+//! reach each other across regions.
 //!
 //! The first gateway has admitted the request and picked the replica, and continues the stream after a loss. This one reads no message and never
 //! calls another gateway: a request crosses regions once at most.
@@ -31,7 +32,7 @@ pub(super) struct Forwarder(pub(super) Arc<Dispatch>);
 impl Forwarder {
     async fn forward(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         // The caller takes another way after this refusal.
-        let refusal = || status(Reason::NotServed, "this coordinator passes no call on to that node now");
+        let refusal = || status(Reason::NotServed, "this coordinator cannot forward calls to that node now");
         let (mut head, body) = request.into_parts();
         let node = head.headers.remove(NODE).and_then(|id| id.to_str().ok()?.parse().ok());
         let node = node.and_then(|id| self.0.current.load().node_in_region(NodeId(id), &self.0.region));

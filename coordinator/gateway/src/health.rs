@@ -1,4 +1,4 @@
-//! `grpc.health.v1`: whether requests can be answered, not whether a port is open.
+//! gRPC health checking (`grpc.health.v1`): reports whether requests can be served, not whether a port is open.
 //!
 //! Nodes report a replica as ready only while it produces tokens; the gateway is ready while it has a recent report of one.
 //! The library's own service ends the watch of an unknown service name, but the specification wants it to stay open: hence
@@ -67,7 +67,7 @@ impl Health for HealthService {
                     READY_NAMES.iter().chain(&LIVE_NAMES).copied().filter(|n| !n.is_empty()).collect();
                 Err(Status::new(
                     Code::NotFound,
-                    format!("{name:?} is not served here; ask for one of {}", known.join(", ")),
+                    format!("unknown service {name:?}: use one of {}", known.join(", ")),
                 ))
             }
         }

@@ -1,4 +1,5 @@
-//! The native service: Generate, Chat, Resume, Tokenize, Embed. It checks and routes requests, and leaves tokenizing to the nodes.
+//! The native gRPC inference service: Generate, Chat, Resume, Tokenize, Embed. It validates and routes requests, and leaves
+//! tokenizing to the nodes.
 
 use std::sync::Arc;
 
@@ -154,7 +155,7 @@ impl TryFrom<ChatRequest> for ClientPrompt {
         if messages.is_empty() {
             return Err(RequestError::invalid(
                 "messages",
-                "there is no message: give at least one with role \"user\"",
+                "messages is empty: give at least one with role \"user\"",
             ));
         }
         let prompt = ShardPrompt::Chat(ChatPrompt { messages });
@@ -187,21 +188,21 @@ impl InferenceService for Inference {
         // It has just shown that it can continue a stream.
         let after_loss = AfterLoss { resumes: true, ..AfterLoss::of(&request) };
         let ResumeRequest { request, start, choices } = request.into_inner();
-        let missing = |field| RequestError::invalid(field, format!("{field} is missing: send it as it was"));
+        let missing = |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
         let prompt: ClientPrompt = match request.ok_or_else(|| missing("request"))? {
             Begun::Generate(request) => request.try_into()?,
             Begun::Chat(request) => request.try_into()?,
         };
         let start = start.filter(|start| !start.stream_id.is_empty()).ok_or_else(|| missing("start"))?;
         if start.cached {
-            let text = "an answer from the answer cache cannot be continued: send the request again";
+            let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text).into());
         }
         let request =
             ClientPrompt { after_loss, ..prompt }.into_request(&start, &context, &self.dispatch.log)?;
         if choices.len() != request.choices() as usize {
             return Err(
-                RequestError::invalid("choices", "give what each choice has sent, in their order").into()
+                RequestError::invalid("choices", "give the received output of every choice, in choice order").into()
             );
         }
         self.dispatch.check_received(&request, &start, &choices).await?;
@@ -222,7 +223,7 @@ impl InferenceService for Inference {
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
         let id = request.into_inner().request_id;
         let unknown = || {
-            let message = "this coordinator does not remember the request: ask the one that served it";
+            let message = "this coordinator has no record of the request: ask the coordinator that served it";
             RequestError::new(Reason::UnknownRequest, message)
         };
         Ok(Response::new(self.dispatch.log.explain(&id).ok_or_else(unknown)?))
@@ -254,7 +255,7 @@ fn answer(relay: Relay) -> Response<NativeStream> {
 /// Reads the model that a request names.
 pub(super) fn target(model: String, version: String, adapter: &str) -> Result<Target, RequestError> {
     if !adapter.is_empty() {
-        let message = format!("adapter {adapter:?} is not served: leave the field empty");
+        let message = format!("unsupported adapter {adapter:?}: leave the field empty");
         let refusal = RequestError::invalid("adapter", message);
         return Err(RequestError { reason: Reason::UnknownAdapter, ..refusal });
     }

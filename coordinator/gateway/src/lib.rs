@@ -147,7 +147,7 @@ pub struct GatewaySetup {
     pub quotas: Arc<Quotas>,
     /// Records requests.
     pub recorder: Recorder,
-    /// The answer cache, if it is enabled.
+    /// The semantic cache, if it is enabled.
     pub cache: Option<Arc<GatewayCache>>,
     /// Cancelled when the process stops.
     pub stop: CancellationToken,

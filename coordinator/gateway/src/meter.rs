@@ -1,4 +1,4 @@
-//! Measures requests: for latency metrics under OpenTelemetry's names for generative AI, and for their usage records.
+//! Per-request measurements, for latency metrics (with OpenTelemetry's GenAI names) and usage records.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ impl Meter {
         }
     }
 
-    /// Records that the answer cache has the answer.
+    /// Records that the semantic cache has the answer.
     pub(super) fn accept_cached(&mut self, start: &StreamStart) {
         self.usage.iter_mut().for_each(|usage| usage.set_cached());
         self.accept(&start.model_version, start.prompt_tokens);

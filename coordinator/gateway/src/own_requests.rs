@@ -1,4 +1,4 @@
-//! How many requests this gateway had at each replica a moment ago.
+//! Recent history of this gateway's in-flight requests per replica.
 //!
 //! A replica's report contains the requests of all gateways at that time. Routing replaces this gateway's part by what it
 //! knows now, so that an old report misleads it only about the others.

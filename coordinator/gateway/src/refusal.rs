@@ -1,4 +1,4 @@
-//! Errors of requests as clients see them, and which of them another replica may avoid.
+//! Client-facing request errors, and which of them can be retried on another replica.
 
 use helixflow_model::NodeId;
 use helixflow_policy::routing::NoReplica;

@@ -1,4 +1,4 @@
-//! Reads the gRPC messages of a node's reply straight from its HTTP/2 frames.
+//! Decodes the gRPC messages of a node's reply directly from its HTTP/2 frames.
 //!
 //! tonic's `Streaming` would copy each token to a buffer of the stream, behind a boxed body and a boxed decoder. Nodes do not compress, and
 //! every failure without a node's reason means the same to the gateway, so little else of it is needed.

@@ -1,4 +1,4 @@
-//! Why a request for inference failed, in no protocol's form: gRPC and the HTTP interfaces each give it theirs.
+//! The protocol-independent error of an inference request. The gRPC and HTTP APIs each convert it to their own format.
 
 use std::time::Duration;
 

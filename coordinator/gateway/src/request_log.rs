@@ -1,4 +1,4 @@
-//! What this gateway decided for its latest requests, for `helixflow explain`. It has no text of any prompt or answer.
+//! The log of this gateway's decisions for recent requests, for `helixflow explain`. It holds no prompt or answer text.
 
 use std::collections::VecDeque;
 use std::fmt::Write;

@@ -1,4 +1,5 @@
-//! Finds the service of a gRPC call, and keeps it to its deadline. Nearly all calls are for the native one, and skip the general router with its allocations.
+//! gRPC router: dispatches a call to its service and enforces its deadline. Nearly all calls are for the native service, and
+//! skip the general router and its allocations.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

@@ -1,5 +1,5 @@
-//! The search for a replica that accepts a request: one is called after the other. While a node is silent, the next one is called at the same
-//! time, and the first answer counts.
+//! Retries and hedged requests: calls replicas in turn until one accepts the request. While a node does not respond, the
+//! next one is called in parallel, and the first response wins.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -188,7 +188,7 @@ where
             return Ok(());
         }
         let text = format!(
-            "the deadline passes in {left:.1?}, and requests wait for about {queue_time:.0?}: allow more time, or send it later"
+            "the deadline is in {left:.1?}, but the queue time is about {queue_time:.0?}: allow more time, or retry later"
         );
         Err(RequestError::new(Reason::QueueFull, text))
     }
@@ -220,7 +220,7 @@ where
             Either::Left((outcome, _)) => return outcome,
             Either::Right(((), answer)) => answer,
         };
-        self.record(|| Step::Told(format!("{node} is silent: others are asked as well, if there are any")));
+        self.record(|| Step::Told(format!("{node} is silent: sending a hedged request to another replica, if any")));
         self.first_of(answer, self.run_beside()).await
     }
 

@@ -1,8 +1,9 @@
-//! The gateway's memory of nodes that did not answer or whose engine failed: a request asks them only if no other node answers.
+//! Circuit breaker for nodes that did not respond or whose engine failed: a request tries them only if no other node
+//! responds.
 //!
 //! A call to a dead machine takes a second, and one to a node that accepts connections but never answers
 //! half a second more than elsewhere.
-//! The memory ends by itself; then one request tries the node again, while the others wait for its outcome elsewhere.
+//! After a timeout the breaker is half-open: one request probes the node, and the others go elsewhere until it has a result.
 
 use std::pin::Pin;
 use std::sync::Arc;

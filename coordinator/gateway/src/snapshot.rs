@@ -1,4 +1,4 @@
-//! The snapshot that a request is routed by: the routing table, a link to each node in it, and the requests in flight.
+//! The routing snapshot: the routing table, a link to each node in it, and the requests in flight.
 //!
 //! Requests read the [`CurrentSnapshot`] without a lock; it is replaced as a whole. Links and counts are carried over from
 //! one snapshot to the next, and the channel to a node that has left closes with the last stream on it. Most tables differ

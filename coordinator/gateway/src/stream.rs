@@ -79,7 +79,7 @@ impl StreamDeadline {
 /// Where a stream comes from at first.
 #[expect(clippy::large_enum_variant, reason = "the larger variant is the usual one")]
 pub(super) enum Source {
-    /// With what collects the answer for the answer cache.
+    /// With what collects the answer for the semantic cache.
     Replica(ReplicaStream, Option<Box<PendingAnswer>>),
     Cache(Vec<GenerateResponse>),
 }
@@ -118,7 +118,7 @@ pub(super) struct Relay {
     transcript: Transcript,
     /// The replica that sends; none after its loss.
     current: Option<ReplicaStream>,
-    /// What is left of an answer from the answer cache.
+    /// What is left of an answer from the semantic cache.
     cached: std::vec::IntoIter<GenerateResponse>,
     pending: Option<Box<PendingAnswer>>,
     /// The next replica, while it is being found.
@@ -242,7 +242,7 @@ impl Relay {
                 Poll::Ready(Ok(None))
             }
             Err(error) if is_movable(&error, self.transcript.sent_tokens()) && self.losses.add(is_silent) => {
-                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica and goes on at another");
+                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
                 self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
                 self.current = None;
                 self.left.push(node);
@@ -268,7 +268,7 @@ impl Relay {
         if !(error.reason == Reason::CannotResume && is_allowed && self.transcript.record_divergence()) {
             return Err(error);
         }
-        self.tell(format!("the stream goes on inexactly: {error}"));
+        self.tell(format!("the stream continues with tokens that may differ: {error}"));
         self.left.extend(self.current.take().map(|current| current.node));
         self.next = None;
         self.find_next(leaving);

@@ -1,4 +1,4 @@
-//! The replica that takes a stream over from a draining one.
+//! Stream migration: the replica that takes over a stream from a draining replica.
 //!
 //! The draining replica goes on while the other one reads the prompt and the answer so far. By its first token the client is some tokens
 //! ahead. Then the client gets one token for every two that the successor computes, so that it waits a little for each of them and not

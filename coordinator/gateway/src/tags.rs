@@ -1,4 +1,4 @@
-//! Tags: with the tag of its last chunk, a client proves to any coordinator which tokens a stream has sent.
+//! Resume tags: with the tag of its last chunk, a client proves to any coordinator which tokens a stream has sent.
 //!
 //! A tag is an HMAC over everything that the next tokens depend on, and over the tokens so far. Its key is in the replicated state.
 

@@ -1,4 +1,4 @@
-//! What a client has received of its stream, and so what another replica is to continue.
+//! Stream transcript: the output that a client has received, from which another replica resumes.
 
 use std::collections::BTreeSet;
 
@@ -93,7 +93,7 @@ impl Transcript {
             Some(Event::Start(start)) => self.begin(start)?,
             Some(Event::Chunk(chunk)) => match self.choices.get_mut(chunk.choice as usize) {
                 Some(choice) => choice.add(chunk)?,
-                None => return Err(differs("it sends a choice that was not asked for")),
+                None => return Err(differs("it sends a choice that was not requested")),
             },
             Some(Event::ChoiceEnd(end)) => self.ended.insert(end.choice),
             Some(Event::End(end)) => {
@@ -114,7 +114,7 @@ impl Transcript {
             return Ok(true);
         }
         if start.prompt_hash != self.start.prompt_hash {
-            return Err(differs("it reads the prompt as other tokens"));
+            return Err(differs("it tokenizes the prompt differently"));
         }
         if start.numerics_class != self.start.numerics_class {
             self.other_numerics_from.get_or_insert(self.replaying);

@@ -1,4 +1,4 @@
-//! HTTP/2 connections to a node or to another region's gateway: opened by the first call, and again after a loss.
+//! Upstream HTTP/2 connections to a node or to another region's gateway: opened on first use, and reopened when lost.
 //!
 //! A call writes its request to the connection itself. tonic's channel would hand it through queues and tasks of its own, and would not tell of
 //! an unanswered ping once the call has left.

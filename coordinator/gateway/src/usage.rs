@@ -1,4 +1,5 @@
-//! The usage record of a request: written when a replica has accepted it, now and then while it runs, and before its client learns the end.
+//! The usage record of a request: written when a replica accepts the request, periodically while it runs, and before the
+//! client sees the end of the response.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Spares a future that seldom changes the polls that are meant for its neighbours.
+//! Polls a future only after its own waker has fired.
 //!
-//! The libraries poll a stream four times for each token. To poll its timers as often would take atomic operations on memory that has left
-//! the processor's caches since the last token.
+//! The libraries poll a stream four times per token. Polling its timers as often would cost atomic operations on memory
+//! that has left the CPU caches since the last token.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `make bench-placement`: how long a plan takes for a thousand unlike nodes, and how much less it places than could be placed at most.
+//! Placement benchmark (`make bench-placement`): the planning time for a thousand heterogeneous nodes, and the gap between
+//! the plan and the upper bound of what could be placed.
 //!
 //! ```text
 //! plan_bench RESULTS.json

@@ -1,4 +1,4 @@
-//! A backup: the whole state in one file.
+//! The backup format: the whole state in one file.
 //!
 //! The file has a readable magic line, a version byte and a record, and the CRC-32C of everything before it. The state
 //! inside has its own version, so that a newer build reads the backups of an older one.
@@ -38,7 +38,7 @@ pub struct Backup {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file has no magic line.
-    #[error("this is no backup of HelixFlow: use a file that `helixflow cluster backup` wrote")]
+    #[error("this is not a HelixFlow backup: use a file that `helixflow cluster backup` wrote")]
     NoBackup,
     /// Bytes are missing or changed.
     #[error("the backup is damaged or incomplete, its checksum is wrong: use another copy of it")]

@@ -1,4 +1,5 @@
-//! Makes a new group. Every future member is first asked for its identity, so that the group knows its id and its disk.
+//! Bootstraps a new Raft group. Every future member is first asked for its identity, so that the group knows its id and its
+//! disk.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! How long calls to Raft may take when their callers name no deadline.
+//! Default timeouts for Raft calls whose callers set no deadline.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Asks for the identity of the coordinator at an address: of a future member before it is added, and of the other
-//! members regularly.
+//! Identity check of the coordinator at an address: for a future member before it is added, and periodically for the other
+//! members.
 
 use std::sync::Arc;
 use std::time::Duration;

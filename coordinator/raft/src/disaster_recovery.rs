@@ -142,7 +142,7 @@ impl OfflineDataDir {
         Self(setup)
     }
 
-    /// Makes a closed cluster with a certificate authority, of which this coordinator is the only member. Certificates live for `life`.
+    /// Creates a cluster with mTLS and a CA, with this coordinator as its only member. Certificates live for `life`.
     pub async fn create(
         &self,
         AuthorityFiles { key, certificate }: &AuthorityFiles,

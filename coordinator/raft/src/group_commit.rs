@@ -1,4 +1,4 @@
-//! Group commit: writes that wait go together, into the log here or to a leader elsewhere.
+//! Group commit: pending writes are batched, then appended to the local log or forwarded to the leader.
 //!
 //! A write costs a sync, a message to each follower and a dozen wake-ups whether it goes alone or with a hundred
 //! others.

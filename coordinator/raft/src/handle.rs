@@ -1,4 +1,4 @@
-//! The rest of the coordinator's interface to Raft: a handle without openraft's types.
+//! The Raft handle: the interface that the rest of the coordinator uses, free of openraft's types.
 //!
 //! All calls run on Raft's own runtime: the connections to the other coordinators live there, and a busy gateway does
 //! not delay them.

@@ -1,4 +1,4 @@
-//! Calls that only the leader can answer, made at any coordinator: writes, confirmed reads, membership changes.
+//! Leader forwarding: any coordinator accepts the calls that need the leader (writes, confirmed reads, membership changes).
 //!
 //! [`call_leader`] is the one loop that finds the leader and retries. Each kind of call decides what it repeats:
 //! - a read changes nothing, so it is repeated until its deadline;

@@ -1,4 +1,4 @@
-//! Replaces a leader whose process has ended without waiting for its lease to run out.
+//! Leader crash detection: replaces a crashed leader without waiting for its lease to expire.
 //!
 //! When a process ends, its machine breaks its connections and refuses new ones. A follower whose append stream from
 //! the leader has ended tries to connect. If it is refused, it drops the lease and starts an election, the lowest id

@@ -1,4 +1,4 @@
-//! Membership changes, one step at a time: what may be asked, and whether the leader can do it now.
+//! Validation of single-step membership changes: the possible steps, and whether the leader can perform one now.
 //!
 //! Pure: `membership_executor` carries the steps out. Each may be repeated: what holds already changes nothing. Steps
 //! that belong together (a learner that catches up and then votes, a leader that is replaced before it is removed) are
@@ -129,7 +129,7 @@ pub enum MembershipChangeRefusal {
         id: CoordinatorId,
     },
     /// It is neither a voter nor a learner.
-    #[error("{id} is no member of the group: see helixflow coordinator list")]
+    #[error("{id} is not a member of the group: see helixflow coordinator list")]
     NotAMember {
         /// Its id.
         id: CoordinatorId,
@@ -142,7 +142,8 @@ pub enum MembershipChangeRefusal {
     },
     /// Too few of the remaining voters answer.
     #[error(
-        "without {id} only {alive} of {voters} voters would answer, which is no majority: start the others first, or remove those that are gone for good"
+        "without {id} only {alive} of {voters} voters would answer, which is not a majority: \
+         start the others first, or remove those that are gone for good"
     )]
     NoMajority {
         /// The member to remove.

@@ -1,4 +1,4 @@
-//! Carries out the steps of membership changes, where this coordinator leads.
+//! Executes the steps of membership changes on the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

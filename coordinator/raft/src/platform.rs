@@ -1,4 +1,4 @@
-//! What a Raft group is built on: an async runtime, and the state machine behind the log.
+//! The platform abstraction of a Raft group: an async runtime, and the state machine behind the log.
 //!
 //! Production has one of each. A simulation brings a seeded runtime, and a state machine that may have a planted bug.
 

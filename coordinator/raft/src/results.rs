@@ -1,4 +1,4 @@
-//! What writes, reads and membership changes return, and why they fail.
+//! Result and error types of writes, reads and membership changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +33,10 @@ pub enum ProposeError {
     )]
     OutcomeUnknown,
     /// Too many writes wait already.
-    #[error("too many writes wait at this coordinator: try again shortly")]
+    #[error("too many writes are queued at this coordinator: try again shortly")]
     QueueFull,
     /// The command is larger than a log entry may be.
-    #[error("the command has {bytes} bytes, a log entry at most {limit}: split it")]
+    #[error("the command has {bytes} bytes, but the limit of a log entry is {limit}: split it")]
     TooLarge {
         /// Its size.
         bytes: usize,
@@ -45,7 +45,8 @@ pub enum ProposeError {
     },
     /// A member could not apply it, so nothing was written.
     #[error(
-        "the write needs feature {needed} of every coordinator, and {by} has {level}: update it and start it again, or remove it"
+        "the write needs feature level {needed} on every coordinator, but {by} has {level}: \
+         update and restart it, or remove it"
     )]
     LevelTooLow {
         /// The feature level that the command needs.
@@ -109,11 +110,11 @@ pub struct ReadResult {
 pub enum ReadError {
     /// No leader with a quorum confirmed it in time.
     #[error(
-        "no majority of coordinators confirmed the read in time: start the missing coordinators, or ask for a stale answer"
+        "no majority of coordinators confirmed the read in time: start the missing coordinators, or request a stale read"
     )]
     NoQuorum,
     /// Too many reads wait already.
-    #[error("too many reads wait at this coordinator: try again shortly")]
+    #[error("too many reads are queued at this coordinator: try again shortly")]
     QueueFull,
     /// This coordinator's Raft has stopped.
     #[error("this coordinator is stopping: ask another one")]

@@ -1,4 +1,4 @@
-//! Takes everything that the state no longer has off the disk: a snapshot replaces the entries, and their files are removed.
+//! Scrubs deleted data from the disk: a snapshot replaces the log entries, and their files are removed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The table `timings` of a coordinator's configuration.
+//! Raft and lease timings: the `timings` table of a coordinator's configuration.
 
 use std::time::Duration;
 

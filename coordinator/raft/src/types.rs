@@ -1,4 +1,4 @@
-//! The types that openraft is built over, generic over the async runtime, so that a simulation can bring a seeded one.
+//! openraft's type configuration, generic over the async runtime so that a simulation can supply a seeded one.
 //!
 //! Only the runtime is a parameter: entries, votes and members are the same types in production and in simulation.
 

@@ -1,4 +1,4 @@
-//! The table `records` of a coordinator's configuration.
+//! Usage and audit record configuration: the `records` table of a coordinator's configuration.
 
 use std::collections::BTreeSet;
 use std::fmt;

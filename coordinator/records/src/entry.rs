@@ -1,4 +1,4 @@
-//! Entries: their ids and outcomes, and which one of several is the record.
+//! Record entries: their ids and outcomes, and which of several entries with one id becomes the record.
 
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry};
 use ring::digest::{Context, SHA256};

@@ -1,4 +1,5 @@
-//! Erases a tenant from the files. Its entries stay, without what names it: so totals stay right, and no operator's action disappears.
+//! Tenant erasure in the record files. The tenant's entries are anonymized, not deleted, so that totals stay correct and no
+//! admin action disappears.
 
 use std::io;
 use std::ops::Range;
@@ -21,7 +22,7 @@ impl RecordLog {
     pub(crate) async fn find_tenant(&self, tenant: &str, erases: bool) -> io::Result<u64> {
         self.flush().await;
         if self.is_stalled() {
-            return Err(io::Error::other("some wait in memory for the disk: check it"));
+            return Err(io::Error::other("some records are still waiting to be written: check the disk"));
         }
         let mut count = 0;
         for (_, path) in self.segments().list()? {

@@ -1,4 +1,5 @@
-//! An entry in a file: a CRC-32C of what follows, the length, and the entry as protobuf. Both numbers have four bytes, little-endian.
+//! The on-disk frame of an entry: a CRC-32C of what follows, the length, and the entry as protobuf. Both numbers have four
+//! bytes, little-endian.
 
 use std::ops::Range;
 

@@ -210,7 +210,7 @@ impl RecordLog {
         if env.disk.free_space(folder)? < MIN_FREE_BYTES {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "the rest of the disk is left to the Raft log",
+                "the remaining disk space is reserved for the Raft log",
             ));
         }
         let path = self.segments.next_path()?;

@@ -1,4 +1,4 @@
-//! Makes records of the entries from many files and databases, in memory that does not grow with their number.
+//! Streaming merge of the entries from many files and databases into records. Memory does not grow with their number.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! The files of one log. Each is named after the time at which it was begun, and is only appended to, by one process.
+//! The segment files of one log. Each is named after its creation time, is append-only, and has one writing process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -74,7 +74,7 @@ impl Segments {
             self.env.disk.remove_file(&path)?;
             if began >= oldest {
                 metrics::counter!("helixflow_records_dropped_bytes_total").increment(bytes);
-                tracing::warn!(path = %path.display(), "records are removed before their time: raise records.max_mib");
+                tracing::warn!(path = %path.display(), "records are removed before they expire: raise records.max_mib");
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The files of a coordinator on a simulated disk, with tokio's paused clock.
+//! Tests of a coordinator's record files on a simulated disk, with tokio's paused clock.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The issuers of access tokens that operators trust, and their keys. The keys are read again every few minutes, and as soon as a token
-//! names an unknown one.
+//! Trusted access token issuers and their keys (JWKS). The keys are refreshed every few minutes, and as soon as a token
+//! names an unknown key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -66,7 +66,7 @@ impl TokenIssuer {
     pub(crate) fn check_all(issuers: &[Self]) -> Result<(), ConfigError> {
         let names: BTreeSet<&str> = issuers.iter().map(|one| one.issuer.as_str()).collect();
         if names.len() < issuers.len() {
-            let problem = "two have the same name: tokens of an issuer are checked in one way".to_owned();
+            let problem = "two issuers have the same name: list each issuer once".to_owned();
             return Err(ConfigError::Value { key: "issuers.issuer", problem });
         }
         issuers.iter().try_for_each(Self::check)

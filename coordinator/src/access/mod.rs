@@ -1,5 +1,5 @@
-//! Who a client is: it shows an API key, or an access token (JWT) of this cluster or of an issuer that the configuration names. Nothing but
-//! the replicated state and known keys is needed to check them.
+//! Client authentication: by API key, or by an access token (JWT) from this cluster or from a configured issuer. The check
+//! needs only the replicated state and the known keys.
 
 mod issuers;
 mod signature;
@@ -243,7 +243,7 @@ pub(crate) fn id_and_end(token: String) -> Result<(String, Option<UnixMillis>), 
         return Ok((token, None));
     }
     let Ok(Revoked { jti, exp }) = insecure_decode_claims(&token) else {
-        let problem = "the token has no id (`jti`) or no end (`exp`), so it cannot be revoked by itself";
+        let problem = "the token has no id (`jti`) or no expiry (`exp`), so it cannot be revoked individually";
         return Err(invalid_argument("token", problem));
     };
     let ends = Duration::try_from_secs_f64(exp).unwrap_or_default().saturating_add(MAX_LEEWAY);

@@ -1,4 +1,4 @@
-//! RS256 for the library `jsonwebtoken`, computed by `ring`, which this program has already.
+//! RS256 for `jsonwebtoken`, implemented with `ring`, which is already a dependency.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};

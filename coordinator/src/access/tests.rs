@@ -1,4 +1,4 @@
-//! Access tokens through [`Access::find`], as the server's layer calls it.
+//! Tests of access tokens through [`Access::find`], as the server's layer calls it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -158,7 +158,7 @@ async fn a_joining_coordinator_sends_a_client_with_a_key_elsewhere_and_lets_oper
     }
     assert_eq!(refusal("/helixflow.v1.ClusterService/Bootstrap").await, None);
     test.join();
-    assert_eq!(refusal("/v1/completions").await, None, "an open cluster ignores a key that it does not know");
+    assert_eq!(refusal("/v1/completions").await, None, "a cluster without mTLS ignores an unknown key");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,5 @@
-//! Keeps the certificate of this coordinator and its trust as the replicated state has them.
+//! mTLS certificate renewal: keeps this coordinator's certificate, trusted CAs and revocations in sync with the replicated
+//! state.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// Renews this coordinator's certificate, and tells all who watch whom to trust.
 pub(crate) struct CertificateKeeper {
     pub(crate) issuer: Issuer,
-    /// `None` in an open cluster.
+    /// `None` in a cluster without mTLS.
     pub(crate) tls: Option<Arc<Tls>>,
     /// This coordinator, and the file for its first certificate if it has none.
     pub(crate) first: (Identity, PathBuf),
@@ -60,8 +61,8 @@ impl CertificateKeeper {
         }
     }
 
-    /// Stores the first certificate of this coordinator once an open cluster has an authority, and a newer one in time. It is used after the
-    /// next start.
+    /// Stores the first certificate of this coordinator once a cluster without mTLS has a CA, and a newer one in time.
+    /// It is used after the next start.
     fn store_first(&self, state: &ClusterState) {
         let (identity, path) = &self.first;
         let env = &self.issuer.env;

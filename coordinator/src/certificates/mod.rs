@@ -1,4 +1,4 @@
-//! The built-in certificate authority: issues certificates to members and operators, and tells them whom to trust.
+//! The built-in CA for mTLS: issues certificates to members and admins, and distributes the trusted CAs.
 //!
 //! Its private key is a part of the replicated state, so any coordinator can issue, also without a quorum.
 
@@ -48,7 +48,7 @@ impl Issuer {
     ) -> Result<IssuedCertificate, Status> {
         let trust = state.trust();
         let Some(Authority { certificate, key, certificate_life_ms, .. }) = trust.issuer(self.now()) else {
-            let problem = "this cluster has no certificate authority of its own: get certificates where its other members got theirs";
+            let problem = "this cluster has no built-in CA: get certificates from its external CA";
             return Err(status(Reason::Refused, problem));
         };
         if hosts.len() > MAX_HOSTS {
@@ -164,7 +164,7 @@ pub(crate) fn check_node(peer: &Peer, uuid: &str, state: &ClusterState) -> Resul
         Peer::Certified { identity, .. } if identity.name != uuid.replace('-', "") => Err(status(
             Reason::NotAllowed,
             format!(
-                "the certificate is that of {identity}, not of node {uuid}: a node speaks only for itself"
+                "the certificate belongs to {identity}, not to node {uuid}: a node may act only for itself"
             ),
         )),
         _ => Ok(()),

@@ -197,7 +197,8 @@ impl IdentityService for Service {
         let authorities: Vec<String> =
             state.trust().authorities().iter().flat_map(|one| fingerprints(&one.certificate)).collect();
         if authorities.is_empty() {
-            let problem = "this cluster has no certificate authority, so machines need no token: give them the addresses of the coordinators";
+            let problem =
+                "this cluster has no built-in CA, so machines need no token: give them the coordinator addresses";
             return Err(status(Reason::Refused, problem));
         }
         let expires = state.time_after(self.issuer.now(), life_s.saturating_mul(1000));

@@ -1,4 +1,4 @@
-//! The commands that change models and nodes, from an operator's request: to be written, or to be planned only.
+//! Converts an admin's request to the commands that change models and nodes, for a write or for a dry run.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,7 @@ pub(super) fn set_region_status(request: SetRegionStatusRequest) -> Result<Comma
     if matches!(status, RegionStatus::Suspect | RegionStatus::Returning) {
         return Err(invalid_argument(
             "status",
-            "status: only the leader sets this one; give healthy, evacuating or failed",
+            "status: only the leader sets this status; give healthy, evacuating or failed",
         ));
     }
     let region =

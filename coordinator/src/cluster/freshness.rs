@@ -1,4 +1,4 @@
-//! The consistency of reads, on the wire.
+//! Protobuf conversion of read consistency levels.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The leader's placement plan, at every coordinator: what its last one could not place, and what it would move after certain
-//! changes. Only the leader plans, so the others ask it.
+//! Access to the leader's placement plan from any coordinator: what the last plan could not place, and a dry run of given
+//! changes. Only the leader plans, so the other coordinators ask it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,7 +147,7 @@ impl LeaderPlan {
         if raft.role == RaftRole::Leader {
             return Ok(());
         }
-        Err(status(Reason::Refused, format!("{} does not lead: ask the leader", raft.id)))
+        Err(status(Reason::Refused, format!("{} is not the leader: ask the leader", raft.id)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A coordinator on the wire.
+//! Protobuf conversion of a coordinator's record.
 
 use helixflow_model::CoordinatorId;
 use helixflow_policy::state::Coordinator;

@@ -1,4 +1,4 @@
-//! The calls: each checks its request, writes through the log and responds.
+//! ClusterService handlers: each validates its request, writes through the Raft log and responds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The status: what this coordinator knows, each part with its age. A pure view of state and reports.
+//! Cluster status as this coordinator knows it, each part with its age. A pure view of state and reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tenants and keys on the wire: converts requests to commands and records to responses.
+//! Protobuf conversion of tenants and API keys: requests to commands, and records to responses.
 
 use std::collections::BTreeSet;
 

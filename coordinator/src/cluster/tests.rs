@@ -1,4 +1,4 @@
-//! The service over a Raft group without a membership monitor, so that a test chooses the feature level of its member.
+//! Tests of ClusterService on a Raft group without a membership monitor, so that a test chooses its member's feature level.
 
 use std::sync::Arc;
 

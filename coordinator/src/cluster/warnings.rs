@@ -1,4 +1,4 @@
-//! Warnings for operators, as sentences that name the remedy.
+//! Cluster warnings for admins, each with its remedy.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) fn unreachable_nodes(state: &ClusterState, reports: &NodeReports) -> 
         count => format!(" and {count} more"),
     };
     Some(format!(
-        "no connection to {id} at {}{others} succeeds, so it gets no replicas: correct grpc.advertise in its configuration",
+        "cannot connect to {id} at {}{others}, so it gets no replicas: correct grpc.advertise in its configuration",
         node.advertise
     ))
 }
@@ -66,7 +66,7 @@ fn even_voters(raft: &RaftStatus) -> Option<String> {
     let survives = (voters / 2).saturating_sub(1);
     (voters > 0 && voters.is_multiple_of(2)).then(|| {
         format!(
-            "{voters} voters survive the loss of {survives}, no more than {} do: add one, or remove one",
+            "{voters} voters tolerate the loss of {survives}, no more than {} would: add one, or remove one",
             voters - 1
         )
     })

@@ -1,4 +1,4 @@
-//! The desired state of one node: sent at once, and again after every change of it, for as long as there is a quorum.
+//! The watch stream of a node's desired state: sent immediately and after every change, as long as there is a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;

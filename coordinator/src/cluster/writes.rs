@@ -1,4 +1,4 @@
-//! Writes on behalf of a call: deadlines, numbers in a session, and refusals as statuses.
+//! Raft writes on behalf of a gRPC call: deadlines, session sequence numbers, and the gRPC status of a refusal.
 
 use std::time::Duration;
 

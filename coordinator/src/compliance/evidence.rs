@@ -1,4 +1,4 @@
-//! The facts that compliance policies are evaluated over. They judge nothing, and contain no secret.
+//! Compliance evidence: the facts that policies are evaluated against. It contains no verdicts and no secrets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! The calls of operators. Each is one or more steps that every coordinator does in turn, in the places that it reaches.
+//! Handlers of the admin calls for compliance. Each call is one or more steps that every coordinator runs in turn, on the
+//! stores that it can reach.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Searches and erases the data of a tenant in the places that one coordinator reaches.
+//! Finds and erases a tenant's data in the stores that one coordinator can reach.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -50,7 +50,7 @@ impl Stores {
         }
         findings.extend(self.find_in_shared(tenant, false, is_left).await);
         for issuer in &self.config.issuers {
-            let note = "its access tokens for the tenant stay valid: end them there".to_owned();
+            let note = "its access tokens for the tenant stay valid: revoke them at the issuer".to_owned();
             findings.push(Finding { place: format!("issuer {}", issuer.issuer), note, ..Finding::default() });
         }
         findings
@@ -125,11 +125,11 @@ impl Stores {
         };
         let leftovers: Vec<_> = files.keys().filter(|path| is_leftover(path)).cloned().collect();
         let note = if !leftovers.is_empty() {
-            format!("remove what a recovery has left: {}", leftovers.join(", "))
+            format!("remove the files left by a recovery: {}", leftovers.join(", "))
         } else if is_in_state && !state.tenants().contains_key(tenant) {
-            "a refused command names it, and is forgotten with the first change after ten minutes".to_owned()
+            "a refused command names the tenant; it is dropped at the first change after ten minutes".to_owned()
         } else if name.is_none() {
-            "not searched: the name is too short, or something else has it too".to_owned()
+            "not searched: the name is too short, or something else has the same name".to_owned()
         } else {
             String::new()
         };

@@ -1,5 +1,5 @@
-//! When the other coordinators of the region last sent a heartbeat, and the other regions their digests: the input to who is the
-//! regional reporter, and to the judgement of regions.
+//! Peer liveness: the last heartbeat of each other coordinator in the region, and the last digest of each other region. Used
+//! to choose the regional reporter and to detect region failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Digests: each region's reporter sends the other regions, once a second, the reports of its nodes.
+//! Cross-region telemetry digests: once a second, each region's reporter sends its nodes' reports to the other regions.
 //!
 //! Two kinds of message use the same call. Coordinators with a higher id in the same region get an empty digest as a
 //! heartbeat: the live coordinator with the lowest id is the regional reporter. Every coordinator of the other regions gets

@@ -1,4 +1,4 @@
-//! Asks other coordinators which nodes they hear, for a judge that no longer hears many of them.
+//! Indirect liveness check: asks other coordinators which nodes they hear from, when many nodes are silent here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -127,7 +127,7 @@ impl Delivery {
                 address = self.address,
                 nodes,
                 message,
-                "digests do not reach a coordinator: its region does not know the state of this one"
+                "digests do not reach a coordinator: its region does not know this region's state"
             );
         } else {
             tracing::debug!(address = self.address, nodes, message, "digest was not delivered");

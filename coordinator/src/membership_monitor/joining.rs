@@ -1,4 +1,4 @@
-//! Lets a new coordinator ask to be added to the cluster that its configuration names.
+//! Automatic join: a new coordinator asks to be added to the cluster that its configuration names.
 
 use std::time::Duration;
 

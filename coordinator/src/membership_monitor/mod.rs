@@ -1,5 +1,5 @@
-//! Keeps this coordinator's own membership correct: its record and address in the group, round trips to the other
-//! members, and the end of the process once it is no longer a member.
+//! Membership monitor: keeps this coordinator's record and Raft address current, measures round trips to the other members,
+//! and ends the process once the coordinator is no longer a member.
 //!
 //! Each other member is asked once for its identity, and again only while there is no contact with a leader. A
 //! coordinator that learns that it was removed, or that the cluster has begun a new incarnation without it, stops: it

@@ -1,4 +1,4 @@
-//! Keeps this coordinator's record in the state, and its address in Raft's membership, as its configuration says.
+//! Keeps this coordinator's record in the state and its address in the Raft membership in sync with its configuration.
 //!
 //! The Raft address comes first: until the leader knows it, nothing reaches this coordinator. Its disk proves that it is the
 //! same member. Change addresses one coordinator at a time, since the others must be a majority meanwhile.

@@ -1,4 +1,5 @@
-//! Reports to the leader what was used, and gets shares of what is left: at once when a request waits, and otherwise twice a second.
+//! Rate limit and quota sync: reports usage to the leader and receives shares of the remainder, immediately when a request
+//! is waiting and otherwise twice a second.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -164,7 +165,7 @@ impl Exchange {
             Err(problem) => {
                 tracing::debug!(
                     problem,
-                    "the leader grants no shares of quotas: this coordinator uses its part"
+                    "no quota shares from the leader; using this coordinator's fallback share"
                 );
                 (self.ledger.settle_alone(self.raft.status().id, &report, &state), Source::Alone)
             }
@@ -209,7 +210,7 @@ impl Exchange {
         let raft = self.raft.status();
         let leader = raft.leader.ok_or("no leader is known")?;
         if self.silent.is_some_and(|(silent, until)| silent == leader && Instant::now() < until) {
-            return Err("it has not answered a moment ago".to_owned());
+            return Err("the leader recently failed to answer".to_owned());
         }
         if leader == raft.id {
             let grants_from = self.ledger.lead();
@@ -254,7 +255,7 @@ impl Exchange {
                 let written =
                     raft.propose(command, context).await.map_err(Status::from).and_then(check_outcome);
                 if let Err(error) = written {
-                    tracing::warn!(%error, "tokens of some seconds are not counted towards monthly quotas");
+                    tracing::warn!(%error, "a few seconds of token usage were not recorded for monthly quotas");
                 }
             }
         });

@@ -1,4 +1,4 @@
-//! The leader's side of the quotas: grants shares, and records the tokens of the month.
+//! The leader's ledger of rate limits and quotas: grants shares, and records monthly token usage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -150,7 +150,7 @@ impl QuotaService for Service {
         let usages = usages.into_iter().map(usage_from_wire).collect::<Result<Vec<_>, _>>()?;
         let raft = self.raft.status();
         if raft.role != RaftRole::Leader {
-            return Err(status(Reason::Refused, format!("{} does not lead: ask the leader", raft.id)));
+            return Err(status(Reason::Refused, format!("{} is not the leader: ask the leader", raft.id)));
         }
         let (from, grants_from) = (CoordinatorId(coordinator), self.ledger.lead());
         if Instant::now() < grants_from {

@@ -1,4 +1,4 @@
-//! Shares the quotas of tenants between coordinators. [`helixflow_gateway::quotas`] admits each request.
+//! Distributes tenants' rate limits and quotas among coordinators. [`helixflow_gateway::quotas`] admits each request.
 //!
 //! ```text
 //! exchange   reports to the leader what was used, and gets shares of what is left

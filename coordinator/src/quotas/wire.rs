@@ -1,4 +1,4 @@
-//! The messages between coordinators.
+//! Protobuf conversion of the quota messages between coordinators.
 
 use std::time::Duration;
 

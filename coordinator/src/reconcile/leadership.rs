@@ -1,5 +1,5 @@
-//! Leadership as the leader looks after it: handed to the region that the state prefers, and changes of the voters
-//! finished that an earlier leader left in joint consensus.
+//! Leadership maintenance: transfers leadership to the preferred region, and completes voter changes that an earlier leader
+//! left in joint consensus.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl Leadership {
         let survey = round.log.change(MembershipChange::ReadStatus, round.context.clone()).await;
         let Ok(group) = survey else { return };
         if !group.has_uniform_membership && self.was_joint {
-            tracing::warn!("an unfinished change of the voters is finished");
+            tracing::warn!("completing an unfinished voter change");
             request(round, MembershipChange::FinishJointChange).await;
         }
         self.was_joint = !group.has_uniform_membership;

@@ -1,5 +1,5 @@
-//! What this coordinator has observed of the nodes since it began to judge or plan: soft state that each such period
-//! begins empty.
+//! Node monitor: this coordinator's observations of the nodes since it began to detect failures or to plan. Soft state that
+//! starts empty in each such period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

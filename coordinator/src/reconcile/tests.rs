@@ -1,4 +1,4 @@
-//! The loop against a log that finds no leader for a while, on the paused clock.
+//! Tests of the reconcile loop against a log that temporarily has no leader, on tokio's paused clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Which calls are actions of operators, and what is recorded of their arguments. Each argument is named here, so no secret gets in.
+//! The audited admin calls, and an allowlist of their recorded arguments, so that no secret reaches the audit log.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use helixflow_gateway::shorten;

@@ -1,4 +1,4 @@
-//! Records the actions of operators: before a call runs, and again before its caller learns the result.
+//! Audit logging: records an admin's action before the call runs, and again before the caller learns the result.
 
 use std::convert::Infallible;
 use std::sync::Arc;

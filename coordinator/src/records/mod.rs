@@ -1,5 +1,5 @@
-//! The coordinator's side of usage and audit records: `audit` records what operators do, `service` reads the records of the whole cluster.
-//! Requests are recorded by the gateway.
+//! The coordinator's side of usage and audit records: `audit` records admin actions, and `service` reads the records of the
+//! whole cluster. The gateway records requests.
 
 mod actions;
 mod audit;

@@ -97,7 +97,7 @@ impl Service {
         read: impl FnOnce() -> Entries + Send + 'static,
     ) -> Result<Response<Batches>, Status> {
         let busy =
-            |_| status(Reason::QueueFull, "too many read records at this coordinator: try another, or wait");
+            |_| status(Reason::QueueFull, "too many concurrent record queries at this coordinator: try another, or wait");
         let place = Arc::clone(places).try_acquire_owned().map_err(busy)?;
         let (sender, batches) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(self.runtime.spawn(async move {
@@ -112,7 +112,7 @@ impl Service {
             match batches.recv().await {
                 Some(batch) => Ok(Some((batch, (batches, task)))),
                 None if matches!(task.await, Ok(Some(()))) => Ok(None),
-                None => Err(status(Reason::Draining, "the records were not read to their end: try again")),
+                None => Err(status(Reason::Draining, "reading the records was interrupted: try again")),
             }
         });
         Ok(Response::new(batches.boxed()))

@@ -1,4 +1,4 @@
-//! turmoil's network behind the coordinator's network interface.
+//! Implements the coordinator's network interface with turmoil's simulated network.
 
 use std::collections::BTreeSet;
 use std::io;

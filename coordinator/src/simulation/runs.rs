@@ -1,4 +1,4 @@
-//! The tests: many seeds, each planted bug, the same seed twice.
+//! The simulation tests: many seeds, each planted bug, and the same seed twice.
 //!
 //! Simulations run in child processes, because a process can only have one at a time. A child is this test program
 //! again, with its runs in an environment variable.

@@ -1,4 +1,4 @@
-//! Bootstrap: a group is created once, by an explicit command, from coordinators without a log.
+//! Tests of bootstrap: a group is created once, by an explicit command, from coordinators without a log.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{BootstrapRequest, StatusRequest};

@@ -1,4 +1,4 @@
-//! A small cluster on free ports of the loopback interface, each coordinator with a data directory of its own.
+//! Test harness: a small cluster on free loopback ports, each coordinator with its own data directory.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -1,5 +1,5 @@
-//! Backup, restore and recovery from a lost majority: the state is complete, and members of the earlier incarnation have no
-//! effect any more.
+//! Tests of backup, restore and recovery from quorum loss: the state is complete, and members of the earlier incarnation are
+//! fenced off.
 
 use helixflow_coordinator::raft::{Backup, RecoveryError};
 use helixflow_coordinator::{CoordinatorError, OfflineDataDir};

@@ -1,4 +1,4 @@
-//! Elections: a pre-vote comes first, and a crashed leader is replaced without waiting for its lease.
+//! Tests of elections: a pre-vote comes first, and a crashed leader is replaced without waiting for its lease.
 
 use std::sync::OnceLock;
 use std::time::Duration;

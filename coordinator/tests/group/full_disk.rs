@@ -1,4 +1,4 @@
-//! A full disk: writes are refused with the reason until there is space, and reads continue.
+//! Tests of a full disk: writes are refused with the reason until there is space, and reads continue.
 
 use std::sync::Arc;
 

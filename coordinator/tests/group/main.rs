@@ -1,5 +1,5 @@
-//! Groups of coordinators in one process over loopback: bootstrap, writes at any of them, leader failure, restarts,
-//! membership, regions and disaster recovery.
+//! Integration tests of coordinator groups in one process over loopback: bootstrap, writes at any coordinator, leader
+//! failure, restarts, membership, regions and disaster recovery.
 #![expect(clippy::expect_used, clippy::panic, reason = "a test stops at the first failure")]
 
 mod bootstrap;

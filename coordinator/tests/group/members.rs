@@ -1,4 +1,4 @@
-//! Membership: learners, voters, observers, removals and transfers of leadership.
+//! Tests of membership: learners, voters, observers, removals and leadership transfers.
 
 use helixflow_coordinator::CoordinatorError;
 use helixflow_proto::error::Reason;
@@ -170,7 +170,7 @@ async fn leadership_is_transferred_to_the_named_coordinator_or_to_any_other() {
     assert_ne!(third, to);
     write(&cluster, at, "m").await;
     let missing = transfer(at, 9).await.expect_err("a refusal");
-    assert!(missing.message().contains("coordinator-9 is no member"), "{missing}");
+    assert!(missing.message().contains("coordinator-9 is not a member"), "{missing}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +247,7 @@ async fn a_coordinator_that_cannot_write_warns_with_the_remedy() {
     wait_for_warning(
         &cluster,
         leader,
-        "2 voters survive the loss of 0, no more than 1 do: add one, or remove one",
+        "2 voters tolerate the loss of 0, no more than 1 would: add one, or remove one",
     )
     .await;
     cluster.stop(followers[1]).await;

@@ -1,4 +1,4 @@
-//! Nodes join, watch their desired state, report and get replicas.
+//! Tests of the node lifecycle: nodes join, watch their desired state, report and get replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,7 +124,7 @@ async fn a_node_that_nobody_can_connect_to_is_shown_as_that_and_gets_no_replica(
         let report_of_node = NodeReport { advertise: closed.clone(), ..idle(node, 1) };
         report(&cluster, 1, vec![report_of_node]).await;
         let status = cluster.client(1).status(StatusRequest::default()).await.ok()?.into_inner();
-        let is_explained = |shortfall: &String| shortfall.contains("no connection to any other live node");
+        let is_explained = |shortfall: &String| shortfall.contains("all other live nodes are unreachable");
         status.shortfalls.iter().any(is_explained).then_some(status)
     })
     .await;
@@ -189,7 +189,7 @@ async fn every_coordinator_shows_the_shortfalls_of_the_leaders_plan() {
             report(&cluster, leader, vec![idle(node, 1)]).await;
             let status = cluster.client(id).status(StatusRequest::default()).await.ok()?.into_inner();
             let [shortfall] = &status.shortfalls[..] else { return None };
-            shortfall.contains("lacks 1 of 2 replicas: each live node has one already").then_some(())
+            shortfall.contains("lacks 1 of 2 replicas: each live node already has a replica").then_some(())
         })
         .await;
     }

@@ -1,4 +1,5 @@
-//! Quotas through the public service: many clients call three coordinators at the same time, and together get no more than their tenant may.
+//! Tests of rate limits and quotas through the public service: many clients call three coordinators concurrently, and
+//! together never exceed their tenant's limit.
 //!
 //! The clients ask for a model that does not exist: a request is admitted before its model is looked up, so no node is needed.
 

@@ -1,4 +1,4 @@
-//! What a coordinator refuses: callers of other clusters, ports and data directories in use, damaged data.
+//! Tests of what a coordinator rejects: callers from other clusters, ports and data directories in use, corrupt data.
 
 use helixflow_coordinator::{CoordinatorError, CoordinatorServer};
 use helixflow_model::ClusterId;

@@ -1,4 +1,4 @@
-//! Several regions: nodes report to their own, digests inform the others, and heat moves replicas.
+//! Multi-region tests: nodes report to their own region, digests inform the other regions, and heat moves replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

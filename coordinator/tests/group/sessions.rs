@@ -1,4 +1,4 @@
-//! Sessions across leader failures: their writes are never lost, never applied twice, and always have a known outcome.
+//! Tests of sessions across leader failures: writes are never lost, never applied twice, and always have a known outcome.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;

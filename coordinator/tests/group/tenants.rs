@@ -1,4 +1,4 @@
-//! Tenants and keys through the service: writes, compare-and-set, and reads with their consistency.
+//! Tests of tenants and API keys through the service: writes, compare-and-set, and read consistency.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{

@@ -1,4 +1,4 @@
-//! Writes at any coordinator, kept across leader failures and restarts.
+//! Tests of writes at any coordinator, and of their durability across leader failures and restarts.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::AddModelRequest;

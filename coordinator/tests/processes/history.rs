@@ -1,4 +1,4 @@
-//! The history of the clients, and its checks: it is linearizable, and no write is applied twice.
+//! The clients' operation history and its checks: the history is linearizable, and no write is applied twice.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Leaders are killed while clients write and read: no acknowledged write is lost, none is applied twice, and every history is
-//! linearizable.
+//! Leader kill test: while clients write and read, no acknowledged write is lost, none is applied twice, and every history
+//! is linearizable.
 //!
 //! A part is a new cluster and [`KILLS`] kills. `cargo test` runs a shorter one and asserts no times; `make verify-kills` runs as
 //! many as needed, on the optimised binary, and checks the failover times.

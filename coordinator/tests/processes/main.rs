@@ -1,4 +1,4 @@
-//! Coordinators as real processes: killed, restarted, and on a machine whose cores are all busy.
+//! Tests of coordinators as real processes: killed, restarted, and on a machine whose cores are all busy.
 #![expect(
     clippy::expect_used,
     clippy::panic,

@@ -1,4 +1,4 @@
-//! Coordinators that restart many times, and one that was down for so long that it needs a snapshot.
+//! Restart tests: coordinators that restart many times, and one that was down for so long that it needs a snapshot.
 //!
 //! A hundred restarts take minutes, so `cargo test` skips them and `make verify-restarts` runs them.
 

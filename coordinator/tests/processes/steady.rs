@@ -1,4 +1,4 @@
-//! A group keeps its leader while other processes use every core.
+//! Leader stability test: a group keeps its leader while other processes use every core.
 
 use std::process::{Child, Command};
 use std::time::Duration;

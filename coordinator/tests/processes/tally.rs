@@ -1,4 +1,4 @@
-//! The results of a long run, saved after each part, so that an interrupted run continues where it stopped.
+//! Checkpoints of a long test run: results are saved after each part, so that an interrupted run resumes where it stopped.
 
 use std::path::PathBuf;
 use std::time::Duration;

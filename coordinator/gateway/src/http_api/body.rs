@@ -1,4 +1,4 @@
-//! Reads the JSON body of a request. Its size, the time for it and the memory of all bodies together have bounds.
+//! Reads the JSON body of a request, with limits on its size, its read time and the total memory of all bodies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl Bodies {
         let mut pieces = body.into_data_stream();
         while let Some(piece) = pieces.next().await {
             let piece = piece
-                .map_err(|error| RequestError::invalid("", format!("the request broke off: {error}")))?;
+                .map_err(|error| RequestError::invalid("", format!("the request body is incomplete: {error}")))?;
             if received.len() + piece.len() > MAX_REQUEST {
                 return Err(too_large());
             }
@@ -77,7 +77,7 @@ impl Bodies {
             let more = self.0.try_acquire_many(kib).map_err(|_| {
                 RequestError::new(
                     Reason::QueueFull,
-                    "too many long requests are being sent: try again in a moment",
+                    "too many large requests are being uploaded: try again in a moment",
                 )
             })?;
             if let Some(memory) = &mut memory {

@@ -1,4 +1,4 @@
-//! `POST /v1/chat/completions`, as OpenAI defines it.
+//! OpenAI-compatible `POST /v1/chat/completions`, with tool calling and structured output (`response_format`).
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -81,7 +81,7 @@ struct ChatTurn {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(
     untagged,
-    expecting = "it must be a text or a list of parts such as {\"type\": \"text\", \"text\": \"…\"}"
+    expecting = "expected a string or a list of parts such as {\"type\": \"text\", \"text\": \"…\"}"
 )]
 pub(super) enum Content {
     Text(String),
@@ -107,7 +107,7 @@ impl Content {
             ContentPart { text: Some(text), kind } if kind.ends_with("text") => Ok(text),
             ContentPart { kind, .. } => Err(RequestError::invalid(
                 "messages",
-                format!("{kind:?} is not served as content: send text"),
+                format!("unsupported content type {kind:?}: send text"),
             )),
         };
         parts.into_iter().map(text).collect::<Result<Vec<_>, _>>().map(|texts| texts.concat())
@@ -157,7 +157,7 @@ impl ResponseFormat {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "it must be \"none\", \"auto\", \"required\", or name a function")]
+#[serde(untagged, expecting = "expected \"none\", \"auto\", \"required\" or a named function")]
 enum ToolChoice {
     Mode(ToolMode),
     Named { function: FunctionName },
@@ -193,7 +193,7 @@ impl TryFrom<ChatTurn> for Turn {
     fn try_from(message: ChatTurn) -> Result<Self, RequestError> {
         let ChatTurn { role, content, tool_calls, tool_call_id, name } = message;
         if !ROLES.contains(&role.as_str()) {
-            let text = format!("there is no role {role:?}: use one of {}", ROLES.join(", "));
+            let text = format!("unknown role {role:?}: use one of {}", ROLES.join(", "));
             return Err(RequestError::invalid("messages", text));
         }
         let call = |ChatCall { id, function }: ChatCall| {

@@ -1,4 +1,4 @@
-//! The answers of `/v1/chat/completions`, whole and in pieces.
+//! Responses of `/v1/chat/completions`, streaming and non-streaming.
 
 use axum::response::sse::Event as ServerEvent;
 use helixflow_proto::v1::generate_response::Event;

@@ -1,4 +1,4 @@
-//! `POST /v1/completions`, as OpenAI defines it: text that continues one prompt or several.
+//! OpenAI-compatible `POST /v1/completions`: text completion for one or more prompts.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -50,7 +50,7 @@ pub(super) struct CompletionRequest {
 
 /// One prompt or several, as text or as token ids.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "it must be a text, a list of token ids, or a list of several of them")]
+#[serde(untagged, expecting = "expected a string, a list of token ids, or a list of either")]
 pub(super) enum Prompts {
     Text(String),
     Texts(Vec<String>),
@@ -100,13 +100,13 @@ impl CompletionRequest {
         sampling.logprobs = self.logprobs;
         let echoes = self.echo.unwrap_or_default();
         if echoes && self.logprobs.is_some() {
-            let text = "the log-probabilities of a prompt are not served: leave out echo or logprobs";
+            let text = "prompt logprobs are not supported: omit echo or logprobs";
             return Err(RequestError::invalid("echo", text));
         }
         let prompts = self.prompt.into_list()?;
         let echo = |prompt: &Prompt| match prompt {
             Prompt::Text(text) => Ok(text.clone()),
-            _ => Err(RequestError::invalid("echo", "only prompts of text can be repeated: leave out echo")),
+            _ => Err(RequestError::invalid("echo", "echo is supported only for text prompts")),
         };
         let echoed = if echoes { prompts.iter().map(echo).collect::<Result<_, _>>()? } else { Vec::new() };
         let request = |prompt| ClientPrompt {

@@ -1,4 +1,4 @@
-//! The answers of `/v1/completions`, whole and in pieces.
+//! Responses of `/v1/completions`, streaming and non-streaming.
 
 use std::collections::BTreeMap;
 

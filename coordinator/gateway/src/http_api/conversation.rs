@@ -1,4 +1,4 @@
-//! A conversation with tools, as chat templates read it, and the schema that makes a model call one.
+//! Chat template input (messages and tools), and the JSON schema that enforces structured output or a tool call.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -107,7 +107,7 @@ impl Conversation {
             ToolUse::Named(name) => (functions.filter(|tool| tool.name == *name).collect(), None),
         };
         if callable.is_empty() {
-            return Err(RequestError::invalid("tool_choice", "there is no such tool: name one of `tools`"));
+            return Err(RequestError::invalid("tool_choice", "unknown tool: name one of `tools`"));
         }
         answer_schema(&callable, form).map(Some)
     }
@@ -135,7 +135,7 @@ impl Conversation {
         if self.messages.is_empty() {
             return Err(RequestError::invalid(
                 "messages",
-                "there is no message: give at least one with role \"user\"",
+                "messages is empty: give at least one with role \"user\"",
             ));
         }
         let is_plain = |turn: &Turn| turn.tool_calls.is_empty() && turn.tool_call_id.is_none();
@@ -147,7 +147,7 @@ impl Conversation {
         }
         let json = serde_json::to_string(&self);
         let failed = |error| {
-            RequestError::new(Reason::Internal, format!("the conversation cannot be written: {error}"))
+            RequestError::new(Reason::Internal, format!("the conversation cannot be serialized: {error}"))
         };
         json.map(Prompt::Conversation).map_err(failed)
     }
@@ -188,7 +188,7 @@ fn move_to(
         let Value::Object(all) = whole.entry(key).or_insert_with(|| json!({})) else { continue };
         for (name, definition) in own {
             if all.get(&name).is_some_and(|other| *other != definition) {
-                let text = format!("{name} is defined in different ways: give the definitions other names");
+                let text = format!("{name} has conflicting schema definitions: give them distinct names");
                 return Err(RequestError::invalid("tools", text));
             }
             all.insert(name, definition);

@@ -1,4 +1,4 @@
-//! `POST /v1/embeddings`, as OpenAI defines it: vectors that tell how similar texts are.
+//! OpenAI-compatible `POST /v1/embeddings`.
 
 use axum::Json;
 use axum::extract::{Request, State};

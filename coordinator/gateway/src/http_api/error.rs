@@ -1,4 +1,4 @@
-//! Errors of the HTTP interface. Clients of OpenAI's and of Anthropic's interface read the same form.
+//! Error responses of the HTTP API, in one format that both OpenAI and Anthropic clients can read.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Server-sent events: the messages of a stream as a client of an HTTP interface reads them.
+//! Server-sent events (SSE): the streaming responses of the HTTP API.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub(super) fn json(data: &impl Serialize) -> Event {
     Event::default().json_data(data).unwrap_or_else(|error| {
         failure(RequestError::new(
             Reason::Internal,
-            format!("the answer cannot be written ({error}): please report this"),
+            format!("the response cannot be serialized ({error}): please report this"),
         ))
     })
 }

@@ -1,4 +1,4 @@
-//! `POST /v1/messages`, as Anthropic defines it.
+//! Anthropic-compatible `POST /v1/messages`, with tool calling and structured output.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -66,7 +66,7 @@ struct Message {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(
     untagged,
-    expecting = "it must be a text or a list of blocks of the types text, tool_use and tool_result"
+    expecting = "expected a string or a list of blocks of type text, tool_use and tool_result"
 )]
 enum Blocks {
     Text(String),
@@ -94,7 +94,7 @@ enum Block {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "it must be a text or a list of text blocks")]
+#[serde(untagged, expecting = "expected a string or a list of text blocks")]
 enum ResultContent {
     Text(String),
     List(Vec<TextBlock>),
@@ -181,7 +181,7 @@ impl MessagesRequest {
         if !options.has_max_tokens() {
             return Err(RequestError::invalid(
                 "max_tokens",
-                "max_tokens is missing: say how long the answer may be",
+                "missing required parameter: max_tokens",
             ));
         }
         let system = self.system.into_iter().flat_map(|system| turns("system", system));

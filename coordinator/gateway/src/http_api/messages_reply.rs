@@ -1,4 +1,4 @@
-//! The answers of `/v1/messages`, whole and in pieces.
+//! Responses of `/v1/messages`, streaming and non-streaming.
 
 use axum::response::sse::Event as ServerEvent;
 use helixflow_proto::v1::generate_response::Event;
@@ -24,7 +24,7 @@ pub(super) struct MessageObject {
     stop_reason: Option<&'static str>,
     stop_sequence: Option<String>,
     usage: MessageUsage,
-    /// Present if the answer comes from the answer cache.
+    /// Present if the answer comes from the semantic cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     cached: Option<bool>,
 }

@@ -1,4 +1,4 @@
-//! The HTTP interface, for programs that speak OpenAI's or Anthropic's. Their requests take the same way as those by gRPC.
+//! The OpenAI- and Anthropic-compatible HTTP API. Its requests take the same path as gRPC requests.
 //!
 //! ```text
 //! chat, completions, messages   one interface each: its request becomes a prompt, its answer JSON or events
@@ -88,9 +88,9 @@ impl HttpApi {
             .route("/v1/models/{*id}", get(models::find))
             .route("/v1/status", get(status::show))
             .merge(page::router())
-            .fallback(async |request: Request| not_served(&format!("there is no {}", request.uri().path())))
+            .fallback(async |request: Request| not_served(&format!("unknown path {}", request.uri().path())))
             .method_not_allowed_fallback(async |request: Request| {
-                not_served(&format!("{} does not know the method {}", request.uri().path(), request.method()))
+                not_served(&format!("{} does not support the method {}", request.uri().path(), request.method()))
             })
             .layer(from_fn(name_answer))
             .with_state(self)
@@ -98,7 +98,7 @@ impl HttpApi {
 }
 
 fn not_served(what: &str) -> ApiError {
-    RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists what is served")).into()
+    RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists the endpoints")).into()
 }
 
 /// Returns the context of a call.

@@ -1,4 +1,4 @@
-//! The description of the HTTP interface as an OpenAPI document, made from the types that read requests and write answers.
+//! The OpenAPI document of the HTTP API, generated from the request and response types.
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -147,10 +147,10 @@ pub(super) fn document() -> Value {
         json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
     let error = schemas.answer::<ErrorBody>();
     let paths = json!({
-        "/v1/chat/completions": generate("createChatCompletion", "The next message of a conversation", chat),
-        "/v1/completions": generate("createCompletion", "Text that continues a prompt", completions),
-        "/v1/messages": generate("createMessage", "The next message of a conversation, as Anthropic defines it", messages),
-        "/v1/embeddings": create("createEmbedding", "Vectors that tell how similar texts are", &schemas.of::<EmbeddingsRequest>(), &embeddings),
+        "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
+        "/v1/completions": generate("createCompletion", "Create a text completion", completions),
+        "/v1/messages": generate("createMessage", "Create a message (Anthropic-compatible)", messages),
+        "/v1/embeddings": create("createEmbedding", "Create embeddings", &schemas.of::<EmbeddingsRequest>(), &embeddings),
         "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),
         "/v1/models/{id}": model,
     });

@@ -1,4 +1,4 @@
-//! The page for people, at `/`: a few static files. All that it shows comes from the paths under `/v1`, with the rights of its visitor.
+//! The web UI at `/`: a few static files. It fetches all its data from `/v1`, with the visitor's permissions.
 
 use axum::Router;
 use axum::http::HeaderName;

@@ -1,4 +1,4 @@
-//! The parameters that all interfaces share, and which names a request may have.
+//! Sampling parameters shared by all HTTP endpoints, and the check for unsupported parameters.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ pub(super) struct SamplingOptions {
 
 /// One text or several.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "it must be a text or a list of texts")]
+#[serde(untagged, expecting = "expected a string or a list of strings")]
 enum Stop {
     One(String),
     Several(Vec<String>),
@@ -125,7 +125,7 @@ fn check_names(body: Map<String, Value>, known: impl Iterator<Item = String>) ->
         !known.contains(*name) && !WITHOUT_EFFECT.contains(&name.as_str()) && !changes_nothing(name, value)
     };
     if let Some((name, _)) = body.iter().find(is_unknown) {
-        return Err(RequestError::invalid(name, format!("the parameter {name} is not served: leave it out")));
+        return Err(RequestError::invalid(name, format!("unsupported parameter: {name}")));
     }
     Ok(Value::Object(body))
 }
@@ -186,7 +186,7 @@ mod tests {
             (json!({"model": 7}), "model: "),
             (json!({}), "`model`"),
             (json!({"model": "m", "temperature": "hot"}), "temperature: "),
-            (json!({"model": "m", "stop": 7}), "stop: it must be a text"),
+            (json!({"model": "m", "stop": 7}), "stop: expected a string"),
             (json!({"model": "m", "max_tokens": -1}), "max_tokens: "),
         ] {
             let refusal = read_json(body).expect_err("a bad request");

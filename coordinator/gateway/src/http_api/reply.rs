@@ -1,4 +1,4 @@
-//! What the answers of OpenAI's interfaces have in common.
+//! Response types shared by the OpenAI-compatible endpoints.
 
 use helixflow_proto::v1::{FinishReason, StreamStart, Usage};
 use ring::digest::{SHA256, digest};
@@ -15,7 +15,7 @@ pub(super) struct Head {
     model: String,
     /// Answers to the same request with the same fingerprint and seed have the same tokens.
     system_fingerprint: String,
-    /// Present if the answer comes from the answer cache.
+    /// Present if the answer comes from the semantic cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     cached: Option<bool>,
 }

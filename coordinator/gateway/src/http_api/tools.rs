@@ -1,4 +1,4 @@
-//! Finds the calls of tools in the text of an answer. Pure.
+//! Tool call parser: extracts tool calls from generated text. Does no I/O.
 //!
 //! Templates make models write calls in a few ways: as JSON between `<tool_call>` and `</tool_call>` (Qwen, Hermes, SmolLM 3), after
 //! `[TOOL_CALLS]` (Mistral), or as the whole answer (Llama, and answers that must match a schema). The marks may be missing, since some
@@ -48,7 +48,7 @@ impl ToolCallReader {
     /// Returns the rest of the text, and the calls.
     pub(super) fn end(self, tools: &[String]) -> (String, Vec<ToolCall>) {
         let (text, calls) = split(&self.held, tools);
-        // What is no call stays as it is, blanks included.
+        // Text that is not a tool call passes through unchanged, whitespace included.
         if calls.is_empty() { (self.held, calls) } else { (text, calls) }
     }
 

@@ -103,7 +103,7 @@ impl Parameters {
             _ => {
                 return Err(RequestError::invalid(
                     name,
-                    format!("parameter {name:?} is unknown: use one of {KNOWN}"),
+                    format!("unknown parameter {name:?}: use one of {KNOWN}"),
                 ));
             }
         }
@@ -151,7 +151,7 @@ fn whole(name: &str, value: &Value) -> Result<u32, RequestError> {
     if number.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&number) {
         return Err(RequestError::invalid(
             name,
-            format!("{name} must be a whole number from 0 to {}, got {value}", u32::MAX),
+            format!("{name} must be an integer from 0 to {}, got {value}", u32::MAX),
         ));
     }
     Ok(number as u32)
@@ -168,7 +168,7 @@ fn seed(name: &str, value: &Value) -> Result<u64, RequestError> {
     let number =
         value.as_u64().or(signed).or_else(|| value.as_str().and_then(|text| text.trim().parse().ok()));
     number.ok_or_else(|| {
-        RequestError::invalid(name, format!("{name} must be a whole number of 64 bits, got {value}"))
+        RequestError::invalid(name, format!("{name} must be a 64-bit integer, got {value}"))
     })
 }
 

@@ -148,14 +148,15 @@ pub(super) fn check_requested(
         };
         if !is_served {
             let message = format!(
-                "output {name:?} is not served: ask for {TEXT_OUTPUT}, or first set the input return_{name}, or the parameter {LOGPROBS_OUTPUT}"
+                "unsupported output {name:?}: ask for {TEXT_OUTPUT}, or first set the input return_{name}, \
+                 or the parameter {LOGPROBS_OUTPUT}"
             );
             return Err(RequestError::invalid(name, message));
         }
         if let Some(extra) = extras.keys().min() {
             return Err(RequestError::invalid(
                 name,
-                format!("output {name} has the parameter {extra:?}, which is not served: leave it out"),
+                format!("unsupported parameter of output {name}: {extra:?}"),
             ));
         }
     }

@@ -37,7 +37,7 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
         let raw = raw.get(index).map(Vec::as_slice);
         if let Some(extra) = tensor.parameters.keys().min() {
             let message = format!(
-                "input {} has the parameter {extra:?}, which is not served: leave it out",
+                "unsupported parameter of input {}: {extra:?}",
                 tensor.name
             );
             return Err(RequestError::invalid(&tensor.name, message));
@@ -52,7 +52,7 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
             "return_num_output_tokens" => inputs.return_num_output_tokens = boolean(tensor, raw)?,
             other => {
                 let message = format!(
-                    "input {other:?} is not served: use text_input, stream, sampling_parameters, exclude_input_in_output, \
+                    "unsupported input {other:?}: use text_input, stream, sampling_parameters, exclude_input_in_output, \
                      return_finish_reason, return_num_input_tokens, return_num_output_tokens"
                 );
                 return Err(RequestError::invalid(other, message));

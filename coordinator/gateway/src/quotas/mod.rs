@@ -1,4 +1,4 @@
-//! Quotas of tenants, users and keys: whether a request may begin, and what it uses.
+//! Rate limits and quotas of tenants, users and keys: admits requests and counts their usage.
 //!
 //! A request takes from the shares that this coordinator has got from the leader, or is counted in Redis where that is configured.
 //! A running request is never cut off: its tokens count, and hold back the next ones.
@@ -124,7 +124,7 @@ impl Quotas {
             Ok(Err(exceeded)) => return Ok(Err(exceeded)),
             Err(OnRedisFailure::Open) => None,
             Err(OnRedisFailure::Closed) => {
-                let text = "Redis, which counts towards the quotas, does not answer: try again shortly";
+                let text = "Redis, which stores the quota counters, does not answer: try again shortly";
                 return Err(RequestError::new(Reason::QuotaUnknown, text));
             }
             Err(OnRedisFailure::Shares) => {
@@ -157,7 +157,7 @@ impl Quotas {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { quotas, since: Instant::now(), answer };
         self.waiting.try_send(waiting).map_err(|_| {
-            let text = format!("{MAX_WAITING} requests wait for their quotas already: try again shortly");
+            let text = format!("{MAX_WAITING} requests are already waiting for a quota check: try again shortly");
             RequestError::new(Reason::QueueFull, text)
         })?;
         answered.await.map_err(|_| {

@@ -1,5 +1,5 @@
-//! Quotas counted in Redis: one server, a master that Sentinels name, or Redis Cluster. Each request costs one round trip. All keys of a tenant
-//! are in one slot of a cluster, so one script reads and changes them together.
+//! Redis backend for rate limits and quotas: a single server, Redis Sentinel or Redis Cluster. Each request costs one round
+//! trip. All keys of a tenant are in one hash slot, so one script reads and updates them atomically.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -193,7 +193,7 @@ impl RedisCounters {
             match timeout(CONNECT_TIMEOUT * 2, self.connect()).await {
                 Ok(Ok(connection)) => self.use_connection(number, connection).await,
                 Ok(Err(error)) => self.note_failure(&error.to_string()),
-                Err(_) => self.note_failure("it cannot be reached in time"),
+                Err(_) => self.note_failure("connection timed out"),
             }
             sleep(CONNECT_PAUSE).await;
         }
@@ -204,7 +204,7 @@ impl RedisCounters {
         if !self.tell_missed(&connection).await {
             return;
         }
-        tracing::info!("connected to Redis, which counts towards the quotas");
+        tracing::info!("connected to Redis for rate limits and quotas");
         *self.connection.lock() = Some((number, connection.clone()));
         self.note_answer();
         let mut broken = self.broken.subscribe();
@@ -218,7 +218,7 @@ impl RedisCounters {
     /// Tells operators once when Redis begins to fail.
     fn note_failure(&self, problem: &str) {
         if self.answers.swap(false, Relaxed) {
-            tracing::warn!(problem, on_failure = ?self.config.on_failure, "Redis does not count towards the quotas");
+            tracing::warn!(problem, on_failure = ?self.config.on_failure, "Redis is unavailable for rate limits and quotas");
         }
         metrics::gauge!("helixflow_redis_up").set(0.0);
     }

@@ -1,4 +1,4 @@
-//! The table `redis` of a coordinator's configuration.
+//! Redis configuration: the `redis` table of a coordinator's configuration.
 
 use std::path::PathBuf;
 
@@ -69,7 +69,7 @@ impl RedisConfig {
             return value("redis.urls", "a single server has one address: set mode to sentinel or cluster");
         }
         if (self.mode == RedisMode::Sentinel) != self.master.is_some() {
-            return value("redis.master", "name the master if mode is sentinel, and only then");
+            return value("redis.master", "required if mode is sentinel, and not allowed otherwise");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The publisher: copies the latest reports for those who read all of them.
+//! Telemetry publisher: copies the latest reports for readers that need all of them.
 
 use std::sync::Arc;
 use std::time::Duration;

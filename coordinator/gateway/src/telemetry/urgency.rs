@@ -1,4 +1,4 @@
-//! How soon a report must be published: at once when it changes which replicas may get requests.
+//! Report urgency: a report is published immediately if it changes which replicas may receive requests.
 
 use helixflow_model::{BoardReport, NodeReport, ShardReport};
 

@@ -1,4 +1,4 @@
-//! Requests that the gateway refuses by itself, with code, reason and the name of the field.
+//! Tests of request validation in the gateway: the status code, reason and field name of each error.
 
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::{

@@ -1,4 +1,4 @@
-//! Clients that disconnect, whose requests are cancelled on the node, and a coordinator that shuts down.
+//! Tests of cancellation: a client's disconnect cancels its request on the node, and a coordinator shuts down.
 
 use std::time::Duration;
 

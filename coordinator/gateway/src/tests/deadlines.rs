@@ -1,4 +1,4 @@
-//! A client's deadline: enforced here, and forwarded to the node.
+//! Tests of client deadlines: enforced by the gateway, and propagated to the node.
 
 use std::time::Duration;
 

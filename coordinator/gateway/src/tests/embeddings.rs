@@ -1,4 +1,4 @@
-//! Requests for embeddings: their order, what another replica computes after a loss, and refusals.
+//! Tests of embedding requests: result order, failover to another replica, and rejections.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{EmbedRequest, EmbedResponse};

@@ -1,4 +1,4 @@
-//! Another replica answers, or the client gets the reason why none does.
+//! Tests of failover: another replica serves the request, or the client learns why none can.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Health and reflection, through their clients.
+//! Tests of gRPC health checking and server reflection, through their clients.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The gateway through its public services: real clients and gRPC over a network in memory, with state and reports from the
-//! test and fake nodes. Time is tokio's paused clock, so nothing really waits.
+//! Tests of the gateway through its public services: real gRPC clients on an in-memory network, fake nodes, and state and
+//! reports set by the test. Time is tokio's paused clock, so nothing really waits.
 
 mod bad_input;
 mod cancellation;

@@ -1,4 +1,4 @@
-//! Streams that lose their replica, or leave a draining one, and go on at another.
+//! Tests of stream migration: a stream continues on another replica when its replica is lost or draining.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The Open Inference Protocol over real calls: single replies, streams, and both forms of errors.
+//! Tests of the Open Inference Protocol over real calls: unary replies, streams, and both error formats.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Requests for the nodes of another region go through that region's gateways.
+//! Tests of cross-region forwarding: requests for another region's nodes go through that region's gateways.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Streams that a client continues at another coordinator.
+//! Tests of stream resumption: a client resumes its stream at another coordinator.
 
 use std::time::Duration;
 

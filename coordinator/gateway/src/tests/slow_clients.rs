@@ -1,4 +1,4 @@
-//! Clients that do not read: backpressure reaches the node, and other clients are not delayed.
+//! Tests of slow clients: backpressure reaches the node, and other clients are not delayed.
 
 use tokio::time::timeout;
 

@@ -1,4 +1,4 @@
-//! The usage records of requests.
+//! Tests of the usage records of requests.
 
 use std::time::Duration;
 

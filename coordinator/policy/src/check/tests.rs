@@ -1,4 +1,4 @@
-//! Violates each invariant once and tests that `check` finds it.
+//! Tests of `check`: violates each invariant once and asserts that `check` finds it.
 
 use helixflow_model::{
     BoardTraits, Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, Incarnation, KeyId,

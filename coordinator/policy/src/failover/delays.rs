@@ -1,4 +1,4 @@
-//! How long a node may send nothing on a stream before it counts as silent.
+//! Stream idle timeout: how long a node may send nothing on a stream before it counts as silent.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The history of the nodes' recorded health, as one judge knows it: soft state.
+//! The history of each node's recorded health, as one failure detector (judge) knows it. Soft state.
 //!
 //! After a network partition inside a region, two coordinators may judge the same node and receive different reports.
 //! If each one considered only silence, they would override each other in every round, and replicas would move each

@@ -1,4 +1,4 @@
-//! Judges nodes: turns leases into changes of health.
+//! Node failure detector (the judge): turns leases into health changes.
 
 use std::{cmp::Reverse, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Judges regions: the leader declares one lost whose coordinators are silent, and lets it return later.
+//! Region failure detector: the leader declares a region lost when its coordinators are silent, and readmits it later.
 
 use std::{collections::BTreeMap, time::Duration};
 

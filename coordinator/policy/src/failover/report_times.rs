@@ -1,4 +1,4 @@
-//! The time of each node's last report: soft state of the coordinator that judges.
+//! The time of each node's last report: soft state of the coordinator that runs failure detection.
 //!
 //! Times are durations since an origin that the caller chooses once. They never leave the process.
 

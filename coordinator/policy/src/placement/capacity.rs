@@ -1,5 +1,4 @@
-//! The free capacity while a plan is made: memory, the nodes with replicas of each model, and the replicas in each
-//! region.
+//! Free capacity during planning: memory, the nodes with replicas of each model, and the replicas in each region.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Recent failures of replicas, so that a model that cannot run does not move from node to node.
+//! Backoff after replica failures, so that a model that cannot run does not move from node to node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

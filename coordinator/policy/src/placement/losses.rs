@@ -1,4 +1,4 @@
-//! Nodes that are lost again and again: the others get replicas first, for a time that grows with each loss.
+//! Backoff for flapping nodes: other nodes get replicas first, for a time that grows with each loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

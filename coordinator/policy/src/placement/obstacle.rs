@@ -1,4 +1,4 @@
-//! Why a node cannot take a further replica of a model.
+//! The reasons why a node cannot take another replica of a model.
 
 use std::fmt;
 
@@ -54,7 +54,7 @@ impl fmt::Display for Obstacle {
             Self::NotLive => f.write_str("does not report"),
             Self::OutsideRegions => f.write_str("is outside the model's regions"),
             Self::HasReplica => f.write_str("has a replica already"),
-            Self::Unreachable => f.write_str("cannot be connected to at its grpc.advertise"),
+            Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),
             Self::WrongBoards => f.write_str("has no board that meets the model's requirements"),
             Self::Restricted(heat) if heat.scheduling.accepts_shards() => {

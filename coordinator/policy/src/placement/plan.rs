@@ -109,10 +109,10 @@ pub enum ShortfallReason {
     )]
     OutsideRegions,
     /// Each live node where the model may run has a replica of it already.
-    #[error("each live node has one already: start more nodes, or scale the model down")]
+    #[error("each live node already has a replica: start more nodes, or scale the model down")]
     NoFurtherNode,
     /// Nobody can connect to the remaining nodes.
-    #[error("no connection to any other live node succeeds: correct their grpc.advertise")]
+    #[error("all other live nodes are unreachable: correct their grpc.advertise")]
     Unreachable,
     /// The model failed on all remaining nodes.
     #[error("it failed on every other live node: `helixflow status` shows the errors")]

@@ -1,4 +1,4 @@
-//! Splits a model that no single node can hold into contiguous layers on several nodes.
+//! Placement for pipeline parallelism: splits a model that fits no single node into contiguous layers on several nodes.
 
 use std::cmp::Reverse;
 

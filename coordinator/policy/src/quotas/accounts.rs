@@ -1,4 +1,4 @@
-//! The leader's accounts: what every consumer has used, and what coordinators may use without asking.
+//! The leader's rate limit accounting: each consumer's usage, and the shares that coordinators may use without asking.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Quotas of tenants, users and keys, kept by all coordinators together.
+//! Distributed rate limits and quotas of tenants, users and keys, enforced by all coordinators together.
 //!
 //! The leader's [`Accounts`] know what was used within the last minute. Each coordinator holds [`Shares`] of what is left, admits requests
 //! from them without asking, and asks for more when they run out. What it does not need goes back.

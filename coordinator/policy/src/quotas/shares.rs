@@ -1,4 +1,4 @@
-//! What a coordinator may admit without asking the leader.
+//! A coordinator's local shares of the rate limits and quotas: what it may admit without asking the leader.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,18 +53,18 @@ impl fmt::Display for QuotaExceeded {
             QuotaKind::Requests => {
                 write!(
                     f,
-                    "{consumer} may send {limit} requests a minute: send the request again in {seconds} s"
+                    "{consumer} reached its rate limit of {limit} requests a minute: retry in {seconds} s"
                 )
             }
             QuotaKind::Tokens => {
-                write!(f, "{consumer} may use {limit} tokens a minute: send the request again in {seconds} s")
+                write!(f, "{consumer} reached its rate limit of {limit} tokens a minute: retry in {seconds} s")
             }
             QuotaKind::Concurrent => {
-                write!(f, "{consumer} may run {limit} requests at the same time: wait until one has ended")
+                write!(f, "{consumer} reached its limit of {limit} concurrent requests: wait until one has ended")
             }
             QuotaKind::Month => write!(
                 f,
-                "{consumer} has used its {limit} tokens of this month: ask an operator for more (`helixflow tenant quota`)"
+                "{consumer} has used its monthly quota of {limit} tokens: ask an admin for more (`helixflow tenant quota`)"
             ),
         }
     }

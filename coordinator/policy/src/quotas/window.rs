@@ -1,4 +1,4 @@
-//! What was used within the last minute.
+//! Sliding window for rate limits: the usage within the last minute.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Whether a gateway may serve a request at all, whatever replicas there are.
+//! Admission control: whether a gateway may serve a request at all, regardless of the available replicas.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Whether a replica can answer requests, according to the replicated state and the reports of its nodes.
+//! Replica readiness, according to the replicated state and the reports of the replica's nodes.
 //!
 //! A node that reports a later epoch than this state is right, so a gateway that lags behind the log or is cut off from it
 //! keeps working. Reports do not contain layers yet, so a replica that is known from a report alone is assumed to be whole.

@@ -1,4 +1,4 @@
-//! A ready replica, with everything that a gateway needs to call it.
+//! A routing candidate: a ready replica, with everything that a gateway needs to call it.
 
 use std::{sync::Arc, time::Duration};
 

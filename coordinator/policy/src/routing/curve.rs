@@ -1,4 +1,4 @@
-//! The time per token as a function of the batch size: a line, fitted over the replicas of a version.
+//! Latency model: time per token as a linear function of the batch size, fitted over the replicas of a version.
 //!
 //! The reported speed depends on the demand as much as on the hardware: of two equal replicas, the one with fewer
 //! requests would look slow and get even fewer. By Little's law (L = λW, Little 1961), the number of requests divided

@@ -1,4 +1,4 @@
-//! The energy of a request: its share of what the boards of its replica report while it runs.
+//! Energy attribution: a request's share of the energy that its replica's GPUs report while the request runs.
 //!
 //! The requests that run at one moment share the power of that moment equally. What an idle board draws belongs to no request.
 

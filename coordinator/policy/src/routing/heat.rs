@@ -1,4 +1,4 @@
-//! The effect of a replica's boards on its requests. Every board works on each token, so the worst one counts.
+//! Thermal-aware routing: how a replica's GPUs affect its requests. Every GPU works on each token, so the worst counts.
 //!
 //! A replica without boards counts as cool and at full speed. A board with unreliable sensors is reported as hot by its
 //! node and needs no special case here.

@@ -53,7 +53,7 @@ pub enum NoReplica {
     },
     /// The tenant's requests may not leave regions without a replica (`UNAVAILABLE`, `NO_REPLICA`).
     #[error(
-        "model {model} has no ready replica in the regions that serve your tenant: retry later, or ask an operator"
+        "model {model} has no ready replica in the regions that serve your tenant: retry later, or ask an admin"
     )]
     OtherRegions {
         /// The requested model.

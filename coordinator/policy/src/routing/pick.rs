@@ -1,5 +1,5 @@
-//! Picks the best of a few random candidates. Candidates on sound boards come first (their rank), then those of the
-//! gateway's own region.
+//! Load balancing: picks the best of a few random candidates. Candidates on healthy GPUs come first (their priority tier),
+//! then those in the gateway's own region.
 //!
 //! It does not take the best of all candidates: gateways see the same reports, and all would send to the same replica
 //! until the next report (Mitzenmacher, "How useful is old information?", 2000).

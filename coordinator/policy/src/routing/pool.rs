@@ -1,4 +1,4 @@
-//! Draws candidates in constant time: those of one rank are contiguous and sorted by region.
+//! The candidate pool, sampled in constant time: the candidates of a priority tier are contiguous and sorted by region.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! The beginning of a prompt, as hashes: requests with an equal one are better answered by the same replica, which has its
-//! keys and values in the prefix cache.
+//! Prompt prefix hashes for prefix-aware routing: requests with the same prefix are best served by the same replica, which
+//! has the prefix's keys and values in its prefix cache.
 //!
 //! The gateway does not tokenize, so the hashes are those of bytes. They are taken at fixed lengths, which grow in
 //! proportion: a few of them cover a long prompt, and a chat that goes on keeps those it had.

@@ -1,4 +1,4 @@
-//! What a gateway remembers of the latest prompts: which replicas got those with a given beginning.
+//! A gateway's prefix affinity table: which replicas recently received prompts with a given prefix.
 //!
 //! The memory is a table of small sets, each in one cache line, so a request needs no lock and no allocation. Requests that
 //! change one set at the same moment may lose an entry of it, which costs a cache hit and nothing else.

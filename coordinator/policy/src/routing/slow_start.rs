@@ -1,4 +1,5 @@
-//! Requests return gradually to a region that was lost or drained: its caches are cold, and it may fail again.
+//! Slow start: traffic returns gradually to a region that was lost or drained, since its caches are cold and it may fail
+//! again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Access tokens (JWT): the keys that sign those of this cluster, and the revoked ones.
+//! Access tokens (JWT): this cluster's signing keys, and the revoked tokens.
 //!
 //! While a newer key is young, the one before signs, since every coordinator has that. Each stays until all tokens that it has signed have ended.
 

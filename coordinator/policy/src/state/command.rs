@@ -95,7 +95,7 @@ pub enum Command {
     PutTenant {
         /// Which tenant.
         tenant: TenantId,
-        /// Its name for people, at most [`MAX_DISPLAY_NAME_BYTES`](super::MAX_DISPLAY_NAME_BYTES) bytes.
+        /// Its display name, at most [`MAX_DISPLAY_NAME_BYTES`](super::MAX_DISPLAY_NAME_BYTES) bytes.
         display_name: String,
         /// Compare and set: the expected [`revision`](super::Tenant::revision), 0 for a tenant that does not exist. `None`
         /// puts unconditionally.

@@ -1,4 +1,4 @@
-//! The outcomes of commands: the proposer's answer. A session keeps the outcome of its last write, to repeat it.
+//! Command outcomes, returned to the proposer. A session keeps the outcome of its last write, to return it on a retry.
 //!
 //! The order of the variants is part of the state's format: add new ones at the end and remove none.
 
@@ -207,7 +207,7 @@ pub enum CommandRefusal {
     },
     /// The session has a later write already.
     #[error(
-        "write {write} is below {newest}, the last one of the session: number each write above the one before"
+        "write {write} is below {newest}, the last one of the session: use increasing sequence numbers"
     )]
     SequenceTooLow {
         /// The number of the write.
@@ -240,7 +240,8 @@ pub enum CommandRefusal {
     InvalidJoinToken,
     /// The cluster has no certificate authority.
     #[error(
-        "the cluster has no certificate authority of its own: `helixflow cluster secure` makes one, and certificates from elsewhere are revoked there"
+        "the cluster has no built-in CA: create one with `helixflow cluster secure`, \
+         or revoke external certificates at their own CA"
     )]
     NoAuthority,
     /// The join token is for machines of another region.
@@ -331,7 +332,7 @@ pub enum Field {
     Sources,
     /// A model's number of replicas.
     ReplicaCount,
-    /// A tenant's name for people.
+    /// A tenant's display name.
     DisplayName,
     /// The preferred regions of the leader.
     LeaderRegions,
@@ -378,7 +379,7 @@ impl Field {
             Self::Traffic => "0 to 100 percent",
             Self::Scheduling => "active, cordoned or draining",
             Self::Chunks => "at most 1280, each with a SHA-256 of 64 lower-case hexadecimal digits",
-            Self::Authority => "a certificate and a key of at most 8192 bytes, and a life above 0",
+            Self::Authority => "a certificate and a key of at most 8192 bytes, and a lifetime above 0",
             Self::JoinToken => "at least one use and a time in the future",
             Self::SigningKey => "at most 8192 bytes",
             Self::AccessToken => "1 to 256 bytes",

@@ -1,4 +1,4 @@
-//! Quotas: how much a tenant, each of its users and each of its keys may use, and what they have used in this month.
+//! Rate limits and quotas of a tenant, each of its users and each of its keys, and their usage in the current month.
 //!
 //! What they use within a minute is not replicated: the leader keeps it in memory.
 

@@ -1,4 +1,4 @@
-//! The status of each region, set by the leader's judgement or by an operator.
+//! The status of each region, set by the leader's failure detector or by an admin.
 
 use helixflow_model::{Epoch, NodeId, Region, RegionStatus};
 use serde::{Deserialize, Serialize};

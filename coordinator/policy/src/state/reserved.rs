@@ -1,4 +1,4 @@
-//! Numbers that the formats keep for what was removed: region health, which no release ever wrote.
+//! Reserved enum variants in the stored formats: placeholders for region health, which no release ever wrote.
 //!
 //! bincode numbers the variants of an enum. What follows a removed variant therefore keeps its position only if something stays
 //! in its place.

@@ -1,4 +1,4 @@
-//! Sessions: a write that is proposed twice is applied once.
+//! Client sessions for exactly-once writes: a write that is proposed twice is applied once.
 //!
 //! A session stores the number and the outcome of its last write. The same number again returns that outcome; a lower
 //! number is refused. A write of an unknown or expired session is refused as well, because it is unknown whether it

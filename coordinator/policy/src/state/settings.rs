@@ -1,4 +1,4 @@
-//! What operators set for nodes, for versions of models and for tenants, and the commands that change it.
+//! Admin settings for nodes, model versions and tenants, and the commands that change them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The secrets with which coordinators prove to each other what a stream has sent.
+//! HMAC keys for resume tags, with which coordinators prove to each other what a stream has sent.
 //!
 //! A new one is added each day. The last but one makes the tags, since every coordinator has it. The one before stays valid for streams
 //! that began with it.

@@ -17,7 +17,7 @@ use super::{
 /// A tenant: the owner of requests, quotas and API keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenant {
-    /// The name for people.
+    /// The display name.
     pub display_name: String,
     /// The log index of the last put: it rises with each put, even after a removal.
     pub revision: Epoch,

@@ -1,7 +1,7 @@
-//! Who may connect: the certificate authorities, the revoked certificates, and the tokens with which machines and operators join.
+//! mTLS trust state: the CAs, the revoked certificates, and the join tokens of machines and admins.
 //!
-//! A new authority issues certificates only after the life of one certificate. By then every holder has renewed its own and has learned to
-//! trust the new authority.
+//! A new CA starts issuing only after one certificate lifetime. By then every holder has renewed its certificate and
+//! trusts the new CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,7 +22,7 @@ const MAX_REVOKED: usize = 16_384;
 /// Maximum length of a certificate or a private key in PEM, in bytes: several times what the built-in authority makes.
 const MAX_PEM_BYTES: usize = 8192;
 
-/// Who may connect. Empty in an open cluster, and in one with an authority of its operators' own.
+/// Who may connect. Empty in a cluster without mTLS, and in one with an external CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterTrust {
     /// The certificate authorities, the newest first.

@@ -1,4 +1,4 @@
-//! `ClusterState::apply`: accepted commands, refused commands, and invariants.
+//! Tests of `ClusterState::apply`: accepted commands, refused commands, and invariants.
 
 use crate::support::{
     add_version, any_log, apply, apply_move, bootstrap, cluster, join, model, place, region, set_health,

@@ -1,4 +1,4 @@
-//! What a node is told about the file of its shard's model.
+//! Tests of the model file information that a node receives for its shard.
 
 use helixflow_model::{Bytes, LayerRange, NodeId, WeightChunk};
 use helixflow_policy::state::{Command, Shard, VersionSettings};

@@ -1,5 +1,4 @@
-//! The group of coordinators: ids, observers, preferred regions of the leader, and warnings about regions and
-//! timings.
+//! Tests of coordinator membership: ids, observers, the leader's preferred regions, and region and timing warnings.
 
 use std::{collections::BTreeMap, time::Duration};
 

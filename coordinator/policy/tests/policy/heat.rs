@@ -1,4 +1,4 @@
-//! Recorded heat: which changes are proposed, and how they are applied.
+//! Tests of the recorded thermal state: which changes are proposed, and how they are applied.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Nodes are judged by the age of their reports: losses, recoveries, and judges that are cut off themselves.
+//! Tests of node failure detection by report age: losses, recoveries, and detectors that are partitioned themselves.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Placement: the plans for given clusters, and invariants of every plan.
+//! Tests of placement: the plans for given clusters, and the invariants of every plan.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The text of plans, as `helixflow plan` shows it: each move with its reason, and what keeps nodes from blocked models.
+//! Tests of the `helixflow plan` output: each move with its reason, and why nodes cannot take a blocked model.
 
 use std::fmt::Write;
 

@@ -1,4 +1,5 @@
-//! Quotas: several coordinators admit requests from shares that their leader grants, and never more than the quota together.
+//! Tests of rate limits and quotas: coordinators admit requests from shares that the leader grants, and together never
+//! exceed the limit.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Regions that are lost, evacuated or return: who declares it, and what happens to their replicas.
+//! Tests of region loss, evacuation and return: who declares each, and what happens to the region's replicas.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Placement by heat: hot boards receive no new shards, and draining ones lose theirs without interrupting service.
+//! Tests of thermal-aware placement: hot GPUs get no new shards, and draining GPUs lose theirs without downtime.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Every replica of the state is equal, whatever the log contains, and whether it came from a snapshot or from the
-//! log.
+//! Tests of state machine determinism: all replicas of the state are equal for any log, whether they were restored from a
+//! snapshot or replayed from the log.
 
 use crate::support::{any_command, bootstrap, with_current_epochs};
 use helixflow_model::{Sequence, SessionId, UnixMillis};

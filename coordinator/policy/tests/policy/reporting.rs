@@ -1,4 +1,4 @@
-//! Regional reporting: the coordinators that receive a node's reports, the regional reporter, and the judge of each
+//! Tests of regional reporting: the coordinators that receive a node's reports, the regional reporter, and the judge of each
 //! node.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Models' requirements on boards: where they are placed, and what happens when boards change.
+//! Tests of models' GPU requirements: where models are placed, and what happens when GPUs change.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Routing: the table built from state and reports, and the picks from it.
+//! Tests of routing: the table built from state and reports, and the picks from it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

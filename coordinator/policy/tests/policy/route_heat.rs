@@ -1,4 +1,4 @@
-//! Heat in routing: the penalty of hot boards, ranks, and the effect of age.
+//! Tests of thermal-aware routing: the penalty for hot GPUs, priority tiers, and the effect of report age.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

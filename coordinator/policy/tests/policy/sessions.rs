@@ -1,4 +1,4 @@
-//! Sessions: a write is applied once, and an expired session is never open again.
+//! Tests of client sessions: a write is applied exactly once, and an expired session never reopens.
 
 use crate::support::{cluster, tenant};
 use helixflow_model::{Sequence, SessionId, UnixMillis};

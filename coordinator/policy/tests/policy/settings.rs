@@ -1,4 +1,4 @@
-//! What operators set: the regions and the traffic of versions, and cordoned or draining nodes.
+//! Tests of admin settings: the regions and traffic shares of versions, and cordoned or draining nodes.
 
 use std::collections::BTreeMap;
 

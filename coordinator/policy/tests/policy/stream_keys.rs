@@ -1,4 +1,4 @@
-//! Keys for the tags of streams: when one is due, and which stay valid.
+//! Tests of key rotation for resume tags: when a new key is due, and which keys stay valid.
 
 use helixflow_model::{Epoch, UnixMillis};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Proposal, StreamSecret};

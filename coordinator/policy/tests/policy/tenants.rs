@@ -1,4 +1,4 @@
-//! Tenants and their keys, through `apply`.
+//! Tests of tenants and their API keys, through `apply`.
 
 use std::time::Duration;
 

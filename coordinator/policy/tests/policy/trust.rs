@@ -1,4 +1,4 @@
-//! Certificate authorities: which one issues, and which are still needed. Join tokens: how often and where they are valid.
+//! Tests of CA rotation (which CA issues, which are still needed) and of join tokens (how often and where they are valid).
 
 use helixflow_model::{CoordinatorId, Epoch, Incarnation, Region, Role, UnixMillis};
 use helixflow_policy::state::{

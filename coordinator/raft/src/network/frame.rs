@@ -1,4 +1,4 @@
-//! Frames: a record with its sender, its receiver and the receiver's disk.
+//! Network frames: a record with its sender, its receiver and the receiver's disk.
 //!
 //! An address can move to another process, and a disk can be wiped. A frame that reaches the wrong coordinator or disk
 //! is refused, because a vote or an acknowledgement by mistake can lose data.

@@ -1,4 +1,4 @@
-//! How openraft reaches the other coordinators: tonic, on a port of its own.
+//! Raft transport: connects openraft to the other coordinators with tonic, on a dedicated port.
 //!
 //! A failed call is reported as `Unreachable`: it never counts as a vote, and openraft pauses before it tries again.
 //! Entries are sent by [`append`], heartbeats by [`heartbeat`], snapshots by [`transfer`]; everything else is one

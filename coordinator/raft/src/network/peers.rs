@@ -1,4 +1,5 @@
-//! One channel for each address, shared by votes, appends, snapshots and forwarded writes; and the address of each member.
+//! Peer connections: each member's address, and one channel per address, shared by votes, appends, snapshots and forwarded
+//! writes.
 //!
 //! A member may move to another address. openraft keeps the client it has when only an address changes, so each call looks
 //! the address up; the disk id in each frame proves that it is the same member.

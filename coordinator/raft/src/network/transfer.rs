@@ -1,4 +1,4 @@
-//! Sends snapshots: a header, then chunks. The time for each chunk is limited, not that for the whole.
+//! Snapshot transfer: a header, then chunks. The timeout applies to each chunk, not to the whole transfer.
 
 use std::time::Duration;
 

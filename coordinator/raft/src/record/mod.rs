@@ -1,4 +1,4 @@
-//! The records that are stored and sent. openraft's own types change their layout between its releases.
+//! Stable storage and wire formats, needed because the layout of openraft's own types changes between its releases.
 //!
 //! Fields are only added at the end, together with a new version.
 

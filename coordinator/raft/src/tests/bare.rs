@@ -1,5 +1,6 @@
-//! Measures openraft alone on the product's log. Three members in one process call each other directly. The difference to
-//! the product's benchmark is the cost of gRPC, forwarding, the state machine and its snapshots. `make bench-raft` runs it.
+//! Baseline benchmark of openraft alone on the product's log. Three members in one process call each other directly. The
+//! difference to the product's benchmark is the cost of gRPC, forwarding, the state machine and its snapshots. `make
+//! bench-raft` runs it.
 
 use std::collections::BTreeMap;
 use std::future::Future;

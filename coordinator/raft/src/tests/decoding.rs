@@ -1,5 +1,5 @@
-//! Invalid bytes: decoding refuses them or returns a value, and applying a decoded command never panics and gives the
-//! same state on every replica.
+//! Tests of decoding invalid bytes: decoding rejects them or returns a value, and applying a decoded command never panics
+//! and gives the same state on every replica.
 
 use helixflow_model::NodeId;
 use helixflow_policy::check::check;

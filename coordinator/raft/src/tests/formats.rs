@@ -1,4 +1,5 @@
-//! The formats on disk, byte for byte: log entries, votes, snapshots and backups as the first release writes them.
+//! Golden tests of the on-disk formats: log entries, votes, snapshots and backups, byte for byte as the first release writes
+//! them.
 //!
 //! A difference here makes the data of existing clusters unreadable. A new layout needs a new version of its record, and
 //! code that still reads the old one.

@@ -1,4 +1,4 @@
-//! Finds and erases a tenant in a database, and tells what compliance policies ask of one.
+//! Finds and erases a tenant's data in a database, and collects the database's evidence for compliance policies.
 //!
 //! An erasure inserts an anonymous copy of each row that counts as further than any entry with a name. So it replaces the row here and in every database that
 //! it is replicated to, and an original that is still on its way, from a file or from another region, is dropped when it arrives.

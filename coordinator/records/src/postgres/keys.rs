@@ -1,4 +1,4 @@
-//! The keys with which pgcrypto encrypts. They are sent with each statement, and the database stores none.
+//! Encryption keys for pgcrypto. They are sent with each statement and never stored in the database.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Joins the databases by logical replication, each with every other one, and shows their state.
+//! Sets up full-mesh logical replication between the databases, and reports their status.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Moves entries from the files to a database: that of the coordinator's region, or the next one while that is lost.
+//! Log shipper: moves entries from the files to the database of the coordinator's region, or to the next database while that
+//! one is unavailable.
 //!
 //! A segment is removed once it is complete and the database has all of it. Until then it may be sent again, after a restart for instance,
 //! which the database does not notice.
@@ -117,7 +118,7 @@ impl Shipper {
         let problem = error.to_string();
         if self.problems.insert(place, problem.clone()).is_none_or(|earlier| earlier != problem) {
             let region = &self.config.databases[place].region;
-            tracing::warn!(%region, %problem, "a database takes no records; they go to the next one, or wait in their files");
+            tracing::warn!(%region, %problem, "database write failed; records go to the next database or wait on disk");
         }
     }
 
@@ -146,7 +147,7 @@ impl Shipper {
         let is_due = Instant::now() >= self.maintenance.0 || self.maintenance.1 != keys.ids();
         let Some((_, database)) = self.connected.as_ref().filter(|_| is_due) else { return false };
         let has_more = database.maintain(self.retention, keys).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "partitions, retention or key rotation of the database have to wait");
+            tracing::warn!(%error, "database maintenance (partitions, retention, key rotation) is postponed");
             false
         });
         let pause = if has_more { Duration::ZERO } else { MAINTENANCE_INTERVAL };
@@ -173,7 +174,7 @@ impl Shipper {
         });
         if decoded.damaged > 0 {
             metrics::counter!("helixflow_records_dropped_bytes_total").increment(decoded.damaged as u64);
-            tracing::error!(path = %path.display(), bytes = decoded.damaged, "records are damaged and left out");
+            tracing::error!(path = %path.display(), bytes = decoded.damaged, "skipped damaged records");
         }
         let region = self.config.databases[*place].region.to_string();
         let is_permitted = |entry: &&RecordEntry| {

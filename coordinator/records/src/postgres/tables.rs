@@ -1,4 +1,4 @@
-//! The statements on the two tables. Entries cross the connection as JSON, with the names of their columns.
+//! SQL statements for the usage and audit tables. Entries are sent as JSON, keyed by column name.
 
 use std::time::Duration;
 

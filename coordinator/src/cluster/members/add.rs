@@ -37,10 +37,10 @@ pub(in crate::cluster) struct AddCoordinator {
 }
 
 impl AddCoordinator {
-    /// Makes all remaining steps and reports each. It stops when the caller has gone; the same command continues it.
+    /// Makes all remaining steps and reports each. It stops when the caller disconnects; the same command continues it.
     pub(in crate::cluster) async fn run(self, progress: Progress) {
         if let Err(status) = self.add(&progress).await {
-            // Fails only when the caller has gone.
+            // Fails only when the caller has disconnected.
             let _ = progress.send(Err(status)).await;
         }
     }
@@ -101,7 +101,7 @@ impl AddCoordinator {
             let group = step(&self.raft, MembershipChange::ReadStatus, &self.context).await?;
             let matched = group.members.get(&new.id).and_then(|member| member.match_index);
             if progress.send(Ok(self.progress(new, &group, false))).await.is_err() {
-                return Err(Status::cancelled("the caller has gone"));
+                return Err(Status::cancelled("the caller disconnected"));
             }
             if matched.is_some_and(|at| at.saturating_add(MAX_LAG) >= group.last_index) {
                 return Ok(group);
@@ -111,7 +111,8 @@ impl AddCoordinator {
             }
             if advanced.elapsed() > STALL_TIMEOUT {
                 let message = format!(
-                    "{} received nothing of the log for {STALL_TIMEOUT:?}: see its log, then give the same command again; it has no vote yet",
+                    "{} received no log entries for {STALL_TIMEOUT:?}: \
+                     see its log, then give the same command again; it has no vote yet",
                     new.id
                 );
                 return Err(status(Reason::DeadlineExceeded, message));

@@ -1,4 +1,4 @@
-//! The list of coordinators, as the leader knows them, or as this one does when no leader answers.
+//! Lists the coordinators from the leader's view, or from the local view when no leader answers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Frames: each has one batch, its sequence number and a checksum.
+//! Log frames: each holds one batch, its sequence number and a checksum.
 //!
 //! A batch is synced before the next one is written. So an invalid frame is the torn end of the log exactly if no valid
 //! frame with a higher sequence number follows it. Otherwise durable data is damaged. With a frame for each record this

@@ -1,4 +1,4 @@
-//! The first block of a segment: its number, its disk, and the coordinator and cluster that it belongs to.
+//! The segment header, in the first block: the segment's number, disk, coordinator and cluster.
 
 use crate::types::DiskId;
 

@@ -1,4 +1,4 @@
-//! The log in append-only segments: a batch is one write and one sync, into blocks that are allocated already.
+//! The write-ahead log, in append-only segments: a batch is one write and one sync, into preallocated blocks.
 //!
 //! Each segment begins with a checkpoint of the vote and the purge and commit marks, so that older segments can be
 //! removed once their entries are purged. The last segment is the active one; the next is allocated beside it.

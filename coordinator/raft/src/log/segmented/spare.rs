@@ -1,4 +1,5 @@
-//! The next segment, filled with zeros before its use, so that an append allocates no blocks and needs only one sync.
+//! Segment preallocation: the next segment is zero-filled before use, so that an append allocates no blocks and needs only
+//! one sync.
 //!
 //! It is also the reserve for a full disk: writes accepted before can still be made durable.
 

@@ -1,4 +1,5 @@
-//! Makes the same random writes to the segmented log and to redb, with crashes, and compares the contents.
+//! Differential test: makes the same random writes to the segmented log and to redb, with crashes, and compares the
+//! contents.
 //!
 //! A batch that a crash interrupted may be present or missing, but only as a whole.
 

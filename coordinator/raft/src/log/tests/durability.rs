@@ -1,4 +1,4 @@
-//! What survives a crash, what counts as a torn end, and which damage is refused.
+//! Durability tests: what survives a crash, what counts as a torn write at the end, and which corruption is rejected.
 
 use helixflow_env::disk::DiskFaults;
 use helixflow_model::CoordinatorId;

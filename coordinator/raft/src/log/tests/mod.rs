@@ -1,4 +1,4 @@
-//! The segmented log on an in-memory disk with crashes and damage.
+//! Tests of the segmented log on an in-memory disk, with crashes and corruption.
 
 mod differential;
 mod durability;
