@@ -1,10 +1,10 @@
-//! Boards: devices with a temperature, power and a clock.
+//! GPU monitoring and clock control: the interface to a device with a temperature, power and a clock.
 //!
 //! ```text
-//! actor     reads one board on time, has it assessed, and publishes the assessment
-//! clock     sends the governor's orders to the driver, and releases the clock limit in the end, whatever happens
+//! actor     polls one GPU, runs its controller, and publishes the assessment
+//! clock     sends the governor's commands to the driver, and always releases the clock limit on exit
 //! readings  the latest assessed reading of every board, and what others derive from them
-//! progress  whether the shards of a board compute, which shows more than a driver that does not answer
+//! progress  whether a GPU's shards make progress, which is better evidence than an unresponsive driver
 //! ```
 
 mod actor;

@@ -1,4 +1,5 @@
-//! Keeps the certificate of a node or an operator current: renews it in time, and learns from a coordinator whom to trust.
+//! Certificate rotation for a node or an operator: renews the mTLS certificate before it expires, and fetches the
+//! trusted CAs from a coordinator.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -76,14 +77,14 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
             tracing::debug!(
                 coordinator,
                 error,
-                "cannot learn here whom to trust; asking the next coordinator"
+                "cannot fetch the trusted CAs; asking the next coordinator"
             );
             return;
         }
         known.warned = Some(Instant::now());
         if self.tls.has_ended(now) {
             tracing::error!(
-                "the certificate has ended, so nobody answers: let this machine join again with a new token"
+                "the certificate has expired and the cluster rejects it: rejoin this machine with a new token"
             );
         } else {
             tracing::warn!(

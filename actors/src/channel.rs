@@ -1,4 +1,4 @@
-//! Channels to coordinators: they connect with the first call and refuse a server of another cluster.
+//! gRPC channels to coordinators: they connect lazily and reject a server of another cluster.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The coordinators that a node knows: the configured ones, with which it starts, and those that the cluster names.
+//! Coordinator discovery: a node starts with the configured coordinators and learns the current ones from the cluster.
 //!
 //! Once the cluster has named its coordinators, exactly those get reports. The desired state is requested from the
 //! configured ones too, in case all that the cluster has named are gone.

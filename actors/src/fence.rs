@@ -1,4 +1,4 @@
-//! Checks a request's fence: whether this node runs the requested generation of the replica and can serve it now.
+//! Request fencing: checks that this node runs the requested generation of the replica and can serve it now.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub fn find_shard<R: RunningShard>(
         .into();
     let slot = roster.get(&fence.replica).ok_or_else(|| unknown_replica(fence))?;
     if incarnation > 0 && Incarnation(incarnation) < slot.incarnation {
-        let text = "the cluster was restored or recovered since; send the request to one of its coordinators";
+        let text = "stale incarnation: the cluster was restored or recovered; send the request to a current coordinator";
         return Err(status(Reason::StaleGeneration, text));
     }
     if slot.desired.fence() != fence {
@@ -36,10 +36,10 @@ pub fn find_shard<R: RunningShard>(
         (ShardPhase::Ready, Some(shard)) => match unavailable_reason(&shard.boards()) {
             None => Ok(shard),
             Some(cause) => {
-                refuse(Reason::NoReplica, &format!("takes no requests now: {cause}; try another replica"))
+                refuse(Reason::NoReplica, &format!("is not accepting requests: {cause}; try another replica"))
             }
         },
-        (ShardPhase::Draining, _) => refuse(Reason::Draining, "takes no new requests; try another replica"),
+        (ShardPhase::Draining, _) => refuse(Reason::Draining, "is draining; try another replica"),
         (ShardPhase::Failed, _) => refuse(Reason::NoReplica, "has failed on this node; try another replica"),
         _ => refuse(Reason::ModelLoading, "is still loading; try another replica, or retry shortly"),
     }

@@ -53,7 +53,7 @@ pub enum LedgerError {
     },
     /// The file is not valid.
     #[error(
-        "{path} is damaged or of another version; remove it, and the node gets its desired state from the cluster again"
+        "{path} is damaged or from another version; remove it, and the node fetches its desired state from the cluster"
     )]
     Damaged {
         /// The file.

@@ -1,4 +1,4 @@
-//! The link: a task that keeps the report stream to one coordinator open.
+//! The report link: a task that keeps the report stream to one coordinator open.
 //!
 //! It sends the latest report whenever the connection can take one, so a slow coordinator delays nobody and gets no
 //! backlog. It holds nothing that has to be released, so the supervisor ends it by aborting it.

@@ -1,4 +1,4 @@
-//! Mailboxes with a depth: how many messages wait for an actor.
+//! Actor mailboxes that track their queue depth.
 //!
 //! ractor's mailboxes have no bound and do not report their length. So every message travels in an [`Envelope`], which
 //! is counted from the moment it is sent until its handling begins. An envelope that is dropped unread, because its

@@ -60,7 +60,7 @@ impl Membership {
                     Err(status) => status,
                 };
                 let error = error.message();
-                tracing::info!(coordinator = %address, error, "cannot watch here; asking the next coordinator");
+                tracing::info!(coordinator = %address, error, "cannot watch the desired state; asking the next coordinator");
                 self.status
                     .set_running(format!("asking the next coordinator soon; {address} failed: {error}"));
             }
@@ -93,7 +93,7 @@ impl Membership {
             match node_update::decode(update) {
                 Ok(update) => self.supervisor.send(MembershipEvent::Updated(update)),
                 Err(error) => {
-                    tracing::error!(%error, "invalid desired state ignored; upgrade the older side");
+                    tracing::error!(%error, "invalid desired state ignored; upgrade the older of node and coordinator");
                 }
             }
         }

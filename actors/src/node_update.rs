@@ -27,7 +27,7 @@ pub(crate) fn decode(update: v1::NodePart) -> Result<NodeUpdate, InvalidMessage>
 fn is_valid(address: &str) -> bool {
     let outcome = check_address(address);
     if let Err(error) = &outcome {
-        tracing::warn!(%error, "a coordinator gets no reports; correct its grpc.advertise");
+        tracing::warn!(%error, "cannot report to a coordinator with an invalid address; correct its grpc.advertise");
     }
     outcome.is_ok()
 }

@@ -1,4 +1,4 @@
-//! Pauses between connections to coordinators.
+//! Reconnect backoff for connections to coordinators.
 
 use std::time::Duration;
 

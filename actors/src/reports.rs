@@ -1,4 +1,4 @@
-//! The latest report of this node, whose age grows until it is read.
+//! The latest telemetry report of this node. Its age is computed when it is read.
 
 use futures::StreamExt;
 use futures::stream::BoxStream;

@@ -1,4 +1,4 @@
-//! The shards of this node, as the gRPC service and the reports read them.
+//! The shard table: this node's shards, published for the gRPC service and for telemetry reports.
 //!
 //! The supervisor is the only writer; readers borrow the latest table and never wait for an actor.
 

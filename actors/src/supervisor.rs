@@ -1,4 +1,4 @@
-//! The supervisor: brings the node to its desired state, keeps the lifecycle of each shard, restarts what fails.
+//! The supervisor: reconciles the node with its desired state, tracks each shard's lifecycle, and restarts failed actors.
 //!
 //! The decisions are those of `helixflow-control`; here they are persisted, carried out and published. Ending a
 //! supervisor kills its children. So before it ends, for whatever reason, it drains the shards and then lets the boards

@@ -1,4 +1,4 @@
-//! The supervision tree as data: which actors and tasks there are, what each does, and how often it was restarted.
+//! Introspection of the supervision tree: the actors and tasks, their activities and their restart counts.
 //!
 //! Every actor keeps its own [`ActorStatus`] up to date and readers read them all. So no actor has to answer, and the
 //! tree can be read while one of them hangs.

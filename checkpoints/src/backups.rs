@@ -1,4 +1,4 @@
-//! Backups of a cluster, by their times. They are cut where their content says, so that an insertion changes only the blocks around it.
+//! Cluster backups, keyed by timestamp. With content-defined chunking, an insertion changes only the blocks around it.
 
 use std::collections::BTreeSet;
 

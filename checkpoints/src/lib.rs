@@ -1,7 +1,8 @@
-//! Checkpoints: versions of models, and backups, in an object store.
+//! Checkpoints: model versions and cluster backups in a content-addressed object store.
 //!
-//! Both are cut into *blocks*, which are compressed and named by the SHA-256 of their content. So a new version adds only the blocks that
-//! differ. What names others is written after them: an upload that breaks off leaves nothing incomplete, and the next one continues it.
+//! Both are cut into *blocks*, which are compressed and named by the SHA-256 of their content. So a new version adds
+//! only the blocks that differ. An object is written after the objects that it references, so an interrupted upload
+//! leaves nothing incomplete and the next upload resumes it.
 //!
 //! | object | content |
 //! |---|---|

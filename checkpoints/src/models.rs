@@ -1,4 +1,4 @@
-//! Versions of models. A block never holds parts of two tensors, so a version that changes one adds about that one.
+//! Deduplicated model versions. A block never spans two tensors, so changing one tensor adds about that tensor's size.
 
 use std::error::Error;
 use std::io::Read;

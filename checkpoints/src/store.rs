@@ -1,4 +1,4 @@
-//! An object store, and the blocks in it.
+//! The object store client and its content-addressed blocks.
 
 use std::error::Error;
 use std::fs::{DirBuilder, Permissions, set_permissions};
@@ -64,7 +64,7 @@ pub enum StoreError {
     #[error("the model's file cannot be read")]
     Read(#[source] Box<dyn Error + Send + Sync>),
     /// The file to upload is not the one that was described.
-    #[error("the model's file has changed meanwhile: push it again")]
+    #[error("the model's file changed during the upload: push it again")]
     Changed,
     /// There is no such model.
     #[error("{address} has no {wanted}: `helixflow model list --store {address}` shows what it has")]

@@ -1,4 +1,5 @@
-//! Compiles the emulated device with the system's C compiler. The code for boards is checked in: `make kernels` writes it.
+//! Build script: compiles the GPU emulator with the system's C compiler. The GPU binaries are checked in; `make
+//! kernels` generates them.
 
 fn main() {
     let build = |lanes: &str| {

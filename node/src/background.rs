@@ -1,4 +1,4 @@
-//! Runs what prepares a shard, such as hashing and loading its weights, without pausing the streams of running shards.
+//! Background work: prepares a shard (hashing, loading weights) without stalling the streams of running shards.
 
 use std::thread::{Builder, scope};
 

@@ -1,6 +1,6 @@
 //! The node's configuration: TOML, unknown keys refused, checked before any port is opened.
 //!
-//! What the node should run is the cluster's desired state, not configuration.
+//! The shards to run come from the cluster's desired state, not from this configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -113,7 +113,7 @@ impl NodeConfig {
             return value("coordinators", error.to_string());
         }
         if let Some(threads) = self.threads.filter(|threads| !(1..=MAX_THREADS).contains(threads)) {
-            return value("threads", format!("{threads} is not from 1 to {MAX_THREADS}"));
+            return value("threads", format!("{threads} is not in the range 1 to {MAX_THREADS}"));
         }
         for (key, bytes) in
             [("memory", self.memory), ("kv_memory", self.kv_memory), ("weights_limit", self.weights_limit)]
@@ -121,7 +121,7 @@ impl NodeConfig {
             if bytes == Some(Bytes(0)) {
                 return value(
                     key,
-                    "0 bytes hold nothing: give a number of bytes, or remove the key".to_owned(),
+                    "must be greater than 0: set a number of bytes, or remove the key".to_owned(),
                 );
             }
         }
@@ -187,8 +187,8 @@ mod tests {
     fn an_invalid_value_is_refused_by_its_key() {
         for (find, replace, complaint) in [
             ("threads = 2", "thread = 2", "thread"),
-            ("threads = 2", "threads = 0", "threads: 0 is not from 1 to 256"),
-            ("kv_memory = 1_000_000", "kv_memory = 0", "kv_memory: 0 bytes hold nothing"),
+            ("threads = 2", "threads = 0", "threads: 0 is not in the range 1 to 256"),
+            ("kv_memory = 1_000_000", "kv_memory = 0", "kv_memory: must be greater than 0"),
             ("\"coordinator-1:7100\", \"127.0.0.1:7101\"", "", "coordinators: is empty"),
             ("\"127.0.0.1:7101\"", "\"http://x\"", "coordinators: \"http://x\" is not the host:port"),
             ("\"node-1:7400\"", "\"node-1\"", "grpc.advertise: \"node-1\" is not the host:port"),
@@ -201,11 +201,11 @@ mod tests {
             (
                 SIMULATED,
                 "simulated = { product = \"h9\" }",
-                "simulated.product: \"h9\" is not known: give one of h100",
+                "simulated.product: unknown product \"h9\": use one of h100",
             ),
-            (SIMULATED, "simulated = { inlet = 480 }", "simulated.inlet: 480 °C is not from -20 to 100"),
+            (SIMULATED, "simulated = { inlet = 480 }", "simulated.inlet: 480 °C is not in the range -20 to 100"),
             (SIMULATED, "simulated = { inlet = nan }", "simulated.inlet: NaN °C"),
-            (SIMULATED, "simulated = { boards = 0 }", "simulated.boards: 0 is not from 1 to 16"),
+            (SIMULATED, "simulated = { boards = 0 }", "simulated.boards: 0 is not in the range 1 to 16"),
             (SIMULATED, "simulated = { colour = 1 }", "unknown field `colour`"),
         ] {
             assert!(COMPLETE.contains(find), "{find}");

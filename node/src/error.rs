@@ -1,4 +1,4 @@
-//! Errors that keep a node from starting or end it.
+//! Fatal errors of a node, at startup or while it runs.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ pub enum NodeError {
     #[error(transparent)]
     Certificate(#[from] TlsError),
     /// Another process uses the data folder.
-    #[error("{path} is in use by another process; end that one, or give this node another data_dir")]
+    #[error("{path} is in use by another process; stop that process, or give this node another data_dir")]
     InUse {
         /// The data folder.
         path: PathBuf,
@@ -49,7 +49,7 @@ pub enum NodeError {
     #[error(transparent)]
     StillSet(#[from] ActiveClockLimit),
     /// The boards do not run the kernels.
-    #[error("this node cannot compute on a GPU; mend the cause, or choose the processor `cpu`")]
+    #[error("this node cannot compute on a GPU; fix the cause, or choose the processor `cpu`")]
     Gpu(#[from] helixflow_gpu::GpuError),
     /// The actors could not start.
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! The HTTP port: metrics in Prometheus form, and probes.
+//! The HTTP server: Prometheus metrics, and liveness and readiness probes.
 //!
 //! `/healthz` succeeds when the process answers; `/readyz` when the node has joined, can serve and is not shutting down;
 //! `/actors` returns the supervision tree as JSON ([`helixflow_actors::ActorReport`]). With simulated boards, `/simulated`

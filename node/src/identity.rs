@@ -22,7 +22,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The file holds no UUID.
-    #[error("{path} holds no uuid; restore it, or remove it and the node joins as a new one")]
+    #[error("{path} contains no valid uuid; restore it, or remove it and the node joins as a new one")]
     Damaged {
         /// The file.
         path: PathBuf,

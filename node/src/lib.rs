@@ -1,7 +1,7 @@
 //! The GPU agent: configuration, devices, weights, shards and their gRPC service.
 //!
-//! [`run()`] joins what the other crates do: actors run the shards and report telemetry, the engine computes,
-//! and the tokenizer translates text. Coordinators send the desired state; gateways send requests.
+//! [`run()`] wires the other crates together: actors run the shards and report telemetry, the engine computes, and the
+//! tokenizer translates text. Coordinators send the desired state; gateways send requests.
 
 mod attached;
 mod background;

@@ -1,4 +1,4 @@
-//! The connection to other nodes: those with the other layers of a replica, and those that have a model's file.
+//! Connections to peer nodes: those that run a replica's other pipeline stages, and those that have a model's file.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Runs a node: lock, ports, actors and servers; at shutdown a drain, then the same in reverse order.
+//! Node startup and graceful shutdown: takes the lock, binds ports, starts actors and servers; at shutdown, drains and
+//! then stops them in reverse order.
 
 use std::convert::Infallible;
 use std::future::ready;

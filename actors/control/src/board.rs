@@ -1,9 +1,9 @@
-//! The assessment of one board: sensor health, thermal band, clock limit, scheduling state.
+//! The per-GPU controller: assesses sensor health, thermal band, clock limit and scheduling state.
 //!
 //! [`BoardControl::update`] is the entry point: the board actor calls it with real readings, the simulated fleet with
-//! those of a model. Decisions about heat use what was learned before the reading, and the reading is learned from
-//! afterwards. So of two readings that differ in temperature alone, the hotter one never gets the higher clock, the
-//! cooler band or the milder scheduling state. The caller reads the board, sets its clock and reports the assessment.
+//! those of a model. Thermal decisions use the model as fitted before the reading, and the fit is updated afterwards.
+//! So of two readings that differ in temperature alone, the hotter one never gets the higher clock, the cooler band or
+//! the milder scheduling state. The caller reads the board, sets its clock and reports the assessment.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How long a condition has held, counted from reading to reading.
+//! A condition timer: measures how long a condition has held across readings.
 
 use std::time::Duration;
 

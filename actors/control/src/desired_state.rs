@@ -1,6 +1,6 @@
-//! Which desired state a node accepts: never an older one, and never an older generation of a replica.
+//! Fencing of desired states: a node never accepts an older state, or an older generation of a replica.
 //!
-//! A desired state is complete: a shard that it does not name is to be stopped. That of a higher incarnation (a
+//! A desired state is complete: a shard that it does not name is to be stopped. A state from a higher incarnation (a
 //! restored or recovered cluster) is accepted even with a lower epoch; within one incarnation epochs only rise.
 
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ impl DesiredState {
 /// A desired state is ignored because a newer one was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the desired state of {incarnation}, {epoch} is older than that of {accepted_incarnation}, {accepted_epoch}, which this node runs"
+    "the desired state ({incarnation}, {epoch}) is older than the accepted one ({accepted_incarnation}, {accepted_epoch})"
 )]
 pub struct StaleState {
     incarnation: Incarnation,

@@ -1,4 +1,4 @@
-//! Faults of one board: the driver's fault events, memory errors, remapped memory rows and the PCIe link.
+//! GPU fault detection: driver fault events, memory errors, remapped memory rows and the PCIe link.
 //!
 //! Each fault requires a scheduling state directly; heat is handled by the device health. Counters are compared with
 //! those of the reading before, so errors from before this process started do not count. A counter that falls was

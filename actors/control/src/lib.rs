@@ -1,5 +1,4 @@
-//! Pure decisions on one GPU node: what to run, the lifecycle of a shard, its restart budget, and all about boards and
-//! heat.
+//! The pure control logic of a GPU node: desired state, shard lifecycle, restart budget, GPU health and thermal control.
 //!
 //! [`BoardControl`] assesses one GPU board: whether its sensors can be trusted, its thermal band, the clock limit of
 //! the thermal governor, its scheduling state. [`LoadEstimate`] smooths the load of a replica.

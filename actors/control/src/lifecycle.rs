@@ -1,4 +1,4 @@
-//! The lifecycle of one shard on its node, as a state machine: events in, at most one action out.
+//! The shard lifecycle state machine: each event produces at most one action.
 //!
 //! The supervisor keeps it, since it outlives the actor that fetches, loads and serves. Every event is legal in every
 //! stage; one that comes too late to matter changes nothing.

@@ -1,7 +1,7 @@
-//! The load of one replica, smoothed in whole numbers.
+//! The smoothed load estimate of one replica, in integer arithmetic.
 //!
-//! Counts are passed on unchanged, because they show the current queue. The figures that routing picks by, the number of requests
-//! and the tokens a second, are smoothed, since every batch makes both jump several times a second.
+//! Counts are passed on unchanged, because they show the current queue. The routing signals (number of requests, tokens
+//! per second) are smoothed, since every batch makes both jump several times a second.
 
 use std::time::Duration;
 

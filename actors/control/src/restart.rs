@@ -1,4 +1,4 @@
-//! The restart budget: a child that fails now and then is restarted, one that fails at once each time is given up.
+//! The restart budget: restarts a child that fails occasionally, and gives up on one in a crash loop.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,10 +1,9 @@
-//! The thermal model of one board: its temperatures now, those expected at a given clock, and the clock that they
-//! permit.
+//! The thermal model of one GPU: current temperatures, their forecast at a given clock, and the highest permitted clock.
 //!
 //! [`Thermal`] holds the two zones whose temperature is limited, die and memory, each with a model that is fitted to
 //! the readings, and the curve of power over the clock. [`Thermal::record`] takes a reading, then the decisions are
-//! made, and only then [`Thermal::learn`] changes the fits: a decision about a temperature never depends on what that
-//! temperature has taught.
+//! made, and only then [`Thermal::learn`] changes the fits: a decision about a reading never depends on a fit that
+//! includes that reading.
 
 use std::time::Duration;
 

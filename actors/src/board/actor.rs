@@ -1,4 +1,4 @@
-//! The board actor: reads one board on time, has it assessed, and publishes the assessment.
+//! The GPU actor: polls one GPU, runs its controller, and publishes the assessment.
 //!
 //! Only this actor waits for its blocking driver calls, so other boards, reports and shards are not delayed. When a board
 //! can no longer be read, all others are read at once, to find out whether the board or its driver has failed.
@@ -202,7 +202,7 @@ impl<R: RunningShard> BoardState<R> {
         let is_suspect =
             self.failure.is_some() && !is_busy && reads_no_board(&self.plan.readings.borrow(), info);
         if is_suspect && !self.is_driver_suspect {
-            tracing::warn!(%board, progressing, "driver reads none of its boards");
+            tracing::warn!(%board, progressing, "driver cannot read any of its GPUs");
         }
         self.is_driver_suspect = is_suspect;
         match (is_suspect, is_busy) {
@@ -238,7 +238,7 @@ impl<R: RunningShard> BoardState<R> {
     fn publish_status(&self, outcome: &ReadingOutcome) {
         let ReadingOutcome { assessment, next_read, .. } = outcome;
         let failure = match &self.failure {
-            Some(ReadFailure::Late) if self.is_driver_suspect => "; its driver reads no board".to_owned(),
+            Some(ReadFailure::Late) if self.is_driver_suspect => "; its driver cannot read any GPU".to_owned(),
             Some(failure) => format!("; it cannot be read: {failure}"),
             None => String::new(),
         };

@@ -1,7 +1,7 @@
-//! A board's clock: one caller at a time sets its limit, and the node releases what it has set before it ends.
+//! GPU clock control: one caller at a time sets the limit, and the node releases its limits before it exits.
 //!
 //! An actor that is killed or panics runs no code of its own any more. So its state holds a guard, which starts the
-//! release when it is dropped. A guard cannot wait, but the node's end does, through [`Releases`]. If the process
+//! release when it is dropped. A guard cannot wait, but the node's shutdown does, through [`Releases`]. If the process
 //! itself is killed, nothing here runs: then the device's journal undoes the limit at the next start.
 
 use std::convert::Infallible;
@@ -187,7 +187,7 @@ impl ClockLimitGuard {
     /// being applied overrides the other program's limit, so that limit is still released.
     pub(super) fn yield_clock(&mut self) {
         if self.next != NextOrder::Foreign {
-            tracing::warn!(board = %self.clock.board(), "another program limits the clock; the node leaves it alone");
+            tracing::warn!(board = %self.clock.board(), "another program limits the clock; not overriding it");
             if self.applying.is_none() {
                 (self.limit, self.is_uncertain) = (None, false);
                 self.clock.board.forget_clock_limit();

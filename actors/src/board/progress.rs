@@ -1,4 +1,4 @@
-//! Whether the shards of a board compute, or are about to: seen from the shards themselves, without a driver call.
+//! Progress detection: whether a GPU's shards are computing or about to, observed without a driver call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The latest reading of every board: each board's actor writes its own, everybody else reads.
+//! The latest reading of every GPU. Each GPU's actor is the only writer of its entry.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ impl BoardWatch {
         let (board, reading) = quarantined.next()?;
         let BoardAssessment { band, scheduling, .. } = reading.assessment;
         Some(format!(
-            "its board {board} takes no requests (thermal band {band}, scheduling state {scheduling})"
+            "its board {board} is unavailable (thermal band {band}, scheduling state {scheduling})"
         ))
     }
 }

@@ -1,4 +1,4 @@
-//! What tests of the whole node cannot reach: a board actor that is killed, also while an order is being applied.
+//! Tests of a GPU actor that is killed, including during a clock command. Whole-node tests cannot reach these cases.
 
 use std::convert::Infallible;
 use std::marker::PhantomData;

@@ -1,4 +1,4 @@
-//! What the cluster has sent to this node and is not saved in the ledger yet.
+//! Pending updates: received from the cluster, but not yet persisted in the ledger.
 //!
 //! An update is complete, so the newest one replaces those before it. It belongs to the node id that was sent before
 //! it, so it waits until that id is written. Nothing here is applied: until a write succeeds, the node keeps the desired

@@ -1,6 +1,6 @@
-//! The services of a node: boards and telemetry, which are actors, and links and membership, which are tasks.
+//! Supervision of a node's services: the GPU and telemetry actors, and the link and membership tasks.
 //!
-//! Each is restarted within its budget. One that exhausts it ends the node, so that whoever runs the process notices.
+//! Each service has a restart budget. When a budget is exhausted the node exits, so that its process manager notices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::{Infallible, identity};
@@ -52,7 +52,7 @@ pub(crate) enum Service {
 
 /// A service has exhausted its restart budget.
 #[derive(Debug, thiserror::Error)]
-#[error("{service:?} has failed too often, the last time because: {reason}; the node ends, restart it")]
+#[error("{service:?} has failed too often (last error: {reason}); the node is exiting, restart it")]
 pub(crate) struct BudgetExhausted {
     service: Service,
     reason: String,
@@ -244,7 +244,7 @@ impl<R: RunningShard> Services<R> {
             let Service::Link(address) = service else { return true };
             let is_kept = targets.contains(address);
             if !is_kept {
-                tracing::info!(coordinator = %address, "coordinator gets no more reports; the cluster names others");
+                tracing::info!(coordinator = %address, "stopped reporting to a coordinator that is no longer listed");
                 running.budgets.remove(service);
                 tree.remove(ActorKind::Link, address);
             }

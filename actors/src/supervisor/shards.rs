@@ -1,4 +1,4 @@
-//! The shards of a node: their lifecycles, their actors, and the table that publishes them.
+//! Supervision of a node's shards: their lifecycles, their actors, and the shard table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The status of one actor, as others see it: its state, what it does, and how many messages wait for it.
+//! The published status of one actor: its state, current activity and mailbox depth.
 
 use std::borrow::Cow;
 

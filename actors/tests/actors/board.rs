@@ -1,4 +1,4 @@
-//! A fake board whose behavior the test chooses: it answers, fails, blocks or panics, and so does its clock.
+//! A scriptable fake GPU: its reads and clock calls succeed, fail, block or panic.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Boards whose drivers block: they are detected soon, and no other board suffers.
+//! Tests of blocking GPU drivers: they are detected quickly and affect no other GPU.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Clock limits: the governor's orders are carried out, and the limits released when the node ends, for whatever
-//! reason.
+//! Tests of clock limits: the governor's commands are applied, and the limits are released however the node exits.
 
 use std::sync::Arc;
 use std::time::Duration;

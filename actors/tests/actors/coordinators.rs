@@ -1,4 +1,4 @@
-//! A node reports to the coordinators that the cluster names, as they are added and removed.
+//! Tests of coordinator discovery: a node reports to the coordinators that the cluster names, as they are added and removed.
 
 use helixflow_env::Env;
 use helixflow_model::ShardPhase;

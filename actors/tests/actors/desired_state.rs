@@ -1,5 +1,4 @@
-//! A node follows its desired state: it runs the shards, stops those that are no longer named, and replaces
-//! generations.
+//! Tests of reconciliation: a node starts the desired shards, stops unlisted ones, and replaces generations.
 
 use helixflow_env::Env;
 use helixflow_model::ShardPhase;

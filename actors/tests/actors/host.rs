@@ -1,4 +1,4 @@
-//! A fake shard host whose behavior the test chooses, and a log of what was done to its shards.
+//! A scriptable fake shard host that logs the operations on its shards.
 
 use std::path::PathBuf;
 use std::sync::Arc;

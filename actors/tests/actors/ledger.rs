@@ -1,5 +1,4 @@
-//! A node that cannot write its ledger goes on as before, and applies the newest desired state once the disk works
-//! again.
+//! Tests of ledger write failures: the node keeps running, and applies the newest desired state once the disk recovers.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A node's actors with a fake coordinator, fake boards and a fake shard host.
+//! Tests of a node's actors with a fake coordinator, fake GPUs and a fake shard host.
 //!
 //! Time is tokio's paused clock, which advances only while every task waits: pauses of minutes cost nothing.
 

@@ -1,4 +1,5 @@
-//! A failed shard is restarted within its budget, then reported; a restarted node keeps its desired state.
+//! Tests of restarts: a failed shard is restarted within its budget, then reported; a restarted node keeps its desired
+//! state.
 
 use helixflow_env::Env;
 use helixflow_model::ShardPhase;

@@ -1,4 +1,4 @@
-//! A node that is shut down drains its shards before its actors end, within a time limit.
+//! Tests of graceful shutdown: a node drains its shards within a timeout before its actors stop.
 
 use helixflow_env::Env;
 use helixflow_model::ShardPhase;

@@ -1,4 +1,4 @@
-//! The tree shows every actor: what it does, how many messages wait for it, how often it was restarted.
+//! Tests of the supervision tree: it shows each actor's activity, mailbox depth and restart count.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

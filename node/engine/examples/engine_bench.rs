@@ -35,7 +35,7 @@ fn main() -> Outcome<()> {
         [model, threads] => (model, threads, KernelSet::best()),
         [model, threads, kernels] => {
             let set = KernelSet::available().into_iter().find(|set| set.to_string() == *kernels);
-            (model, threads, set.ok_or("this machine has no such kernels")?)
+            (model, threads, set.ok_or("this machine does not support these kernels")?)
         }
         _ => return Err("usage: engine_bench MODEL THREADS [KERNELS]".into()),
     };
@@ -49,7 +49,7 @@ fn main() -> Outcome<()> {
             "decode" => bench.decode()?,
             "prefill" => bench.prefill()?,
             "batch8" => bench.batch()?,
-            other => return Err(format!("{other:?} is no work; use decode, prefill or batch8").into()),
+            other => return Err(format!("unknown benchmark {other:?}; use decode, prefill or batch8").into()),
         };
         println!("{{\"tokens\":{tokens},\"seconds\":{}}}", time.as_secs_f64());
     }

@@ -1,4 +1,4 @@
-//! Writes a model again with its Q4_1 matrices in Q4_0 or Q8_0, so that the benchmark can show the types of the same weights.
+//! Requantizes a model's Q4_1 matrices to Q4_0 or Q8_0, so that the benchmark can compare types on the same weights.
 //!
 //! `requantize MODEL.gguf q4_0|q8_0 OUTPUT.gguf`. The rules are those of ggml's `quantize_row_…`: the value of largest magnitude
 //! becomes -8 in Q4_0, and ±127 in Q8_0.
@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let (kind, blocks): (_, Vec<u8>) = match kind.as_str() {
                 "q4_0" => (TensorType::Q4_0, blocks.flat_map(q4_0).collect()),
                 "q8_0" => (TensorType::Q8_0, blocks.flat_map(q8_0).collect()),
-                other => return Err(format!("{other:?} is no type; use q4_0 or q8_0").into()),
+                other => return Err(format!("unknown type {other:?}; use q4_0 or q8_0").into()),
             };
             writer.tensor(name, kind as u32, &info.dimensions, &blocks);
         } else {

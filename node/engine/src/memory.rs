@@ -1,4 +1,4 @@
-//! Memory from the operating system: read-only mapped files and large buffers.
+//! Memory mapping: read-only mapped files and large buffers.
 //!
 //! Large buffers request 2 MiB pages from the operating system (`madvise`): decoding reads every weight once per token,
 //! and address translation with 4 KiB pages costs a tenth of the time. Memory locking and NUMA are not supported.

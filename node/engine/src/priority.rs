@@ -1,4 +1,4 @@
-//! The priority of threads that compute.
+//! The scheduling priority (nice value) of compute threads.
 
 /// Their nice value (19 is the lowest priority), so that Raft and telemetry come first on a busy machine.
 const NICENESS: i32 = 10;

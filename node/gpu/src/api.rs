@@ -1,4 +1,4 @@
-//! The functions of a driver. Those of CUDA and HIP have the same parameters, and the emulator has CUDA's.
+//! GPU driver API bindings. The CUDA and HIP functions have the same parameters, and the emulator implements CUDA's.
 #![expect(unsafe_code, reason = "loads functions from a library")]
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};

@@ -1,4 +1,4 @@
-//! A device that calls its driver in this process.
+//! The in-process GPU device: calls the driver directly.
 #![expect(unsafe_code, reason = "calls the driver")]
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,4 +1,4 @@
-//! Devices that run the kernels in `kernels/`: a board through its vendor's driver, or an emulated one on the CPU.
+//! The GPU runtime: runs the kernels in `kernels/` on a GPU through its vendor's driver, or on a CPU emulator.
 //!
 //! ```text
 //! api       the functions of CUDA, HIP or the emulator, found at run time
@@ -36,7 +36,7 @@ pub struct KernelLaunch {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum GpuError {
     /// The driver's library or one of its functions is missing.
-    #[error("the GPU's driver cannot be loaded ({0}): install NVIDIA's from version 525, or ROCm 6 or 7")]
+    #[error("the GPU's driver cannot be loaded ({0}): install NVIDIA driver 525 or later, or ROCm 6 or 7")]
     NoDriver(String),
     /// The library is there, but this function has returned this code before a board was opened.
     #[error(
@@ -46,33 +46,33 @@ pub enum GpuError {
     DriverStart(String, i32),
     /// The machine has no real board.
     #[error(
-        "no GPU was found: see the node's log, and install NVIDIA's driver from version 525, or ROCm 6 or 7"
+        "no GPU was found: see the node's log, and install NVIDIA driver 525 or later, or ROCm 6 or 7"
     )]
     NoBoard,
     /// One of AMD's boards cannot be given to a process.
     #[error(
-        "an AMD board has no unique id, by which ROCm would select it: check its file unique_id in sysfs, or use an attached engine"
+        "an AMD board lacks the unique id that ROCm needs to select it: check unique_id in sysfs, or use an attached engine"
     )]
     NoUniqueId,
     /// The driver accepts none of the generated code, and has returned these codes for it.
     #[error(
-        "there are no kernels for {0} (loading them failed with errors {1:?}): use NVIDIA's boards from Ampere on, AMD's MI300, \
+        "there are no kernels for {0} (loading them failed with errors {1:?}): use NVIDIA Ampere or later, AMD MI300, \
          or an attached engine"
     )]
     NoKernels(String, Vec<i32>),
     /// The memory does not suffice.
     #[error(
-        "the board's memory is full: use a smaller model or a shorter context, or lower the node's `memory`"
+        "the GPU is out of memory: use a smaller model or a shorter context, or lower the node's `memory`"
     )]
     OutOfMemory,
     /// A function of the driver has returned this code.
-    #[error("{0} failed with error {1}: see dmesg for a fault of the board")]
+    #[error("{0} failed with error {1}: check dmesg for GPU faults")]
     Call(String, i32),
     /// The device's process has ended or does not answer.
     #[error("the board's process {0}")]
     Process(String),
     /// A graph or a download does not exist.
-    #[error("the engine asked the device for something that it has not begun; report this")]
+    #[error("the engine referred to a graph or download that does not exist on the device; report this")]
     NotBegun,
 }
 

@@ -1,4 +1,4 @@
-//! A device in a process of its own. A driver that hangs or crashes takes only that process along, and its end frees the board's memory.
+//! The out-of-process GPU device. A driver hang or crash affects only the child process, whose exit frees the GPU's memory.
 //!
 //! Calls travel over a socket that is the process's standard input. Only those with a result are answered, so a batch costs one round trip.
 
@@ -57,7 +57,7 @@ impl Socket {
 impl From<io::Error> for GpuError {
     fn from(error: io::Error) -> Self {
         Self::Process(match error.kind() {
-            ErrorKind::WouldBlock => "does not answer: see dmesg for a fault of the board".to_owned(),
+            ErrorKind::WouldBlock => "does not answer: check dmesg for GPU faults".to_owned(),
             ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
                 "has ended: see the node's log".to_owned()
             }

@@ -1,4 +1,4 @@
-//! One board: its state, and how the state changes over time.
+//! The model of one simulated GPU: its state, and how the state changes over time.
 
 mod reading;
 

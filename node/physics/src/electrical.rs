@@ -1,4 +1,4 @@
-//! Speed and power at a given clock.
+//! The electrical model: speed and power at a given clock.
 //!
 //! Speed: work consists of time that shrinks with the clock and time that waits for memory, as in the roofline model
 //! (Williams, Waterman, Patterson, 2009). Switching power is proportional to voltage squared times clock. Leakage is

@@ -1,4 +1,4 @@
-//! Faults that can be injected into a board, and their effects.
+//! Fault injection: the faults of a simulated GPU, and their effects.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! The board's own clock control, which acts whatever limits a governor sets: the power limit, the software thermal
+//! Firmware throttling, which applies regardless of a governor's limits: the power limit, the software thermal
 //! slowdown, the hardware thermal slowdown, and the power brake.
 //!
 //! The power control of a real board settles within some ten milliseconds, far faster than temperatures change, so here

@@ -1,4 +1,4 @@
-//! The parameters of a product: its clocks, power, heat path and limits.
+//! The parameters of a GPU product: its clocks, power, heat path and limits.
 
 use helixflow_model::{BoardLimits, DeviceKind, MegaHertz, MilliCelsius, MilliWatts};
 

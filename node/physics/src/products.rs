@@ -1,4 +1,4 @@
-//! The products that can be simulated, with the sources of their figures.
+//! The GPU products that can be simulated, with the sources of their figures.
 //!
 //! Facts: clocks, power limits and temperatures of the vendors' tools (`nvidia-smi -q`, `amd-smi static`) and data
 //! sheets, as named for each product. Estimates, because no vendor publishes them: thermal resistances and capacities,

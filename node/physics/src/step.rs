@@ -1,4 +1,4 @@
-//! The inputs of a simulation step, air and work, and its results.
+//! The inputs (cooling air and workload) and results of a simulation step.
 
 use helixflow_model::ClockReasons;
 

@@ -1,7 +1,8 @@
-//! The tokens of one choice, as an engine generates them.
+//! The token stream of one choice from an attached engine.
 //!
-//! An engine repeats a sampled answer from the same prompt and seed, but does not continue one from its middle. So a choice that
-//! another replica has begun is generated again from the start, and must be the same as far as the client has it.
+//! An engine repeats a sampled answer from the same prompt and seed, but does not continue one from its middle. So a
+//! choice that another replica has begun is generated again from the start, and must match the tokens that the client
+//! has received.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -135,7 +136,7 @@ impl ChoiceState {
 
     fn end(&mut self) -> Result<(), EngineError> {
         let Some(finish) = self.finish else {
-            return Err(EngineError::Failed("the engine broke off in the middle of the answer".to_owned()));
+            return Err(EngineError::Failed("the engine's stream ended in the middle of the response".to_owned()));
         };
         if self.count < self.options.generated.len() {
             return Err(EngineError::Differs { position: self.count });

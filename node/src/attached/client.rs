@@ -1,4 +1,4 @@
-//! HTTP requests to an engine, and the events that it streams.
+//! The HTTP client for an attached engine: requests and streamed events.
 
 use std::io;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(super) enum EngineError {
     Refused(String),
     /// The engine left tokens out that cannot be found.
     #[error(
-        "the engine does not tell all tokens of an unusual character; send the request again with another seed"
+        "the engine omitted tokens of a multi-token character; retry with another seed"
     )]
     Incomplete,
     /// The engine is at fault.
@@ -41,7 +41,7 @@ pub(super) enum EngineError {
     Failed(String),
     /// The engine has generated something else than the replica that the stream comes from.
     #[error(
-        "the engine did not repeat the answer so far: token {position} differs; send the request again for a new answer"
+        "the engine did not reproduce the response so far: token {position} differs; retry for a new response"
     )]
     Differs { position: usize },
 }
@@ -84,9 +84,9 @@ impl EngineClient {
 
     /// Sends a request and returns the JSON of the answer.
     pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
-        let broke_off = |error| EngineError::Failed(format!("the engine broke off: {error}"));
+        let broke_off = |error| EngineError::Failed(format!("the connection to the engine was interrupted: {error}"));
         let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(broke_off)?;
-        let unreadable = |error| EngineError::Failed(format!("the engine's answer is unreadable: {error}"));
+        let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         serde_json::from_slice(&answer).map_err(unreadable)
     }
 
@@ -156,7 +156,7 @@ impl Events {
                     }
                 }
                 Some(Err(error)) => {
-                    return Err(EngineError::Failed(format!("the engine broke off: {error}")));
+                    return Err(EngineError::Failed(format!("the connection to the engine was interrupted: {error}")));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! `[[engines]]` in a node's configuration.
+//! The configuration of attached engines: `[[engines]]` in a node's configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -159,7 +159,7 @@ impl EngineConfig {
     fn known(name: &str) -> Result<Vec<Self>, String> {
         let Some((_, text)) = KNOWN.iter().find(|(known, _)| *known == name) else {
             let names = KNOWN.map(|(name, _)| name).join(", ");
-            return Err(format!("the engine {name:?} is not known: give one of {names}, or a table"));
+            return Err(format!("unknown engine {name:?}: use one of {names}, or a table"));
         };
         toml::from_str(text).map(|EnginesFile { engines }| engines).map_err(|error| error.to_string())
     }
@@ -205,12 +205,12 @@ impl EngineConfig {
             || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         {
             return Some(format!(
-                "name: {name:?} is not made of 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' and '.'"
+                "name: {name:?} must consist of 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' and '.'"
             ));
         }
         if command.is_empty() == address.is_none() {
             return Some(format!(
-                "{name}: give either a command that starts the engine, or the address of one that runs"
+                "{name}: set either a command that starts the engine, or the address of a running engine"
             ));
         }
         if address.is_some() && models.is_empty() {
@@ -230,7 +230,7 @@ impl EngineConfig {
         };
         if let Err(unknown) = self.command(&any) {
             return Some(format!(
-                "{name}.command: {{{unknown}}} is not known: give one of {{model}}, {{name}}, {{port}}, {{context}}, \
+                "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
                  {{sequences}}, {{kv_tokens}}, {{threads}} and {{boards}}"
             ));
         }
@@ -238,26 +238,26 @@ impl EngineConfig {
             return Some(format!("{name}.command: {{port}} is missing: the engine must listen on that port"));
         }
         if !(1..=MAX_SEQUENCES).contains(sequences) {
-            return Some(format!("{name}.sequences: {sequences} is not from 1 to {MAX_SEQUENCES}"));
+            return Some(format!("{name}.sequences: {sequences} is not in the range 1 to {MAX_SEQUENCES}"));
         }
         if !(1..=MAX_BOARDS).contains(boards) {
-            return Some(format!("{name}.boards: {boards} is not from 1 to {MAX_BOARDS}"));
+            return Some(format!("{name}.boards: {boards} is not in the range 1 to {MAX_BOARDS}"));
         }
         let limits = [("start_limit_s", *start_limit_s), ("stall_limit_s", *stall_limit_s)];
         let (key, limit) = limits.into_iter().find(|(_, limit)| !(1..=MAX_LIMIT_S).contains(limit))?;
-        Some(format!("{name}.{key}: {limit} is not from 1 to {MAX_LIMIT_S}"))
+        Some(format!("{name}.{key}: {limit} is not in the range 1 to {MAX_LIMIT_S}"))
     }
 }
 
 /// Checks the engines of a node.
 pub(crate) fn check_engines(engines: &[EngineConfig]) -> Result<(), ConfigError> {
     if engines.len() > MAX_ENGINES {
-        let problem = format!("{} engines are more than {MAX_ENGINES}", engines.len());
+        let problem = format!("{} engines exceed the limit of {MAX_ENGINES}", engines.len());
         return Err(ConfigError::Value { key: "engines", problem });
     }
     let mut names = BTreeSet::new();
     for engine in engines {
-        let twice = || Some(format!("{} is there twice: give each engine its own name", engine.name));
+        let twice = || Some(format!("{} is defined twice: give each engine its own name", engine.name));
         let repeated = if names.insert(&engine.name) { None } else { twice() };
         if let Some(problem) = engine.problem().or(repeated) {
             return Err(ConfigError::Value { key: "engines", problem });
@@ -309,7 +309,7 @@ mod tests {
         let read = |text: &str| toml::from_str::<EnginesFile>(text).map(|file| file.engines.len());
         assert_eq!(read("engines = [\"vllm\", { name = \"b\", dialect = \"completions\" }]").ok(), Some(2));
         for (text, complaint) in [
-            ("engines = [\"vlm\"]", "give one of llama-server, sglang, vllm"),
+            ("engines = [\"vlm\"]", "use one of llama-server, sglang, vllm"),
             ("[[engines]]\nname = \"a\"\ndialect = \"completions\"\ncolour = 1", "unknown field `colour`"),
         ] {
             let message = read(text).expect_err(text).to_string();
@@ -320,10 +320,10 @@ mod tests {
     #[test]
     fn an_engine_that_cannot_be_used_is_refused_with_the_reason() {
         for (find, replace, complaint) in [
-            ("\"llama\"", "\"my llama\"", "\"my llama\" is not made of"),
+            ("\"llama\"", "\"my llama\"", "\"my llama\" must consist of"),
             ("{port}", "8080", "{port} is missing"),
-            ("{model}", "{file}", "{file} is not known: give one of {model}"),
-            ("sequences = 4", "sequences = 0", "sequences: 0 is not from 1 to 4096"),
+            ("{model}", "{file}", "unknown placeholder {file}: use one of {model}"),
+            ("sequences = 4", "sequences = 0", "sequences: 0 is not in the range 1 to 4096"),
             ("sequences = 4", "start_limit_s = 0", "start_limit_s: 0 is not"),
             ("sequences = 4", "stall_limit_s = 0", "stall_limit_s: 0 is not"),
             ("sequences = 4", "address = \"127.0.0.1:80\"", "either a command"),
@@ -335,6 +335,6 @@ mod tests {
         assert!(problem(running).contains("name the model"), "{}", problem(running));
         let engine: EngineConfig = toml::from_str(ENGINE).expect("an engine");
         let error = check_engines(&[engine.clone(), engine]).expect_err("the same name twice");
-        assert!(error.to_string().contains("llama is there twice"), "{error}");
+        assert!(error.to_string().contains("llama is defined twice"), "{error}");
     }
 }

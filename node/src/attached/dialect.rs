@@ -1,4 +1,4 @@
-//! What each kind of engine is sent, and how its answers are read. Pure.
+//! API dialects of attached engines: builds requests and parses responses for each kind of engine. Pure.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +68,7 @@ impl Dialect {
     /// Reads the embeddings of an answer, which must be one for each text. Scales each to a length of 1.
     pub(super) fn read_embeddings(answer: Value, texts: usize) -> Result<Vec<Vec<f32>>, EngineError> {
         let unreadable =
-            |error| EngineError::Failed(format!("the engine's embeddings are unreadable: {error}"));
+            |error| EngineError::Failed(format!("cannot parse the engine's embeddings: {error}"));
         let mut answer = EmbeddingsAnswer::deserialize(answer).map_err(unreadable)?;
         answer.data.sort_by_key(|entry| entry.index);
         if !answer.data.iter().map(|entry| entry.index).eq(0..texts) {
@@ -172,7 +172,7 @@ impl Dialect {
 
     /// Reads an event. `logprobs` is how many alternatives the client wants.
     pub(super) fn read(self, data: &[u8], logprobs: Option<u32>) -> Result<EngineEvent, EngineError> {
-        let unreadable = |error| EngineError::Failed(format!("the engine's answer is unreadable: {error}"));
+        let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         if data == b"[DONE]" {
             return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
         }
@@ -253,7 +253,7 @@ impl LlamaEvent {
                 "eos" | "word" => FinishReason::EndOfSequence,
                 other => {
                     return Err(EngineError::Failed(format!(
-                        "the engine ended the answer without a reason: {other:?}"
+                        "the engine ended the response without a known finish reason: {other:?}"
                     )));
                 }
             };
@@ -325,11 +325,11 @@ impl CompletionsEvent {
             Some("stop") => Some(FinishReason::EndOfSequence),
             Some("length") => Some(FinishReason::Length),
             Some(other) => {
-                return Err(EngineError::Failed(format!("the engine ended the answer: {other}")));
+                return Err(EngineError::Failed(format!("the engine ended the response: {other}")));
             }
         };
         if choice.token_ids.is_none() && !choice.text.is_empty() {
-            let text = "the engine tells no token ids; update it to a release that knows return_token_ids";
+            let text = "the engine returns no token ids; update it to a release that supports return_token_ids";
             return Err(EngineError::Failed(text.to_owned()));
         }
         let ids = choice.token_ids.unwrap_or_default();
@@ -429,7 +429,7 @@ mod tests {
             (r#"{"error":"no memory"}"#, "no memory"),
             (r#"{"choices":[{"token_ids":[],"finish_reason":"abort"}]}"#, "abort"),
             (r#"{"choices":[{"text":"a","finish_reason":null}]}"#, "no token ids"),
-            ("<html>", "unreadable"),
+            ("<html>", "cannot parse"),
         ] {
             let message = read(Dialect::Completions, data).expect_err(data);
             assert!(message.contains(complaint), "{message}");

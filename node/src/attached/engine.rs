@@ -89,7 +89,7 @@ impl Backend for AttachedEngine {
         if let Some(field) = self.calls.dialect.unsupported(&request.sampling) {
             return Err(invalid_argument(
                 field,
-                format!("the replica's engine does not support {field}; leave it out"),
+                format!("unsupported parameter for this replica's engine: {field}"),
             ));
         }
         let is_check = request.priority == PROBE_PRIORITY;
@@ -146,7 +146,7 @@ impl Backend for AttachedEngine {
 
 impl AttachedEngine {
     fn check_process(&self) -> Result<(), Status> {
-        let ended = "the engine has ended; send the request to another replica";
+        let ended = "the engine has exited; send the request to another replica";
         if self.failure().is_some() { Err(status(Reason::NoReplica, ended)) } else { Ok(()) }
     }
 

@@ -1,7 +1,8 @@
-//! The process between a node and an engine: it starts the engine, and ends with everything that the engine has started.
+//! The guard process, a subreaper between the node and an engine: starts the engine, and stops it with all its descendants.
 //!
-//! Engines start further processes, which would outlive them and keep a GPU's memory. Processes without a parent become children of
-//! the guard, so it finds them all. It begins to stop the engine when its input ends, which happens also when the node is killed.
+//! Engines start further processes, which would outlive them and keep a GPU's memory. Orphaned processes become
+//! children of the guard, so it finds them all. It begins to stop the engine when its input ends, which happens also
+//! when the node is killed.
 
 use std::ffi::OsString;
 use std::io::{self, Read};

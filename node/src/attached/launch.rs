@@ -1,4 +1,4 @@
-//! Starts an engine for a shard, or connects to one, and waits until it has generated.
+//! Engine startup: starts or connects to an attached engine for a shard, and waits until it generates a token.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -59,13 +59,13 @@ enum LaunchError {
     #[error("the engine {name} cannot be used")]
     Unfit { name: String, source: EngineError },
     #[error(
-        "the engine {name} computes on {needed} boards of one kind, and this node has {found}: lower `boards` in its configuration"
+        "the engine {name} needs {needed} GPUs of one kind, but this node has {found}: lower `boards` in its configuration"
     )]
     TooFewBoards { name: String, needed: usize, found: usize },
     #[error("the engine {name} {how}")]
     Ended { name: String, how: String },
     #[error(
-        "the engine {name} has not generated within {limit:?}: {last}; raise start_limit_s if it needs longer"
+        "the engine {name} generated no token within {limit:?}: {last}; raise start_limit_s if it needs longer"
     )]
     TimedOut { name: String, limit: Duration, last: String },
 }
@@ -164,7 +164,7 @@ impl AttachedEngines {
         };
         let arguments = config
             .command(&values)
-            .map_err(|unknown| io::Error::other(format!("{{{unknown}}} is not known")))?;
+            .map_err(|unknown| io::Error::other(format!("unknown placeholder {{{unknown}}}")))?;
         let boards = shard.board.and_then(DeviceAllocation::visible_devices);
         let environment = boards.into_iter().chain(config.environment.clone()).collect();
         let log = self.logs.join(format!("{}-{}.log", config.name, spec.id.as_str().replace('/', "-")));

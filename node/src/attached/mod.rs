@@ -5,7 +5,7 @@
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
 //! process    an engine's process, from the node's side
 //! client     HTTP requests and streams of events
-//! dialect    what each kind of engine is sent and answers; pure
+//! dialect    the request and response formats of each kind of engine; pure
 //! choice     the tokens of one choice, also if another replica has generated some of them
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica

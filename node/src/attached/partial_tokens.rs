@@ -1,4 +1,4 @@
-//! Finds the tokens that llama-server leaves out of its stream: those before the last one of a character.
+//! Recovers the tokens that llama-server omits from its stream: all but the last token of a multi-token character.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! An engine's process, from the node's side: started through its guard, with a log of its own.
+//! The node's handle to an engine process, which is started through its guard and has its own log.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,4 +1,4 @@
-//! Counts what an attached engine has to do: all requests come through the node.
+//! Load tracking for an attached engine: the node counts sequences and tokens, since all requests pass through it.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ struct State {
 /// Why a request is not let in.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
-    #[error("the engine takes no more requests")]
+    #[error("the engine is no longer accepting requests")]
     Draining,
     #[error("the engine has {open} of {limit} sequences; retry later or use another replica")]
     Full { open: u32, limit: u32 },

@@ -1,4 +1,4 @@
-//! Assigns replicas to boards: each replica runs on those with the most free memory, unless they are hot or to be emptied.
+//! GPU allocation: assigns each replica to the GPUs with the most free memory, avoiding hot or draining ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,8 +40,8 @@ impl DeviceAllocator {
         Self(boards.into_iter().map(idle).collect())
     }
 
-    /// Allocates memory on this many of the least used boards, if possible such that meet the requirements and take new ones. There are fewer if
-    /// the node has not enough of that kind; `None` if it has no boards.
+    /// Allocates memory on the `count` least used GPUs, preferring those that meet the requirements and accept new
+    /// shards. Allocates fewer if the node has too few GPUs of that kind; returns `None` if it has no GPUs.
     pub(crate) fn allocate(
         &self,
         requires: &Requirements,

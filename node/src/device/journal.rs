@@ -1,5 +1,5 @@
-//! The clock journal: the clock locks and power limits that this node has set, on disk. Each is recorded before it is
-//! set and removed after it is released.
+//! The clock journal: a write-ahead record of the clock locks and power limits that this node has set. Each is recorded
+//! before it is set and removed after it is released.
 //!
 //! So the next start, or the command that a systemd unit runs after a stop, knows what a killed process left set. The
 //! driver cannot tell: it has no call that reads a clock lock.

@@ -1,6 +1,6 @@
-//! The boards of this machine: its GPUs, or simulated boards on a machine without any.
+//! The device layer: this machine's GPUs, or simulated GPUs on a machine without any.
 //!
-//! A driver call can hang for good, and then blocks its whole process. So a node never calls a GPU driver itself: it
+//! A driver call can hang forever, and then blocks its whole process. So a node never calls a GPU driver itself: it
 //! starts a child process that does, the driver process, and replaces it when a call hangs.
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! The boards of a node: its GPUs, or simulated boards on a machine without any.
+//! The GPUs of a node: real ones, or simulated ones on a machine without any.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The protocol between a node and its driver process: one JSON object a line.
+//! The protocol between a node and its driver process: one JSON object per line.
 //!
 //! Both ends are the same build, so the protocol has no versions. The driver process sends its whole inventory each
 //! time that it changes, and one response to each request, in any order. Fault events are sent as they occur: an event

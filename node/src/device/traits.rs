@@ -1,4 +1,4 @@
-//! The compute features of a board, derived from its product name, for models that require some.
+//! GPU capabilities, derived from the product name and matched against the requirements of models.
 //!
 //! NVIDIA: bfloat16 in tensor cores from compute capability 8.0, FP8 from 8.9 ("CUDA C++ Programming Guide", chapter
 //! "Compute Capabilities", with the list "CUDA-Enabled GPUs"). AMD: bfloat16 from CDNA on, FP8 from CDNA 3 ("AMD

@@ -1,4 +1,5 @@
-//! The gRPC server of a node, which gateways call to generate and to tokenize, and other nodes to compute layers and to read model files.
+//! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and read
+//! model files.
 
 mod pipeline;
 mod service;

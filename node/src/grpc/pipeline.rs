@@ -1,4 +1,4 @@
-//! `PipelineService`: computes later layers for the node with the first layers of a replica.
+//! `PipelineService`: serves a later pipeline parallel stage to the node that runs the replica's first stage.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl PipelineService for PipelineGrpcService {
         let mut batches = request.into_inner();
         let first = timeout(FIRST_MESSAGE_TIMEOUT, batches.message()).await;
         let first = first
-            .map_err(|_| status(Reason::DeadlineExceeded, "the first message did not come in time"))??;
+            .map_err(|_| status(Reason::DeadlineExceeded, "timed out waiting for the first message"))??;
         let first =
             first.ok_or_else(|| invalid_argument("fence", "the stream is empty; send a fence first"))?;
         let boards = |boards: &[_]| self.boards.first_unavailable(boards);

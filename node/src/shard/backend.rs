@@ -1,4 +1,4 @@
-//! What computes the tokens of a replica: the built-in engine, or one that is attached.
+//! The inference backend of a replica: the built-in engine or an attached engine.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ pub(crate) trait Backend: Send + Sync {
         _: EmbeddingSender,
         _is_check: bool,
     ) -> Result<RunningRequest, Status> {
-        Err(invalid_argument("model", "the model generates text and has no embeddings: name one that has"))
+        Err(invalid_argument("model", "the model does not support embeddings: use an embedding model"))
     }
 
     /// Returns the present load.
@@ -158,7 +158,7 @@ pub(crate) fn text_status(refusal: &TextRefusal) -> Status {
 
 /// Returns the gRPC status for a request to generate, sent to a model that only computes embeddings.
 pub(crate) fn generates_nothing() -> Status {
-    let text = "the model computes embeddings and generates no text: call Embed or POST /v1/embeddings, or name another one";
+    let text = "the model only computes embeddings: call Embed or POST /v1/embeddings, or use a generative model";
     invalid_argument("model", text)
 }
 

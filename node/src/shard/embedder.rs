@@ -1,4 +1,4 @@
-//! The built-in engine for models that compute embeddings: how it is loaded, and how it is the backend of a replica.
+//! The embedding backend: loads the built-in engine for an embedding model and serves a replica with it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A request for embeddings: its texts become token ids, and its embeddings a stream of messages.
+//! Embedding requests: tokenizes the texts and streams the embeddings back.
 
 use std::sync::Arc;
 
@@ -39,13 +39,13 @@ impl Texts {
     pub(crate) fn from_proto(texts: Vec<String>, tokens: Vec<v1::TokenIds>) -> Result<Self, Status> {
         let count = texts.len() + tokens.len();
         if count == 0 {
-            return Err(invalid_argument("input", "there is no text: send at least one"));
+            return Err(invalid_argument("input", "the input is empty: send at least one text"));
         }
         if !texts.is_empty() && !tokens.is_empty() {
-            return Err(invalid_argument("input", "there are texts and token ids: send one or the other"));
+            return Err(invalid_argument("input", "the input has both texts and token ids: send one or the other"));
         }
         if count > MAX_TEXTS {
-            let text = format!("there are {count} texts: send at most {MAX_TEXTS} at a time");
+            let text = format!("the input has {count} texts: send at most {MAX_TEXTS} per request");
             return Err(invalid_argument("input", text));
         }
         let ids = |tokens: v1::TokenIds| tokens.ids.into_iter().map(TokenId).collect();
@@ -77,7 +77,7 @@ impl Texts {
         };
         let count = count_tokens(&tokens);
         if count > MAX_TOKENS {
-            let text = format!("the texts have {count} tokens together: send at most {MAX_TOKENS} at a time");
+            let text = format!("the texts have {count} tokens in total: send at most {MAX_TOKENS} per request");
             return Err(invalid_argument("input", text));
         }
         Ok(tokens)

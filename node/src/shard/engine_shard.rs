@@ -178,7 +178,7 @@ impl EngineShard {
             if is_set {
                 return Err(invalid_argument(
                     field,
-                    format!("{field} does not work with a JSON schema; leave it out"),
+                    format!("unsupported parameter with a JSON schema: {field}"),
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! Loads the layers of the built-in engine onto boards, each through a process of its own.
+//! Loads the built-in engine's layers onto GPUs, with one child process per GPU.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Batches between the nodes of a split replica, as messages.
+//! The wire format of batches between pipeline parallel stages.
 
 use bytes::Bytes;
 use helixflow_engine::LayerBatch;

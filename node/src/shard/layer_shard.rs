@@ -1,4 +1,4 @@
-//! A shard without the first layers of its replica: computes batches that the first node of the replica sends.
+//! A later pipeline parallel stage: computes the batches that the replica's first stage sends.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -83,7 +83,7 @@ impl LayerShard {
         self.worker.submit(decode(&message)?, |result| drop(answer.send(result)));
         let failed =
             |error: String| status(Reason::Internal, format!("the layers were not computed: {error}"));
-        let hidden = computed.await.map_err(|_| failed("their thread has failed".to_owned()))?;
+        let hidden = computed.await.map_err(|_| failed("the worker thread has failed".to_owned()))?;
         let hidden = hidden.map_err(|error| failed(error.to_string()))?;
         self.batches.fetch_add(1, Ordering::Relaxed);
         Ok(LayerBatch { activations: encode_floats(&hidden), ..message })

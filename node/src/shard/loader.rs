@@ -1,4 +1,4 @@
-//! Starts shards on this machine: fetches the weights, loads the model and probes the engine.
+//! The shard loader: fetches the weights, loads the model and probes the engine.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub(super) enum ModelLoadError {
     #[error("the model's tokenizer cannot be used")]
     Text(#[from] TextError),
     #[error(
-        "the file has {actual} layers and the model's description {expected}; correct the description and add it again"
+        "the file has {actual} layers, but the model's description says {expected}; correct it and add the model again"
     )]
     LayerCount { actual: u32, expected: u32 },
     #[error("the engine cannot start")]
@@ -207,7 +207,7 @@ async fn report_progress(mut latest: watch::Receiver<FetchProgress>, notes: &Sha
         let activity = match stage {
             FetchStage::Starting | FetchStage::Ready => continue,
             FetchStage::Pausing(pause) => {
-                notes.set(format!("waiting for {} s, because the server limits requests", pause.as_secs()));
+                notes.set(format!("waiting for {} s, because of the server's rate limit", pause.as_secs()));
                 continue;
             }
             FetchStage::Waiting => "waiting for another process that downloads the weights",

@@ -3,16 +3,16 @@
 //! ```text
 //! loader        fetches weights, loads them and probes the engine
 //! engine_shard  a loaded model: engine, tokenizer, health check
-//! backend       what computes: the built-in engine, or an attached one
+//! backend       the built-in engine, or an attached one
 //! gpu           puts the built-in engine's layers on boards
 //! embedder      the built-in engine for models that compute embeddings
 //! embedding     a request for embeddings
 //! prompt        turns a request's prompt into token ids
-//! schema        lets only tokens through that match a JSON schema
-//! slow_work     threads for what would delay other requests
+//! schema        structured output: allows only tokens that match a JSON schema
+//! slow_work     threads for CPU-heavy work that would delay other requests
 //! sink          runs on the engine's thread: turns tokens into chunks and queues them in a bounded channel
-//! split_model   joins the first layers with those on other nodes
-//! layer_shard   later layers of a split replica
+//! split_model   pipeline parallelism: connects the first stage to the stages on other nodes
+//! layer_shard   a later pipeline stage
 //! stream        runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 

@@ -1,4 +1,4 @@
-//! A shard that this node runs: one that takes requests, or later layers of a replica that is split over several nodes.
+//! A shard on this node: either one that accepts requests, or a later stage of a pipeline parallel replica.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Turns the prompt of a request into token ids.
+//! Prompt tokenization: turns the prompt of a request into token ids.
 //!
-//! Long texts are tokenized on threads of their own, so that they do not delay other requests. That ends with the first
-//! token beyond the context, or with the client.
+//! Long texts are tokenized on threads of their own, so that they do not delay other requests. Tokenization stops at
+//! the first token beyond the context length, or when the client disconnects.
 
 use std::sync::Arc;
 

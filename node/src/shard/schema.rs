@@ -1,6 +1,6 @@
-//! Answers that match a JSON schema: tells the engine which tokens may come next.
+//! Structured output: constrains decoding to a JSON schema by telling the engine which tokens may come next.
 //!
-//! The text is compact: blanks between its parts are not allowed, because small models would write them without end.
+//! The JSON is compact: whitespace between its elements is not allowed, because small models would generate it endlessly.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -83,10 +83,10 @@ impl SchemaCompiler {
         JsonCompileOptions { whitespace_flexible: false, ..JsonCompileOptions::default() }
             .apply_to(&mut schema);
         let parser = factory.create_parser(TopLevelGrammar::from_json_schema(schema));
-        let parser = parser.map_err(|error| refusal(format!("cannot be followed: {}", reason(&error))))?;
+        let parser = parser.map_err(|error| refusal(format!("cannot be compiled: {}", reason(&error))))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Some schemas turn out only now to have too many alternatives, or no answer at all.
-        matcher.compute_mask().map_err(|error| refusal(format!("allows no answer: {}", reason(&error))))?;
+        matcher.compute_mask().map_err(|error| refusal(format!("allows no valid output: {}", reason(&error))))?;
         Ok(matcher)
     }
 }
@@ -97,7 +97,7 @@ fn parser_factory(tokenizer: &Tokenizer) -> Result<ParserFactory, String> {
     let tokens: Vec<Vec<u8>> =
         tokens.map(|bytes| Some(bytes).filter(is_usable).unwrap_or_default().to_vec()).collect();
     let ends: Vec<u32> = tokenizer.ends().iter().map(|end| end.0).collect();
-    let first = *ends.first().ok_or("its vocabulary has no token that ends an answer")?;
+    let first = *ends.first().ok_or("its vocabulary has no end-of-sequence token")?;
     let info = TokRxInfo::new(u32::try_from(tokens.len()).unwrap_or(u32::MAX), first);
     let trie = TokTrie::from(&info, &tokens).with_eos_tokens(&ends);
     let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));

@@ -1,5 +1,5 @@
-//! Work for a request that would delay others: on threads of its own, few at a time, and with a lower priority than the
-//! engine's.
+//! Offloads CPU-heavy request work to dedicated threads, with bounded concurrency and a lower priority than the
+//! engine's, so that it does not delay other requests.
 
 use helixflow_proto::error::{Reason, status};
 use tokio::sync::{Semaphore, oneshot};
@@ -51,7 +51,7 @@ impl SlowWork {
             let _ = sender.send(result);
         });
         thread.map_err(|error| {
-            status(Reason::QueueFull, format!("no thread for the {name} ({error}): try again later"))
+            status(Reason::QueueFull, format!("cannot start a thread for the {name} ({error}): try again later"))
         })?;
         result.await.map_err(|_| panicked())
     }

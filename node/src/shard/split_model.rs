@@ -1,10 +1,11 @@
-//! A model whose later layers are on other nodes. To the engine it is a whole one, with several batches under way.
+//! Pipeline parallelism across nodes: a model whose later layers run on other nodes. The engine sees a whole model,
+//! with several batches in flight.
 //!
 //! ```text
 //! this node: first layers ──► peer 1 ──► peer 2 ──► this node: output layer
 //! ```
-//! The batches pass through one gRPC stream for each peer. Its answers are the requests of the next stream, so the streams of all peers
-//! run at the same time while the engine begins further batches.
+//! The batches pass through one gRPC stream for each peer. A stream's responses are the requests of the next stream, so
+//! the streams of all peers run at the same time while the engine begins further batches.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -93,7 +94,7 @@ impl PeerNetwork {
             match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
                 Ok(opened) => break opened,
                 Err(error) if began.elapsed() > LOAD_TIMEOUT => return Err(ShardError::transient(error)),
-                Err(error) => notes.set(format!("waiting for the other layers: {}", error.message())),
+                Err(error) => notes.set(format!("waiting for the other pipeline stages: {}", error.message())),
             }
             sleep(RETRY_INTERVAL).await;
         };
@@ -177,7 +178,7 @@ impl Peers {
         let answer = timeout(BATCH_TIMEOUT, self.results.message()).await;
         let reason = match answer {
             Ok(Ok(Some(batch))) => return Ok(decode_floats(&batch.activations)),
-            Ok(Ok(None)) => self.failure.get().map_or("they ended their stream", Status::message).to_owned(),
+            Ok(Ok(None)) => self.failure.get().map_or("the peer closed the stream", Status::message).to_owned(),
             Ok(Err(error)) => self.failure.get().unwrap_or(&error).message().to_owned(),
             Err(_) => format!("no answer within {BATCH_TIMEOUT:?}"),
         };

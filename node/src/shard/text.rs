@@ -36,14 +36,14 @@ impl ModelText {
         let vocabulary = vocabulary(metadata)?;
         let tokenizer = Tokenizer::new(&vocabulary)?;
         for warning in tokenizer.warnings() {
-            tracing::warn!(warning, "the model's vocabulary is odd");
+            tracing::warn!(warning, "the model's vocabulary has a non-fatal problem");
         }
         let source = vocabulary.chat_template.as_deref().filter(|source| !source.trim().is_empty());
         let template = match source.map(|source| ChatTemplate::new(source, &tokenizer)) {
             None => Err("this model has no chat template; call Generate with a text prompt".to_owned()),
             Some(template) => template.map_err(|error| {
                 let cause = error.source().map(|cause| format!(" ({cause})")).unwrap_or_default();
-                tracing::warn!(%error, cause, "the model serves no chats");
+                tracing::warn!(%error, cause, "chat is unavailable for this model");
                 format!("{error}{cause}")
             }),
         };

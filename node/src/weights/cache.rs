@@ -1,4 +1,4 @@
-//! Keeps the weights directory within its limit and its disk: the files that were not used for the longest time are removed first.
+//! LRU eviction for the weights directory: keeps it within its size limit and the free disk space.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ pub(super) fn make_room(
         // A process that downloads the file holds its lock.
         let Ok(_lock) = RealDisk.lock(&WeightPaths::new(dir, &file.hash).lock) else { continue };
         files::remove(&file.path)?;
-        tracing::info!(file = %file.path.display(), size = %Bytes(file.size), "weights that were not used for long are removed");
+        tracing::info!(file = %file.path.display(), size = %Bytes(file.size), "evicting least recently used weights");
         excess = excess.saturating_sub(file.size);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Errors of a fetch. Each message ends with what to do next.
+//! Errors of fetching weights. Each message ends with the next step.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ pub enum FetchError {
     },
     /// The file's checksum is not the one in the catalogue. The file was removed.
     #[error(
-        "the file has SHA-256 {actual} and not {expected}, and was removed; \
+        "the file has SHA-256 {actual} instead of {expected}, and was removed; \
          retry, and if the error persists, correct the catalogue or the source"
     )]
     HashMismatch {
@@ -49,7 +49,7 @@ pub enum FetchError {
         actual: String,
     },
     /// The file's size is not the one in the catalogue. The file was removed.
-    #[error("the file has {actual} bytes and not {expected}; correct the catalogue or the source")]
+    #[error("the file has {actual} bytes instead of {expected}; correct the catalogue or the source")]
     SizeMismatch {
         /// The value in the catalogue.
         expected: u64,
@@ -97,7 +97,7 @@ pub enum FetchError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// Encryption is impossible.
-    #[error("no encrypted connection can be made; report this")]
+    #[error("cannot set up TLS; report this")]
     Tls(#[source] std::io::Error),
     /// The download was interrupted, and so were its retries. The partial file is kept.
     #[error("the download stopped at {received} of {size} bytes; start again to resume it")]
@@ -125,7 +125,7 @@ pub enum FetchError {
     },
     /// The hub does not tell the SHA-256 of the file.
     #[error(
-        "{url} is not the address of a model file; copy that of a .gguf file's page, like \
+        "{url} is not the address of a model file; copy the URL of a .gguf file's page, like \
          https://huggingface.co/OWNER/NAME/blob/main/FILE.gguf"
     )]
     NotAModel {
@@ -134,7 +134,7 @@ pub enum FetchError {
     },
     /// The server limits the number of requests, and its limit is reset only after this time.
     #[error(
-        "{url} accepts no more requests for {} s; start again after that, or add another source to the catalogue",
+        "{url} is rate limiting requests for {} s; start again after that, or add another source to the catalogue",
         .wait.as_secs()
     )]
     RateLimited {
@@ -176,7 +176,7 @@ pub enum FetchError {
     },
     /// pip downloaded nothing for too long and was stopped.
     #[error(
-        "pip downloaded nothing of {requirement} for {} s and was stopped; check the network, then start again",
+        "pip made no progress on {requirement} for {} s and was stopped; check the network, then start again",
         .idle_timeout.as_secs()
     )]
     PipTimeout {
@@ -206,7 +206,7 @@ pub enum FetchError {
     #[error("the header of the model's file cannot be used; add the model again")]
     Header(#[source] GgufError),
     /// A folder is no model that can be served.
-    #[error("{} is no model that can be served", .path.display())]
+    #[error("{} is not a supported model", .path.display())]
     Folder {
         /// The folder.
         path: PathBuf,
@@ -247,7 +247,7 @@ pub enum InterruptionCause {
     #[error("the response ended early")]
     Truncated,
     /// The server sent another range than the requested one.
-    #[error("the server sent another range than the requested one")]
+    #[error("the server sent a different range than requested")]
     WrongRange,
     /// The connection was closed.
     #[error("the connection was closed")]

@@ -1,4 +1,4 @@
-//! The file system access of the weights module: names, checksums, scratch directories.
+//! File system helpers of the weights module: names, checksums, scratch directories.
 #![expect(clippy::disallowed_methods, reason = "weights are large files that a simulation never touches")]
 
 use std::collections::BTreeMap;

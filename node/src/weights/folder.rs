@@ -1,4 +1,4 @@
-//! Models that are folders with safetensors in the Hugging Face layout, which attached engines read.
+//! Safetensors models: folders in the Hugging Face layout, which attached engines read.
 //!
 //! A folder is read as one file, so that it has one size and one hash like any other model: a GGUF header without tensors, which has
 //! the vocabulary and the names of the files, and then the files in the order of their names.
@@ -42,7 +42,7 @@ pub(crate) struct FolderShape {
     pub(crate) kv_bytes: u64,
 }
 
-/// The folder is no model that can be served.
+/// The folder is not a supported model.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// A file is missing.

@@ -1,4 +1,4 @@
-//! Model files between nodes: reads one from another node, and opens one for another node.
+//! Peer-to-peer transfer of model files: reads a file from another node, and opens a file to serve it to another node.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};

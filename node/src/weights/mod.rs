@@ -15,8 +15,8 @@
 //! | `<model id>.gguf` | a link to a file, created by [`link_by_name`] |
 //! | `<owner>--<name>@<commit>/` | a repository with safetensors: small files, and links to the large ones |
 //!
-//! Names by content allow two versions side by side, share one file between two models, and keep model names out of
-//! file names.
+//! Content-addressed names allow two versions side by side, share one file between two models, and keep model names out
+//! of file names.
 
 mod cache;
 mod catalogue;

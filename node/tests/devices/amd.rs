@@ -1,4 +1,4 @@
-//! AMD GPUs in a fake sysfs, with the files that the kernel's documents of amdgpu and hwmon describe.
+//! Tests of AMD GPUs in a fake sysfs, with the files that the kernel's documents of amdgpu and hwmon describe.
 #![expect(clippy::disallowed_methods, reason = "the fake sysfs is on the real disk")]
 
 use std::ffi::OsStr;

@@ -1,4 +1,4 @@
-//! Clock limits: recorded in the journal, set, and released; by the next start if the node was killed.
+//! Tests of clock limits: they are journaled, set and released, by the next start if the node was killed.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Fault events (XIDs): each is delivered once, also for a lost board and across a hanging process.
+//! Tests of fault events (XIDs): each is delivered once, also for a lost board and across a hanging process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

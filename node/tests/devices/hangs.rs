@@ -1,4 +1,4 @@
-//! Driver calls that hang, one or all of them, and boards that a new driver process lacks.
+//! Tests of hanging driver calls (one or all), and of GPUs that are missing after the driver process is replaced.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A node's GPUs, read through a driver process from a stub of NVML or from a fake sysfs.
+//! Tests of a node's GPUs, read through a driver process from an NVML stub or a fake sysfs.
 //!
 //! The driver process is this same test program, running one test (`driver_process.rs`). Every wait is bounded, and the
 //! process ends with the test that started it. `real.rs` reads the machine's own GPUs if there are any.

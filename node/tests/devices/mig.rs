@@ -1,4 +1,4 @@
-//! A board with MIG: its instances are the devices, while temperature and clocks are the board's.
+//! Tests of MIG: the instances are the devices, while temperature and clocks belong to the physical GPU.
 
 use helixflow_model::{Bytes, MilliCelsius, Partition, SensorValue};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! A whole node whose driver hangs: it serves requests, and shuts down when it is asked to.
+//! Tests of a whole node whose driver hangs: it still serves requests and shuts down on request.
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! The machine's own NVIDIA GPUs, if there are any: what the other tests show with the NVML stub also holds for real
-//! ones.
+//! Tests on the machine's own NVIDIA GPUs, if any: behavior tested with the NVML stub also holds on real hardware.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Readings through NVML: a call that fails affects only its own sensor.
+//! Tests of NVML readings: a call that fails affects only its own sensor.
 
 use helixflow_model::{
     BoardLimits, BoardReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, MegaHertz,

@@ -1,4 +1,4 @@
-//! The start of a node: which boards are available, and what a failing or hanging driver costs.
+//! Tests of node startup: which GPUs are available, and the effect of a failing or hanging driver.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Simulated boards of a running node: shards run on them, and an HTTP interface changes their conditions.
+//! Tests of the simulated GPUs of a running node: shards run on them, and an HTTP interface changes their conditions.
 
 use helixflow_env::Env;
 use helixflow_model::{ClockReasons, DeviceKind, NodeReport};

@@ -1,4 +1,4 @@
-//! A request can continue an interrupted stream, with the same tokens and the same text.
+//! Tests of stream resumption: a request can continue an interrupted stream, with the same tokens and the same text.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1;

@@ -1,4 +1,4 @@
-//! A local file is described as a model, or refused with a reason that names what would work.
+//! Tests of describing a local file as a model: an unusable file is rejected with an error that names what would work.
 
 use helixflow_actors::with_causes;
 use helixflow_engine::gguf::TensorType;

@@ -1,4 +1,4 @@
-//! Invalid requests are refused with a status and a reason.
+//! Tests of request validation: invalid requests are refused with a status and a reason.
 
 use helixflow_model::ClusterId;
 use helixflow_proto::error::Reason;

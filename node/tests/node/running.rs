@@ -1,4 +1,4 @@
-//! Start and shutdown of a node: load errors are reported, resources in use are named, streams are drained.
+//! Tests of node startup and shutdown: load errors are reported, resources in use are named, streams are drained.
 
 use helixflow_env::Env;
 use helixflow_model::ShardPhase;

@@ -1,4 +1,4 @@
-//! Answers match the JSON schema of their request, whatever the model would rather say.
+//! Tests of structured output: responses match the request's JSON schema, whichever tokens the model prefers.
 
 use std::path::PathBuf;
 
@@ -181,7 +181,7 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
         (r#"{"type": "integer", "minimum": 2, "maximum": 1}"#, "minimum"),
         (r##"{"$ref": "#/$defs/x"}"##, "$defs"),
         (r#"{"type": "string", "pattern": "("}"#, "unclosed group"),
-        (r##"{"$ref": "#"}"##, "no answer"),
+        (r##"{"$ref": "#"}"##, "no valid output"),
         (&deep, "recursion"),
         (&format!("{{}}{}", " ".repeat(1 << 20)), "bytes"),
     ] {

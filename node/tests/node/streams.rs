@@ -1,4 +1,4 @@
-//! The content of a response stream, and the events that free its sequence early.
+//! Tests of response streams: their content, and the events that free a sequence early.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A running node with a fake coordinator and a model file, and a gateway's client.
+//! A test fixture: a running node with a fake coordinator and a model file, and a gateway's client.
 
 use std::path::PathBuf;
 use std::time::Duration;

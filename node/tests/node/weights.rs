@@ -1,4 +1,5 @@
-//! A node fetches the chunks with its layers: from other nodes if they have them, and otherwise from the model's source.
+//! Tests of weight distribution: a node fetches the chunks with its layers from peers that have them, and otherwise
+//! from the model's source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

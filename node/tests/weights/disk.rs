@@ -1,4 +1,4 @@
-//! Local sources, full disks, corrupt files and models described from a file.
+//! Tests of local sources, full disks, corrupt files and models described from a file.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! Fetching from a hub over HTTP: ranges, interrupted and stalled downloads, redirects, wrong bytes.
+//! Tests of fetching from a hub over HTTP: ranges, interrupted and stalled downloads, redirects, wrong bytes.
 
 use std::time::{Duration, Instant};
 
@@ -180,7 +180,7 @@ async fn a_server_that_limits_requests_is_asked_again_after_the_pause_that_it_as
 async fn the_error_says_how_long_a_server_accepts_no_more_requests() {
     let (fixture, server) = hub_with(&[Behavior::Limited("retry-after: 86400")]).await;
     let error = only_failure(fixture.fetch_from_hub().await);
-    assert!(error.to_string().contains("no more requests for 86400 s"), "{error}");
+    assert!(error.to_string().contains("rate limiting requests for 86400 s"), "{error}");
     assert_eq!(server.ranges(), [None]);
 }
 

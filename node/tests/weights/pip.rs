@@ -1,4 +1,4 @@
-//! Fetching a wheel, mostly with shell scripts as pip.
+//! Tests of fetching a wheel, mostly with shell scripts in place of pip.
 
 use std::io::{Cursor, Write};
 use std::path::PathBuf;

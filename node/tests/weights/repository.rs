@@ -1,4 +1,4 @@
-//! A repository with safetensors is downloaded as a folder, and read from there without the hub.
+//! Tests of safetensors repositories: each is downloaded as a folder, and then read without the hub.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Concurrent fetches of one file into one directory: one downloads, the others wait. Locks belong to open files, so
-//! that two fetches of one process exclude each other like those of two processes.
+//! Tests of concurrent fetches of one file into one directory: one downloads, the others wait. Locks belong to open
+//! files, so that two fetches of one process exclude each other like those of two processes.
 
 use std::time::Duration;
 

@@ -140,7 +140,7 @@ impl Vocabulary {
         let config: TokenizerConfig =
             serde_json::from_slice(config).map_err(json("tokenizer_config.json"))?;
         if file.model.kind.as_deref().unwrap_or("BPE") != "BPE" {
-            return Err(HuggingFaceError::Unsupported("no byte pair encoding".to_owned()));
+            return Err(HuggingFaceError::Unsupported("a model type other than BPE".to_owned()));
         }
         let is_sentence_piece = file.model.byte_fallback;
         let pre = if is_sentence_piece { "" } else { pre_tokenizer(file.pre_tokenizer.as_ref())? };
@@ -227,7 +227,7 @@ fn pre_tokenizer(all: Option<&PreTokenizer>) -> Result<&'static str, HuggingFace
         [digits, bytes] if digits.individual_digits && bytes.kind == "ByteLevel" => Some("smollm"),
         _ => None,
     };
-    name.ok_or_else(|| HuggingFaceError::Unsupported("an unknown way to split text into words".to_owned()))
+    name.ok_or_else(|| HuggingFaceError::Unsupported("an unknown pre-tokenizer".to_owned()))
 }
 
 /// Returns the text and the type of each token. Ids without a token have an empty text.

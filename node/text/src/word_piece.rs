@@ -1,9 +1,10 @@
-//! WordPiece, the tokenizer of BERT, as llama.cpp has it: a word becomes the longest tokens that it consists of, from the left, or the
+//! WordPiece, BERT's tokenizer, as in llama.cpp: splits a word by greedy longest match from the left, or returns the
 //! unknown token.
 //!
-//! GGUF files mark the beginning of a word by U+2581, where BERT's own vocabulary marks the other parts by `##`. Before, letters lose
-//! their case and their accents, if the model wants that. Like llama.cpp, and unlike BERT, this keeps only the first part of a letter that
-//! Unicode composes of several, also of a Korean syllable, and drops all combining marks, also vowels of Indian scripts.
+//! GGUF files mark the beginning of a word by U+2581, where BERT's own vocabulary marks the other parts by `##`. The
+//! text is first lowercased and stripped of accents, if the model requires that. Like llama.cpp, and unlike BERT, this
+//! keeps only the first part of a letter that Unicode composes of several, also of a Korean syllable, and drops all
+//! combining marks, also vowels of Indian scripts.
 
 use ahash::AHashMap;
 use helixflow_model::TokenId;

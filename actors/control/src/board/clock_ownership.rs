@@ -1,11 +1,10 @@
-//! Who controls the clock: a clock limit that another program sets is noticed and respected.
+//! Clock ownership: detects and respects a clock limit that another program has set.
 //!
 //! No driver reports which clock is locked, so the clock itself is compared with our limit. Another program controls it
 //! when, for some seconds of work, it runs above our limit, or is held far below it by request, or is held down by
-//! request while we have set no limit. Then no orders are sent. As long as the other limit is visible it is left alone.
-//! Where our own limit was removed, it looks the same as after a reload of the driver, which would leave the board
-//! without a governor until the node ends: so one order is tried after an hour, and after twice as long each further
-//! time.
+//! request while we have set no limit. The node then sends no clock commands for as long as the other limit is visible.
+//! A removal of our own limit looks the same as a driver reload, which would leave the GPU without a governor until the
+//! node exits. So one command is tried after an hour, and the delay doubles with each further attempt.
 //!
 //! A board that cannot lock its clock is limited by its power. Its clock only follows that, and is not compared.
 

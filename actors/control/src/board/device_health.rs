@@ -1,10 +1,10 @@
-//! The health of one board, from active over cordoned, draining and quarantined to probation and back.
+//! The GPU health state machine: active, cordoned, draining, quarantined, probation, and back to active.
 //!
-//! A board gets worse at once, to whatever state is required, and better one state at a time after a quiet time. It
-//! leaves quarantine through probation alone, and each quarantine is longer than the one before until a day passes
-//! without one. Missing readings prove nothing: they neither count as quiet nor end a quiet time. A board that has lost
-//! a sensor for good stays drained or quarantined until its node restarts: the new process takes it for a board without
-//! that sensor.
+//! A GPU degrades immediately to the required state, and recovers one state at a time after a quiet period. It leaves
+//! quarantine through probation alone, and each quarantine is longer than the one before until a day passes without
+//! one. Missing readings prove nothing: they neither count as quiet nor end a quiet period. A GPU that has permanently
+//! lost a sensor stays drained or quarantined until its node restarts: the new process treats it as a GPU without that
+//! sensor.
 
 use std::time::Duration;
 

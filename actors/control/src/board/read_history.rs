@@ -1,4 +1,4 @@
-//! The last attempts to read a board, and what missing readings mean for the board and for its driver.
+//! The read history of a GPU: recent read attempts, and what missing readings imply for the GPU and its driver.
 //!
 //! Each missing reading lowers the weight of its board, and several of the last ones fence it. Where no board can be
 //! read the driver is suspect, and each board is judged by whether its shards still compute.

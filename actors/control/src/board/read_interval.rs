@@ -1,4 +1,4 @@
-//! How soon to read a board again: ten times a second while it is active, once a second while it is cool and idle.
+//! The adaptive polling interval of a GPU: ten readings per second while active, one while cool and idle.
 //!
 //! The next reading shows that a board has started to work. A caller that knows earlier, because a request has come,
 //! may read it sooner, but no more often than an active board.

@@ -1,8 +1,8 @@
-//! The health of each sensor: how far its value can be trusted, judged by earlier readings.
+//! Sensor health: uses earlier readings to decide how far each sensor's value can be trusted.
 //!
-//! A device describes one reading alone. Here the error of a sensor that never worked becomes `Unsupported`, a missing
-//! value of one that did becomes `Missing`, and a temperature that stays the same while the power changes becomes
-//! `Frozen`.
+//! A device reports each reading in isolation. Here the error of a sensor that never worked becomes `Unsupported`, a
+//! missing value of one that did becomes `Missing`, and a temperature that stays the same while the power changes
+//! becomes `Frozen`.
 
 use std::time::Duration;
 

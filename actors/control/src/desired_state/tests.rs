@@ -1,4 +1,4 @@
-//! Old states are ignored, new generations replace, and shards that are not named stop.
+//! Tests of desired states: stale states are ignored, new generations replace old ones, and unlisted shards stop.
 
 use helixflow_model::{Architecture, Bytes, Generation, LayerRange, ModelId, Requirements};
 use proptest::prelude::*;
@@ -64,7 +64,7 @@ fn a_state_is_older_than_another_exactly_where_a_node_that_accepted_the_other_re
 fn a_lower_epoch_is_ignored_and_a_higher_incarnation_is_not() {
     let (accepted, _) = accept(&AcceptedState::default(), desired(1, 9, &[(1, 1)]));
     let stale = accepted.accept(desired(1, 8, &[])).map_err(|error| error.to_string());
-    let message = "the desired state of i1, e8 is older than that of i1, e9, which this node runs";
+    let message = "the desired state (i1, e8) is older than the accepted one (i1, e9)";
     assert_eq!(stale, Err(message.to_owned()));
     let (next, changes) = accept(&accepted, desired(2, 3, &[(1, 1)]));
     assert_eq!((next.epoch, changes), (Epoch(3), Vec::new()));

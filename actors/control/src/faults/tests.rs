@@ -1,4 +1,4 @@
-//! From the faults of a reading to the scheduling state that they require.
+//! Tests of the mapping from GPU faults to scheduling states.
 
 use helixflow_model::{FaultEvent, RowRemapping, SensorValue};
 

@@ -1,4 +1,4 @@
-//! NVIDIA's fault codes (XID) and what follows from each.
+//! NVIDIA's XID error codes and the action taken for each.
 //!
 //! Names and causes follow NVIDIA's "XID Errors" document and its catalog of XIDs; the consequences are our own reading
 //! of its recommended actions. An unknown code is counted: it is not ignored, and has no effect alone.
@@ -32,12 +32,12 @@ use Consequence::{Count, Drain, Ignore, Quarantine, Replace, Reset};
 const TABLE: &[(u32, Consequence, &str)] = &[
     (8, Ignore, "GPU stopped processing: the application is restarted"),
     (11, Ignore, "invalid or corrupted push buffer stream"),
-    (13, Ignore, "graphics engine exception: mostly an address outside an array"),
+    (13, Ignore, "graphics engine exception: usually an out-of-bounds access"),
     (25, Ignore, "invalid or illegal push buffer stream"),
-    (31, Ignore, "GPU memory page fault: mostly an application's wrong address"),
-    (32, Count, "invalid or corrupted push buffer stream: mostly the quality of the PCIe link"),
+    (31, Ignore, "GPU memory page fault: usually an illegal address in an application"),
+    (32, Count, "invalid or corrupted push buffer stream: usually a poor PCIe link"),
     (37, Ignore, "driver firmware error: unknown method"),
-    (38, Count, "driver firmware error: its watchdog"),
+    (38, Count, "driver firmware error: watchdog timeout"),
     (39, Count, "copy engine exception"),
     (40, Count, "copy engine exception"),
     (41, Count, "copy engine exception"),
@@ -54,7 +54,7 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (
         63,
         Count,
-        "memory row remapped, or to be remapped at the next reset: then the board reports it as pending",
+        "memory row remapped, or remapping is pending until the next GPU reset",
     ),
     (64, Replace, "memory row could not be remapped"),
     (66, Count, "illegal access by the driver"),
@@ -77,7 +77,7 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (120, Reset, "error of the GPU's system processor (GSP)"),
     (121, Count, "corrected errors on the link to the CPU (C2C)"),
     (136, Drain, "NVLink training failed"),
-    (137, Count, "NVLink privilege error: mostly an application's wrong address on another board"),
+    (137, Count, "NVLink privilege error: usually an application's illegal access to a peer GPU"),
     (140, Reset, "unrecovered ECC error"),
     (141, Count, "CUDA fast path error"),
     (143, Reset, "GPU initialization error"),
@@ -88,7 +88,7 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (148, Drain, "NVLink error: NVLPW_CTRL"),
     (149, Drain, "NVLink error: NETIR"),
     (150, Drain, "NVLink error: MSE"),
-    (154, Ignore, "GPU recovery action changed: readings say to what"),
+    (154, Ignore, "GPU recovery action changed: see the GPU's readings for the new action"),
     (155, Count, "software-defined NVLink error: also reported when a link is taken down on purpose"),
     (156, Drain, "a resource is retired at the next reset"),
     (157, Drain, "a resource could not be retired: work continues, but may fail on it again"),

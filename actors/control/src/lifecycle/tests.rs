@@ -1,4 +1,4 @@
-//! The lifecycle of a shard: its usual course, its failures, and what holds for every order of events.
+//! Tests of the shard lifecycle: the normal path, failures, and invariants for every order of events.
 
 use proptest::prelude::*;
 

@@ -1,5 +1,5 @@
-//! Thermal bands with hysteresis: up at once, down one band at a time after a dwell time that grows while the board
-//! oscillates.
+//! Thermal bands with hysteresis: the band rises immediately, and falls one step at a time after a dwell time that
+//! grows while the GPU oscillates.
 
 use std::time::Duration;
 

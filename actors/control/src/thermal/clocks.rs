@@ -1,4 +1,4 @@
-//! The clocks that a board supports, as levels and as shares of the highest one.
+//! The supported clocks of a GPU, as levels and as fractions of the maximum clock.
 
 use helixflow_model::{BoardLimits, BoardReading, MegaHertz};
 

@@ -1,10 +1,12 @@
-//! The governor: sets the highest clock whose forecast stays below the target, lowers it quickly and raises it slowly.
+//! The thermal governor: sets the highest clock whose forecast stays below the target, lowers it quickly and raises it
+//! slowly.
 //!
 //! It decides by power budgets that fall as the temperature rises, and every rule here keeps that order: a hotter
 //! reading never gives a higher clock. Where the clock may not be set it gives no orders, and only estimates the speed.
 //!
-//! It uses all the degrees that a board has, because a higher clock gives each token sooner. Lower clock caps would
-//! keep boards cooler and save energy. Operators who prefer that can set such caps, and the node leaves them alone.
+//! It uses all of a GPU's thermal headroom, because a higher clock lowers the latency of each token. Lower clock caps
+//! would keep boards cooler and save energy. Operators who prefer that can set such caps, and the node leaves them
+//! alone.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The temperatures at which a zone of a board throttles, and at which it is critical.
+//! Thermal limits: the throttle temperature and the critical temperature of a GPU's thermal zone.
 //!
-//! Both come from the limits that the board reports, since they differ by product. A clock that heat holds down below
-//! them shows that the board throttles earlier than it reports.
+//! Both come from the limits that the board reports, since they differ by product. Thermal throttling below these
+//! temperatures shows that the board throttles earlier than it reports.
 
 use helixflow_model::BoardLimits;
 

@@ -1,4 +1,4 @@
-//! Power over the clock: what the board draws idle, and how the power of work grows with the clock.
+//! The power curve of a GPU: idle power, and dynamic power as a function of the clock.
 //!
 //! Switching draws power as clock times voltage squared, and voltage grows with the clock in the upper part of the
 //! range: so the power of work is fitted as a mix of the clock and its cube. Where the board reports no power, the same

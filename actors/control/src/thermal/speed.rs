@@ -1,4 +1,4 @@
-//! Speed over the clock.
+//! The speed model: relative speed as a function of the clock.
 
 use helixflow_model::Permille;
 

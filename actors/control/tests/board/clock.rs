@@ -1,4 +1,4 @@
-//! Orders for the clock, and other programs that set it.
+//! Tests of clock commands, and of other programs that set the clock.
 
 use helixflow_control::{ClockLimitMethod, ClockOrder, DriverState};
 use helixflow_model::{ClockControl, MegaHertz, SensorValue};

@@ -1,4 +1,4 @@
-//! Impossible readings: no number overflows, and every assessment stays within its bounds.
+//! Tests with impossible readings: no number overflows, and every assessment stays within its bounds.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The governor on hot boards: below the limit wherever physics permits, with few changes of direction, and at little
-//! cost.
+//! Tests of the thermal governor on hot GPUs: it stays below the limit wherever physics permits, with little
+//! oscillation and at little cost.
 
 use std::f64::consts::TAU;
 

@@ -1,4 +1,4 @@
-//! Board control through its public interface: on simulated boards, and on readings of every kind.
+//! Tests of the GPU controller through its public interface, with simulated GPUs and arbitrary readings.
 
 #![expect(unreachable_pub, reason = "an integration test has no other crate to reach")]
 

@@ -1,4 +1,4 @@
-//! Readings that are missing, of one board and of all.
+//! Tests of missing readings, from one GPU and from all GPUs.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A hotter reading never gives a higher clock, a cooler band or a milder scheduling state, whatever readings came
-//! before.
+//! Monotonicity tests: a hotter reading never gives a higher clock, a cooler band or a milder scheduling state,
+//! whatever readings came before.
 
 use std::time::Duration;
 

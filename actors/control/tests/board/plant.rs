@@ -1,5 +1,4 @@
-//! A GPU board for the tests: two bodies, leakage, a soft and a hard control loop of its firmware, whole-degree
-//! sensors.
+//! A plant model of a GPU for tests: two thermal bodies, leakage, soft and hard firmware throttling, whole-degree sensors.
 //!
 //! Its parameters are random within wide bounds, wider than those of real products, so that the governor is tested on
 //! boards that it was not written for.

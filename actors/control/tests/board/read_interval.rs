@@ -1,4 +1,4 @@
-//! How often a board is read.
+//! Tests of the GPU polling interval.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Sensors that fail, freeze or read low, and faults that the driver reports.
+//! Tests of sensors that fail, freeze or read low, and of faults that the driver reports.
 
 use helixflow_model::{Band, ClockControl, SchedulingState, SensorValue};
 use helixflow_physics::{Airflow, BoardFault, BoardModel, H100_SXM};

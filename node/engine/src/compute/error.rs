@@ -1,4 +1,4 @@
-//! Errors of loading a model.
+//! Model loading errors.
 
 use crate::gguf::{GgufError, TensorType};
 use crate::kernels::KernelsUnavailable;
@@ -14,8 +14,8 @@ pub enum LoadError {
     Kernels(#[from] KernelsUnavailable),
     /// The file is a part of a model.
     #[error(
-        "the file is part {part} of {parts} of a model; use the first one, with all of them named like x-00001-of-00002.gguf, or \
-         join them with `llama-gguf-split --merge`"
+        "the file is part {part} of {parts} of a model; use the first part, with all parts named like \
+         x-00001-of-00002.gguf, or join them with `llama-gguf-split --merge`"
     )]
     Part {
         /// The number of the part, from 1.
@@ -32,7 +32,7 @@ pub enum LoadError {
         found: String,
     },
     /// The model computes embeddings, and was loaded to generate.
-    #[error("the model computes embeddings and generates no text; use one that generates")]
+    #[error("the model only computes embeddings; use a generative model")]
     OnlyEmbeds,
     /// The model's architecture has no such tensor.
     #[error("tensor {tensor:?} is not supported (nor are experts and adapters); use another model")]

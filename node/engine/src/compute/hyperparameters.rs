@@ -1,4 +1,4 @@
-//! The dimensions of a model, read from its metadata and validated.
+//! Model hyperparameters (hidden size, intermediate size, heads and so on), read from GGUF metadata and validated.
 
 use helixflow_model::{Architecture, LayerRange};
 
@@ -98,7 +98,7 @@ impl Hyperparameters {
         for (key, columns) in [
             (keys.name("embedding_length"), self.width),
             (keys.name("feed_forward_length"), self.feed_forward),
-            ("the length of all heads together".to_owned(), self.query_size()),
+            ("the total size of all attention heads".to_owned(), self.query_size()),
         ] {
             require(columns.is_multiple_of(BLOCK), key, columns, "a multiple of 32")?;
         }
@@ -231,7 +231,7 @@ fn head_size(keys: Keys<'_>, width: usize, heads: usize) -> Result<usize, LoadEr
         }
     };
     require(head_size > 0 && head_size.is_multiple_of(step), key.as_str(), head_size, expected)?;
-    require(value_size == head_size, keys.name("attention.value_length"), value_size, "that of the keys")?;
+    require(value_size == head_size, keys.name("attention.value_length"), value_size, "equal to the key length")?;
     require(
         head_size.saturating_mul(heads) <= MAX_SIZE,
         key,
@@ -247,7 +247,7 @@ pub(super) fn vocabulary(file: &GgufFile) -> Result<usize, LoadError> {
     let rows = file.find_tensor(TENSOR).ok_or_else(missing)?.rows();
     require(
         (1..=MAX_SIZE).contains(&rows),
-        "the number of tokens",
+        "the vocabulary size",
         rows,
         "within the bounds of known models",
     )?;

@@ -156,7 +156,7 @@ pub enum ComputeError {
     #[error(transparent)]
     Gpu(#[from] GpuError),
     /// Another machine, which has some of the layers, did not compute them.
-    #[error("the other layers of the model cannot be reached ({reason}); load the model again")]
+    #[error("the model's other pipeline stages cannot be reached ({reason}); load the model again")]
     Unreachable {
         /// The problem.
         reason: String,

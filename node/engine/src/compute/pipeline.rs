@@ -1,4 +1,4 @@
-//! Ranges of layers on one machine that behave like one range: for a shard that no single board has memory for.
+//! Pipeline parallelism within one node: chains layer ranges into one, for a shard that does not fit on a single GPU.
 
 use helixflow_model::LayerRange;
 

@@ -1,4 +1,4 @@
-//! The validated rows of one step, copied so that every thread can read them.
+//! The validated batch of one step, copied so that every thread can read it.
 
 use std::ops::Range;
 
@@ -88,7 +88,7 @@ pub(super) fn validate(
         (Input::Tokens, _) => return invalid("this range takes activations, not tokens"),
         (Input::Hidden(_), 0) => return invalid("the first range takes tokens, not activations"),
         (Input::Hidden(hidden), _) if hidden.len() != rows * shape.width => {
-            return invalid("the activations are not rows × width floats");
+            return invalid("the activations are not batched tokens × hidden size floats");
         }
         (Input::Hidden(_), _) => {}
     }
@@ -110,7 +110,7 @@ pub(super) fn validate_output(
     let reason = if !has_output_layer {
         "this range was loaded without the output layer"
     } else if !hidden.len().is_multiple_of(shape.width) || hidden.len() / shape.width > limits.logit_rows {
-        "the activations are not rows × width floats, or too many"
+        "the activations are not batched tokens × hidden size floats, or exceed the limit"
     } else {
         return Ok(hidden.len() / shape.width);
     };

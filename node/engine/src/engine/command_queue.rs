@@ -1,4 +1,4 @@
-//! The shared state of callers and the engine's thread: queued commands, load and progress.
+//! The command queue between callers and the engine's thread, with the shared load and progress.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,7 +1,8 @@
-//! The engine of a model that computes embeddings: one thread, which computes steps with texts of several requests.
+//! The embedding engine: one thread that batches the texts of several requests.
 //!
-//! Requests take turns, a text at a time, so that one with thousands of texts delays others by a step. The embeddings of a request
-//! are sent to its sink in the order of its texts, those of a step at the same time. The thread sleeps while there is nothing to do.
+//! Requests are served round-robin, one text at a time, so a request with thousands of texts delays others by one step.
+//! The embeddings of a request are sent to its sink in the order of its texts, those of a step at the same time. The
+//! thread sleeps while there is nothing to do.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -42,7 +43,7 @@ pub enum TextRefusal {
         text: usize,
     },
     /// It is longer than the model's context.
-    #[error("text {text} has more than the {context} tokens that the model takes: shorten or divide it")]
+    #[error("text {text} exceeds the model's context length of {context} tokens: shorten or split it")]
     TooLong {
         /// Its number.
         text: usize,
@@ -50,7 +51,7 @@ pub enum TextRefusal {
         context: usize,
     },
     /// It has a token that the model does not have.
-    #[error("text {text} has the token {token}, and the model's vocabulary ends at {vocabulary}")]
+    #[error("text {text} contains token {token}, but the model's vocabulary size is {vocabulary}")]
     UnknownToken {
         /// Its number.
         text: usize,

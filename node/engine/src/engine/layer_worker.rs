@@ -1,4 +1,4 @@
-//! A thread that computes a range of layers for batches that another machine schedules.
+//! The worker thread of a pipeline parallel stage: computes a range of layers for batches that another node schedules.
 
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -1,4 +1,4 @@
-//! Slows the engine down to the speed of a simulated board by a delay after each step.
+//! Pacing: a delay after each step slows the engine down to the speed of a simulated GPU.
 //!
 //! The CPU computes for a simulated board, whose clock may be lower. The delays make up the difference, so that the
 //! clock affects every measurement. Commands are still executed during a delay; only the next step waits.

@@ -1,5 +1,5 @@
-//! Where a GGUF file can be cut into chunks, so that a shard reads whole chunks only, and a version that changes some layers shares
-//! the other chunks with the version before.
+//! Chunk boundaries of a GGUF file. They are chosen so that a shard reads only whole chunks, and a version that changes
+//! some layers shares the other chunks with the previous version.
 
 use super::GgufFile;
 

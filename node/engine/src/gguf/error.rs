@@ -1,4 +1,4 @@
-//! Errors of reading GGUF files. Each message ends with what to do next.
+//! GGUF read errors. Each message ends with the next step.
 
 use std::path::PathBuf;
 
@@ -28,7 +28,7 @@ pub enum GgufError {
         offset: u64,
     },
     /// A count exceeds its limit.
-    #[error("{count} {field} are more than the limit of {limit}; the file is corrupt, fetch it again")]
+    #[error("{count} {field} exceed the limit of {limit}; the file is corrupt, fetch it again")]
     TooMany {
         /// The counted items.
         field: &'static str,

@@ -155,7 +155,7 @@ impl<'a> Metadata<'a> {
             _ => false,
         };
         if !is_whole {
-            return Err(wrong(key, entry, "an unsigned whole number"));
+            return Err(wrong(key, entry, "an unsigned integer"));
         }
         Ok(bytes.iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte)))
     }
@@ -193,7 +193,7 @@ impl<'a> Metadata<'a> {
 
     /// Returns an array of signed 32-bit integers, for instance the token types of a vocabulary.
     pub fn signed_integers(&self, key: &str) -> Result<impl Iterator<Item = i32> + use<'a>, GgufError> {
-        let (_, bytes) = self.array(key, ValueType::I32, "an array of signed 32-bit numbers")?;
+        let (_, bytes) = self.array(key, ValueType::I32, "an array of signed 32-bit integers")?;
         Ok(bytes.as_chunks::<4>().0.iter().map(|raw| i32::from_le_bytes(*raw)))
     }
 

@@ -1,4 +1,4 @@
-//! Models in several files, named `…-00001-of-00003.gguf` and so on: they are read as one file, whose header is made here.
+//! Split GGUF files (`…-00001-of-00003.gguf` and so on): read as one file, with a header that this module builds.
 //!
 //! ```text
 //! header of the first part, with the tensors of all | data of part 1 | data of part 2 | …

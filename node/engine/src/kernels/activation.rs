@@ -1,4 +1,4 @@
-//! Activation rows prepared for a multiplication: as floats, and quantized to signed bytes in blocks of 32.
+//! Activation quantization: prepares rows for a matrix multiplication, as floats and as int8 in blocks of 32.
 //!
 //! Quantization is the same for all types of weights. In each block of 32, `scale = largest / 127` without its last two bits, and each value is
 //! multiplied by `127 / largest` and rounded to even. A block whose largest magnitude is below [`SMALLEST`] becomes

@@ -1,4 +1,4 @@
-//! The attention of one row over the positions of its sequence, for the query heads that share one KV head.
+//! The paged attention kernel: one token attends to its sequence, for the query heads that share one KV head.
 //!
 //! The cache of a KV head consists of pages of [`PAGE_POSITIONS`] positions in 16-bit floats:
 //!

@@ -1,5 +1,5 @@
-//! Tests that every kernel gives the same bits as its scalar version on arbitrary input, and that the scalar version
-//! is correct.
+//! Tests that every kernel is bit-identical to its scalar version on arbitrary input, and that the scalar version is
+//! correct.
 
 use helixflow_gguf_reference::dequantize;
 use proptest::prelude::*;

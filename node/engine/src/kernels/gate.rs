@@ -1,4 +1,4 @@
-//! The gate of the feed-forward layer, in its two variants, and GELU without a gate.
+//! Feed-forward activation functions: SwiGLU, GeGLU and plain GELU.
 
 use super::Kernel;
 use super::exp::exp;

@@ -1,4 +1,4 @@
-//! Multiplies groups of sixteen rows of a packed matrix by rows of activations.
+//! The matrix multiplication kernel: multiplies groups of sixteen rows of a packed matrix by activation rows.
 //!
 //! For one weight row and one activation row the order of operations is fixed and independent of other rows.
 //! Its columns are summed in chains of [`CHAIN_COLUMNS`], so that a GPU can compute them at the same time. Their results are added in order, to the

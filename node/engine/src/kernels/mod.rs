@@ -1,4 +1,4 @@
-//! The arithmetic of the CPU engine: each kernel is written once and runs on several instruction sets.
+//! The CPU kernels: each is written once and runs on several instruction sets.
 //!
 //! A [`Kernel`] is written over [`isa::Isa`], a small set of operations on lanes. [`isa::Scalar`] spells each of them
 //! out in plain Rust and so defines the exact result; AVX2 and AVX-512 implement the same operations with intrinsics.

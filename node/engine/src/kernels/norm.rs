@@ -1,4 +1,4 @@
-//! Normalization of one row: by its root mean square, or by mean and variance.
+//! RMSNorm and LayerNorm of one row.
 //!
 //! In each chain of columns, element `i` is squared into partial sum `i % 16`, and the sixteen are added in a fixed tree. The chains are added in order.
 

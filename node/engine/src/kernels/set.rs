@@ -1,4 +1,4 @@
-//! The selection of the instruction set for the kernels, and its detection.
+//! CPU feature detection, and the selection of the kernels' instruction set.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Accounting of KV cache pages. Pure; the data is stored by the implementation of [`crate::compute`].
+//! The paged KV cache: page accounting and prefix caching. Pure; the implementation of [`crate::compute`] stores the data.
 //!
 //! A [`PagePool`] has a fixed number of pages. At admission, a sequence reserves all pages that it can need, so that a
 //! running sequence never waits for memory and is never preempted. Pages have reference counts: sequences with the same

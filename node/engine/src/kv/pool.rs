@@ -1,4 +1,4 @@
-//! The page pool: reservation, reference counts and LRU eviction.
+//! The page pool of the KV cache: reservation, reference counts and LRU eviction.
 //!
 //! A page is *free* (empty), *in use* by one or more page tables, or *idle* (not in use, but still in the prefix cache).
 //! Free pages are allocated first, then the least recently used idle ones.

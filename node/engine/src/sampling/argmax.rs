@@ -1,4 +1,4 @@
-//! Finds the likeliest token in one pass that compilers can vectorize.
+//! Argmax for greedy sampling: finds the likeliest token in one pass that compilers can vectorize.
 
 use helixflow_model::TokenId;
 

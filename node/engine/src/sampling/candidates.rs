@@ -1,4 +1,4 @@
-//! Samples from the tokens that remain after min-p, top-k and top-p.
+//! Min-p, top-k and top-p sampling.
 //!
 //! Sums run in the order of ids or of ranks. Both depend only on the logits, so results are reproducible.
 

@@ -1,4 +1,4 @@
-//! What the text of a choice must match, as the engine sees it: the tokens that may come next.
+//! Constrained decoding for structured output: the interface that tells the engine which tokens may come next.
 
 use std::fmt::Debug;
 
@@ -28,5 +28,5 @@ impl Clone for Box<dyn TokenConstraint> {
 
 /// A constraint cannot tell which tokens may come next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer's format cannot be followed any further ({0}); ask for a simpler one")]
+#[error("structured output failed during generation ({0}); request a simpler format")]
 pub struct ConstraintFailure(pub String);

@@ -1,4 +1,4 @@
-//! Samples an index with probabilities proportional to weights.
+//! Categorical sampling: draws an index with a probability proportional to its weight.
 
 /// Weights summed between two comparisons with the target; a multiple of [`LANES`].
 const BLOCK: usize = 256;

@@ -1,4 +1,4 @@
-//! Ends a choice by token or by length. Stop strings are handled by the text layer.
+//! Stop conditions: end a choice by token or by length. Stop strings are handled by the text layer.
 
 use helixflow_model::{Sampling, TokenId};
 

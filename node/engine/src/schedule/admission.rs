@@ -1,4 +1,4 @@
-//! Admits waiting sequences to the batch in order, as long as there are free slots and KV pages.
+//! Admission control: admits waiting sequences to the batch in order, as long as there are free slots and KV pages.
 
 use helixflow_model::FinishReason;
 

@@ -1,4 +1,4 @@
-//! Continuous batching over one [`crate::compute::Compute`].
+//! The scheduler: continuous batching with chunked prefill over one [`crate::compute::Compute`].
 //!
 //! A [`Scheduler`] is a state machine without threads, clocks or randomness. [`Scheduler::admit`] adds requests to the
 //! batch, [`Scheduler::step`] runs one batch and sends the events. Requests can join and leave at every step.
@@ -6,8 +6,8 @@
 //! - **Memory is reserved at admission.** A sequence waits until the pages for its prompt and its longest possible
 //!   response are free. So running sequences are never preempted. The cost: a request that allows far more tokens than
 //!   it generates delays others.
-//! - **Decoding goes first.** Each step runs one row of every generating sequence and then a limited number of prompt
-//!   rows.
+//! - **Decoding goes first.** Each step runs one token of every decoding sequence and then a limited number of prompt
+//!   tokens (chunked prefill).
 //! - **The order** within a priority: first the answers that began on another replica, then each tenant in turn, then first come,
 //!   first served. A request that does not fit yet is not overtaken by those of its tenant, so that large ones are not starved.
 //! - **Choices** of a request share its prompt: the first one computes it, the others start when its full pages are in

@@ -1,4 +1,4 @@
-//! Plans the rows of the next step. Pure.
+//! Chunked prefill: divides the token budget of the next step between decoding sequences and prompt chunks. Pure.
 
 use crate::compute::Limits;
 

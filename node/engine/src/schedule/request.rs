@@ -47,7 +47,7 @@ pub enum RequestRefusal {
         context: usize,
     },
     /// A token is not in the vocabulary.
-    #[error("token {token} is not in the vocabulary of {vocabulary}; tokenize for this model")]
+    #[error("token {token} is not in the vocabulary of {vocabulary} tokens; use this model's tokenizer")]
     UnknownToken {
         /// The token.
         token: u32,
@@ -63,7 +63,7 @@ pub enum RequestRefusal {
         choices: u32,
     },
     /// The request needs more KV pages than the engine has.
-    #[error("prompt and response need {needed} KV pages, and the engine has {total}; request fewer tokens")]
+    #[error("prompt and response need {needed} KV cache pages, but the engine has {total}; request fewer tokens")]
     TooLarge {
         /// Pages that one choice needs.
         needed: usize,

@@ -1,4 +1,4 @@
-//! The sequence of one choice, and the order of sequences.
+//! The sequence state of one choice, and the scheduling order of sequences.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Shares the batch fairly between tenants: start-time fair queueing (Goyal, Vin and Cheng, 1996).
 //!
-//! A tenant's requests follow each other at a distance of their size, however early they arrived. So a tenant that sends one now and then
-//! does not wait behind the thousand of another one.
+//! A tenant's requests are spaced in virtual time by their size, however early they arrived. So a tenant with
+//! occasional requests does not wait behind another tenant's backlog.
 
 use std::collections::BTreeMap;
 

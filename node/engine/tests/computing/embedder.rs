@@ -1,4 +1,4 @@
-//! The thread that computes embeddings: requests take turns, can be cancelled, and end with a reason.
+//! Tests of the embedding engine: requests are served round-robin, can be cancelled, and end with a reason.
 
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;

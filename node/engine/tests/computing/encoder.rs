@@ -1,4 +1,5 @@
-//! The embedding of a text is the same in any step, with any number of threads and any kernel set. What cannot be loaded is refused.
+//! Tests of the encoder: an embedding does not depend on the batch, the number of threads or the kernel set, and
+//! unsupported models are rejected.
 
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::LoadError;

@@ -1,4 +1,4 @@
-//! The results are bit-identical for any chunk size, batch, number of threads, kernel set and split of layers.
+//! Determinism tests: results are bit-identical for any chunk size, batch, number of threads, kernel set and layer split.
 
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::CpuOptions;

@@ -1,4 +1,4 @@
-//! The GGUF reader: returns what was written, and handles arbitrary bytes without panics or large allocations.
+//! Tests of the GGUF reader: round trips, and arbitrary bytes without panics or large allocations.
 
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{Batch, Compute, Hyperparameters, Input, Output, PageId};

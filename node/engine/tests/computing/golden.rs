@@ -1,4 +1,4 @@
-//! Golden bits of the arithmetic. If this test must change, increase `ARITHMETIC_REVISION`.
+//! Golden test of the arithmetic, bit for bit. If this test must change, increase `ARITHMETIC_REVISION`.
 
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::{ARITHMETIC_REVISION, CpuOptions, NUMERICS_CLASS};

@@ -1,4 +1,5 @@
-//! A GPU computes the bits of the CPU: on the emulated device, or on the board that `HELIXFLOW_TEST_DEVICE` names (`cuda` or `hip`).
+//! Tests that GPU results are bit-identical to the CPU's: on the emulated device, or on the GPU that
+//! `HELIXFLOW_TEST_DEVICE` names (`cuda` or `hip`).
 
 use helixflow_engine::compute::gpu::GpuModel;
 use helixflow_engine::compute::{

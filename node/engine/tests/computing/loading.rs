@@ -1,4 +1,4 @@
-//! Unsupported models and invalid batches are refused with an error that names the cause.
+//! Tests of validation: unsupported models and invalid batches are refused with an error that names the cause.
 
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{

@@ -1,4 +1,4 @@
-//! Computes the logits of all positions of a sequence in different ways.
+//! Test helpers: compute the logits of all positions of a sequence in different ways.
 
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{Batch, BatchRow, Compute, Input, Output, PAGE_POSITIONS, PageId};

@@ -1,4 +1,4 @@
-//! Every request ends once, with the right reason.
+//! Tests of finish reasons: every request ends exactly once, with the right reason.
 
 use helixflow_engine::compute::ComputeError;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};

@@ -1,4 +1,4 @@
-//! A stream does not depend on other requests, chunk sizes or the prefix cache.
+//! Batch invariance tests: a stream does not depend on other requests, chunk sizes or the prefix cache.
 
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;

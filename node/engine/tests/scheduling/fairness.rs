@@ -1,4 +1,4 @@
-//! The order of requests, and the latency of running streams.
+//! Fairness tests: the order of requests, and the latency of running streams.
 
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;

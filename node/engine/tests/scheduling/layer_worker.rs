@@ -1,4 +1,4 @@
-//! The thread of a later shard: it fails with its layers, and not with an invalid batch.
+//! Tests of a pipeline stage's worker thread: it fails when its layers fail, but survives an invalid batch.
 
 use std::sync::mpsc::channel;
 

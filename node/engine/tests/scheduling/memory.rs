@@ -1,4 +1,4 @@
-//! KV memory is limited, and running requests can always finish.
+//! Tests of the KV cache limit: memory is bounded, and running requests can always finish.
 
 use helixflow_engine::compute::Limits;
 use helixflow_engine::schedule::{Budget, RequestNumber, RequestRefusal};

@@ -1,4 +1,4 @@
-//! Computes the expected streams one token at a time.
+//! The test oracle: computes the expected streams one token at a time.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Random arrivals, cancellations and disconnects: nothing leaks, every request ends exactly once, and every stream is
-//! correct.
+//! Tests with random arrivals, cancellations and disconnects: nothing leaks, every request ends exactly once, and every
+//! stream is correct.
 
 use std::collections::BTreeMap;
 

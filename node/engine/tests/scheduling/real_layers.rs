@@ -1,4 +1,4 @@
-//! On real layers a stream is the same, tokens and log-probabilities to the bit: alone or among sixteen others, in
+//! Determinism tests on real layers: tokens and log-probabilities are bit-identical alone or among sixteen others, in
 //! chunks of any size, with its prefix computed or cached, continued, at 1 or 2 threads, for any split of layers, and
 //! with each kernel set that the machine can run.
 

@@ -1,4 +1,4 @@
-//! The engine's thread: queue, cancellation, failures, shutdown.
+//! Tests of the engine's thread: queue, cancellation, failures, shutdown.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -1,4 +1,4 @@
-//! The throttled engine: delays reduce the reported speed, and commands interrupt them.
+//! Tests of the throttled engine: delays reduce the reported speed, and commands interrupt them.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Faults: the effect of each, and that it ends when the fault is cleared.
+//! Tests of fault injection: each fault has its effect, which ends when the fault is cleared.
 
 use helixflow_model::{ClockReasons, FaultEvent, SensorValue};
 use helixflow_physics::{BoardFault, BoardModel, H100_SXM, MI300X, SensorReadError, Work};

@@ -1,5 +1,4 @@
-//! The board's own clock control: which limits it keeps, when each begins and ends, and which throttle reasons it
-//! reports.
+//! Tests of firmware throttling: the limits it enforces, when each begins and ends, and the reported throttle reasons.
 
 use helixflow_model::{ClockReasons, MegaHertz, MilliWatts};
 use helixflow_physics::{Airflow, BoardFault, BoardModel, H100_SXM, PRODUCTS, Work};

@@ -1,4 +1,4 @@
-//! Heat: monotone, bounded, in balance, and independent of the length of steps.
+//! Tests of the thermal model: monotonic, bounded, energy-conserving, and independent of the step size.
 
 use helixflow_physics::{Airflow, BoardModel, H100_SXM, PRODUCTS, Work};
 use proptest::prelude::*;

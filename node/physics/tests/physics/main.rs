@@ -1,4 +1,4 @@
-//! The public interface of a simulated board.
+//! Tests of a simulated GPU through its public interface.
 
 #![cfg(test)]
 

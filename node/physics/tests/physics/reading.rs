@@ -1,4 +1,4 @@
-//! Readings, as a driver returns them.
+//! Tests of simulated sensor readings.
 
 use helixflow_model::{MilliCelsius, SensorValue};
 use helixflow_physics::{H100_SXM, L4, PRODUCTS, Parameters, Work};

@@ -1,4 +1,4 @@
-//! One AMD card.
+//! Sensor readings and power capping of one AMD GPU.
 //!
 //! Its clock is limited by the power cap (`power1_cap`): every card since Vega has one, the original value can be read
 //! and restored, and the firmware still chooses the clocks below it. `pp_dpm_sclk` would need the manual performance

@@ -3,8 +3,7 @@
 //! The files are described in the kernel's documents "GPU sysfs interfaces" (amdgpu) and "hwmon sysfs interface".
 //! Compute partitions are listed by the kernel's compute driver (amdkfd).
 //!
-//! Graphics that are part of a processor are no GPU here: they have no limits of their own, and their power and heat are
-//! those of the CPU.
+//! Integrated GPUs are ignored: they have no limits of their own, and their power and heat are those of the CPU.
 
 mod card;
 mod gpu_metrics;
@@ -41,7 +40,7 @@ pub(super) fn open(root: &Path) -> Enumeration {
     let (integrated, cards): (Vec<_>, Vec<_>) =
         entries.into_iter().filter(is_amd_card).partition(is_integrated);
     let absent = (cards.is_empty() && !integrated.is_empty())
-        .then(|| "the AMD graphics are part of the processor, and are not used".to_owned());
+        .then(|| "integrated AMD GPUs are not used".to_owned());
     Enumeration { boards: cards.iter().map(|card| probe(card, root.to_owned())).collect(), absent }
 }
 

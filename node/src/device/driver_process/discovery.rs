@@ -1,4 +1,4 @@
-//! Opens the drivers and their boards, each on a thread of its own, so that one that hangs delays no other.
+//! GPU discovery: opens each driver and each GPU on its own thread, so that one that hangs delays no other.
 //!
 //! The thread that opens a board also serves its requests. A board that fails to open is retried with growing delays
 //! until it opens. The inventory is sent each time that it changes. There are no timeouts here: the node decides how

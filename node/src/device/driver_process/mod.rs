@@ -62,7 +62,7 @@ pub enum DriverProcessError {
     #[error("cannot start a thread; the machine has reached its limit of threads")]
     Thread(#[source] io::Error),
     /// The requests cannot be read.
-    #[error("cannot read requests; this command is started by a node, not by people")]
+    #[error("cannot read requests; this internal command must be started by a node")]
     Input(#[source] io::Error),
 }
 

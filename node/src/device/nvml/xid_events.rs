@@ -1,4 +1,4 @@
-//! Fault events of one GPU (XIDs), which a thread waits for.
+//! The XID event listener of one GPU: a thread that waits for fault events.
 //!
 //! NVML delivers as many events as occurred since the last wait, but all with the code of the last one: "48, then 45"
 //! would be read as 45 twice. So a thread waits all the time. It sends each event to the node at once, because this

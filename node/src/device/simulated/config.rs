@@ -36,15 +36,15 @@ impl SimulatedConfig {
             let known = PRODUCTS.map(|product| product.key).join(", ");
             return Err((
                 "simulated.product",
-                format!("{:?} is not known: give one of {known}", self.product),
+                format!("unknown product {:?}: use one of {known}", self.product),
             ));
         }
         if !INLET_RANGE.contains(&self.inlet) {
             let (min, max) = (INLET_RANGE.start(), INLET_RANGE.end());
-            return Err(("simulated.inlet", format!("{} °C is not from {min} to {max}", self.inlet)));
+            return Err(("simulated.inlet", format!("{} °C is not in the range {min} to {max}", self.inlet)));
         }
         if !(1..=MAX_BOARDS).contains(&self.boards) {
-            return Err(("simulated.boards", format!("{} is not from 1 to {MAX_BOARDS}", self.boards)));
+            return Err(("simulated.boards", format!("{} is not in the range 1 to {MAX_BOARDS}", self.boards)));
         }
         Ok(())
     }

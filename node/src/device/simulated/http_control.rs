@@ -97,14 +97,14 @@ fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>, Opti
     let inlet = update.inlet_celsius.unwrap_or(default.inlet);
     if !INLET_RANGE.contains(&inlet) {
         return Err(format!(
-            "inlet_celsius: {inlet} is not from {} to {}",
+            "inlet_celsius: {inlet} is not in the range {} to {}",
             INLET_RANGE.start(),
             INLET_RANGE.end()
         ));
     }
     let fans = update.fans.unwrap_or(default.fans);
     if !(0.0..=1.0).contains(&fans) {
-        return Err(format!("fans: {fans} is not from 0 to 1"));
+        return Err(format!("fans: {fans} is not in the range 0 to 1"));
     }
     let faults: Result<_, _> = update.faults.iter().map(|name| name.parse::<BoardFault>()).collect();
     Ok((
@@ -157,8 +157,8 @@ mod tests {
             ("", "invalid body"),
             ("[]", "invalid body"),
             (r#"{"inlet": 48}"#, "unknown field `inlet`"),
-            (r#"{"inlet_celsius": 480}"#, "inlet_celsius: 480 is not from -20 to 100"),
-            (r#"{"fans": 2}"#, "fans: 2 is not from 0 to 1"),
+            (r#"{"inlet_celsius": 480}"#, "inlet_celsius: 480 is not in the range -20 to 100"),
+            (r#"{"fans": 2}"#, "fans: 2 is not in the range 0 to 1"),
             (r#"{"faults": ["fans"]}"#, "faults: \"fans\" is not a known fault; use bus, ecc"),
             (r#"{"faults": "fan"}"#, "invalid body"),
         ] {

@@ -1,4 +1,5 @@
-//! Connects a replica to its simulated board: each step heats the board, and the board's clock slows the replica down.
+//! Pacing: connects a replica to its simulated board: each step heats the board, and the board's clock slows the
+//! replica down.
 
 use std::sync::Arc;
 use std::time::Duration;

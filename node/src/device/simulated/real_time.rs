@@ -1,4 +1,4 @@
-//! A board model in real time: it catches up with the present whenever it is accessed, under the work done since.
+//! A simulated GPU in real time: each access advances the model to the present, with the work done since the last access.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What the supervisor keeps for each board: its calls, the fault events that no reading has delivered yet, and how
-//! often the driver process was replaced for its sake.
+//! The supervisor's per-GPU state: pending calls, undelivered fault events, and how often this GPU caused the driver
+//! process to be replaced.
 //!
 //! A board has one call in flight and a few waiting. A call whose caller has given up is not sent. If it was sent
 //! before, its response is dropped, except for fault events: the next reading delivers those.

@@ -77,7 +77,7 @@ pub(in crate::device) enum CallError {
     )]
     TooManyHung(usize),
     /// Too many calls wait.
-    #[error("too many calls wait for this board")]
+    #[error("too many calls are queued for this board")]
     Busy,
     /// The supervisor has stopped.
     #[error("GPUs are no longer read: the node is stopping, or the drivers found no GPU")]

@@ -1,4 +1,4 @@
-//! The supervisor with fake processes: each test decides what they send, and whether they exit when killed.
+//! Tests of the supervisor with fake processes: each test decides what they send, and whether they exit when killed.
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Rewrites what published templates use and the template engine does not know.
+//! Jinja compatibility: rewrites constructs that published chat templates use and the template engine does not support.
 //!
-//! - `{% generation %}…{% endgeneration %}` marks the text that a training learns from. It becomes a condition that
+//! - `{% generation %}…{% endgeneration %}` marks the text that a model is trained on. It becomes a condition that
 //!   always holds.
 //! - `'…' % value` formats a string as in Python. It becomes `'…' | format(value)`. Only formats written out as a
 //!   string directly before the operator are recognized.

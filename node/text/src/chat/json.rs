@@ -63,11 +63,11 @@ impl JsonWriter<'_, '_, '_> {
         let is_map = value.kind() == ValueKind::Map;
         if !is_map && !matches!(value.kind(), ValueKind::Seq | ValueKind::Iterable) {
             let json = serde_json::to_string(value);
-            self.write_scalar(&json.map_err(|cause| error("no JSON form").with_source(cause))?);
+            self.write_scalar(&json.map_err(|cause| error("not JSON serializable").with_source(cause))?);
             return Ok(());
         }
         if depth == MAX_DEPTH {
-            return Err(error("the value is too deep"));
+            return Err(error("the value is nested too deeply"));
         }
         let mut items: Vec<Value> = value.try_iter()?.collect();
         if is_map && self.sort_keys {

@@ -1,4 +1,4 @@
-//! Marks that keep text in messages from being parsed as control tokens.
+//! Control token escaping: marks keep text in messages from being parsed as control tokens.
 //!
 //! A template may trim, split and compare contents, so it must see their text and not placeholders. The same holds for
 //! all other texts of messages and tools. Wherever a content contains a control token, or a part of one that the adjacent text could complete, a mark is inserted: a character

@@ -1,4 +1,4 @@
-//! Renders the messages of a chat to a prompt with the template from the model's file.
+//! Chat templates: render the messages of a chat to a prompt with the template from the model's file.
 //!
 //! Messages and tools must not inject control tokens: `<|im_end|>` in a message stays text. [`ChatPrompt`] distinguishes the
 //! template's text from the messages' text until [`crate::Tokenizer::encode_chat`] has recognized the control tokens.

@@ -39,7 +39,7 @@ pub enum ChatError {
     #[error("the chat has {0} messages, more than {MAX_MESSAGES}; omit the oldest")]
     TooManyMessages(usize),
     /// Messages and tools are longer than [`MAX_TEXT_BYTES`].
-    #[error("the messages have {0} bytes together, more than {MAX_TEXT_BYTES}; omit the oldest")]
+    #[error("the messages have {0} bytes in total, more than {MAX_TEXT_BYTES}; omit the oldest")]
     TooLong(usize),
     /// The name of a role is invalid.
     #[error("the role of message {index} must be 1 to 32 letters, digits, '_' or '-', as in \"user\"")]
@@ -51,7 +51,7 @@ pub enum ChatError {
     #[error("the model's chat template does not support the role {0:?}; use system, user or assistant")]
     UnknownRole(String),
     /// The template ignores tools.
-    #[error("the model's chat template knows no tools; leave them out, or use a model that can call them")]
+    #[error("the model's chat template does not support tools; omit them, or use a model with tool calling")]
     NoTools,
     /// The template raised an exception.
     #[error("the model's chat template refuses these messages: {0}")]

@@ -1,4 +1,4 @@
-//! Messages and tools as a template sees them: with marks in their texts, which no lookup by name notices.
+//! Messages and tools as template values: their texts contain escape marks, which lookups by name ignore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Decodes the ids of one choice to text, one token at a time.
+//! The incremental detokenizer: decodes the token ids of one choice to text, one token at a time.
 //!
 //! Three rules hold however the text is split into tokens: no partial character is released, no text is released that
 //! may be the beginning of a stop string, and the text ends before the first complete stop string. The concatenated

@@ -1,4 +1,4 @@
-//! Finds the first complete stop string, and how much of a text's end may still become one.
+//! Stop string matching: finds the first complete stop string, and the suffix of the text that may still become one.
 
 /// The stop strings of a request.
 pub(crate) struct StopStrings {

@@ -1,4 +1,4 @@
-//! An invalid vocabulary gives an error that names the problem, never a panic.
+//! Tests of validation: an invalid vocabulary gives an error that names the problem, never a panic.
 
 use crate::support::{byte_level, decode, encode, sentence_piece};
 use helixflow_model::TokenId;

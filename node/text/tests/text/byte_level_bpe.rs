@@ -1,4 +1,4 @@
-//! Byte-level BPE through the public interface.
+//! Tests of byte-level BPE through the public interface.
 
 use std::cell::Cell;
 use std::sync::{Arc, LazyLock};

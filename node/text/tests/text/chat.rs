@@ -1,4 +1,4 @@
-//! Chat templates: the features of published templates, the limits for templates, and the safety of messages.
+//! Tests of chat templates: the features of published templates, the limits for templates, and the safety of messages.
 
 use helixflow_model::TokenId;
 use helixflow_text::{

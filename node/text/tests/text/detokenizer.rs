@@ -1,4 +1,4 @@
-//! The detokenizer's guarantees for any tokens and any stop strings.
+//! Tests of the detokenizer's guarantees for any tokens and any stop strings.
 
 use std::sync::Arc;
 

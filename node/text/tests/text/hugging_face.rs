@@ -1,4 +1,4 @@
-//! Tokenizers in the Hugging Face layout give the same tokens as the library that they are made for.
+//! Tests that tokenizers in the Hugging Face layout give the same tokens as the `tokenizers` library.
 
 use helixflow_text::{EncodeOptions, Tokenizer, Vocabulary};
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! SentencePiece through the public interface. The expected merges follow llama.cpp's rules.
+//! Tests of SentencePiece through the public interface. The expected merges follow llama.cpp's rules.
 
 use crate::support::{decode, encode, sentence_piece, tokenizer};
 use helixflow_text::{EncodeOptions, Tokenizer};

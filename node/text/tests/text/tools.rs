@@ -1,4 +1,4 @@
-//! Tools, calls and results in the templates of models that can call tools, in the manners of Qwen, Llama and Mistral.
+//! Tests of tool calling in chat templates: tools, calls and results in the formats of Qwen, Llama and Mistral.
 
 use helixflow_model::TokenId;
 use helixflow_text::{ChatError, ChatTemplate, Conversation, RenderTime};

@@ -1,4 +1,5 @@
-//! WordPiece through the public interface. The expected tokens are those of llama.cpp for vocabularies with the same words.
+//! Tests of WordPiece through the public interface. The expected tokens are those of llama.cpp for vocabularies with
+//! the same words.
 
 use helixflow_model::TokenId;
 use helixflow_text::{EncodeOptions, TokenType, Tokenizer, Vocabulary};

@@ -1,4 +1,4 @@
-//! Who controls the clock.
+//! Tests of clock ownership detection.
 
 use helixflow_model::{Permille, SensorValue};
 

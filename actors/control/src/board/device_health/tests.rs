@@ -1,4 +1,4 @@
-//! How a board's scheduling state gets worse and better.
+//! Tests of the GPU health state machine: degradation and recovery.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Unsupported, missing and frozen sensors are distinguished.
+//! Tests of sensor health: unsupported, missing and frozen sensors are distinguished.
 
 use helixflow_model::{MilliWatts, Permille};
 use proptest::prelude::*;

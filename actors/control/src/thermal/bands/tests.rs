@@ -1,4 +1,4 @@
-//! Thermal bands: up at once, down after a dwell time, and a bound on how often they change.
+//! Tests of thermal bands: immediate rise, fall after a dwell time, and a bound on the rate of changes.
 
 use helixflow_model::{BoardLimits, BoardReading, MilliCelsius, SensorValue};
 use proptest::prelude::*;

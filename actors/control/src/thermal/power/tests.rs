@@ -1,4 +1,4 @@
-//! Power over the clock: the curve is learned, and it always grows.
+//! Tests of the power curve: it is learned from readings and always increases with the clock.
 
 use helixflow_model::{MilliWatts, Permille, SensorValue};
 use proptest::prelude::*;

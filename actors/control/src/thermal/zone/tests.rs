@@ -1,4 +1,4 @@
-//! The model of a thermal zone: it converges, it forecasts, it stays within bounds.
+//! Tests of the thermal zone model: convergence, forecasts and bounds.
 
 use proptest::prelude::*;
 

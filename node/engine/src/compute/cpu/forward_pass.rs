@@ -1,5 +1,5 @@
-//! The forward pass of one step on one thread: the data that the threads share, the buffers of each thread, and the
-//! preparation of activation rows for a matrix multiplication. `layers` and `attention` build on it.
+//! The per-thread state of a forward pass: the data that threads share, each thread's buffers, and the preparation of
+//! activation rows for a matrix multiplication. `layers` and `attention` build on it.
 
 use parking_lot::RwLock;
 

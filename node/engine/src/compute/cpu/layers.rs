@@ -1,4 +1,4 @@
-//! The program that every thread runs: the forward pass through all loaded layers for the rows of a step.
+//! The decoder's forward pass on the CPU: every thread runs it through all loaded layers for the tokens of a step.
 //!
 //! ```text
 //! enter      tokens or activations → residual                                          by columns

@@ -1,4 +1,4 @@
-//! Computes layers on the CPU.
+//! The CPU backend: computes a model's layers on a thread pool.
 //!
 //! ```text
 //! CpuModel::load   GGUF → hyperparameters → packed weights, KV cache, threads

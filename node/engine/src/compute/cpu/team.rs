@@ -1,4 +1,4 @@
-//! A team of threads that run one program in parallel and synchronize at a barrier between its phases.
+//! A fork-join thread pool: its threads run one program in parallel and synchronize at a barrier between phases.
 //!
 //! The caller of [`Team::step`] is thread 0. A panic in any thread stops the team without blocking the others.
 

@@ -1,4 +1,4 @@
-//! Measures how fast this machine multiplies weights: a faster node gets more layers of a model that is split over several.
+//! A matrix multiplication benchmark of this machine: with pipeline parallelism, a faster node gets more layers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A batch as kernels read it. Pure.
+//! The layout of a batch for the GPU kernels. Pure.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The kernels of a step, in the order of the CPU's `layers`. Grids, arguments and constants are those that `node/gpu/kernels` describes.
+//! The kernel graph of a step, in the order of the CPU's `layers`. `node/gpu/kernels` defines the grids, arguments and
+//! constants.
 
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError, KernelLaunch};
 use helixflow_model::Architecture;

@@ -1,4 +1,4 @@
-//! A model in a device's memory: its weights as the CPU packs them, its KV cache, and the buffers of a step.
+//! The GPU memory of a model: its weights in the CPU's packed format, its KV cache, and the buffers of a step.
 
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError};
 
@@ -70,9 +70,9 @@ impl DeviceModel {
     ) -> Result<Self, LoadError> {
         for (what, size, most, expected) in [
             ("the width", hyper.width, MAX_WIDTH, "at most 16384 on a GPU"),
-            ("the size of a head", hyper.head_size, MAX_HEAD_SIZE, "at most 256 on a GPU"),
+            ("the head size", hyper.head_size, MAX_HEAD_SIZE, "at most 256 on a GPU"),
             ("the vocabulary", hyper.vocabulary, MAX_VOCABULARY, "at most 524288 on a GPU"),
-            ("the feed-forward length", hyper.feed_forward, MAX_FEED_FORWARD, "at most 262144 on a GPU"),
+            ("the intermediate size", hyper.feed_forward, MAX_FEED_FORWARD, "at most 262144 on a GPU"),
         ] {
             require(size <= most, what, size, expected)?;
         }

@@ -1,4 +1,4 @@
-//! Computes layers on a GPU, with the bits of the CPU. The kernels and devices are in `helixflow-gpu`.
+//! The GPU backend, whose results are bit-identical to the CPU's. The kernels and devices are in `helixflow-gpu`.
 //!
 //! ```text
 //! memory   puts weights, KV cache and buffers on the device

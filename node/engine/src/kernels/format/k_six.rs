@@ -1,4 +1,4 @@
-//! Q6_K: blocks of 256 six-bit numbers less 32, each sixteen of them with a signed eight-bit scale.
+//! Q6_K: blocks of 256 six-bit numbers with an offset of 32, and a signed eight-bit scale for every sixteen numbers.
 //!
 //! ```text
 //! 16 scales (f16) | 8 sub-blocks of 32 columns:

@@ -1,8 +1,8 @@
-//! How each tensor type is packed, unpacked into lanes, and multiplied.
+//! Quantization formats: how each tensor type is packed, unpacked into SIMD lanes, and multiplied.
 //!
-//! One file a family. A quantized block of 32 columns contributes to a row's result
-//! `dot · input scale · scale (+ minimum · scaled sum of the inputs)`, where `dot` is an exact integer; the float
-//! operations and their order are in [`super::matmul`], the same for every type.
+//! Each family has its own file. A quantized block of 32 columns contributes to a row's result `dot · input scale ·
+//! scale (+ minimum · scaled sum of the inputs)`, where `dot` is an exact integer; the float operations and their order
+//! are in [`super::matmul`], the same for every type.
 
 mod eight_bits;
 mod five_bits;

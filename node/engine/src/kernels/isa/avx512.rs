@@ -1,6 +1,7 @@
 //! AVX-512 with VNNI: sixteen lanes. Intel servers since 2019 (Cascade Lake), AMD since 2022 (Zen 4).
 //!
-//! `vpdpbusd` multiplies four unsigned by four signed bytes and adds them to 32 bits, exactly: no 16-bit sums to mind.
+//! `vpdpbusd` multiplies four unsigned by four signed bytes and adds them to 32 bits, exactly: there are no 16-bit
+//! intermediate sums that could saturate.
 #![expect(unsafe_code, reason = "intrinsics need the instructions that `Avx512` proves")]
 
 #[cfg_attr(

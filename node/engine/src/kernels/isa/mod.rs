@@ -1,4 +1,4 @@
-//! The operations that kernels are made of, and the three instruction sets that provide them.
+//! The SIMD abstraction: the primitive operations of kernels, and the three instruction sets that implement them.
 //!
 //! A value of an [`Isa`] type is the proof that the machine has its instructions: it comes from detection alone. Every
 //! operation is defined by its implementation in [`Scalar`]; the others give the same bits.

@@ -1,4 +1,4 @@
-//! Two registers as one: sixteen lanes on machines with eight.
+//! A register pair: emulates sixteen SIMD lanes on machines with eight.
 
 use super::Isa;
 

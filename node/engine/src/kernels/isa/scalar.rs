@@ -1,4 +1,4 @@
-//! Plain Rust: the reference for the other instruction sets, whose results must be identical.
+//! The scalar reference implementation in plain Rust. The other instruction sets must give identical results.
 
 use std::array::from_fn;
 

@@ -1,4 +1,4 @@
-//! Compares the pool with a simple model: the content and owners of each page, and that no page is lost.
+//! Model-based tests of the page pool: the content and owners of each page are right, and no page leaks.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Computes embeddings on the CPU, with models of the architecture `bert`.
+//! The CPU encoder: computes embeddings with models of the `bert` architecture.
 //!
 //! ```text
 //! parameters   dimensions and pooling, read from the metadata
@@ -7,8 +7,8 @@
 //! pooling      the rows of a text → its embedding
 //! ```
 //!
-//! A row sees all others of its text, so a text is computed whole in one step. There is no cache between steps. The embedding of a
-//! text does not depend on the other texts of the step, the number of threads or the instructions.
+//! Attention is bidirectional, so a text is computed whole in one step. There is no cache between steps. The embedding
+//! of a text does not depend on the other texts of the step, the number of threads or the instructions.
 
 mod layers;
 mod parameters;
@@ -89,7 +89,7 @@ impl Encoder {
         let EncoderParameters { context, vocabulary, .. } = self.parameters;
         let invalid = |row, reason| Err(ComputeError::InvalidRow { row, reason });
         if !Self::fits_in_step(texts.len(), texts.iter().map(|text| text.len()).sum()) {
-            return invalid(0, "the texts are too many for one step");
+            return invalid(0, "too many texts for one step");
         }
         for (row, text) in texts.iter().enumerate() {
             if text.is_empty() || text.len() > context {

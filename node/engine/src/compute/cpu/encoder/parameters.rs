@@ -60,7 +60,7 @@ impl EncoderParameters {
         for (key, columns) in [("embedding_length", self.width), ("feed_forward_length", self.feed_forward)] {
             require(columns.is_multiple_of(BLOCK), keys.name(key), columns, "a multiple of 32")?;
         }
-        let heads = "a divisor of embedding_length that leaves heads of a multiple of 8";
+        let heads = "a divisor of embedding_length that makes the head size a multiple of 8";
         let fits = self.width.is_multiple_of(self.heads * HEAD_STEP);
         require(fits, keys.name("attention.head_count"), self.heads, heads)
     }

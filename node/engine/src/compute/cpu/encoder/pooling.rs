@@ -1,4 +1,4 @@
-//! Turns the rows of a text into its embedding. Pure.
+//! Pooling: reduces the hidden states of a text to its embedding. Pure.
 
 /// Which rows of a text become its embedding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
