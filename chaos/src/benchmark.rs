@@ -1,10 +1,11 @@
-//! The benchmark of a running cluster: requests arrive at their own pace, however slow the cluster is, and it tells how fast they are answered.
+//! Open-loop benchmark of a running cluster: measures latency and throughput at an arrival rate that does not depend on the
+//! cluster's speed.
 //!
 //! ```text
 //! load          sends the requests and measures each one
 //! energy        reads the power of the boards meanwhile
-//! report        their figures, with confidence intervals, as JSON
-//! comparison    what differs between two reports by more than chance
+//! report        the results, with confidence intervals, as JSON
+//! comparison    statistically significant differences between two reports
 //! ```
 
 mod comparison;

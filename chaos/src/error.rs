@@ -1,4 +1,4 @@
-//! Why an experiment could not run. A broken invariant is no error: it is a result in the report.
+//! Errors that prevent an experiment from running. A violated invariant is not an error: it is a result in the report.
 
 use std::io;
 use std::path::PathBuf;

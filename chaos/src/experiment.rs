@@ -1,7 +1,7 @@
-//! Experiments: a steady state, faults at given times, and what must hold meanwhile.
+//! Chaos experiments: a steady state, scheduled faults, and the invariants that must hold throughout.
 //!
 //! ```text
-//! definition, fault   an experiment as its file has it; `catalogue` has those that are shipped
+//! definition, fault   the experiment file format; `catalogue` has the built-in experiments
 //! selection           which processes a fault hits
 //! runner              begins and ends the faults on a testbed, while the `recorder` calls the cluster
 //! recording           what clients and coordinators have seen

@@ -1,4 +1,4 @@
-//! Faults of one process's network, disk and calendar clock, injected between the process and its [`Env`].
+//! Fault injection for one process's network, disk and wall clock, as a layer between the process and its [`Env`].
 //!
 //! They need neither root nor kernel modules, and work the same on a real environment and on a simulated one. A daemon has this layer only
 //! if `helixflow up --allow-faults` has started it; it then follows a file in its data directory.
@@ -94,7 +94,7 @@ pub fn follow_file(path: PathBuf) -> io::Result<(Env, DedicatedRuntime)> {
         loop {
             tokio::time::sleep(POLL).await;
             if let Some(faults) = read().filter(|faults| *faults != *sender.borrow()) {
-                tracing::warn!(?faults, "injected faults change");
+                tracing::warn!(?faults, "injected faults changed");
                 sender.send_replace(faults);
             }
         }

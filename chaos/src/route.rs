@@ -1,5 +1,5 @@
-//! The routing study: how fast a simulated fleet answers under HelixFlow's routing and under others, on own workloads or on
-//! a trace.
+//! The routing study: compares the latency of HelixFlow's routing and of other policies in a simulated fleet, on synthetic
+//! workloads or on a trace.
 //!
 //! ```text
 //! trace         reads the requests of a trace

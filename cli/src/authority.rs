@@ -1,4 +1,4 @@
-//! Certificates that this program issues itself, before a coordinator runs that could.
+//! Bootstrap certificates, which the CLI issues itself before any coordinator is running.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `helixflow bench`: measures how fast a running cluster answers, and compares two such measurements.
+//! `helixflow bench`: benchmarks a running cluster, and compares two benchmark reports.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -26,13 +26,14 @@ const MIN_REQUESTS: f64 = 10.0;
 /// Seconds after which a request has failed, unless an option says otherwise.
 const TIMEOUT: u32 = 300;
 /// Stands below every table with intervals.
-const INTERVAL_LIMIT: &str = "The intervals of times and good requests hold for independent requests. Near saturation they are too narrow: repeat the benchmark.";
+const INTERVAL_LIMIT: &str = "Latency and goodput intervals assume independent requests. Near saturation they are too \
+    narrow: repeat the benchmark.";
 
 /// Options of `bench`.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Requests arrive at random times, at this rate on average, however slow the cluster is. One without an answer \
+    after_help = "The load is open-loop: requests arrive at random times, at --rate on average. A request without an answer \
                   within --timeout, or else 300 seconds, has failed and counts as the slowest. The interval of a p99 needs 400 requests.\n\n\
                   Example:  helixflow bench --rate 4 --duration 120 --output before.json"
 )]
@@ -45,10 +46,10 @@ pub(crate) struct Args {
     /// Requests per second
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = rate)]
     rate: f64,
-    /// Seconds in which measured requests arrive
+    /// Duration of the measurement in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     duration: u32,
-    /// Seconds before that, whose requests are not measured
+    /// Warm-up time in seconds; its requests are not measured
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=3600))]
     warm_up: u32,
     /// Words in each prompt
@@ -57,16 +58,16 @@ pub(crate) struct Args {
     /// Tokens in each answer
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     tokens: u32,
-    /// A good answer begins within so many milliseconds
+    /// Goodput limit for the time to first token (TTFT), in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     first_token_limit: u32,
-    /// A good answer takes at most so many milliseconds for each further token
+    /// Goodput limit for the time per output token (TPOT), in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     token_limit: u32,
-    /// Seed of the prompts and their times
+    /// Seed for the prompts and their arrival times
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Print the report as JSON, which scripts may rely on
+    /// Print the report as JSON; its keys are stable
     #[arg(long)]
     json: bool,
     /// Save the report as JSON, for `helixflow bench compare`
@@ -79,12 +80,12 @@ pub(crate) struct Args {
 /// Subcommands of `bench`.
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Tell what differs between two saved reports by more than chance; fails if something is worse
+    /// Show the statistically significant differences between two saved reports; fails on a regression
     Compare {
         /// Report of the earlier benchmark
         #[arg(value_name = "BEFORE.json", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         before: PathBuf,
-        /// Report of the later one
+        /// Report of the later benchmark
         #[arg(value_name = "AFTER.json", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         after: PathBuf,
     },
@@ -162,7 +163,7 @@ fn read(path: &Path) -> anyhow::Result<BenchmarkReport> {
     let shown = path.display();
     let text = Env::real().disk.read(path).with_context(|| format!("cannot read {shown}"))?;
     serde_json::from_slice(&text)
-        .with_context(|| format!("{shown} is no report of `helixflow bench --output`"))
+        .with_context(|| format!("{shown} is not a report of `helixflow bench --output`"))
 }
 
 fn print(report: &BenchmarkReport) -> anyhow::Result<()> {
@@ -203,7 +204,7 @@ fn print_comparison(before: &BenchmarkReport, after: &BenchmarkReport) -> anyhow
     terminal::line(format_args!("{table}\n{INTERVAL_LIMIT}"))?;
     ensure!(
         is_fair,
-        "the two benchmarks had different options, so they do not tell whether the cluster has changed: repeat one"
+        "the two benchmarks had different options and are not comparable: repeat one with the other's options"
     );
     let is_worse = differences.iter().any(|one| one.verdict == Verdict::Worse);
     Ok(if is_worse { ExitCode::FAILURE } else { ExitCode::SUCCESS })

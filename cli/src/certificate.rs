@@ -1,4 +1,4 @@
-//! `helixflow certificate`: revokes certificates, and replaces the authority that issues them.
+//! `helixflow certificate`: revokes mTLS certificates, and prints or rotates the CA.
 
 use std::process::ExitCode;
 
@@ -11,27 +11,30 @@ use crate::terminal;
 /// Subcommands of `certificate`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Refuse the certificates of a machine or an operator, and end their connections
+    /// Revoke the certificates of a machine or an admin, and close their connections
     #[command(
-        after_help = "A node or an operator can join again with a new token. Remove a coordinator by `helixflow coordinator remove` instead."
+        after_help = "A node or an admin can join again with a new token. To remove a coordinator, use `helixflow \
+            coordinator remove` instead."
     )]
     Revoke {
-        /// coordinator, node or operator
+        /// Role of the certificate holder: `coordinator`, `node` or `operator` (admin)
         #[arg(value_parser = role)]
         role: Role,
-        /// Number of the coordinator or node, or name of the operator
+        /// Id of the coordinator or node, or name of the admin
         name: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Print the certificates of the cluster's authorities, which clients with API keys need
+    /// Print the cluster's CA certificates, which clients with API keys need
     Authorities {
         #[command(flatten)]
         target: Target,
     },
-    /// Replace the certificate authority, step by step and without an interruption
+    /// Rotate the certificate authority (CA) without downtime
     #[command(
-        after_help = "The new authority issues certificates once every machine has renewed its own; the old one is removed when no certificate needs it any more.\nClients with API keys need the output of `helixflow certificate authorities` again within the life of a certificate."
+        after_help = "The new CA starts issuing once every machine has renewed its certificate; the old CA is removed when \
+            no certificate depends on it.\nClients with API keys need the new output of `helixflow certificate \
+            authorities` within one certificate lifetime."
     )]
     Rotate {
         #[command(flatten)]
@@ -47,7 +50,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             terminal::line(format_args!("the certificates of {role} {name} are revoked"))?;
             if role == Role::Operator {
                 terminal::line(
-                    "join tokens and API keys that the operator has created stay valid: see `helixflow token list` and `helixflow key list`",
+                    "join tokens and API keys created by this admin stay valid: see `helixflow token list` and `helixflow \
+                     key list`",
                 )?;
             }
         }
@@ -59,8 +63,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let session = target.open()?;
             session.wait(session.client.add_authority(String::new(), String::new(), 0))?;
             terminal::line(
-                "the cluster has a new certificate authority, which replaces the old one step by step.\n\
-                 Give clients with API keys the output of `helixflow certificate authorities` again within the life of a certificate",
+                "CA rotation has started: the new CA replaces the old CA step by step.\n\
+                 Give clients with API keys the new output of `helixflow certificate authorities` within one certificate \
+                 lifetime",
             )?;
         }
     }

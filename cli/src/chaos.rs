@@ -32,26 +32,26 @@ const EXPERIMENT: &str = "[{bar:30}] {pos}/{len} {elapsed}, {eta} left: {msg}";
 /// Subcommands of `chaos`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// List the shipped experiments
+    /// List the built-in experiments
     List {
-        /// Print them as JSON, which scripts may rely on
+        /// Print JSON; its keys are stable
         #[arg(long)]
         json: bool,
     },
-    /// Run experiments and write a report; fails if one of them does
+    /// Run experiments and write a report; fails if an experiment fails
     Run(experiments::RunArgs),
     /// Show the results of an earlier run and write its report again
     Report(report::ReportArgs),
     /// Simulate a whole cluster under random faults for hours; fails if an invariant is broken
     Simulate(simulate::SimulateArgs),
-    /// End all faults in a local cluster once standard input ends
+    /// Revert all faults in a local cluster when standard input closes
     #[command(hide = true)]
     Guard { data_dir: PathBuf },
     /// Kill each process of a local cluster in turn under load; fails if an invariant is broken
     KillEach(KillEachArgs),
     /// Compare routing and clock policies on hot days of a simulated fleet; fails if a requirement is missed
     Heat(heat::HeatArgs),
-    /// Compare routing policies in a simulated fleet, on own workloads or on a trace of requests
+    /// Compare routing policies in a simulated fleet, on synthetic workloads or on a request trace
     Route(route::RouteArgs),
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct KillEachArgs {
     /// Seed of the prompts
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Print the report as JSON, which scripts may rely on
+    /// Print the report as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }

@@ -17,7 +17,7 @@ use crate::{INTERRUPTED, terminal};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:  helixflow chat \"What color is the sky?\"")]
 pub(crate) struct Args {
-    /// Question to answer, read from standard input if it is `-`; without one, a conversation begins
+    /// Question to answer, or `-` to read it from standard input; omit it for an interactive chat
     question: Option<String>,
     /// System prompt
     #[arg(long, value_name = "TEXT")]

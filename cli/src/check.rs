@@ -1,4 +1,4 @@
-//! `helixflow check`: finds what is wrong with a configuration before a process is started with it.
+//! `helixflow check`: validates a configuration before a process is started with it.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -67,9 +67,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         if tls.has_ended(env.wall_clock.now_unix_ms()) {
             problems.push(match tls.identity().role {
                 Role::Coordinator => {
-                    "the certificate has ended: the coordinator renews it when it starts".to_owned()
+                    "the certificate has expired: the coordinator renews it when it starts".to_owned()
                 }
-                _ => "the certificate has ended: join again with a new token".to_owned(),
+                _ => "the certificate has expired: join again with a new token".to_owned(),
             });
         }
     }

@@ -1,4 +1,4 @@
-//! Keeps the keys of DSNs and the passwords of databases out of errors about a configuration.
+//! Redacts DSN keys and database passwords from configuration errors.
 
 use anyhow::anyhow;
 use helixflow_env::config::ConfigError;

@@ -1,4 +1,4 @@
-//! What proves to a cluster who calls it: a certificate, or an API key.
+//! Client credentials: an mTLS certificate or an API key.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,7 +109,7 @@ pub(crate) fn open_certificate(env: &Env, path: &Path) -> anyhow::Result<Arc<Tls
     let tls = Tls::open(TlsConfig::new(path.to_owned()), Arc::clone(&env.disk));
     let tls = tls.with_context(|| format!("using {}", path.display()))?;
     if tls.has_ended(env.wall_clock.now_unix_ms()) {
-        bail!("the certificate in {} has ended: join again with a new token", path.display());
+        bail!("the certificate in {} has expired: join again with a new token", path.display());
     }
     Ok(tls)
 }

@@ -102,12 +102,12 @@ impl DataDir {
         self.0.join("layout.json")
     }
 
-    /// The certificate authority. An open cluster has none.
+    /// The CA. A cluster without mTLS has none.
     pub(crate) fn authority(&self) -> PathBuf {
         self.0.join("authority.json")
     }
 
-    /// Exists if the user wants an open cluster.
+    /// Exists if the user wants a cluster without mTLS.
     pub(crate) fn stays_open(&self) -> PathBuf {
         self.0.join("stays-open")
     }
@@ -122,7 +122,7 @@ impl DataDir {
         self.process_dir(process).join("certificate.pem")
     }
 
-    /// Returns this environment with the user's certificate, unless the cluster is open.
+    /// Returns this environment with the user's certificate, if the cluster uses mTLS.
     pub(crate) fn secured(&self, env: &Env) -> anyhow::Result<Env> {
         let path = self.operator();
         Ok(if env.disk.exists(&path) {

@@ -20,19 +20,20 @@ use crate::terminal;
 /// Subcommands of `database`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Join the databases of all regions by logical replication, or repair that
+    /// Set up or repair logical replication between the databases of all regions
     #[command(
-        after_help = "Run it again after a database was added or created anew. The servers call each other at the addresses of the configuration,\nas the administrator, whose password is in PGPASSWORD."
+        after_help = "Run it again after a database was added or recreated. The servers call each other at the addresses \
+            of the configuration,\nas the administrator, whose password is in PGPASSWORD."
     )]
     Replicate {
         /// Configuration of a coordinator
         #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         config: PathBuf,
-        /// A user of all servers who may create subscriptions
+        /// PostgreSQL user who may create subscriptions on all servers
         #[arg(long, value_name = "USER", default_value = "postgres")]
         administrator: String,
     },
-    /// Show each database: its records, the keys that it still needs, and how far the others lag behind it
+    /// Show each database: its records, the encryption keys that it still needs, and its replication lag
     #[command(
         after_help = "It creates the tables, or updates them. The exit code is 1 if a database does not answer or does not replicate."
     )]

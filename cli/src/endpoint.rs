@@ -1,5 +1,5 @@
-//! The cluster that a command calls: the one that an option, the environment or the client's configuration file names, or the
-//! local one.
+//! Resolves the cluster that a command calls: from an option, the environment or the client's configuration file, or else
+//! the local cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,14 +22,15 @@ const ENDPOINT: &str = "HELIXFLOW_ENDPOINT";
 /// Options of every command that calls a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Target {
-    /// Coordinators to call, separated by commas, also as srv://NAME or consul://SERVICE; any of them will do [default: those of
-    /// --data-dir, else HELIXFLOW_ENDPOINT, else `endpoint` in ~/.config/helixflow/config.toml, else those of the local cluster]
+    /// Coordinators to call, separated by commas: HOST:PORT, srv://NAME or consul://SERVICE; any coordinator works [default:
+    /// those of --data-dir, else HELIXFLOW_ENDPOINT, else `endpoint` in ~/.config/helixflow/config.toml, else those of the
+    /// local cluster]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_endpoint)]
     endpoint: Vec<String>,
     #[command(flatten)]
     data_dir: DataDirOption,
-    /// Certificate to call a closed cluster with [default: HELIXFLOW_IDENTITY, else `identity` in ~/.config/helixflow/config.toml, else
-    /// that of the local cluster]
+    /// Client certificate for a cluster with mTLS [default: HELIXFLOW_IDENTITY, else `identity` in
+    /// ~/.config/helixflow/config.toml, else that of the local cluster]
     #[arg(long, value_name = "FILE.pem", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     identity: Option<PathBuf>,
     /// Give up after this many seconds [default: no limit]

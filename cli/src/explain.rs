@@ -1,4 +1,4 @@
-//! `helixflow explain`: how a request was routed, and where its stream has moved.
+//! `helixflow explain`: shows how a request was routed, and where its stream was migrated.
 
 use std::process::ExitCode;
 use std::time::Duration;

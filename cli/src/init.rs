@@ -1,4 +1,4 @@
-//! `helixflow init`: makes a cluster whose first coordinator is this machine.
+//! `helixflow init`: creates a cluster with mTLS, with this machine as its first coordinator.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -24,10 +24,10 @@ pub(crate) struct Args {
     /// Region of this machine
     #[arg(long, value_name = "NAME")]
     region: Region,
-    /// Name of the cluster [default: a random one]
+    /// Name of the cluster [default: a random name]
     #[arg(long, value_name = "NAME")]
     cluster: Option<ClusterId>,
-    /// How long certificates are valid; they are renewed in time
+    /// Certificate lifetime in hours; certificates are renewed automatically
     #[arg(long, value_name = "HOURS", default_value_t = CERTIFICATE_LIFE.as_secs() / 3600, value_parser = clap::value_parser!(u64).range(1..=8760))]
     certificate_hours: u64,
     #[command(flatten)]
@@ -58,11 +58,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (text, endpoint) = args.machine.coordinator(&files, id, &member)?;
     let config: CoordinatorConfig = toml::from_str(&text).context("reading the new configuration")?;
     let data = config.open_offline(&env)?;
-    runtime()?.block_on(data.create(&authority, life)).context("making the cluster")?;
+    runtime()?.block_on(data.create(&authority, life)).context("creating the cluster")?;
     let saved = operator.save(&env, cluster.as_str(), &[endpoint])?;
     files.write(&env, &text)?;
     terminal::line(format_args!(
-        "cluster {cluster} is made, and this machine is its first coordinator. Start it:\n  {}\n\n\
+        "cluster {cluster} is created, and this machine is its first coordinator. Start it:\n  {}\n\n\
          {saved}\
          Let other machines join, each with a token of its own:\n  \
          helixflow token create --role coordinator\n  helixflow token create --role node",

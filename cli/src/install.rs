@@ -1,4 +1,4 @@
-//! `helixflow install` and `helixflow uninstall`: the binary and the units of systemd on this machine.
+//! `helixflow install` and `helixflow uninstall`: manage the binary and the systemd units on this machine.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -28,12 +28,12 @@ pub(crate) enum Service {
 /// Options of `install` and `uninstall`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// What runs on this machine
+    /// Service that runs on this machine
     service: Service,
     /// Print what would be done, and do nothing
     #[arg(long)]
     dry_run: bool,
-    /// Folder of another system's files; no program is run for it
+    /// Alternative root directory, such as a system image; only files are changed, and no commands are run
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     root: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `helixflow join`: lets this machine, or this user, join a cluster with a token.
+//! `helixflow join`: joins this machine or user to a cluster, by exchanging a join token for an mTLS certificate.
 
 use std::process::ExitCode;
 
@@ -22,7 +22,8 @@ use crate::terminal;
 /// What joins which cluster.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`helixflow token create` on a machine that is in the cluster prints the token. It says whether a coordinator, a node or an operator joins, and by which certificate the cluster is known."
+    after_help = "`helixflow token create` on a machine that is in the cluster prints the token. The token sets the role \
+        (coordinator, node or admin) and pins the cluster's CA certificate."
 )]
 pub(crate) struct Args {
     /// gRPC address of a coordinator, or srv://NAME or consul://SERVICE
@@ -31,13 +32,13 @@ pub(crate) struct Args {
     /// Join token
     #[arg(long, env = "HELIXFLOW_JOIN_TOKEN", hide_env_values = true)]
     token: String,
-    /// Region of this machine [default: that of the token]
+    /// Region of this machine [default: the token's region]
     #[arg(long, value_name = "NAME")]
     region: Option<Region>,
-    /// Let a coordinator join as an observer, which never votes: for a distant region that must not slow down writes
+    /// Join as an observer, a coordinator that never votes: for a distant region that must not slow down writes
     #[arg(long)]
     observer: bool,
-    /// Name of the operator who joins [default: the user's name]
+    /// Name of the admin who joins [default: the user's name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
@@ -78,7 +79,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let token = Token::parse(&args.token)?;
     let is_operator = token.role == Role::Operator;
     if is_operator && (args.machine.is_given() || args.region.is_some()) {
-        bail!("the token is for an operator: omit --dir, --advertise, --port and --region");
+        bail!("the token is for an admin: omit --dir, --advertise, --port and --region");
     }
     if !is_operator && args.name.is_some() {
         bail!("the token is for a new {}: omit --name", token.role);
@@ -113,14 +114,14 @@ fn exchange(
 
 fn join_operator(env: &Env, args: &Args, token: Token) -> anyhow::Result<()> {
     let user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
-    let name = args.name.clone().or_else(user).context("name yourself with --name")?;
+    let name = args.name.clone().or_else(user).context("give your name with --name")?;
     let folder = OperatorFolder::find()?;
     let request = JoinRequest { name, ..Default::default() };
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     authority::write(env, &folder.certificate(&joined.cluster), &certificate)?;
     let saved = folder.save(env, &joined.cluster, &joined.coordinators)?;
     terminal::line(format_args!(
-        "you operate cluster {} now: see `helixflow status`\n{saved}",
+        "you are now an admin of cluster {}: see `helixflow status`\n{saved}",
         joined.cluster
     ))
 }

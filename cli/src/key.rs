@@ -18,13 +18,13 @@ use crate::terminal;
 pub(crate) enum Command {
     /// Create a key and print it; it is shown only once
     #[command(
-        after_help = "Clients send it as metadata: `authorization: Bearer KEY`. With it they can generate, and nothing else."
+        after_help = "Clients send the key as metadata: `authorization: Bearer KEY`. It permits only inference requests."
     )]
     Create {
-        /// Tenant whose requests have this key; created if it does not exist
+        /// Tenant that owns the key; created if it does not exist
         #[arg(value_name = "TENANT")]
         tenant: TenantId,
-        /// How long the key is valid [default: without end]
+        /// Key lifetime in days [default: no expiry]
         #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u64).range(1..=36_500))]
         days: Option<u64>,
         #[command(flatten)]

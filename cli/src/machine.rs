@@ -1,4 +1,4 @@
-//! Where a machine keeps the configuration and the data of a coordinator or a node that joins a cluster.
+//! The configuration and data paths of a coordinator or node that joins a cluster.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -148,7 +148,7 @@ impl MachineOptions {
         let is_reached = |ip: &IpAddr| self.dir.is_some() || !ip.to_canonical().is_loopback();
         let found = found.map(|address| address.ip()).filter(is_reached);
         let host = self.advertise.clone().or(found.map(|ip| ip.to_string()));
-        let host = host.context("name this machine with --advertise HOST, as the other machines reach it")?;
+        let host = host.context("set --advertise HOST to the address at which other machines reach this machine")?;
         let host = if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
         check_advertised(&format!("{host}:1")).context("--advertise")?;
         Ok(host)

@@ -96,7 +96,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
     about,
     max_term_width = 110,
     after_help = "Start with `helixflow up`: it runs a local cluster and shows what to try next.\n\n\
-                  Commands call the coordinators that the first of these names, or else the local cluster:\n  \
+                  Commands use the first of these settings to find the coordinators, or else the local cluster:\n  \
                   --endpoint HOST:PORT, or --data-dir DIR of a local cluster\n  \
                   HELIXFLOW_ENDPOINT=HOST:PORT in the environment, or HELIXFLOW_DATA_DIR=DIR\n  \
                   endpoint = \"HOST:PORT\" in ~/.config/helixflow/config.toml"
@@ -113,17 +113,17 @@ struct Cli {
 enum Command {
     /// Start a local cluster: coordinators, GPU nodes and a model
     Up(up::Args),
-    /// Install the binary and systemd's units on this machine
+    /// Install the binary and the systemd units on this machine
     Install(install::Args),
-    /// Check a configuration: its values, its certificate, and whether it finds the cluster
+    /// Check a configuration: its values, its certificate, and the connection to the cluster
     Check(check::Args),
-    /// Remove what `install` has installed; configuration and data stay
+    /// Remove the files that `install` created; configuration and data are kept
     Uninstall(install::Args),
-    /// Make a cluster with this machine as its first coordinator
+    /// Create a cluster with this machine as its first coordinator
     Init(init::Args),
-    /// Join a cluster with a token, as a coordinator, a node or an operator
+    /// Join a cluster with a token, as a coordinator, a node or an admin
     Join(join::Args),
-    /// Create, list and revoke join tokens
+    /// Create, list and revoke join tokens, and issue access tokens
     Token {
         #[command(subcommand)]
         command: token::Command,
@@ -133,26 +133,26 @@ enum Command {
         #[command(subcommand)]
         command: key::Command,
     },
-    /// List, restrict, export and erase tenants
+    /// List, restrict, export and erase tenants, and set their rate limits and quotas
     Tenant {
         #[command(subcommand)]
         command: tenant::Command,
     },
-    /// Show who has used what: requests, tokens, time and energy
+    /// Show usage: requests, tokens, time and energy
     Usage(records::UsageArgs),
-    /// Show what operators have done
+    /// Show the audit log of admin actions
     Audit(records::Selection),
     /// Check the cluster against policies for SOC 2 and the GDPR, and verify the reports
     Compliance {
         #[command(subcommand)]
         command: compliance::Command,
     },
-    /// Join and inspect the PostgreSQL databases with the records
+    /// Replicate and inspect the PostgreSQL databases that store usage and audit records
     Database {
         #[command(subcommand)]
         command: database::Command,
     },
-    /// Revoke certificates, and replace their authority
+    /// Revoke certificates, and print or rotate the CA
     Certificate {
         #[command(subcommand)]
         command: certificate::Command,
@@ -170,7 +170,7 @@ enum Command {
         #[command(subcommand)]
         command: model::Command,
     },
-    /// Show what the cluster moves next, and why a replica cannot be placed
+    /// Show the planned replica moves, and why a replica cannot be placed
     Plan(plan::Args),
     /// Bootstrap, back up and restore a cluster
     Cluster {
@@ -187,14 +187,14 @@ enum Command {
         #[command(subcommand)]
         command: node::Command,
     },
-    /// Show how a request was routed, and where its stream has moved
+    /// Show how a request was routed, and where its stream was migrated
     Explain(explain::Args),
-    /// Show regions, empty one, declare one lost, and rehearse that
+    /// List, drain, fail over and restore regions, and run failover drills
     Region {
         #[command(subcommand)]
         command: region::Command,
     },
-    /// Measure how fast a running cluster answers, and compare two measurements
+    /// Benchmark a running cluster, and compare two benchmark reports
     Bench(bench::Args),
     /// Run chaos experiments on a local cluster or in a simulated fleet
     Chaos {

@@ -52,27 +52,27 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
         to: PathBuf,
     },
-    /// Upload a model to an object store, as far as that lacks its tensors, and print its address there
+    /// Upload a model to an object store and print its address; tensors that the store already has are skipped
     #[command(
         after_help = "Credentials come from the environment, here and on the nodes: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and\nAWS_ENDPOINT, or those of Google Cloud and Azure, or the machine's role."
     )]
     Push {
-        /// Model id, as shown by `helixflow model list`; a GGUF file; or its address
+        /// Model id, as shown by `helixflow model list`; a GGUF file; or the address of a GGUF file
         #[arg(value_name = "ID|FILE|ADDRESS", value_hint = ValueHint::FilePath)]
         model: String,
         /// s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER or file:///FOLDER
         store: String,
-        /// Its name in the store [default: the model's id, or the name of the file]
+        /// Name of the model in the store [default: the model's id, or the name of the file]
         #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
         name: Option<ModelId>,
-        /// Read what the store has of it, and replace what is damaged
+        /// Verify the model's data that is already in the store, and replace damaged parts
         #[arg(long)]
         verify: bool,
         /// Print JSON; its keys are stable
         #[arg(long)]
         json: bool,
     },
-    /// Download a model from an object store, as far as the folder's earlier version lacks its tensors, and print its path
+    /// Download a model from an object store and print its path; tensors of an earlier version in the folder are reused
     Pull {
         /// STORE#ID for the version that was pushed last, or STORE#ID@VERSION
         address: String,
@@ -80,7 +80,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
         to: PathBuf,
     },
-    /// Serve a model, or another version of it, which answers from then on
+    /// Serve a model, or a new version of a model, which then receives its requests
     #[command(
         after_help = "`helixflow model list` shows the replicas while they load, and `helixflow plan` why one cannot be placed."
     )]
@@ -90,13 +90,13 @@ pub(crate) enum Command {
         /// Number of replicas, each on its own node
         #[arg(long, value_name = "N", default_value_t = 1)]
         replicas: u32,
-        /// Run it only on nodes of these regions
+        /// Place replicas only on nodes in these regions
         #[arg(long, value_name = "REGION", value_delimiter = ',')]
         regions: Vec<String>,
-        /// A coordinator that is cut off from the majority refuses its requests after this time
+        /// Staleness limit: a coordinator without a quorum for this long rejects the model's requests
         #[arg(long, value_name = "SECONDS")]
         max_staleness: Option<u32>,
-        /// Show what would move, and change nothing
+        /// Show the planned replica moves, and change nothing
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -111,23 +111,27 @@ pub(crate) enum Command {
         /// Version to scale [default: the newest]
         #[arg(long)]
         version: Option<String>,
-        /// Show what would move, and change nothing
+        /// Show the planned replica moves, and change nothing
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Replace a served model by another version without interrupting it
+    /// Roll out another version of a served model without downtime
     #[command(
-        after_help = "The new version is loaded beside the present one, in the same regions and with as many replicas. Once it is ready it gets the\nrequests; the present one answers those that it has, and ends.\n\n  helixflow model rollout tuned.gguf --name assistant --traffic 10   try it with a tenth of the requests\n  helixflow model rollout tuned.gguf --name assistant                then with all\n  helixflow model rollback assistant                                 or return to the version before"
+        after_help = "The new version is loaded next to the current one, in the same regions and with as many replicas.\n\
+            Once it is ready, it receives new requests; the current version finishes its in-flight requests and stops.\n\n  \
+            helixflow model rollout tuned.gguf --name assistant --traffic 10   try it with a tenth of the requests\n  \
+            helixflow model rollout tuned.gguf --name assistant                then with all\n  \
+            helixflow model rollback assistant                                 or return to the version before"
     )]
     Rollout {
         #[command(flatten)]
         source: Source,
-        /// Percentage of the requests that the new version gets; below 100 the present one stays
+        /// Percentage of requests for the new version; below 100 it is a canary, and the current version keeps serving
         #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
         traffic: u32,
-        /// Number of replicas [default: as many as the present version has]
+        /// Number of replicas [default: as many as the current version has]
         #[arg(long, value_name = "N")]
         replicas: Option<u32>,
         #[command(flatten)]
@@ -147,7 +151,7 @@ pub(crate) enum Command {
         /// Version to remove [default: all]
         #[arg(long)]
         version: Option<String>,
-        /// Show what would move, and change nothing
+        /// Show the planned replica moves, and change nothing
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -159,17 +163,17 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
     /// Model id, as shown by `helixflow model list`; a GGUF file or a folder with safetensors, which the nodes read from the same
-    /// path; the address of either on huggingface.co; or one that `helixflow model push` has printed
+    /// path; the address of either on huggingface.co; or an address printed by `helixflow model push`
     #[arg(value_name = "ID|FILE|ADDRESS", value_hint = ValueHint::FilePath)]
     model: String,
-    /// Name that requests use [default: the model's id, or the name of the file]
+    /// Model name in requests [default: the model's id, or the name of the file]
     #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
     name: Option<ModelId>,
-    /// Context length in tokens, if the model's own needs more memory than there is
+    /// Maximum context length in tokens; set it if the model's full context does not fit in memory
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
-    /// Engine that computes it, by its name in the nodes' configuration [default: the first one of each node, else the
-    /// built-in one]
+    /// Inference engine for the model, by its name in the nodes' configuration [default: each node's first engine, else the
+    /// built-in engine]
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
 }
@@ -183,7 +187,7 @@ impl Source {
         if let Some(engine) = &self.engine {
             ensure!(
                 engine != "built-in",
-                "leave --engine out: the built-in engine runs every model that no node's `engines` claim"
+                "omit --engine: the built-in engine runs every model that no node's `engines` claim"
             );
             spec.requires.features.insert(engine_feature(engine)?);
             spec.version = format!("{}-{engine}", spec.version);

@@ -1,4 +1,4 @@
-//! The operator's own files: a certificate for each cluster, and the cluster that commands call.
+//! The admin's client files: a certificate for each cluster, and the default cluster for commands.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `helixflow plan`: what the cluster moves next, or would move after a change, and what keeps replicas from being placed.
+//! `helixflow plan`: shows the next replica moves, the moves that a change would cause, and why replicas cannot be placed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

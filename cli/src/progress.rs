@@ -1,4 +1,4 @@
-//! The progress of long work: a bar on a terminal, elsewhere one line per tenth.
+//! Progress reporting: a progress bar on a terminal, otherwise one line per 10 %.
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `helixflow region`: shows the regions, empties one, declares one lost, and rehearses that.
+//! `helixflow region`: lists, drains, fails over and restores regions, and runs failover drills.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -31,11 +31,11 @@ pub(crate) enum Command {
     List(ListArgs),
     /// Move leadership and all replicas to other regions, without interrupting service, and wait until they are gone
     Drain(RegionArgs),
-    /// Declare a region lost, so that others take over its replicas at once
+    /// Fail over: declare a region lost, so that other regions take over its replicas immediately
     Failover(RegionArgs),
-    /// End a drain or a failover: the region takes replicas again
+    /// End a drain or a failover: the region accepts replicas again
     Restore(RegionArgs),
-    /// Rehearse the loss of a region: declare it lost, measure until others have taken over, and restore it
+    /// Run a failover drill: declare a region lost, measure the time until other regions have taken over, and restore it
     Drill(DrillArgs),
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct ListArgs {
 pub(crate) struct RegionArgs {
     /// Region, as shown by `helixflow region list`
     region: String,
-    /// Show what would move, and change nothing
+    /// Show the planned replica moves, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -164,7 +164,7 @@ fn wait_for_drain(session: &ClusterConnection, region: &str) -> anyhow::Result<E
         tokio::select! {
             result = leave => result.map(|()| ExitCode::SUCCESS),
             () = interrupt.requested() => {
-                eprintln!("interrupted; the region goes on draining, and `{undo}` ends that");
+                eprintln!("interrupted; the region keeps draining; `{undo}` cancels the drain");
                 Ok(ExitCode::from(INTERRUPTED))
             }
         }

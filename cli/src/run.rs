@@ -31,7 +31,7 @@ pub(crate) struct DaemonArgs {
     /// Exit when the parent process with this id exits
     #[arg(long, hide = true, value_name = "PID")]
     parent: Option<i32>,
-    /// Let experiments inject faults of network, disk and clock
+    /// Allow chaos experiments to inject network, disk and clock faults
     #[arg(long, hide = true)]
     allow_faults: bool,
 }

@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// Print JSON; its keys are stable
     #[arg(long)]
     json: bool,
-    /// Wait until a majority of coordinators confirms the answer; without it, one coordinator answers from its own state
+    /// Linearizable read, confirmed by a majority of coordinators; without it, one coordinator answers from its local state
     #[arg(long)]
     confirmed: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `helixflow tenant`: lists the tenants, restricts where their requests are served, and sets how much they may use.
+//! `helixflow tenant`: lists tenants, restricts where their requests are served, and sets their rate limits and quotas.
 
 mod data;
 
@@ -22,27 +22,28 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Restrict where the requests of a tenant are served; without options, end all restrictions
+    /// Restrict where a tenant's requests are served; without options, remove all restrictions
     Restrict {
-        /// The tenant, as `helixflow key create` names it
+        /// Tenant name, as given to `helixflow key create`
         tenant: TenantId,
-        /// Only these regions serve them, also when one is lost
+        /// Serve the tenant's requests only in these regions, even during a failover
         #[arg(long, value_name = "REGION", value_delimiter = ',')]
         regions: Vec<Region>,
-        /// A coordinator that is cut off from the majority refuses them after this time
+        /// Staleness limit: a coordinator without a quorum for this long rejects the tenant's requests
         #[arg(long, value_name = "SECONDS")]
         max_staleness: Option<u32>,
         #[command(flatten)]
         target: Target,
     },
-    /// Set how much a tenant may use; without options, show it
+    /// Set a tenant's rate limits and quotas; without options, show them
     #[command(
-        after_help = "Tokens are those of prompts and of answers. A running request is never cut off: its tokens hold back the next ones."
+        after_help = "Both prompt and output tokens count. A running request is never cut off: its tokens count against \
+            later requests."
     )]
     Quota {
-        /// The tenant, as `helixflow key create` names it
+        /// Tenant name, as given to `helixflow key create`
         tenant: TenantId,
-        /// Whom the numbers are for: the whole tenant, or each of its users or API keys
+        /// Scope of the limits: the whole tenant, or each of its users or API keys
         #[arg(long = "for", value_name = "WHOM", value_enum, default_value_t = QuotaHolder::Tenant)]
         holder: QuotaHolder,
         #[command(flatten)]
@@ -52,12 +53,12 @@ pub(crate) enum Command {
     },
     /// Print all data of a tenant as JSON: settings, keys, cached answers, requests and actions
     Export {
-        /// The tenant, as `helixflow key create` names it
+        /// Tenant name, as given to `helixflow key create`
         tenant: TenantId,
         #[command(flatten)]
         target: Target,
     },
-    /// Remove a tenant, erase its data wherever the cluster keeps it, and search each place again
+    /// Remove a tenant, erase its data from every storage location, and verify the erasure
     Erase(data::EraseArgs),
 }
 
@@ -87,16 +88,16 @@ impl<T: std::str::FromStr> std::str::FromStr for Limit<T> {
 /// The numbers of a quota; what is not given stays as it is.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Limits {
-    /// Requests within any minute, or `none`
+    /// Rate limit in requests per minute (sliding window), or `none`
     #[arg(long, value_name = "NUMBER")]
     requests_per_minute: Option<Limit<u32>>,
-    /// Tokens within any minute, or `none`
+    /// Rate limit in tokens per minute (sliding window), or `none`
     #[arg(long, value_name = "NUMBER")]
     tokens_per_minute: Option<Limit<u64>>,
-    /// Requests that run at the same time, or `none`
+    /// Maximum number of concurrent requests, or `none`
     #[arg(long, value_name = "NUMBER")]
     concurrent_requests: Option<Limit<u32>>,
-    /// Tokens in a calendar month (UTC), or `none`
+    /// Token quota per calendar month (UTC), or `none`
     #[arg(long, value_name = "NUMBER")]
     tokens_per_month: Option<Limit<u64>>,
 }

@@ -1,4 +1,4 @@
-//! Times in options and in exports. All are in UTC unless they say otherwise.
+//! Parses and formats times in options and exports. Times without an offset are in UTC.
 
 use helixflow_env::{SystemClock, WallClock};
 use jiff::Timestamp;

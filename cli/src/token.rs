@@ -14,24 +14,24 @@ use crate::terminal;
 /// Subcommands of `token`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Create a token and print it; it is shown only once
+    /// Create a join token and print it; it is shown only once
     Create {
-        /// What joins with it: coordinator, node or operator
+        /// Role that the token grants: `coordinator`, `node` or `operator` (admin)
         #[arg(long, value_parser = role)]
         role: Role,
-        /// The only region in which it can be used
+        /// Restrict the token to this region
         #[arg(long, value_name = "NAME")]
         region: Option<Region>,
-        /// How often it can be used
+        /// Maximum number of uses
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         uses: u32,
-        /// How long it is valid
+        /// Token lifetime in minutes
         #[arg(long, value_name = "MINUTES", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43_200))]
         minutes: u64,
         #[command(flatten)]
         target: Target,
     },
-    /// List the tokens that are still valid
+    /// List the join tokens that are still valid
     List {
         /// Print JSON; its keys are stable
         #[arg(long)]
@@ -42,13 +42,13 @@ pub(crate) enum Command {
     /// Issue an access token (JWT) to a client and print it; it is shown only once
     #[command(after_help = "Clients send it like an API key: `authorization: Bearer TOKEN`.")]
     Issue {
-        /// Tenant whose requests have this token; created if it does not exist
+        /// Tenant that owns the token; created if it does not exist
         #[arg(value_name = "TENANT")]
         tenant: TenantId,
-        /// Whose it is
+        /// User that the token identifies (the `sub` claim)
         #[arg(long, value_name = "NAME", default_value = "")]
         user: String,
-        /// How long it is valid
+        /// Token lifetime in hours
         #[arg(long, value_name = "HOURS", default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=720))]
         hours: u64,
         #[command(flatten)]
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     Revoke {
         /// Id of the token, as shown by `helixflow token list`; with --access the token itself or its id
         id: String,
-        /// Revoke an access token, also one of another issuer
+        /// Revoke an access token, including one from an external issuer
         #[arg(long)]
         access: bool,
         #[command(flatten)]

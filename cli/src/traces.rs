@@ -1,7 +1,7 @@
-//! Traces to an OpenTelemetry collector, as OpenTelemetry's standard variables (`OTEL_…`) or the configuration say.
+//! Exports traces to an OpenTelemetry collector, configured by the standard `OTEL_…` variables or the configuration file.
 //!
-//! OpenTelemetry's crates read most of the variables; here are those that they leave to the program. Traces that cannot be
-//! sent cost a warning, never the process.
+//! OpenTelemetry's crates read most of the variables; this module reads the rest. Traces that cannot be
+//! sent cause a warning and never stop the process.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

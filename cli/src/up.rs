@@ -61,31 +61,32 @@ pub(crate) struct Args {
     /// Region names of a new cluster, assigned to coordinators and nodes in turn [default: local]
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     regions: Vec<Region>,
-    /// Port of the first coordinator's HTTP API and web page; 0 for a random one [default: as before, at first 8000 if
-    /// that is free]
+    /// Port of the first coordinator's HTTP API and web page; 0 for a random port [default: the previous value, initially
+    /// 8000 if it is free]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Model to serve: an id from `helixflow model list`, or a GGUF file [default: those of the cluster; for a new one
+    /// Model to serve: an id from `helixflow model list`, or a GGUF file [default: the cluster's models; for a new cluster
     /// the catalogue's default]
     #[arg(long, value_name = "ID|FILE", value_hint = ValueHint::FilePath)]
     model: Option<String>,
-    /// Context length of the model in tokens, if its own needs more memory than there is
+    /// Maximum context length in tokens; set it if the model's full context does not fit in memory
     #[arg(long, value_name = "TOKENS", requires = "model", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
     #[command(flatten)]
     data_dir: DataDirOption,
-    /// What the built-in engine computes on; `emulated` runs the kernels for GPUs on the CPU, slowly [default: as before, at first cpu]
+    /// Device for the built-in engine; `emulated` runs the GPU kernels on the CPU, slowly [default: the previous value,
+    /// initially cpu]
     #[arg(long, value_parser = PossibleValuesParser::new(["cpu", "gpu", "emulated"]).try_map(|name| serde_json::from_value::<Processor>(name.into())))]
     processor: Option<Processor>,
     /// Compute threads per node [default: cores / nodes, at least 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
-    /// Memory that each node offers for models, in MiB; a model that needs more is split over several nodes [default: the
-    /// machine's]
+    /// Memory for models on each node, in MiB; a larger model runs on several nodes with pipeline parallelism [default: the
+    /// machine's memory]
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=1 << 24))]
     memory: Option<u64>,
-    /// Engine that computes on all nodes in place of the built-in one: vllm, sglang, llama-server, or a file with its
-    /// configuration; `built-in` for none [default: as before, at first the built-in one]
+    /// Inference engine for all nodes: vllm, sglang, llama-server, an engine configuration file, or `built-in` [default: the
+    /// previous value, initially built-in]
     #[arg(long, value_name = "NAME|FILE", value_hint = ValueHint::FilePath)]
     engine: Option<PathBuf>,
     /// GPU to simulate on nodes without one: h100, a100, l4 or mi300x [default: h100]
@@ -97,10 +98,11 @@ pub(crate) struct Args {
     /// Skip the example prompt after the start
     #[arg(long)]
     no_example: bool,
-    /// Keep a new cluster, or one of an earlier release, open: processes do not encrypt, and everybody who reaches them may do everything
+    /// Run a new cluster, or one from an earlier release, without mTLS: traffic is unencrypted, and every caller has all
+    /// permissions
     #[arg(long)]
     no_tls: bool,
-    /// Let `helixflow chaos run --data-dir` inject faults of network, disk and clock, until the cluster is stopped
+    /// Allow `helixflow chaos run --data-dir` to inject network, disk and clock faults, until the cluster is stopped
     #[arg(long)]
     allow_faults: bool,
     /// Replicas of the model [default: one on each node]
@@ -109,7 +111,7 @@ pub(crate) struct Args {
     /// Exit when the parent process with this id exits
     #[arg(long, hide = true, value_name = "PID")]
     parent: Option<i32>,
-    /// Life of the certificates of a new cluster
+    /// Certificate lifetime for a new cluster
     #[arg(long, hide = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(10..))]
     certificate_life: Option<u64>,
 }

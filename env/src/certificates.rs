@@ -1,6 +1,8 @@
-//! The built-in certificate authority: its own certificate, and those that it issues to the members and operators of a cluster.
+//! The built-in certificate authority (CA) for mTLS: its root certificate, and the certificates that it issues to a
+//! cluster's members and admins.
 //!
-//! A private key is drawn where it is used, and leaves that machine only if its owner copies it: a request contains the public key alone.
+//! A private key is generated where it is used, and leaves that machine only if its owner copies it: a request contains the
+//! public key alone.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -26,16 +28,16 @@ pub enum CertificateError {
     /// The private key or the certificate of the authority is damaged.
     #[error("the certificate authority's key or certificate is damaged")]
     Authority(#[source] rcgen::Error),
-    /// The certificate is that of no authority, or of another key.
+    /// The certificate is not a CA certificate, or belongs to another key.
     #[error(
-        "the certificate is that of no authority that has signed itself, or does not belong to the private key"
+        "the certificate is not a self-signed CA certificate, or does not match the private key"
     )]
     Mismatch,
     /// The request is damaged, or not signed by the key that it contains.
-    #[error("the request for a certificate is invalid")]
+    #[error("the certificate signing request is invalid")]
     Request(#[source] rcgen::Error),
     /// The certificate cannot be made.
-    #[error("the certificate cannot be made")]
+    #[error("the certificate cannot be issued")]
     Issue(#[source] rcgen::Error),
 }
 

@@ -1,4 +1,4 @@
-//! Calendar time. Timeouts and ages use `tokio::time` instead, which a simulation controls.
+//! Wall-clock time. Timeouts and ages use `tokio::time` instead, which a simulation controls.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -1,4 +1,5 @@
-//! Configuration files, the same for coordinators and nodes: TOML, unknown keys refused, each error names the next step.
+//! Loads the TOML configuration files of coordinators and nodes. Unknown keys are rejected, and each error names the next
+//! step.
 
 use std::ffi::OsString;
 use std::io;
@@ -163,7 +164,7 @@ pub fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Str
 pub fn expand_path(text: &str) -> Result<PathBuf, String> {
     let is_name = |next: char| next == '{' || next == '_' || next.is_ascii_alphabetic();
     if text.split('$').skip(1).any(|rest| rest.starts_with(is_name)) {
-        return Err(format!("{text:?} has a variable, which only a shell replaces: write the path in full"));
+        return Err(format!("{text:?} has a shell variable, which is not expanded: write the path in full"));
     }
     match text.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {

@@ -1,4 +1,5 @@
-//! Consul: coordinators and nodes register with its agent, and `consul://` finds them there.
+//! Service discovery with Consul: coordinators and nodes register with the agent, and `consul://` endpoints resolve through
+//! it.
 //!
 //! Nothing waits for the agent, so one that is down harms no request.
 
@@ -86,7 +87,7 @@ impl ConsulConfig {
             return value("consul.certificate", "missing: name the certificate of consul.key".to_owned());
         }
         if let Some(name) = self.service.as_ref().filter(|name| !is_service_name(name)) {
-            return value("consul.service", format!("{name:?} is no DNS label: use letters, digits and '-'"));
+            return value("consul.service", format!("{name:?} is not a DNS label: use letters, digits and '-'"));
         }
         if self.ttl_s < SHORTEST_TTL_S {
             let problem = format!("a healthy process would turn critical: give at least {SHORTEST_TTL_S}");

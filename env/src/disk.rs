@@ -1,5 +1,4 @@
-//! Files that must survive a crash: small ones that are replaced as a whole, and ones that are written in place, such as the
-//! Raft log.
+//! Crash-safe file I/O: small files that are replaced atomically, and files that are written in place, such as the Raft log.
 //!
 //! Model weights have a store of their own. Calls block, so they are made at the start, on rare changes, or on a thread that
 //! may wait for the disk. In a simulated crash, [`MemoryDisk`] loses what a real disk may lose.

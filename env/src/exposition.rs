@@ -1,4 +1,4 @@
-//! The text of `/metrics` in Prometheus's format, as far as it is the same for coordinators and nodes.
+//! Prometheus exposition: the parts of `/metrics` that coordinators and nodes share.
 //!
 //! It adds the metrics that every process has, and each metric's help text. It also leaves out the series of models that are gone,
 //! since a recorder never forgets a series.
@@ -20,7 +20,7 @@ const HELP: HelpTexts = &[
     (BUILD, "Always 1; the label is the release of the binary."),
     (STARTED, "When the process started, in seconds since 1970."),
     (VALID_FROM, "When a certificate in use became valid, in seconds since 1970."),
-    (VALID_UNTIL, "When a certificate in use ends, in seconds since 1970."),
+    (VALID_UNTIL, "When a certificate in use expires, in seconds since 1970."),
 ];
 
 /// Puts the metrics of a process together.

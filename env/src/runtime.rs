@@ -1,4 +1,4 @@
-//! Runtimes with threads of their own, for work that must not wait for other work.
+//! Dedicated tokio runtimes, which isolate latency-sensitive work from other tasks.
 
 use std::io;
 use std::thread;

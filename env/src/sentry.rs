@@ -1,4 +1,4 @@
-//! The table `sentry` of a daemon's configuration. The SDK, which only the binary has, checks the form of each DSN.
+//! The `sentry` table of a daemon's configuration. DSNs are validated by the Sentry SDK, which only the binary links.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! The process as a service of systemd: it tells when it is ready, shows that it makes progress, and takes over open sockets.
+//! systemd integration: readiness notification, watchdog and socket activation.
 //!
-//! Without systemd nothing of this happens.
+//! Without systemd, all of these are no-ops.
 #![expect(clippy::disallowed_types, reason = "systemd hands over sockets of the standard library")]
 
 use std::net::{SocketAddr, TcpListener};
@@ -44,7 +44,7 @@ pub async fn feed_watchdog<F: Future<Output = bool>>(is_alive: impl Fn() -> F) {
 
 fn send(state: &[NotifyState<'_>]) {
     if let Err(error) = notify(state) {
-        tracing::warn!(%error, "systemd cannot be told about the state of this service");
+        tracing::warn!(%error, "failed to notify systemd of the service state");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Both networks carry bytes between a listener and a client.
+//! The TCP network and the in-memory network both carry bytes between a listener and a client.
 #![expect(clippy::expect_used, reason = "a test stops at the first thing that fails")]
 
 use std::net::SocketAddr;

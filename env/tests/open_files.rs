@@ -1,4 +1,5 @@
-//! The limit of open files is shared by the ports of a process. A process of its own, since the limit is the process's.
+//! The ports of a process share its open-file limit. This is a separate test binary, because the limit applies to the whole
+//! process.
 
 use futures::StreamExt;
 use helixflow_env::Env;

@@ -53,7 +53,7 @@ pub struct CallContext {
     pub priority: Priority,
     /// The time at which the caller stops waiting.
     pub deadline: Option<Instant>,
-    /// Whether the caller wants no answer from the answer cache, and none put there.
+    /// Whether the request bypasses the semantic cache, for both lookup and insertion.
     pub no_cache: bool,
     /// The W3C trace context of the caller, if it sent one.
     pub traceparent: Option<String>,

@@ -1,4 +1,4 @@
-//! The cluster's status as people and programs are shown it: by `status`, by `top`, and by the HTTP interface with its page.
+//! The view model of the cluster status, shared by `status`, `top`, the HTTP API and the web page.
 //!
 //! As JSON, keys are added, never renamed.
 #![expect(missing_docs, reason = "the keys of the JSON say what they hold; those that do not are explained")]

@@ -1,5 +1,5 @@
-//! Measures what HelixFlow costs in front of an attached engine: the same llama.cpp server is called directly and through a
-//! cluster, by turns, by eight clients at a time. Prints a table and writes it as JSON.
+//! Measures HelixFlow's overhead in front of an attached engine: eight concurrent clients call the same llama.cpp server,
+//! alternately directly and through a cluster. Prints a table and writes it as JSON.
 //!
 //! The prompts of the default model take seconds on a CPU, which hides a millisecond. So the first token is measured again with a tiny model.
 #![expect(

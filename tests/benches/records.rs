@@ -1,5 +1,5 @@
-//! Measures what it costs to record a request: two local clusters, one that records and one that does not, do the same work by turns. Prints
-//! a table and writes it as JSON.
+//! Measures the overhead of usage records: two local clusters, with and without recording, alternately run the same load.
+//! Prints a table and writes it as JSON.
 //!
 //! With the default model the figures are those that a user sees. A model that computes almost nothing shows the cost itself.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]

@@ -1,5 +1,5 @@
-//! Measures what certificates and encryption cost: two local clusters, one with and one without, do the same work by turns. Prints a table and
-//! writes it as JSON.
+//! Measures the overhead of mTLS: two local clusters, with and without mTLS, alternately run the same load. Prints a table
+//! and writes it as JSON.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! A cluster with the answer cache, and a tenant that asks it by OpenAI's interface.
+//! A test cluster with the semantic cache, and a tenant that calls it through the OpenAI API.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The model of the tests that computes embeddings: `scripts/bert_to_gguf.py` downloads and converts it once.
+//! The embedding model for tests: `scripts/bert_to_gguf.py` downloads and converts it once.
 
 use std::path::PathBuf;
 use std::process::Command;

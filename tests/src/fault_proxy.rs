@@ -1,4 +1,4 @@
-//! A TCP proxy between the processes of a local cluster: it delays, holds, loses or resets what they send each other.
+//! A fault-injecting TCP proxy between the processes of a local cluster: it delays, holds, drops or resets their traffic.
 //!
 //! A link is the way from one process to another. Each link has its own fault, which may change at any time. All processes
 //! call the same advertised addresses, so the proxy recognises a caller by its port.

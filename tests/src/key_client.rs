@@ -1,4 +1,4 @@
-//! A client with an API key, which knows the cluster by its authority.
+//! A test client that authenticates with an API key and trusts the cluster's CA.
 
 use std::process::Output;
 

@@ -1,4 +1,4 @@
-//! Reads a stream as a client does, and checks that it has no hole and no repetition.
+//! Reads a stream as a client does, and checks that it has no gaps and no duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

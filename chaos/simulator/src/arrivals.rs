@@ -1,4 +1,4 @@
-//! The requests of a day: a Poisson process whose rate follows a curve, with a prompt and answer length for each
+//! Request arrivals over a day: a Poisson process whose rate follows a curve, with a prompt and output length for each
 //! request.
 //!
 //! Candidates are drawn at the highest rate and thinned to the current one (Lewis and Shedler: "Simulation of

@@ -1,4 +1,4 @@
-//! Random numbers by index: the n-th number of a seed's stream does not depend on earlier draws.
+//! Counter-based random numbers: the n-th number of a seed's stream does not depend on earlier draws.
 //!
 //! So all policies see the same requests and the same air under one seed, however their runs differ: the
 //! comparison is paired. The mixing is that of SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number

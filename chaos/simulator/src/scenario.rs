@@ -1,4 +1,4 @@
-//! One day in a data hall, as data: the inlet air, fan failures, the load and the requests.
+//! A scenario: one day in a data hall, with its inlet air, fan failures, load and requests.
 //!
 //! Rows are shares of the fleet, so a scenario fits any number of boards. It names the product of the boards; their
 //! physical model lies elsewhere.

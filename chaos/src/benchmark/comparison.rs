@@ -1,4 +1,4 @@
-//! What differs between two reports by more than chance.
+//! Finds the statistically significant differences between two benchmark reports.
 
 use super::{BenchmarkReport, Figure, FigureKind};
 

@@ -1,4 +1,4 @@
-//! The power that the boards of a cluster draw during a benchmark, as they report it themselves.
+//! Samples the power draw that a cluster's GPUs report during a benchmark.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Sends requests at random times, and measures each from the time when it was due.
+//! Open-loop load generator: sends requests at random times and measures each from its scheduled time, which avoids
+//! coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -94,7 +95,7 @@ pub async fn run_benchmark(
     let limit = Duration::from_secs(options.timeout.into());
     timeout(limit, read(client, first, Instant::now(), |_, _| {})).await.map_err(|_| {
         let text = format!(
-            "a first request got no answer within {limit:?}: look at `helixflow status`, or raise --timeout"
+            "the first request got no answer within {limit:?}: look at `helixflow status`, or raise --timeout"
         );
         let status = Box::new(status(Reason::DeadlineExceeded, text));
         ClientError::Call { status, endpoint: String::new(), attempts: 1 }

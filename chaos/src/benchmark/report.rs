@@ -1,6 +1,7 @@
-//! The figures of a benchmark, each with its 95 % confidence interval.
+//! The benchmark report: each metric with its 95 % confidence interval.
 //!
-//! Those of times and good requests take requests to be independent. Near saturation they share a queue, and the intervals are too narrow.
+//! Latency and goodput intervals assume independent requests. Near saturation requests share a queue, so the intervals are
+//! too narrow.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What must hold in every experiment, whatever its faults and bounds.
+//! Invariants that must hold in every experiment, regardless of its faults and bounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

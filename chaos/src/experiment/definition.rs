@@ -1,4 +1,4 @@
-//! An experiment as its TOML file has it.
+//! The TOML file format of an experiment.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The kinds of fault, and what those of network, disk and clock mean for each process.
+//! Fault types, and the per-process effect of network, disk and clock faults.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The figures of a run, for which an experiment sets bounds.
+//! The metrics of a run, for which an experiment sets bounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

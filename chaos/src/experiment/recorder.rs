@@ -1,4 +1,5 @@
-//! Calls the cluster as its users do, and records what they see: requests, writes and reads, and the status of every coordinator.
+//! The history recorder: calls the cluster as a user does, and records requests, writes, reads and the status of every
+//! coordinator.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What clients and coordinators have seen during an experiment. Times are durations since its start.
+//! The recorded history of an experiment, as clients and coordinators observed it. Times are durations since its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The results as files: for people as HTML and Markdown, for other systems as JUnit XML and JSON.
+//! Report files: HTML and Markdown for people, JUnit XML and JSON for other systems.
 
 mod document;
 mod timeline;

@@ -1,4 +1,4 @@
-//! Begins and ends the faults of an experiment on a testbed, while the recorder calls the cluster.
+//! The experiment runner: injects and reverts faults on a testbed while the recorder calls the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -187,7 +187,7 @@ pub(crate) async fn run(
     };
     let last_requests = load.stop().await;
     if let Err(error) = recorder.remove_tenant().await {
-        tracing::info!(%error, "the experiment's tenant stays until the next one");
+        tracing::info!(%error, "failed to remove the experiment's tenant; it stays until the next experiment");
     }
     let mut recording = recorder.recording.into_inner();
     recording.requests.extend(last_requests);

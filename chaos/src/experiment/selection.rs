@@ -1,4 +1,4 @@
-//! Which processes a fault hits.
+//! Selects the target processes of a fault.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -86,7 +86,7 @@ impl TryFrom<String> for FaultTarget {
         }
         let words = WORDS.map(|(word, _)| word).join(", ");
         Err(format!(
-            "{text:?} is no target: give {words}, region:NAME, or ids such as \"node-1, coordinator-2\""
+            "{text:?} is not a valid target: give {words}, region:NAME, or ids such as \"node-1, coordinator-2\""
         ))
     }
 }

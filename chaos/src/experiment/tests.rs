@@ -1,4 +1,4 @@
-//! Each invariant and each bound finds a mistake that is planted in the recording of a sound run.
+//! Each invariant and each bound detects an error injected into the recording of a correct run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

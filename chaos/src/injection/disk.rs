@@ -1,4 +1,4 @@
-//! A disk that may be full, read-only or slow.
+//! Disk fault injection: a full, read-only or slow disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

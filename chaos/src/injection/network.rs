@@ -1,5 +1,5 @@
-//! A proxy on every connection that a process opens. It lies below TLS and above TCP, so it shows a fault as TCP would: lost packets
-//! arrive late, and so does everything behind them.
+//! Network fault injection: a proxy on every connection that a process opens. The proxy sits below TLS and above TCP, so
+//! faults appear as they would through TCP: a lost packet arrives late and delays all data behind it.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What a client has seen of its requests. Times are durations since the start of the experiment.
+//! Request records, as a client observed them. Times are durations since the start of the experiment.
 
 use std::time::Duration;
 

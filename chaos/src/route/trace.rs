@@ -1,5 +1,5 @@
-//! Reads a trace in the public form of Mooncake: a JSON object a line, with `timestamp` in milliseconds, `input_length` and
-//! `output_length` in tokens, and `hash_ids`, the ids of the prompt's blocks of 512 tokens.
+//! Reads a request trace in Mooncake's JSON Lines format: `timestamp` in milliseconds, `input_length` and `output_length` in
+//! tokens, and `hash_ids`, the ids of the prompt's blocks of 512 tokens.
 
 use helixflow_model::InvalidName;
 use helixflow_simulator::TracedRequest;
@@ -55,7 +55,7 @@ pub fn read_trace(bytes: &[u8], speed: f64) -> Result<Vec<TracedRequest>, Invali
         let Line { timestamp, input_length, output_length, hash_ids } =
             serde_json::from_slice(text.trim_ascii()).map_err(|error| wrong(without_position(&error)))?;
         if input_length == 0 {
-            return Err(wrong("input_length is 0, but a prompt has a token or more".to_owned()));
+            return Err(wrong("input_length is 0, but a prompt needs at least one token".to_owned()));
         }
         if input_length.max(output_length) > MAX_TOKENS {
             return Err(wrong(format!("a length is above {MAX_TOKENS} tokens")));

@@ -1,4 +1,4 @@
-//! The study's own workloads: unrelated requests with heavy-tailed lengths, and three in which prompts begin alike.
+//! Synthetic workloads: unrelated requests with heavy-tailed lengths, and three workloads with shared prompt prefixes.
 
 use helixflow_model::InvalidName;
 use helixflow_simulator::{

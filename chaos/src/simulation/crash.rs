@@ -1,5 +1,6 @@
-//! The crash of a simulated process. Its tasks cannot be killed, since all processes share one runtime. So its ports and connections close and
-//! its disk takes nothing more, which is all that others see of a crash; then it winds down unseen.
+//! Simulates a process crash. Tasks cannot be killed, since all processes share one runtime. Instead, the process's ports
+//! and connections close and its disk accepts no more writes, which is all that other processes see of a crash; then it
+//! shuts down unobserved.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! A simulated machine: its disk outlives its process, which is started again whenever it ends.
+//! A simulated machine: restarts its process whenever the process exits, and keeps the disk across restarts.
 
 use std::error::Error;
 use std::pin::pin;

@@ -1,4 +1,5 @@
-//! Notices every panic of a simulation. Tokio and the actors' supervisors catch those of their tasks, so only the panic hook sees them all.
+//! The panic hook of a simulation. Tokio and the actors' supervisors catch the panics of their tasks, so only the hook sees
+//! all panics.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};

@@ -1,4 +1,5 @@
-//! Draws the experiment of a simulation: episodes of up to three overlapping faults, with time to recover between them.
+//! Generates the fault schedule of a simulation: episodes of up to three overlapping faults, with recovery time between
+//! them.
 
 use helixflow_env::{Randomness, SeededRandom};
 use helixflow_model::Region;

@@ -1,4 +1,5 @@
-//! Checks the states that a coordinator publishes: each is valid, and equals that of the others at the same log index.
+//! Checks the states that a coordinator publishes: each is valid, and equals the other coordinators' state at the same log
+//! index.
 //!
 //! The paused clock moves only when no task can run, so every state that lasts for any time is checked. One that is replaced in the same instant
 //! may be skipped.

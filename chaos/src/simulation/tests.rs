@@ -1,4 +1,4 @@
-//! A seed repeats its run, planted bugs are found, and what seeds have found stays mended.
+//! Simulation tests: determinism per seed, detection of injected bugs, and regression seeds.
 
 use std::cell::RefCell;
 

@@ -1,4 +1,5 @@
-//! Partitions and packet loss by nftables, so that the kernel's TCP meets them: its retransmissions, timeouts and half-open connections.
+//! Network partitions and packet loss with nftables, which exercise the kernel's TCP: retransmissions, timeouts and
+//! half-open connections.
 //!
 //! The harness and its clusters are in a network namespace of their own, with which all rules end. Each process connects from a loopback
 //! address of its own, by which the rules know it.

@@ -1,4 +1,4 @@
-//! Pressure on the machine. It comes from threads of the harness, so it cannot outlive it.
+//! CPU and memory pressure on the machine. Threads of the harness generate the pressure, so it ends with the harness.
 
 use std::hint::{black_box, spin_loop};
 use std::io;

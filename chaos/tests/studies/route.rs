@@ -1,4 +1,4 @@
-//! The product's routing is never slower than two random choices, and finds the prompts that replicas have in their caches.
+//! HelixFlow's routing is never slower than power of two choices, and finds the replicas that have a prompt's prefix cached.
 #![expect(clippy::unwrap_used, reason = "a test's own functions fail with it")]
 
 use helixflow_chaos::route::{Balancer, PolicyTimes, RouteOptions, RouteStudy, own_workloads, route_study};

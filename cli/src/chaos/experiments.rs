@@ -1,4 +1,4 @@
-//! `helixflow chaos list` and `run`: experiments on clusters that are started for them.
+//! `helixflow chaos list` and `run`: lists chaos experiments, and runs them on temporary clusters.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -31,16 +31,16 @@ const IN_NAMESPACE: &str = "HELIXFLOW_CHAOS_IN_NAMESPACE";
 /// Options of `chaos run`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
-    /// Names from `helixflow chaos list`, or files
+    /// Experiment names from `helixflow chaos list`, or experiment files
     #[arg(value_name = "NAME|FILE", required_unless_present = "all", value_hint = ValueHint::FilePath)]
     experiments: Vec<String>,
-    /// Run all shipped experiments
+    /// Run all built-in experiments
     #[arg(long, conflicts_with_all = ["experiments", "data_dir"])]
     all: bool,
     /// Number of runs of each experiment, each with the next seed [default: 3, with --data-dir 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
     runs: Option<u16>,
-    /// Seed of the first run: it draws prompts and targets
+    /// Seed of the first run; selects prompts and fault targets
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u32,
     /// Number of clusters that run at the same time
@@ -50,31 +50,31 @@ pub(crate) struct RunArgs {
     /// Model of the started clusters [default: the catalogue's default]
     #[arg(long, value_name = "ID|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
     model: Option<String>,
-    /// Engine for experiments that wedge one, as for `helixflow up`; they are skipped without it
+    /// Attached engine for experiments that make an engine hang, as for `helixflow up`; without it they are skipped
     #[arg(long, value_name = "NAME|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
     engine: Option<PathBuf>,
-    /// Let the kernel cut links and lose packets, in a network namespace of its own; needs root, iproute2 and nftables
+    /// Inject partitions and packet loss in the kernel, in a separate network namespace; needs root, iproute2 and nftables
     #[arg(long, conflicts_with = "data_dir")]
     nftables: bool,
-    /// Whether this process is in that namespace already
+    /// Whether this process already runs in that network namespace
     #[arg(long, hide = true, env = IN_NAMESPACE)]
     in_namespace: bool,
     /// Use the running local cluster in this directory, after a confirmation, instead of starting one for each run
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     data_dir: Option<PathBuf>,
-    /// Only say what would be done, and to which processes
+    /// Show the faults and their target processes, and change nothing
     #[arg(long, conflicts_with = "json")]
     pub(super) dry_run: bool,
-    /// Do not ask for the confirmation
+    /// Skip the confirmation prompt
     #[arg(long, requires = "data_dir")]
     pub(super) yes: bool,
-    /// Folder for the report, and for the logs of runs that fail
+    /// Output folder for the report and the logs of failed runs
     #[arg(long, value_name = "DIR", default_value = report::FOLDER, value_hint = ValueHint::DirPath, value_parser = expand_path)]
     output: PathBuf,
-    /// The baseline.toml of an earlier report, outside --output [default: the shipped one]
+    /// The baseline.toml of an earlier report, outside --output [default: the built-in baseline]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     baseline: Option<PathBuf>,
-    /// Print the results as JSON, which scripts may rely on
+    /// Print the results as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }
@@ -164,7 +164,7 @@ impl RunArgs {
                         "{name} is neither a file nor an experiment: see `helixflow chaos list`"
                     );
                     Experiment::read(env.disk.as_ref(), path)
-                        .with_context(|| format!("{name} is no valid experiment"))?
+                        .with_context(|| format!("{name} is not a valid experiment"))?
                 }
             };
             if self.data_dir.is_none() {
@@ -235,7 +235,7 @@ impl RunArgs {
         }
         ensure!(
             rustix::process::geteuid().is_root(),
-            "only root may make a network namespace: omit --nftables"
+            "creating a network namespace requires root: omit --nftables"
         );
         let mut again = Command::new("unshare");
         again.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));

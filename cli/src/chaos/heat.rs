@@ -36,7 +36,7 @@ pub(crate) struct HeatArgs {
     /// Output folder for heat.json, the benchmark rows [default: the folder of the report]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     rows: Option<PathBuf>,
-    /// Print the study as JSON, which scripts may rely on
+    /// Print the study as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }

@@ -1,4 +1,4 @@
-//! Experiments on a running local cluster that the operator names: a plan, its confirmation, and a guard.
+//! Experiments on an existing local cluster (`--data-dir`): the plan, its confirmation, and a guard process.
 //!
 //! The guard is a process of its own. It ends all faults when its input ends, which happens also when the harness is killed.
 
@@ -41,7 +41,7 @@ pub(super) async fn run(
     let _lock = env
         .disk
         .lock(&dir.join("chaos.lock"))
-        .context("another experiment runs on this cluster: wait for its end")?;
+        .context("another experiment is running on this cluster: wait until it ends")?;
     let earlier_guard = async {
         while env.disk.lock(&dir.join(GUARD_LOCK)).is_err() {
             sleep(POLL).await;

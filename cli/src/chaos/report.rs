@@ -21,13 +21,13 @@ const RESULTS: &str = "results.json";
 /// Options of `chaos report`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReportArgs {
-    /// Folder that `helixflow chaos run` has written
+    /// Output folder of `helixflow chaos run`
     #[arg(value_name = "DIR", default_value = FOLDER, value_hint = ValueHint::DirPath, value_parser = expand_path)]
     folder: PathBuf,
     /// Compare with this baseline.toml of another report
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     baseline: Option<PathBuf>,
-    /// Print the results as JSON, which scripts may rely on
+    /// Print the results as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }
@@ -64,7 +64,7 @@ pub(super) fn compare(
             None => {
                 result.baseline.clear();
                 terminal::message(format_args!(
-                    "{} is not in {}, so it is compared with nothing",
+                    "{} is not in {}, so it has no baseline",
                     result.name,
                     path.display()
                 ));

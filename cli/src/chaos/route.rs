@@ -22,7 +22,7 @@ const MAX_SPEED: f64 = 1000.0;
 /// Options of `chaos route`. Several values, separated by commas, give a fleet for each combination.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RouteArgs {
-    /// Trace of requests in Mooncake's form, one JSON object a line [default: own workloads]
+    /// Request trace in Mooncake's JSON Lines format [default: synthetic workloads]
     #[arg(value_name = "TRACE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     trace: Option<PathBuf>,
     /// Number of replicas; several values, separated by commas, are simulated one after the other
@@ -39,17 +39,17 @@ pub(crate) struct RouteArgs {
     /// Age of load reports in seconds
     #[arg(long, value_name = "SECONDS", value_delimiter = ',', default_value = "0", value_parser = report_age)]
     report_age: Vec<f64>,
-    /// Factor of the load: 2 lets requests arrive twice as fast
+    /// Load multiplier: 2 doubles the arrival rate
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = speed)]
     speed: f64,
-    /// Number of measured requests in each own workload
+    /// Number of measured requests in each synthetic workload
     #[arg(long, value_name = "N", default_value_t = 50_000, conflicts_with = "trace",
         value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     requests: u32,
-    /// Seed of the requests and of all random picks
+    /// Seed for the requests and all random routing choices
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Print the study as JSON, which scripts may rely on
+    /// Print the study as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }
@@ -57,9 +57,9 @@ pub(crate) struct RouteArgs {
 /// The speeds of the replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Speeds {
-    /// All are equal
+    /// All replicas are equally fast
     Equal,
-    /// A quarter has 70 % of the highest speed, another one 50 %
+    /// A quarter of the replicas runs at 70 % of full speed, another quarter at 50 %
     Unequal,
 }
 

@@ -7,13 +7,13 @@ const MAX_HOURS: f64 = 1_000_000.0;
 /// Options of `chaos simulate`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SimulateArgs {
-    /// Seed of the first hour; each further one has a new cluster and the next seed
+    /// Seed of the first hour; each further hour uses a new cluster and the next seed
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u32,
-    /// Simulated time
+    /// Simulated time in hours
     #[arg(long, value_name = "H", default_value_t = 1.0, value_parser = hours)]
     hours: f64,
-    /// Print the summary as JSON, which scripts may rely on
+    /// Print the summary as JSON; its keys are stable
     #[arg(long)]
     json: bool,
 }

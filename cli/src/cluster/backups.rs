@@ -76,13 +76,13 @@ async fn download(store: &Store, cluster: &ClusterId, at: Option<i64>) -> anyhow
         (Some(time), _) => match backups.get(*time).await {
             Err(StoreError::Missing(object) | StoreError::Damaged(object)) => {
                 bail!(
-                    "the backup of {} lacks a sound {object}: give an earlier time with --at",
+                    "the backup of {} has a missing or corrupt {object}: give an earlier time with --at",
                     time::format(*time)
                 )
             }
             read => Ok(read?),
         },
-        (None, Some(first)) => bail!("the oldest backup is of {}: give a later time", time::format(*first)),
+        (None, Some(first)) => bail!("the oldest backup is from {}: give a later time", time::format(*first)),
         (None, None) => bail!(
             "{} has no backup of cluster {cluster}: check the address, and `cluster` in the configuration",
             store.address()
@@ -96,7 +96,7 @@ pub(super) fn restore(file: &Path, at: Option<i64>, config: &Path) -> anyhow::Re
     let bytes = if let Some(store) = store(file)? {
         runtime()?.block_on(download(&store, &config.cluster, at))?
     } else {
-        ensure!(at.is_none(), "a file has one backup only: leave --at out, or name an object store");
+        ensure!(at.is_none(), "a file holds only one backup: omit --at, or name an object store");
         env.disk.read(file).with_context(|| format!("{} cannot be read", file.display()))?
     };
     let backup = Backup::from_bytes(&bytes).with_context(|| file.display().to_string())?;

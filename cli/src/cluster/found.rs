@@ -1,4 +1,4 @@
-//! `helixflow cluster found`: makes a cluster without an operator, for schedulers that start all coordinators at once.
+//! `helixflow cluster found`: unattended cluster creation, for schedulers that start all coordinators at once.
 //!
 //! It may run before every start of every coordinator. An empty data directory does not prove that there is no cluster, since a disk
 //! may have been lost; so the other coordinators are asked.
@@ -31,7 +31,7 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration) -> anyhow::R
         return terminal::line(format_args!("nothing to do: {id} joins through {}", config.join.join(", ")));
     }
     if OfflineDataDir::is_used(&env, &config.data_dir) {
-        return terminal::line(format_args!("nothing to do: {id} has its data"));
+        return terminal::line(format_args!("nothing to do: {id} already has data"));
     }
     let tls = Tls::of_process(config.tls.as_ref(), &config.data_dir, &env.disk)?;
     let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
@@ -42,9 +42,9 @@ pub(super) fn run(config: &Path, others: &[String], wait: Duration) -> anyhow::R
         for other in others.iter().filter(|other| **other != own) {
             check_unused(&env, id, other, deadline).await?;
         }
-        data.create_without_authority().await.context("making the cluster")
+        data.create_without_authority().await.context("creating the cluster")
     })?;
-    terminal::line(format_args!("cluster {cluster} is made, and {id} is its first coordinator"))
+    terminal::line(format_args!("cluster {cluster} is created, and {id} is its first coordinator"))
 }
 
 /// Waits until the coordinator at this address answers, and fails if it knows of any member.

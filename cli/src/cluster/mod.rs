@@ -1,4 +1,4 @@
-//! `helixflow cluster`: bootstrap, backup, restore, and the end of an open cluster.
+//! `helixflow cluster`: bootstrap, backup, restore, and migration to mTLS.
 
 mod backups;
 mod found;
@@ -31,24 +31,26 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Make a new cluster before its first coordinator starts, unless there is one already
+    /// Create a cluster before its first coordinator starts, unless the cluster already exists
     #[command(
-        after_help = "For schedulers such as Kubernetes, which may run it before every start of every coordinator. It does nothing if the\nconfiguration has `join`, or if data_dir has a log. The cluster has no certificate authority of its own."
+        after_help = "For schedulers such as Kubernetes, which may run it before every start of every coordinator. It does \
+            nothing if the\nconfiguration has `join`, or if data_dir has a log. The cluster gets no built-in CA."
     )]
     Found {
         /// Configuration of the coordinator
         #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
         config: PathBuf,
-        /// gRPC addresses of the other coordinators; all must answer that they are in no cluster
+        /// gRPC addresses of the other coordinators; each must confirm that it is not in a cluster
         #[arg(value_name = "HOST:PORT", value_parser = crate::endpoint::parse_host_port)]
         others: Vec<String>,
-        /// How long to wait for them to start
+        /// How long to wait for the other coordinators to start
         #[arg(long, value_name = "SECONDS", default_value_t = 300)]
         wait: u32,
     },
-    /// Turn an open cluster into a closed one, in which everybody needs a certificate
+    /// Enable mTLS and authentication on a running cluster
     #[command(
-        after_help = "The cluster serves all the time. The command says which processes must be restarted, one after the other; run it again afterwards."
+        after_help = "There is no downtime. The command lists the processes that need a rolling restart; run it again \
+            afterwards."
     )]
     Secure {
         #[command(flatten)]
@@ -59,7 +61,8 @@ pub(crate) enum Command {
         after_help = "A majority of the coordinators confirms the state before it is read. Model files are not included.\nThe table `backups` in the coordinators' configuration takes backups on a schedule."
     )]
     Backup {
-        /// Backup file, of which an existing one is replaced once the new one is complete; or an object store such as s3://BUCKET/FOLDER
+        /// Backup file, or an object store such as s3://BUCKET/FOLDER; an existing file is replaced once the backup is
+        /// complete
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
@@ -84,7 +87,8 @@ pub(crate) enum Command {
         /// Backup file, or an object store such as s3://BUCKET/FOLDER
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
-        /// From an object store, the last backup until this time: a date or a time in UTC, or an age such as 2h [default: the newest]
+        /// Restore the object store's last backup up to this time: a UTC date or time, or an age such as 2h [default: the
+        /// newest]
         #[arg(long, value_name = "TIME", value_parser = crate::time::parse)]
         at: Option<i64>,
         /// Configuration of the first coordinator; its data_dir must not contain a log

@@ -1,4 +1,4 @@
-//! `helixflow cluster secure`: turns an open cluster into a closed one, while it serves.
+//! `helixflow cluster secure`: enables mTLS and authentication on a running cluster without downtime.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -60,13 +60,13 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
         (named(|one| !one.is_reachable), named(|one| one.is_reachable && !one.has_certificate));
     if !missing.is_empty() {
         terminal::line(format_args!(
-            "These have a certificate and must be restarted to use it, one after the other:{missing}\n\
-             Then run the same command again. Until then the cluster stays open."
+            "These processes must be restarted, one at a time, to use their new certificates:{missing}\n\
+             Then run the same command again. Until then mTLS is not enforced."
         ))?;
     }
     if !unreachable.is_empty() {
         terminal::line(format_args!(
-            "These cannot be reached from here, so run the command on a coordinator's machine:{unreachable}"
+            "These processes cannot be reached from here, so run the command on a coordinator's machine:{unreachable}"
         ))?;
     }
     if !missing.is_empty() || !unreachable.is_empty() {
@@ -76,10 +76,10 @@ async fn secure(session: &ClusterConnection) -> anyhow::Result<ExitCode> {
     // Connections without a certificate end with this call.
     let client = Client::new(&env, &coordinators, ClientOptions::default())?;
     client.close_cluster().await?;
-    // The first authority's private key was replicated without encryption.
+    // The first CA's private key was replicated without encryption.
     client.add_authority(String::new(), String::new(), 0).await?;
     terminal::line(format_args!(
-        "the cluster is closed: everybody needs a certificate or an API key. Yours is {}\n{saved}",
+        "mTLS is enabled: every caller needs a certificate or an API key. Your certificate is {}\n{saved}",
         certificate.display()
     ))?;
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! The evidence: what policies get as their `input`.
+//! Compliance evidence: the `input` document of the policies.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -63,7 +63,7 @@ impl Evidence {
         }
         let cluster = lists.remove("cluster").and_then(|mut cluster| cluster.pop()).unwrap_or_default();
         Ok(Self {
-            cluster: serde_json::from_value(cluster).context("the cluster has not described itself")?,
+            cluster: serde_json::from_value(cluster).context("the evidence lacks the cluster's description")?,
             lists,
         })
     }
@@ -79,6 +79,6 @@ impl Evidence {
                 None => Ok(evidence),
             }
         };
-        read().with_context(|| format!("{} is no report of `helixflow compliance check`", path.display()))
+        read().with_context(|| format!("{} is not a report of `helixflow compliance check`", path.display()))
     }
 }

@@ -24,7 +24,7 @@ const SHOWN_VIOLATIONS: usize = 10;
 /// Subcommands of `compliance`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Evaluate the policies over configuration, state, records and backups; the exit code is 1 if one fails
+    /// Evaluate the policies against configuration, state, records and backups; the exit code is 1 if a policy fails
     Check(CheckArgs),
     /// Verify that no report in a folder was changed, removed or inserted
     Verify(VerifyArgs),
@@ -32,19 +32,19 @@ pub(crate) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Examine the records from this time on: a date or a time in UTC, or an age such as 24h
+    /// Examine records since this time: a date or a time in UTC, or an age such as 24h
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = time::parse)]
     since: i64,
-    /// A folder with further policies (*.rego) and a settings.toml; a file replaces the built-in one of its name
+    /// Folder with additional policies (*.rego) and a settings.toml; a file overrides the built-in file of the same name
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     policies: Option<PathBuf>,
-    /// Add a signed report to those in this folder
+    /// Append a signed report to the chain in this folder
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     reports: Option<PathBuf>,
-    /// The Ed25519 key that signs it [default: ~/.config/helixflow/report-key.pem, created when missing]
+    /// Ed25519 key for signing the report [default: ~/.config/helixflow/report-key.pem, created when missing]
     #[arg(long, value_name = "FILE.pem", requires = "reports", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     key: Option<PathBuf>,
-    /// Take the evidence from a report, and ask no cluster
+    /// Read the evidence from a report instead of from a cluster
     #[arg(long, value_name = "FILE.json", conflicts_with_all = ["reports", "since"], value_hint = ValueHint::FilePath, value_parser = expand_path)]
     evidence: Option<PathBuf>,
     /// Print the report as JSON; its keys are stable
@@ -59,10 +59,10 @@ pub(crate) struct VerifyArgs {
     /// The folder with the reports
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
     reports: PathBuf,
-    /// The public keys that may have signed them, as `check` prints them [default: that of ~/.config/helixflow/report-key.pem]
+    /// Trusted public keys, as printed by `check` [default: the public key of ~/.config/helixflow/report-key.pem]
     #[arg(long, value_name = "HEX", value_delimiter = ',')]
     public_key: Vec<String>,
-    /// The SHA-256 of a report that must be among them; only this shows that the newest ones were removed
+    /// SHA-256 of a report that must be in the chain; without it, removal of the newest reports goes undetected
     #[arg(long, value_name = "SHA256")]
     includes: Option<String>,
 }
@@ -136,12 +136,12 @@ fn verify(VerifyArgs { reports, mut public_key, includes }: VerifyArgs) -> anyho
     let (cluster, digests) = reports::verify(env.disk.as_ref(), &reports, &public_key)?;
     if let Some(wanted) = includes.filter(|wanted| !digests.contains(&wanted.to_lowercase())) {
         anyhow::bail!(
-            "no report has the SHA-256 {wanted}: the newest ones were removed, or these are others"
+            "no report has the SHA-256 {wanted}: the newest ones were removed, or this is another chain"
         );
     }
     let (count, newest) = (digests.len(), digests.last().map_or("", String::as_str));
     terminal::line(format_args!(
-        "reports 1 to {count} of the cluster {cluster} are as they were signed; the newest has the SHA-256 {newest}"
+        "reports 1 to {count} of the cluster {cluster} are unmodified; the newest has the SHA-256 {newest}"
     ))?;
     Ok(ExitCode::SUCCESS)
 }

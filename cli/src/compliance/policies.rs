@@ -1,4 +1,4 @@
-//! The policies, in Rego: the built-in ones and an operator's own, and their evaluation.
+//! Loads and evaluates the Rego policies, both built-in and custom.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -110,7 +110,7 @@ impl Policies {
         let (mut engine, mut names) = (Engine::new(), BTreeSet::new());
         for (file, text) in files {
             let package =
-                engine.add_policy(file.clone(), text).with_context(|| format!("{file} is no valid Rego"))?;
+                engine.add_policy(file.clone(), text).with_context(|| format!("{file} is not valid Rego"))?;
             if let Some(name) = package.strip_prefix(PACKAGE) {
                 ensure!(
                     names.insert(name.to_owned()),
@@ -119,7 +119,7 @@ impl Policies {
             } else {
                 ensure!(
                     package.starts_with("data.lib"),
-                    "{file}: name its package helixflow.NAME, or lib.NAME if it is no policy"
+                    "{file}: name its package helixflow.NAME, or lib.NAME if it is not a policy"
                 );
             }
         }
@@ -132,9 +132,9 @@ impl Policies {
         engine.set_input_json(&serde_json::to_string(evidence)?)?;
         let exempt = self.settings.get("exempt").cloned().map(toml::Value::try_into).transpose();
         let exempt: BTreeMap<String, String> =
-            exempt.context("settings.toml: give each exemption its reason as a text")?.unwrap_or_default();
+            exempt.context("settings.toml: each exemption needs a reason as a string")?.unwrap_or_default();
         if let Some(unknown) = exempt.keys().find(|name| !self.names.contains(*name)) {
-            bail!("settings.toml exempts {unknown}, which is no policy");
+            bail!("settings.toml exempts {unknown}, which is not a policy");
         }
         let evaluate = |policy: &String| {
             let violations: BTreeSet<String> = rule(&mut engine, policy, "violations")?;

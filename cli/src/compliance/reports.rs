@@ -1,4 +1,5 @@
-//! A chain of signed reports in a folder: `000001.json` with its Ed25519 signature in `000001.sig`, and in each report the SHA-256 of the one before.
+//! A hash chain of signed reports in a folder: `000001.json` has its Ed25519 signature in `000001.sig`, and each report
+//! contains the SHA-256 of the previous report.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,7 @@ impl SigningKey {
         let path = own_key_file().context("there is no home directory for a key: give --key")?;
         if !disk.exists(&path) {
             let secret: [u8; 32] =
-                generate(&SystemRandom::new()).map_err(|_| anyhow!("no random numbers"))?.expose();
+                generate(&SystemRandom::new()).map_err(|_| anyhow!("the random number generator failed"))?.expose();
             let key = pem::encode(&pem::Pem::new("PRIVATE KEY", [&PKCS8_PREFIX[..], &secret].concat()));
             let written = path.parent().into_iter().try_for_each(|folder| disk.create_dir_all(folder));
             written
@@ -42,7 +43,7 @@ impl SigningKey {
 
     pub(super) fn own_public_key(disk: &dyn Disk) -> anyhow::Result<String> {
         let path = own_key_file().filter(|path| disk.exists(path));
-        Ok(Self::read(disk, &path.context("give --public-key: the signer has it")?)?.public_key())
+        Ok(Self::read(disk, &path.context("pass the signer's public key with --public-key")?)?.public_key())
     }
 
     fn read(disk: &dyn Disk, path: &Path) -> anyhow::Result<Self> {
@@ -52,7 +53,7 @@ impl SigningKey {
             .and_then(|key| Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.contents()).ok());
         let hint = "`openssl genpkey -algorithm ed25519` makes one";
         key.map(Self)
-            .with_context(|| format!("{} is no Ed25519 key without a password: {hint}", path.display()))
+            .with_context(|| format!("{} is not an unencrypted Ed25519 key: {hint}", path.display()))
     }
 
     fn public_key(&self) -> String {

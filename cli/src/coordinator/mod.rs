@@ -77,7 +77,7 @@ pub(crate) enum Command {
         after_help = "Use it when more than half of the voters are lost for good and no backup is newer than the survivor's data.\nStop the survivor first. The command shows what may be lost and asks before it changes anything."
     )]
     Recover {
-        /// Confirms that this coordinator survived and that the majority is lost
+        /// Confirm that this coordinator survived and that the majority is lost
         #[arg(long, required = true)]
         from_survivor: bool,
         /// Configuration of the survivor

@@ -1,4 +1,4 @@
-//! What may leave the process for Sentry; pure.
+//! Scrubs personal data from Sentry events. Pure.
 //!
 //! No pattern recognises a name or a prompt, so this is an allow-list: phrases of the source code, numbers in fields of their own,
 //! and listed fields whose value has the expected form.

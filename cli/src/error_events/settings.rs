@@ -1,4 +1,4 @@
-//! Checks the table `sentry`.
+//! Validates the `sentry` table of the configuration.
 
 use helixflow_env::config::ConfigError;
 use helixflow_env::sentry::SentryConfig;

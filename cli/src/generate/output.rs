@@ -54,7 +54,7 @@ pub(crate) struct Answer {
     request_id: String,
     replica: u64,
     numerics_class: String,
-    /// Whether it comes from the answer cache.
+    /// Whether the answer comes from the semantic cache.
     cached: bool,
     choices: Vec<Choice>,
     usage: Usage,

@@ -19,10 +19,10 @@ pub(crate) struct Parameters {
     /// Sampling temperature; 0 always picks the most likely token
     #[arg(long, value_name = "T", default_value_t = 0.0, allow_negative_numbers = true)]
     temperature: f32,
-    /// Sample only from the most likely tokens with this total probability
+    /// Nucleus sampling: sample only from the most likely tokens with this cumulative probability
     #[arg(long, value_name = "P", allow_negative_numbers = true)]
     top_p: Option<f32>,
-    /// Stop before this text; can be repeated
+    /// Stop sequence, which is not part of the output; can be repeated
     #[arg(long, value_name = "TEXT")]
     stop: Vec<String>,
 }

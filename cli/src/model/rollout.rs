@@ -1,7 +1,7 @@
-//! `helixflow model rollout` and `rollback`: another version of a model is loaded beside the present one, answers once it is
-//! ready, and then the present one ends.
+//! `helixflow model rollout` and `rollback`: blue-green and canary deployments. The new version is loaded next to the
+//! current one and receives requests once it is ready; then the old version stops.
 //!
-//! Each step is one write, and the model answers after each of them. So an interrupted command only has to be repeated.
+//! Each step is one write, and the model stays available after each step. So an interrupted command only has to be repeated.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -81,7 +81,7 @@ impl Rollout {
         }
         end_others(session, id, version, &present.version).await?;
         terminal::line(format_args!(
-            "{id} version {version} answers; `helixflow model rollback {id}` returns to version {}",
+            "{id} version {version} is serving; `helixflow model rollback {id}` returns to version {}",
             present.version
         ))
     }
@@ -145,8 +145,8 @@ async fn wait_until_ready(
             Readiness::Blocked(reason) => {
                 if blocked_since.get_or_insert_with(Instant::now).elapsed() > GIVE_UP {
                     bail!(
-                        "{reason}\nThe present version still answers. Free some memory, roll out with fewer --replicas, or \
-                         give this version up with `helixflow model remove {id} --version {version}`"
+                        "{reason}\nThe current version is still serving. Free some memory, roll out with fewer --replicas, \
+                         or remove the new version with `helixflow model remove {id} --version {version}`"
                     );
                 }
             }

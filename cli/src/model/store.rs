@@ -19,7 +19,7 @@ pub(super) async fn find_stored(address: &str) -> anyhow::Result<ModelDescriptio
     let store = Store::open(store)?;
     ensure!(
         !model.is_empty(),
-        "name the model after the store: {0}#ID; `helixflow model list --store {0}` shows them",
+        "append the model id to the store address: {0}#ID; `helixflow model list --store {0}` shows them",
         store.address()
     );
     let (id, version) = model.split_once('@').map_or((model, None), |(id, version)| (id, Some(version)));

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// Nodes, as shown by `helixflow status`: node-3, or 3
     #[arg(value_name = "NODE", required = true, value_parser = parse_node)]
     nodes: Vec<u64>,
-    /// Show what would move, and change nothing
+    /// Show the planned replica moves, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub(super) fn run(args: &Args, duty: Duty) -> anyhow::Result<ExitCode> {
             tokio::select! {
                 result = wait_until_empty(&session, &args.nodes, &names, "helixflow node uncordon") => result.map(|()| ExitCode::SUCCESS),
                 () = interrupt.requested() => {
-                    eprintln!("interrupted; the nodes go on draining, and `helixflow node uncordon` ends that");
+                    eprintln!("interrupted; the nodes keep draining; `helixflow node uncordon` cancels the drain");
                     Ok(ExitCode::from(INTERRUPTED))
                 }
             }

@@ -34,11 +34,11 @@ pub(crate) enum Command {
         after_help = "The node answers on its HTTP port without calling an actor, so this works even while an actor hangs.\n\n  helixflow node inspect                                  all nodes of the local cluster\n  helixflow node inspect --endpoint 10.0.0.7:9101 --json  one node, for a script"
     )]
     Inspect(inspect::Args),
-    /// Place no new replicas on nodes; those that they have stay
+    /// Mark nodes as unschedulable; their existing replicas keep running
     Cordon(maintenance::Args),
     /// Move all replicas away from nodes, without interrupting service, and wait until they are gone
     Drain(maintenance::Args),
-    /// Let nodes take replicas again
+    /// Mark nodes as schedulable again
     Uncordon(maintenance::Args),
     /// Release the GPU clock limits that a dead node has left on this machine
     ReleaseClocks(ReleaseArgs),
@@ -48,7 +48,7 @@ pub(crate) enum Command {
     /// Compute on a board for the parent node
     #[command(hide = true)]
     RunDevice,
-    /// Run an inference engine for the parent node, and end what it leaves behind
+    /// Run an inference engine for the parent node, and terminate the processes that the engine leaves behind
     #[command(hide = true)]
     RunEngine {
         /// The program and its arguments
@@ -96,9 +96,9 @@ fn release_clocks(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
     let release = helixflow_node::release_clocks(&config, &env, run::device_reader()?);
     let released = endpoint::runtime()?.block_on(release)?;
     terminal::line(match released {
-        0 => "nothing is set on this machine's GPUs".to_owned(),
-        1 => "the clock limit on one GPU is undone".to_owned(),
-        count => format!("the clock limits on {count} GPUs are undone"),
+        0 => "no clock limits to release on this machine's GPUs".to_owned(),
+        1 => "the clock limit on one GPU is released".to_owned(),
+        count => format!("the clock limits on {count} GPUs are released"),
     })?;
     Ok(ExitCode::SUCCESS)
 }

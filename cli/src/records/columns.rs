@@ -1,4 +1,4 @@
-//! The columns of requests, of actions and of totals.
+//! Output columns for requests, audit actions and totals.
 
 use std::collections::BTreeMap;
 

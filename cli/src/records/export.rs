@@ -1,4 +1,5 @@
-//! Rows as a table, as JSON or as CSV. Others have chosen the names in them, so no terminal and no spreadsheet may take one for a command.
+//! Prints records as a table, JSON or CSV. Names in records are untrusted, so they are escaped against terminal and CSV
+//! formula injection.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ pub(crate) struct Format {
     /// Print JSON; its keys are stable
     #[arg(long)]
     json: bool,
-    /// Print CSV for a spreadsheet; text that it would take for a formula gets an apostrophe
+    /// Print CSV; text that a spreadsheet would treat as a formula is prefixed with an apostrophe
     #[arg(long, conflicts_with = "json")]
     csv: bool,
 }

@@ -1,4 +1,4 @@
-//! `helixflow usage` and `helixflow audit`: who has used what, and who has changed what.
+//! `helixflow usage` and `helixflow audit`: query the usage records and the audit log.
 
 mod columns;
 mod export;
@@ -17,19 +17,20 @@ use crate::progress::bar;
 use crate::{terminal, time};
 
 /// Said in the help of both commands.
-const INCOMPLETE: &str = "If a coordinator or a database does not answer, the others' records are printed, and the exit code is 1.";
+const INCOMPLETE: &str = "If a coordinator or a database does not answer, the remaining records are printed, and the exit \
+    code is 1.";
 
 /// Which records to read, and how to print them.
 #[derive(Debug, clap::Args)]
 #[command(after_help = INCOMPLETE)]
 pub(crate) struct Selection {
-    /// From this time on: a date or a time in UTC, or an age such as 24h
+    /// Only records since this time: a date or a time in UTC, or an age such as 24h
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = time::parse)]
     since: i64,
-    /// Before this time [default: now]
+    /// Only records before this time [default: now]
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     until: Option<i64>,
-    /// Only this tenant's
+    /// Only records of this tenant
     #[arg(long)]
     tenant: Option<TenantId>,
     #[command(flatten)]
@@ -41,10 +42,10 @@ pub(crate) struct Selection {
 /// Arguments of `usage`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct UsageArgs {
-    /// What to sum the requests by
+    /// Fields to group the requests by
     #[arg(long, value_name = "COLUMN", value_enum, value_delimiter = ',', default_value = "tenant,model")]
     by: Vec<Grouping>,
-    /// List each request instead
+    /// List individual requests instead of totals
     #[arg(long, conflicts_with = "by")]
     requests: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Records what an operator does to the data directory of a stopped coordinator.
+//! Writes audit records for offline admin operations on the data directory of a stopped coordinator.
 
 use helixflow_coordinator::{CoordinatorConfig, RecordsConfig};
 use helixflow_env::Env;

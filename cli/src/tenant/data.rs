@@ -1,4 +1,4 @@
-//! `helixflow tenant export` and `erase`: all that the cluster has of a tenant.
+//! `helixflow tenant export` and `erase`: export or erase all data of a tenant.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -16,12 +16,13 @@ use crate::{records, terminal};
 /// Arguments of `tenant erase`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The exit code is 1 while a place cannot be reached or has something left. Repeat the command then."
+    after_help = "The exit code is 1 if a storage location is unreachable or still holds data. In that case, repeat the \
+        command."
 )]
 pub(crate) struct EraseArgs {
-    /// The tenant, also one that was removed before
+    /// Tenant name; may be a tenant that was already removed
     tenant: TenantId,
-    /// Only show what each place has
+    /// Show the tenant's data in each storage location, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// Skip the confirmation prompt
@@ -102,13 +103,13 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
             let proof = if has_notes {
                 "but see the remarks"
             } else {
-                "and a search of each place has found nothing"
+                "and no storage location holds any of its data"
             };
             terminal::message(format_args!("{tenant} is erased, {proof}"));
         }
-        (false, true) => anyhow::bail!("some places were not searched"),
+        (false, true) => anyhow::bail!("some storage locations were not searched"),
         (false, false) => anyhow::bail!(
-            "{tenant} is removed, but not erased everywhere: follow the remarks, and repeat this"
+            "{tenant} is removed, but not erased everywhere: follow the remarks, and run the command again"
         ),
     }
     Ok(ExitCode::SUCCESS)

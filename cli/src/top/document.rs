@@ -1,4 +1,4 @@
-//! The scrolled part as lines: problems, regions, boards, replicas and warnings. Pure.
+//! Renders the scrollable area as lines: problems, regions, GPUs, replicas and warnings. Pure.
 
 use helixflow_proto::shown::ShownStatus;
 use ratatui::text::Line;

@@ -1,5 +1,5 @@
-//! The certificates of a local cluster. Each start issues new ones to all processes and to the user, with the authority that the cluster had
-//! when it was stopped.
+//! The mTLS certificates of a local cluster. Each start issues new certificates to all processes and to the user, from the
+//! CA that the cluster had when it was stopped.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -54,7 +54,8 @@ impl LocalAuthority {
         let was_closed = latest.as_ref().is_some_and(|found| found.was_closed);
         if args.no_tls && was_closed {
             bail!(
-                "the cluster in {} is closed and stays so: omit --no-tls, or name another directory with --data-dir",
+                "the cluster in {} uses mTLS, which cannot be disabled: omit --no-tls, or name another directory with \
+                 --data-dir",
                 dir.path().display()
             );
         }

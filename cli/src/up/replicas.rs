@@ -1,4 +1,4 @@
-//! Decides from a cluster's status whether its models are served, still start, or cannot be served. Pure.
+//! Determines from a cluster's status whether its models are ready, still starting, or cannot be served. Pure.
 
 use std::collections::BTreeSet;
 

@@ -227,7 +227,7 @@ impl ClusterStart {
                 // After an upgrade it takes a moment until all coordinators have registered their new build.
                 Err(_) if began.elapsed() < COORDINATOR_TIMEOUT => sleep(POLL).await,
                 Err(error) => {
-                    return Err(anyhow::Error::new(error).context("closing the cluster").into());
+                    return Err(anyhow::Error::new(error).context("enabling mTLS").into());
                 }
             }
         }

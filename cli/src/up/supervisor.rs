@@ -23,7 +23,7 @@ const EVENT_BACKLOG: usize = 256;
 /// Number of crashes of one process after which the start of the cluster fails.
 const MAX_START_CRASHES: u32 = 3;
 /// The message about a coordinator that was removed, or whose cluster was restored or recovered without it.
-const REMOVED: &str = "is no member of the cluster any more and is not restarted";
+const REMOVED: &str = "is no longer a member of the cluster and is not restarted";
 /// Pause before `cluster.json` is written again after a failure.
 const RECORD_PAUSE: Duration = Duration::from_secs(5);
 /// Number of log lines in an error.
@@ -131,7 +131,7 @@ impl Supervisor {
                     progress.update(index, Status::new(REMOVED));
                     if self.current_layout().coordinators.is_empty() {
                         let problem =
-                            "was the last coordinator here, and is no member of its cluster any more";
+                            "was the last coordinator here, and is no longer a member of its cluster";
                         return self.process_error(index, problem);
                     }
                 }

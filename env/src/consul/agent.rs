@@ -1,4 +1,4 @@
-//! Calls of the HTTP interface of a Consul agent, each on a connection of its own.
+//! A client for the HTTP API of a Consul agent, with one connection per call.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ impl Agent {
         let entries: Vec<HealthEntry> = serde_json::from_str(&answer).map_err(|error| {
             agent.error(
                 io::ErrorKind::InvalidData,
-                &format!("answers unlike an agent ({error}): check the address"),
+                &format!("sent an unexpected response ({error}): check the address"),
             )
         })?;
         let found = entries.iter().map(HealthEntry::host_port).collect();
@@ -150,7 +150,7 @@ impl Agent {
         let own = self.read(self.config.certificate.as_deref())?.map(|own| format!("{key}\n{own}"));
         ClientTls::for_https(authorities.as_deref(), own.as_deref()).map_err(|_| {
             io::Error::other(
-                "the files for it must hold its authorities, and a certificate with its key, in PEM",
+                "the TLS files must be PEM: the CA certificates, and a client certificate with its key",
             )
         })
     }
@@ -169,7 +169,7 @@ impl Agent {
 
 fn token_header(token: &str) -> io::Result<HeaderValue> {
     let header = HeaderValue::from_str(token.trim());
-    let mut header = header.map_err(|_| io::Error::other("the file of the token must hold nothing else"))?;
+    let mut header = header.map_err(|_| io::Error::other("the token file must contain only the token"))?;
     header.set_sensitive(true);
     Ok(header)
 }

@@ -1,4 +1,4 @@
-//! Keeps a daemon registered with its agent for as long as it does not drain.
+//! Keeps a daemon registered with its Consul agent until the daemon drains.
 //!
 //! The check has a TTL and repeats what `/readyz` says. An HTTP check would need an agent that reaches the daemon's HTTP port, which
 //! listens on loopback by default.

@@ -1,4 +1,4 @@
-//! The disk of this machine.
+//! The disk implementation on the real file system.
 #![expect(clippy::disallowed_methods, reason = "this is the one place that reads and writes small files")]
 
 use std::fs::{self, File, OpenOptions};

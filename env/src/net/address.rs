@@ -1,4 +1,4 @@
-//! The one check of `host:port`, for configuration files, options and messages.
+//! Validates `host:port` addresses in configuration files, options and messages.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -23,7 +23,7 @@ pub fn check_advertised(address: &str) -> Result<(), InvalidAddress> {
     match parse(address) {
         Ok(Some(ip)) if ip.is_unspecified() => Err(InvalidAddress {
             address: address.to_owned(),
-            mistake: "it stands for every address of any machine; give the one that others reach",
+            mistake: "it is a wildcard address; give the address that other machines connect to",
         }),
         _ => Ok(()),
     }
@@ -95,7 +95,7 @@ mod tests {
         for address in ["0.0.0.0:7100", "[::]:7100"] {
             assert_eq!(check_address(address), Ok(()));
             assert!(
-                check_advertised(address).is_err_and(|error| error.mistake.contains("that others reach"))
+                check_advertised(address).is_err_and(|error| error.mistake.contains("is a wildcard address"))
             );
         }
     }

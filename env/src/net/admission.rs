@@ -1,5 +1,5 @@
-//! Which connections a server keeps, the same for gRPC and HTTP: no port may take all file descriptors, which the Raft log
-//! and the other ports need too, and a client that sends nothing keeps none.
+//! Connection limits for gRPC and HTTP servers. No port may use up the file descriptors, which the Raft log and the other
+//! ports also need, and a connection whose client sends nothing is closed.
 
 use std::io;
 use std::pin::Pin;

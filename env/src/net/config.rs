@@ -1,4 +1,4 @@
-//! Ports as configuration files name them, the same for coordinators and nodes.
+//! Listen and advertise addresses in the configuration of coordinators and nodes.
 
 use std::net::SocketAddr;
 
@@ -30,7 +30,7 @@ impl GrpcPort {
     pub fn check(&self) -> Result<(), String> {
         match &self.advertise {
             None if self.listen.ip().is_unspecified() => Err(format!(
-                "missing, and {} is the address of no single machine: give the host:port that others reach",
+                "missing, and {} is a wildcard address: give the host:port that other machines connect to",
                 self.listen
             )),
             Some(address) => check_advertised(address).map_err(|error| error.to_string()),
@@ -60,7 +60,7 @@ mod tests {
         assert!(
             port("0.0.0.0:1", Some("0.0.0.0:1"))
                 .check()
-                .is_err_and(|problem| problem.contains("that others reach"))
+                .is_err_and(|problem| problem.contains("is a wildcard address"))
         );
     }
 }

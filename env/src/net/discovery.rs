@@ -1,4 +1,4 @@
-//! Finds the addresses behind an endpoint, and connects to the first one that answers.
+//! Service discovery: resolves an endpoint to addresses, and connects to the first address that answers.
 //!
 //! Nothing is cached, so each connection follows the present records. Their order is random, whatever priorities SRV records have:
 //! a process that accepts connections and then stays silent must not be the first one again and again.

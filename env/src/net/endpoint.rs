@@ -1,6 +1,6 @@
-//! The forms in which users name coordinators: by an address, or by a name to look up in the DNS or in Consul.
+//! Endpoint syntax: a coordinator's address, or a name to resolve through DNS or Consul.
 //!
-//! As in gRPC's own names, the server to ask stands between the scheme and the name.
+//! As in gRPC's naming scheme, the server to query goes between the scheme and the name.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! A listener as axum serves it: `axum::serve(listener, router)`.
+//! Adapts a listener for `axum::serve(listener, router)`.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Which user of this machine has opened a connection.
+//! Identifies the local user who opened a connection.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;

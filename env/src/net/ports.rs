@@ -1,4 +1,4 @@
-//! Loopback ports for processes that keep their port over restarts.
+//! Allocates loopback ports for processes that keep their port across restarts.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,7 +1,8 @@
-//! Encryption and certificates on the connections of a process.
+//! Mutual TLS (mTLS) for the connections of a process.
 //!
-//! Both ends show a certificate that names its holder, and addresses do not matter. The certificates can change while the process runs:
-//! connections that are open go on, new ones use the new certificate. A connection ends once the certificate of its other end is revoked.
+//! Both ends present a certificate that names its holder, and addresses do not matter. The certificates can change while the
+//! process runs: open connections continue, new ones use the new certificate. A connection ends once the certificate of its
+//! other end is revoked.
 
 mod client;
 mod credentials;
@@ -84,7 +85,8 @@ pub struct Tls {
     disk: Arc<dyn Disk>,
     current: ArcSwap<Credentials>,
     revoked: watch::Sender<Arc<Revocations>>,
-    /// Whether everybody needs a certificate. While an open cluster becomes a closed one, its processes still accept others, and call them.
+    /// Whether mTLS is required. While a cluster migrates to mTLS, its processes still accept and call peers without a
+    /// certificate.
     closed: watch::Sender<bool>,
     /// The file that records that the cluster was closed.
     marker: Option<PathBuf>,
@@ -96,8 +98,8 @@ impl Tls {
         Self::open_until(config, disk, None)
     }
 
-    /// Reads the files of a process: those in its configuration, or else the certificate in its data directory, with which an open cluster
-    /// becomes a closed one. `None` if there is none either.
+    /// Reads the files of a process: those in its configuration, or else the certificate in its data directory, with which a
+    /// cluster without mTLS becomes a closed one. `None` if there is none either.
     pub fn of_process(
         config: Option<&TlsConfig>,
         data_dir: &Path,
@@ -114,12 +116,12 @@ impl Tls {
         Self::open_until(TlsConfig::new(certificate), Arc::clone(disk), Some(marker)).map(Some)
     }
 
-    /// Returns the file in which a process of an open cluster stores its first certificate.
+    /// Returns the file in which a process of a cluster without mTLS stores its first certificate.
     pub fn first_certificate(data_dir: &Path) -> PathBuf {
         data_dir.join("certificate.pem")
     }
 
-    /// Returns the file that records in a data directory that an open cluster was closed.
+    /// Returns the file that records in a data directory that mTLS was enabled.
     pub fn closed_marker(data_dir: &Path) -> PathBuf {
         data_dir.join("closed")
     }
@@ -142,7 +144,7 @@ impl Tls {
         let stored =
             self.marker.as_ref().map(|marker| self.disk.write_durably(marker, b"the cluster is closed\n"));
         if let Some(Err(error)) = stored {
-            tracing::warn!(%error, "it cannot be recorded that the cluster is closed; check the disk");
+            tracing::warn!(%error, "failed to persist that mTLS is required; check the disk");
         }
         tracing::info!("connections without a certificate are refused from now on");
         self.closed.send_replace(true);
@@ -240,7 +242,7 @@ impl Tls {
                 return false;
             }
             for (identity, _) in revoked.iter().filter(|(holder, last)| known.get(holder) != Some(last)) {
-                tracing::info!(%identity, "certificate revoked; connections with its holder end");
+                tracing::info!(%identity, "certificate revoked; closing its holder's connections");
             }
             *known = Arc::new(revoked);
             true
@@ -271,7 +273,7 @@ impl Tls {
                 // The files of a certificate and of its key may be replaced one after the other.
                 Err(error) if error.to_string() == last_error => {}
                 Err(error) => {
-                    tracing::warn!(%error, "certificate cannot be read again; the present one stays in use");
+                    tracing::warn!(%error, "failed to reload the certificate; the current one stays in use");
                     last_error = error.to_string();
                 }
             }

@@ -1,4 +1,4 @@
-//! The coordinators that a client knows: those behind its endpoints, which it looks up again while it is used.
+//! The client's list of coordinators, resolved from its endpoints and refreshed while the client is in use.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

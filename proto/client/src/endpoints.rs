@@ -1,4 +1,4 @@
-//! The client, and the loop that tries one coordinator after another.
+//! The client and its failover loop, which tries one coordinator after another.
 
 use std::time::Duration;
 

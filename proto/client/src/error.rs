@@ -69,7 +69,7 @@ fn explain(status: &Status, endpoint: &str, attempts: u32) -> String {
     let tries = if attempts == 1 { String::new() } else { format!(" (tried {attempts} times)") };
     match status.code() {
         _ if !has_reason && has_source(status, "UnknownIssuer") => format!(
-            "the certificate of {endpoint} is from an unknown authority. With an API key, set HELIXFLOW_AUTHORITIES to a file with what `helixflow certificate authorities` prints; otherwise join with a new token of this cluster"
+            "the certificate of {endpoint} is from an unknown CA. With an API key, set HELIXFLOW_AUTHORITIES to a file with the output of `helixflow certificate authorities`; otherwise join with a new token of this cluster"
         ),
         Code::Unavailable if !has_reason => {
             format!("no coordinator answers at {endpoint}: is the cluster up? ({}){tries}", status.message())

@@ -1,4 +1,4 @@
-//! Join tokens, certificates and their authority.
+//! Join tokens, mTLS certificates and the CA.
 
 use helixflow_model::{Identity, Role};
 use helixflow_proto::v1::identity_service_client::IdentityServiceClient;
@@ -19,7 +19,8 @@ impl Client {
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0)
     }
 
-    /// Returns the next certificate of this client, for the key of a certificate request in PEM. In an open cluster it is for `identity`.
+    /// Returns the next certificate of this client, for the key of a certificate request in PEM. Without mTLS it is for
+    /// `identity`.
     pub async fn renew(
         &self,
         request: String,

@@ -1,4 +1,4 @@
-//! The coordinators: list, add and remove them, and choose the leader.
+//! Coordinator membership: list, add and remove members, and choose the leader.
 
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::{

@@ -1,4 +1,4 @@
-//! Decides when a call may be repeated.
+//! The retry policy: decides when a call is safe to retry.
 
 use std::time::Duration;
 

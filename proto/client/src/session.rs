@@ -1,4 +1,4 @@
-//! Writes that are applied exactly once: a session numbers them, so that they can always be repeated.
+//! Client sessions for exactly-once writes: each write has a sequence number, so it is always safe to retry.
 
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;

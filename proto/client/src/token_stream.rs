@@ -1,4 +1,4 @@
-//! The stream of a request, which goes on at another coordinator when its own is lost.
+//! A resumable token stream, which fails over to another coordinator when its coordinator is lost.
 
 use std::collections::BTreeSet;
 

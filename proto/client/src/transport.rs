@@ -1,4 +1,4 @@
-//! Tells a broken connection from an answer of the service: tonic turns both into a status.
+//! Distinguishes transport errors from errors returned by the service: tonic reports both as a status.
 
 use std::error::Error;
 

@@ -1,4 +1,4 @@
-//! The reasons why a board runs below its highest clock, as NVML's bits. Other vendors' reasons are mapped to them.
+//! GPU clock throttle reasons, as NVML's bit mask. Other vendors' reasons are mapped to these bits.
 
 use serde::{Deserialize, Serialize};
 

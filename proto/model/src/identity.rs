@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, as certificates name it.
+//! Peer identities, as named by mTLS certificates.
 
 use std::fmt;
 
@@ -106,7 +106,7 @@ impl fmt::Display for Identity {
 /// What a server knows of whoever has opened a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
-    /// The cluster is open: nobody is asked for a certificate.
+    /// The cluster runs without mTLS: no caller is asked for a certificate.
     Unchecked,
     /// It has a certificate of the cluster.
     Certified {

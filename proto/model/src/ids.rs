@@ -1,4 +1,4 @@
-//! Ids and names, each a type of its own, so that the compiler refuses a node id in place of a replica id.
+//! Newtypes for ids and names, so that the compiler rejects a node id in place of a replica id.
 
 use std::fmt;
 

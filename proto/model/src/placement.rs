@@ -1,4 +1,4 @@
-//! Shards, and the fence that protects nodes from outdated requests.
+//! Shards, and the fencing token that protects nodes from stale requests.
 
 use serde::{Deserialize, Serialize};
 

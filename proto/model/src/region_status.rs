@@ -1,4 +1,4 @@
-//! What the cluster does with a region.
+//! The status of a region in the failover lifecycle.
 
 use std::fmt;
 

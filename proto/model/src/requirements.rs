@@ -1,4 +1,4 @@
-//! Requirements of models for boards, and the traits of boards that they refer to. Memory is handled separately.
+//! The GPU requirements of models, and the GPU traits that they refer to. Memory is handled separately.
 
 use std::{collections::BTreeSet, fmt};
 

@@ -1,4 +1,4 @@
-//! The value of a sensor, and whether it can be trusted. A sensor that a board never had is no fault; one that stopped is.
+//! A sensor value and its validity. An unsupported sensor is not a fault; a sensor that stopped reporting is.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! A server layer that checks every caller, and gives every call its context and its span.
+//! A server layer that authenticates and authorizes every caller, and attaches a context and a tracing span to every call.
 
 use std::future::{Ready, ready};
 use std::net::IpAddr;
@@ -122,7 +122,7 @@ fn secret(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Refuses a local call that names this machine otherwise than by a loopback address or `localhost`. A web page can let its own name
-/// lead here (DNS rebinding), and its visitor's browser would lend it the rights of a program on this machine.
+/// lead here (DNS rebinding), and its visitor's browser would lend it the permissions of a program on this machine.
 fn check_host(headers: &HeaderMap, peer: &Peer) -> Result<(), Status> {
     let (Peer::Local { .. }, Some(host)) = (peer, headers.get(HOST)) else { return Ok(()) };
     let authority = Authority::try_from(host.as_bytes()).ok();
@@ -132,7 +132,7 @@ fn check_host(headers: &HeaderMap, peer: &Peer) -> Result<(), Status> {
     }
     Err(status(
         Reason::NotAllowed,
-        "without TLS, programs on this machine must call it `localhost` or 127.0.0.1",
+        "without TLS, local clients must use the host name `localhost` or 127.0.0.1",
     ))
 }
 
@@ -231,7 +231,7 @@ where
                 }));
             }
             Ok(Some(Credential::Of(client))) => Ok(Some(client)),
-            // An open cluster would take the client for anonymous, and a closed one would call its key invalid.
+            // Without mTLS the client would be treated as anonymous; with mTLS its key would be reported as invalid.
             Ok(Some(Credential::TooEarly)) if rights::is_for_clients(request.uri().path()) => Err(status(
                 Reason::WrongCoordinator,
                 "this coordinator cannot check keys before it has joined: try another one, or again in a moment",

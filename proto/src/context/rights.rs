@@ -1,4 +1,4 @@
-//! Who may call which method. Every method of every service is in the table.
+//! Authorization: the permissions that each method requires. The table lists every method of every service.
 
 use helixflow_model::{Peer, Role};
 use tonic::Status;
@@ -98,11 +98,11 @@ pub(super) fn check(path: &str, peer: &Peer, has_key: bool) -> Result<(), Status
         ),
         Anonymous => status(
             Reason::Unauthenticated,
-            "the call needs a certificate of the cluster or an API key: `helixflow join` gets the first, `helixflow key create` the second",
+            "the call needs a certificate of the cluster or an API key: get one with `helixflow join` or `helixflow key create`",
         ),
         _ if callers.contains(&Operator) => status(
             Reason::NotAllowed,
-            "only operators may do this: create a join token with --role operator, and join with it",
+            "only admins may do this: create a join token with --role operator, and join with it",
         ),
         _ => status(Reason::NotAllowed, format!("only members of the cluster may call {path}")),
     })

@@ -1,4 +1,4 @@
-//! Runs a reply in the span of its call: the future that produces it, and the body until its last frame.
+//! Instruments a reply with the tracing span of its call: both the response future and the body, until its last frame.
 //!
 //! The span therefore lasts as long as the stream, and all log lines up to the last token contain the request id.
 

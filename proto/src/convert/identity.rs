@@ -1,4 +1,4 @@
-//! Who holds a certificate.
+//! The identities of certificate holders.
 
 use helixflow_model::{Identity, Region, Role};
 
@@ -35,7 +35,7 @@ impl TryFrom<v1::Identity> for Identity {
             return Err(InvalidMessage::missing("name"));
         }
         if region.is_some() && role == Role::Operator {
-            return Err(InvalidMessage::new("region", "operators have none"));
+            return Err(InvalidMessage::new("region", "admins have no region"));
         }
         Ok(Self { role, region, name })
     }

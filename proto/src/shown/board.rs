@@ -1,4 +1,4 @@
-//! A board as it is shown: sensors, limits and the assessment of its node.
+//! The view model of a GPU: sensors, limits and its node's assessment.
 //!
 //! Names are those of `helixflow_model`. A value of another version that this build does not know is "unknown".
 

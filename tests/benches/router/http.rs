@@ -1,5 +1,5 @@
-//! The same by HTTP: what a completion of one token and a streamed token cost the gateway, beside gRPC, and what they cost Envoy and LiteLLM
-//! in front of the same HTTP interface.
+//! The HTTP part of the router benchmark: the cost of a one-token completion and of a streamed token in the gateway,
+//! compared with gRPC, and in Envoy and LiteLLM in front of the same HTTP API.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

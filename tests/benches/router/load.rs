@@ -1,4 +1,4 @@
-//! Many callers at the same time, and what they cost the process between them and the node.
+//! The load generator: runs many concurrent clients, and measures their cost in the proxy under test.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A node without an engine: it joins the cluster, reports a ready replica, and answers at once or at a fixed pace.
+//! A mock node without an engine: it joins the cluster, reports a ready replica, and answers immediately or at a fixed pace.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

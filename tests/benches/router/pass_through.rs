@@ -1,4 +1,4 @@
-//! The least that a proxy costs with the same libraries: it passes each request on as it is, on one thread.
+//! A single-threaded pass-through proxy: the lower bound for the cost of a proxy built on the same libraries.
 #![expect(clippy::disallowed_types, reason = "a benchmark of the real network")]
 
 use anyhow::Result;

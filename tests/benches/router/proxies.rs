@@ -1,4 +1,4 @@
-//! The processes between callers and node: a coordinator, and the proxies that it is compared with.
+//! The proxies under test: a coordinator, and the proxies that it is compared with.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

@@ -1,5 +1,4 @@
-//! The plain counterpart of the engine's GGUF reader, for tests and benchmarks: writes files, and converts weights to
-//! floats one by one.
+//! A reference GGUF implementation for tests and benchmarks: writes files, and dequantizes weights one element at a time.
 //!
 //! It shares no code with the engine, so that neither can hide a mistake of the other. Tensor types are ggml's numbers.
 

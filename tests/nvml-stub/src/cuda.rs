@@ -1,4 +1,4 @@
-//! The functions of CUDA's driver, for tests of a node's start that load this library as `libcuda.so.1`.
+//! CUDA driver stubs, for node start-up tests that load this library as `libcuda.so.1`.
 //!
 //! Each returns its error in the script, or success. None reads an argument or writes a result, so nothing can be computed.
 

@@ -1,4 +1,4 @@
-//! Puts the proxy before the ports of a running cluster.
+//! Puts the proxy in front of the ports of a running cluster.
 #![expect(clippy::disallowed_methods, reason = "a test changes real processes")]
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Passes on the bytes of one connection, as far as the faults of its two links permit.
+//! Relays the bytes of one connection, subject to the faults of its two links.
 #![expect(clippy::disallowed_types, reason = "the proxy stands between real processes")]
 
 use std::net::SocketAddr;

@@ -60,7 +60,7 @@ fn a_cluster_stops_completely_and_restarts_with_its_state() -> Result<()> {
     )?;
     other_options_are_refused(&dir)?;
     let open = run(&["up", "--no-tls", "--data-dir", path(&dir)?])?;
-    check_refusal(&open, 1, &["is closed and stays so"])?;
+    check_refusal(&open, 1, &["uses mTLS, which cannot be disabled"])?;
 
     let cluster = TestCluster::start_in(dir, &[], &[])?;
     assert_eq!(

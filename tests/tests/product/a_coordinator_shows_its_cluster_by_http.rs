@@ -1,4 +1,4 @@
-//! A coordinator's HTTP interface has a page for everybody, and the status for operators.
+//! A coordinator's HTTP API serves the web page to everyone, and the cluster status to admins.
 
 use std::future::poll_fn;
 

@@ -1,4 +1,4 @@
-//! A coordinator that is cut off from the others goes on serving, but with no replica that they have replaced meanwhile.
+//! A partitioned coordinator keeps serving, but never routes to a replica that the majority has replaced in the meantime.
 
 use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, ClientOptions};

@@ -1,4 +1,4 @@
-//! A leader that no longer hears from most nodes asks the other coordinators before it replaces anything.
+//! A leader that stops receiving reports from most nodes asks the other coordinators before it replaces any replica.
 
 use std::cell::Cell;
 use std::time::Duration;

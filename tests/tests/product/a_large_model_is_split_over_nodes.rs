@@ -1,4 +1,5 @@
-//! A model that no node has enough memory for runs on several nodes, and gives the tokens of a whole one.
+//! Pipeline parallelism: a model too large for any single node runs on several nodes and generates the same tokens as on one
+//! node.
 
 use std::thread;
 

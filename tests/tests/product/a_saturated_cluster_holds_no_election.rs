@@ -1,4 +1,4 @@
-//! A saturated machine causes no election and no node to be judged lost.
+//! CPU saturation causes no leader election, and no node is declared lost.
 //!
 //! Closed-loop clients keep all engines and gateways busy, with more engine threads than cores. Heartbeats and leases
 //! continue because Raft has its own runtime and port, and engine threads run at a lower priority.

@@ -1,4 +1,5 @@
-//! A tenant leaves traces in every kind of store. They are exported, and after its erasure a search of the test's own finds none.
+//! Tenant export and erasure: a tenant's data in every kind of store is exported, and an independent search finds none after
+//! erasure.
 #![expect(clippy::disallowed_methods, reason = "a test reads real files")]
 
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! An open cluster becomes a closed one by restarts of one process after the other, and no request fails meanwhile.
+//! A cluster migrates to mTLS with a rolling restart, and no request fails during the migration.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

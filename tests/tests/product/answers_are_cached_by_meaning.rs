@@ -1,4 +1,5 @@
-//! A question that means the same as an earlier one of its tenant gets that answer, from memory or from Qdrant, and nothing else does.
+//! The semantic cache, in memory and in Qdrant: only a question that means the same as an earlier one of the same tenant is
+//! a cache hit.
 
 use anyhow::{Context, Result};
 use helixflow_tests::cached_answers::{Asker, start_cluster_with_embeddings, turn_cache_on};

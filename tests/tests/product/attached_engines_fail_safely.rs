@@ -1,4 +1,5 @@
-//! Whatever an attached engine does, its clients read their whole answers, `status` names the cause, and the node starts it anew.
+//! When an attached engine fails in any way, clients still get complete answers, `status` names the cause, and the node
+//! restarts the engine.
 //!
 //! The engine is a script that answers as vLLM does and has faults on request.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]

@@ -1,4 +1,5 @@
-//! `helixflow bench` and NVIDIA's AIPerf send the same kind of load to one cluster at the same time, and measure the same.
+//! `helixflow bench` and NVIDIA's AIPerf report matching results when they send the same kind of load to one cluster at the
+//! same time.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Certificates are renewed and their authority is replaced while requests and writes go on, and none fails.
+//! Certificate renewal and CA rotation under load: no request or write fails.
 //!
 //! `make verify-certificates` runs it for three minutes.
 

@@ -1,4 +1,5 @@
-//! `helixflow chaos run` on real processes: it passes what holds, fails what does not, and leaves no fault behind when it is killed.
+//! `helixflow chaos run` on real processes: it reports passes and failures correctly, and leaves no fault behind when it is
+//! killed.
 //!
 //! `make chaos` runs all shipped experiments.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]

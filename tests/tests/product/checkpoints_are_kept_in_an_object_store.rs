@@ -1,4 +1,5 @@
-//! Models and backups go to a real S3 server, only as far as it lacks them, and a cluster that is restored from there serves.
+//! Models and backups are uploaded incrementally to a real S3 server, and a cluster that is restored from it serves
+//! requests.
 #![expect(clippy::disallowed_methods, reason = "a test changes real files")]
 
 use std::path::Path;
@@ -79,7 +80,7 @@ fn a_second_version_uploads_and_downloads_about_the_tensor_that_differs() -> Res
     stdout_of(pull(pushed["address"].as_str().context("an address")?)?)?;
     assert!(is_pulled(&second)?);
 
-    check_refusal(&pull(STORE)?, 1, &["name the model after the store"])?;
+    check_refusal(&pull(STORE)?, 1, &["append the model id to the store"])?;
     check_refusal(&pull(&format!("{STORE}#other"))?, 1, &["has no model \"other\"", "model list --store"])?;
     let wrong = [&bucket.variables()[..3], &[("AWS_SECRET_ACCESS_KEY", "wrong")]].concat();
     check_refusal(&run_with(&["model", "list", "--store", STORE], "", &wrong)?, 1, &["credentials"])
@@ -96,7 +97,7 @@ fn restore(cluster: &TestCluster, bucket: &TestBucket, config: &Path, at: &str) 
     check_refusal(
         &run_with(&command("2020-01-01"), "", &bucket.variables())?,
         1,
-        &["the oldest backup is of"],
+        &["the oldest backup is from"],
     )?;
     assert!(run(bucket, &command(at))?.contains(at));
     cluster.hold_restarts(false)

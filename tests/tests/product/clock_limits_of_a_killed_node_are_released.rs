@@ -70,11 +70,11 @@ impl Node {
 #[test]
 fn the_clock_limits_of_a_killed_node_are_released_once() -> Result<()> {
     let node = Node::new(r#"{"boards": [{"uuid": "GPU-0"}]}"#)?;
-    assert!(stdout_of(node.release()?)?.contains("nothing is set"));
+    assert!(stdout_of(node.release()?)?.contains("no clock limits"));
     std::fs::write(node.path("clocks.json"), JOURNAL)?;
-    assert!(stdout_of(node.release()?)?.contains("on one GPU is undone"));
+    assert!(stdout_of(node.release()?)?.contains("on one GPU is released"));
     assert_eq!(node.changes(), "nvmlDeviceResetGpuLockedClocks GPU-0\n");
-    assert!(stdout_of(node.release()?)?.contains("nothing is set"));
+    assert!(stdout_of(node.release()?)?.contains("no clock limits"));
     Ok(())
 }
 

@@ -136,10 +136,10 @@ fn a_configuration_is_read_as_people_write_it_and_each_mistake_is_named() -> Res
     let utf16: Vec<u8> = good.encode_utf16().flat_map(u16::to_le_bytes).collect();
     check_refusal(&read(&utf16)?, 1, &[place])?;
     for (data_dir, advertise, mistake) in [
-        ("$HOME/data", "host:7100", "only a shell replaces"),
+        ("$HOME/data", "host:7100", "has a shell variable"),
         ("/data", "http://host:7100", "grpc.advertise: \"http://host:7100\""),
         ("/data", "host", "add the port"),
-        ("/data", "0.0.0.0:7100", "the one that others reach"),
+        ("/data", "0.0.0.0:7100", "is a wildcard address"),
     ] {
         check_refusal(&read(written(data_dir, advertise).as_bytes())?, 1, &[mistake])?;
     }
@@ -183,7 +183,7 @@ fn the_refusal_of_a_wrong_option_names_the_option() -> Result<()> {
         (&["generate", "Hello", "--temperature", "warm"], "--temperature"),
         (&["generate", "Hello", "--endpoint", "localhost"], "add the port"),
         (&["status", "--endpoint", "http://localhost:1"], "remove the scheme"),
-        (&["status", "--data-dir", "$HOME/data"], "only a shell replaces"),
+        (&["status", "--data-dir", "$HOME/data"], "has a shell variable"),
         (&["up", "--coordinators", "0"], "--coordinators"),
         (&["up", "--nodes", "65"], "--nodes"),
         (&["up", "--threads", "none"], "--threads"),

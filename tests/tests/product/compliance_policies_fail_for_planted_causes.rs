@@ -1,4 +1,5 @@
-//! A sound cluster passes every policy. Then a real cause is planted for each, and the signed reports show a later change.
+//! Compliance policies: a compliant cluster passes all of them, each fails on a real injected violation, and the signed
+//! reports reveal tampering.
 #![expect(clippy::disallowed_methods, reason = "a test changes real files")]
 
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! Coordinators and nodes register with Consul and leave it, and whoever looks for coordinators finds them there and in the DNS.
+//! Service discovery: coordinators and nodes register with Consul and deregister, and coordinators are found through Consul
+//! and DNS.
 //!
-//! A stand-in of the agent accepts only the documented requests, and can fail. The real agent serves a closed cluster, also by DNS.
+//! A mock agent accepts only the documented requests, and can fail. The real agent serves a cluster with mTLS, also by DNS.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 #![expect(clippy::print_stdout, reason = "the test prints the times that it measured")]
 
@@ -417,7 +418,8 @@ impl RealAgent {
     }
 }
 
-/// Makes a closed cluster whose machines know each other only by names. Returns its three coordinators and its three nodes.
+/// Creates a cluster with mTLS whose machines know each other only by names. Returns its three coordinators and its three
+/// nodes.
 async fn form(
     machines: &Machines,
     agent: &RealAgent,

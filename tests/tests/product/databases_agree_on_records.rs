@@ -1,4 +1,4 @@
-//! What coordinators do with real PostgreSQL servers: migrations, partitions and retention, keys, TLS, and the rule for two regions.
+//! Record storage on real PostgreSQL servers: migrations, partitions and retention, keys, TLS, and the rule for two regions.
 #![expect(clippy::disallowed_methods, reason = "a test changes real files")]
 
 use std::process::Command;

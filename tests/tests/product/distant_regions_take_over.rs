@@ -1,5 +1,5 @@
-//! Of three regions with long round trips between them one is lost: its clients go on elsewhere, no acknowledged write is lost, and
-//! its replicas are placed only where they may be. Then it returns.
+//! Region failover with high latency: when one of three regions is lost, its clients continue elsewhere, no acknowledged
+//! write is lost, and its replicas move only to permitted regions. Then the region returns.
 //!
 //! `HELIXFLOW_REGION_LOSSES` sets how often.
 

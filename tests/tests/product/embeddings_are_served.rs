@@ -1,5 +1,5 @@
-//! A model that computes embeddings is served like any other: by command, to unmodified clients, with the vectors of llama.cpp, also where
-//! llama.cpp itself computes for a node.
+//! An embedding model is served like any other model: added by command, called by unmodified clients, and with the same
+//! vectors as llama.cpp, also when llama.cpp is a node's attached engine.
 #![expect(clippy::disallowed_methods, reason = "a test writes the input of scripts")]
 
 use std::path::Path;

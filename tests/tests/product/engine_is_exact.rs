@@ -1,6 +1,5 @@
-//! A request's answer, tokens and log-probabilities to the bit, depends only on the request: not on concurrent requests,
-//! on the chunks of its prompt, on cached prefixes, on the number of threads, on the split of layers, or on the
-//! instruction set of the kernels.
+//! Batch invariance: a request's tokens and log-probabilities are bit-identical regardless of concurrent requests, chunked
+//! prefill, cached prefixes, the number of threads, the split of layers, and the instruction set of the kernels.
 //!
 //! `make verify-engine` also tests every split into two ranges, and runs the scalar kernels on every request.
 #![expect(clippy::print_stdout, reason = "a test prints the comparisons it made")]

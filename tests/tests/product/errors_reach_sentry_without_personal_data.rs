@@ -1,4 +1,4 @@
-//! A daemon whose region has a DSN sends its errors to Sentry, with their context and without personal data; no other does.
+//! A daemon sends its errors to Sentry only if its region has a DSN, with their context and without personal data.
 //!
 //! The binary cannot be made to panic. Panics and the generated cases are tested in `cli/src/error_events/tests`.
 #![expect(clippy::disallowed_methods, reason = "a test writes real files")]

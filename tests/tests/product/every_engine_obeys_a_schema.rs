@@ -1,4 +1,5 @@
-//! An answer matches its JSON schema whatever computes it: llama.cpp, an engine that answers as vLLM does, or several nodes together.
+//! Structured output matches its JSON schema on every engine: llama.cpp, a mock of vLLM, and several nodes with pipeline
+//! parallelism.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use anyhow::{Context, Result, ensure};

@@ -1,5 +1,5 @@
-//! The clients that `make sdk` generates from docs/openapi.json work: each lists the models, chats, asks for JSON, and sends a message by
-//! Anthropic's interface.
+//! The clients that `make sdk` generates from docs/openapi.json work: each lists the models, chats, requests JSON output,
+//! and calls the Anthropic Messages API.
 
 use std::process::Command;
 

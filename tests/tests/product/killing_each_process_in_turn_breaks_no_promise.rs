@@ -1,5 +1,4 @@
-//! `helixflow chaos kill-each` kills each process of a local cluster in turn while requests run, and finds no broken
-//! promise.
+//! `helixflow chaos kill-each` kills each process of a local cluster in turn under load, and finds no violated invariant.
 //!
 //! `make verify-chaos` does the same on a larger cluster for many rounds.
 

@@ -1,4 +1,4 @@
-//! llama.cpp's server computes in place of the built-in engine, behind every protocol, and beside nodes with the built-in one.
+//! llama.cpp's server works as an attached engine, behind every protocol and alongside nodes with the built-in engine.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! Six machines, each with a network of its own and an empty folder, become a cluster of three coordinators and three nodes by the commands of
-//! the README.
+//! Six machines, each with its own network namespace and an empty folder, form a cluster of three coordinators and three
+//! nodes with the commands of the README.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Machines with empty folders become a closed cluster by two commands each: one to join, one to start. So do its operators and clients.
+//! New machines form a cluster with mTLS with two commands each: one to join, one to start. Admins and clients get access
+//! too.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
 use std::cell::RefCell;
@@ -141,7 +142,7 @@ fn a_client_with_a_key_generates_and_no_more(machines: &Machines, first: &str) -
     let generate = ["generate", "--endpoint", first, "--model", MODEL, "--max-tokens", "4", "One"];
     ensure!(!stdout_of(machines.run_as("client", &generate, &client)?)?.trim().is_empty(), "no text");
     let status = machines.run_as("client", &["status", "--endpoint", first], &client)?;
-    check_refusal(&status, 1, &["only operators may do this"])?;
+    check_refusal(&status, 1, &["only admins may do this"])?;
     let id = machines.run(&["key", "list", "--json"])?;
     let id = serde_json::from_str::<Value>(&id)?[0]["id"].as_str().context("an id")?.to_owned();
     machines.run(&["key", "revoke", &id])?;

@@ -1,4 +1,4 @@
-//! The tests of the whole product, one promise in each module. They are one program, so that it is linked only once.
+//! End-to-end tests, with one guarantee per module. They form one binary, so that they are linked only once.
 
 mod a_cluster_stops_completely_and_restarts;
 mod a_coordinator_shows_its_cluster_by_http;

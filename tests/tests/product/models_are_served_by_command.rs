@@ -1,4 +1,4 @@
-//! Operators add models to a running cluster, scale, replace and remove them, and empty nodes, with commands only.
+//! Admins add, scale, replace and remove models in a running cluster, and drain nodes, using only the CLI.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! A closed cluster refuses everybody whose certificate does not permit the call.
+//! Authorization: a cluster with mTLS rejects every caller whose certificate does not permit the call.
 
 use std::sync::Arc;
 use std::time::Duration;

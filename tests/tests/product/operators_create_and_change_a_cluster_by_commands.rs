@@ -1,5 +1,5 @@
-//! Operators can create a cluster from running coordinators, add and remove a coordinator, serve models and restore a backup,
-//! with commands only.
+//! Admins can create a cluster from running coordinators, add and remove a coordinator, serve models and restore a backup,
+//! using only the CLI.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! Streams on other nodes keep their pace while a node is killed, and streams leave a node that is drained with hardly a pause.
+//! Streams on other nodes keep their pace while a node is killed, and streams migrate off a draining node with almost no
+//! pause.
 //!
 //! `HELIXFLOW_STREAMS` sets how often: for each fifty streams one node is killed, and several are drained.
 

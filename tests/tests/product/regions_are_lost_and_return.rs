@@ -1,4 +1,4 @@
-//! Other regions take over from one that operators empty, or that is lost, and requests go on meanwhile.
+//! Region drain and failover: other regions take over from a drained or lost region, and requests continue.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use helixflow_env::disk::RealDisk;
 use helixflow_tests::cluster::{TestCluster, is_alive};
 use helixflow_tests::program::stdout_of;
 
-const REMOVED_MESSAGE: &str = "coordinator-2 is no member of the cluster any more";
+const REMOVED_MESSAGE: &str = "coordinator-2 is no longer a member of the cluster";
 
 /// Returns the coordinators in `cluster.json`.
 fn coordinators(cluster: &TestCluster) -> Result<Vec<String>> {

@@ -1,4 +1,4 @@
-//! Without any other service, a cluster tells who has used what and who has changed what, also while its processes die.
+//! A cluster keeps usage and audit records without any external service, even while its processes are killed.
 
 use anyhow::{Context, Result};
 use helixflow_client::{Client, ClientOptions};
@@ -109,7 +109,7 @@ fn check_audit(cluster: &TestCluster) -> Result<()> {
     };
     stdout_of(cluster.run(&restrict("other"))?)?;
     assert!(!cluster.run(&restrict("missing"))?.status.success());
-    check_refusal(&client.run(&["audit"], &endpoint)?, 1, &["only operators"])?;
+    check_refusal(&client.run(&["audit"], &endpoint)?, 1, &["only admins"])?;
     let actions = cluster.json(&["audit", "--json"])?;
     let rows = columns(&actions, &["action", "tenant", "details", "outcome", "address"]);
     let who = |row: Value| {

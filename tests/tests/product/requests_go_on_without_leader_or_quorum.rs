@@ -1,4 +1,4 @@
-//! Requests are answered while coordinators elect a leader, and while too few of them are left to elect one.
+//! Requests are served during leader elections and after the loss of quorum.
 //!
 //! `HELIXFLOW_FULL_COUNTS=1` kills more leaders and keeps the majority away for a minute.
 

@@ -1,4 +1,4 @@
-//! `make sdk-version` tells a change that breaks callers from one that helps them and from one of words.
+//! `make sdk-version` follows semantic versioning: it distinguishes breaking changes, additions and documentation changes.
 
 use std::process::Command;
 

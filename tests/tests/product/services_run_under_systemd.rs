@@ -1,5 +1,5 @@
-//! The units are sound, and the daemons speak systemd's protocol: ready, watchdog, stopping, credentials and open sockets. A stand-in plays
-//! systemd's part.
+//! The systemd units are valid, and the daemons implement systemd's protocol against a mock: readiness, watchdog, stopping,
+//! credentials and socket activation.
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -1,5 +1,5 @@
-//! Thousands of nodes are killed, each while it computes an answer, and every client reads the answer as if nothing had
-//! happened. Every fortieth time a coordinator is killed instead.
+//! Stream migration at scale: thousands of nodes are killed while they generate, and every client receives an unchanged
+//! answer. Every fortieth kill hits a coordinator instead.
 //!
 //! `HELIXFLOW_DEATHS` sets how many processes are killed.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]

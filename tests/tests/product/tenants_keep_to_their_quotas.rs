@@ -1,4 +1,4 @@
-//! An operator sets quotas by command, and clients are told what is left and when to come back.
+//! Rate limits and quotas: an admin sets them by command, and clients are told the remaining budget and when to retry.
 
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::TestCluster;

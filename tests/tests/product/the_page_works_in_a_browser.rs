@@ -1,4 +1,5 @@
-//! The page of a coordinator works in a real browser: with a keyboard alone, on a phone, in light and dark, for operators and clients.
+//! A coordinator's web page works in a real browser: keyboard-only, on a phone, in light and dark mode, for admins and
+//! clients.
 //!
 //! `make verify-page` installs what drives the browser; the script `use_page.py` is its visitor.
 

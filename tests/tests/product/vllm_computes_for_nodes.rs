@@ -1,4 +1,5 @@
-//! The real vLLM computes on the CPU for two nodes, from a repository that HelixFlow downloads from the Hugging Face hub.
+//! Real vLLM runs on the CPU as the attached engine of two nodes, with a model that HelixFlow downloads from the Hugging
+//! Face Hub.
 //!
 //! `make verify-vllm` installs vLLM and names it in the environment.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]

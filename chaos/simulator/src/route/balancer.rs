@@ -1,4 +1,4 @@
-//! Picks a replica for each request, with what one gateway knows.
+//! The simulated load balancer: picks a replica for each request from one gateway's local view.
 
 use std::collections::VecDeque;
 use std::time::Duration;

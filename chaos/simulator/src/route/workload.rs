@@ -1,4 +1,4 @@
-//! The requests of a study: own workloads, and the form in which a trace gives them.
+//! Workloads of the routing study: synthetic requests, and the format of requests from a trace.
 
 use std::collections::BTreeSet;
 

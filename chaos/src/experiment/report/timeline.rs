@@ -1,4 +1,4 @@
-//! Latency, throughput, temperature and events of a run on one time axis.
+//! The timeline plot of a run: latency, throughput, temperature and events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

@@ -1,4 +1,5 @@
-//! What the SDK really sends: generated personal data on every way into an event, floods, and a server that hangs.
+//! Tests what the Sentry SDK sends: with generated personal data in every input of an event, with event floods, and with a
+//! server that hangs.
 
 mod server;
 

@@ -1,4 +1,4 @@
-//! A stand-in for Sentry on a loopback port, which keeps the bytes of every request. The tests of the whole product share it.
+//! A mock Sentry server on a loopback port, which records the bytes of every request. The end-to-end tests use it too.
 #![expect(
     clippy::disallowed_types,
     clippy::disallowed_methods,

@@ -1,4 +1,4 @@
-//! The client's half of TLS without a certificate: for programs with an API key, and for machines that join.
+//! Client-side TLS without a client certificate: for clients with an API key, and for machines that are joining.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Reads a private key, its certificate and the trusted authorities, and prepares both ends of a handshake.
+//! mTLS credentials: loads a private key, its certificate and the trusted CAs, and builds the client and server
+//! configurations.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ pub enum TlsError {
     },
     /// There is no key.
     #[error(
-        "there is no private key: put one in PEM into the file `tls.key` names, or else into that of `tls.certificate`"
+        "there is no private key: put a PEM key into the `tls.key` file (default: the `tls.certificate` file)"
     )]
     NoKey,
     /// There is no certificate.
@@ -45,7 +46,7 @@ pub enum TlsError {
     NoCertificate,
     /// There is no authority.
     #[error(
-        "there is no authority's certificate in the file that `tls.authorities` names, or else in that of `tls.certificate`"
+        "there is no CA certificate in the `tls.authorities` file (default: the `tls.certificate` file)"
     )]
     NoAuthority,
     /// The certificate names no member or operator of a cluster.
@@ -56,7 +57,7 @@ pub enum TlsError {
     NoIdentity,
     /// The certificate names somebody else.
     #[error(
-        "the certificate is that of {found}, but the configuration is that of {wanted}: correct `tls.certificate`, or join again"
+        "the certificate is for {found}, but the configuration is for {wanted}: correct `tls.certificate`, or join again"
     )]
     OtherHolder {
         /// Whom the certificate names.
@@ -66,7 +67,7 @@ pub enum TlsError {
     },
     /// Two clocks differ.
     #[error(
-        "the new certificate is valid only later: correct the clock of this machine, or that of the coordinator"
+        "the new certificate is not yet valid: correct the clock of this machine or of the coordinator"
     )]
     Early,
     /// Key and certificate do not fit, or one of them is damaged.
@@ -78,7 +79,7 @@ pub enum TlsError {
     )]
     NoPublicKey,
     /// The authorities cannot be used.
-    #[error("the authorities' certificates cannot be used")]
+    #[error("the CA certificates cannot be used")]
     Authorities(#[from] rustls::client::VerifierBuilderError),
 }
 

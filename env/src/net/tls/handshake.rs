@@ -1,4 +1,4 @@
-//! The handshake on a connection that has just been opened, from both ends.
+//! The client and server sides of the mTLS handshake on a new connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -75,10 +75,10 @@ impl Tls {
         expected: &ExpectedServer,
     ) -> io::Result<()> {
         let certificate = Certificate::read(certificate).filter(|(of, _)| *of == self.current.load().cluster);
-        let (_, certificate) = certificate.ok_or_else(|| refused("the certificate is of another cluster"))?;
+        let (_, certificate) = certificate.ok_or_else(|| refused("the certificate belongs to another cluster"))?;
         let Certificate { identity, issued_at, .. } = certificate;
         if !expected.is(&identity) {
-            return Err(refused(&format!("the certificate is that of {identity}")));
+            return Err(refused(&format!("the certificate belongs to {identity}")));
         }
         let (holder, mut revoked) = (identity.anywhere(), self.revoked.subscribe());
         let is_revoked =

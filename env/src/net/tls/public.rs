@@ -1,4 +1,4 @@
-//! A certificate from a public authority, for clients that call a coordinator by a public name.
+//! A server certificate from a public CA, for clients that call a coordinator by a public name.
 
 use std::sync::Arc;
 

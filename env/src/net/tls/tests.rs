@@ -1,4 +1,4 @@
-//! Handshakes between processes with certificates of their own cluster, of another one, of a wrong role, and revoked.
+//! Tests mTLS handshakes with certificates that are valid, from another cluster, for the wrong role, or revoked.
 
 use std::path::Path;
 
@@ -115,9 +115,9 @@ async fn another_clusters_or_another_roles_certificate_is_refused() {
     for (server, expected, reason) in [
         (beta.issue(&env, &coordinator(), 1).0, ExpectedServer::Member, "UnknownIssuer"),
         (alpha.issue(&env, &operator(), 1).0, ExpectedServer::Member, "invalid peer certificate"),
-        (alpha.issue(&env, &node(), 1).0, ExpectedServer::Role(Role::Coordinator), "that of node 0a1b"),
-        (alpha.issue(&env, &node(), 1).0, ExpectedServer::node("0c2d", &eu), "that of node 0a1b"),
-        (shared(&us), ExpectedServer::node("0c2d", &eu), "that of node any"),
+        (alpha.issue(&env, &node(), 1).0, ExpectedServer::Role(Role::Coordinator), "belongs to node 0a1b"),
+        (alpha.issue(&env, &node(), 1).0, ExpectedServer::node("0c2d", &eu), "belongs to node 0a1b"),
+        (shared(&us), ExpectedServer::node("0c2d", &eu), "belongs to node any"),
     ] {
         let refused =
             connect(&server, &client, &expected).await.expect_err("the wrong certificate").to_string();

@@ -1,4 +1,4 @@
-//! When the certificates of a process begin and end, so that a monitor can warn before one has ended.
+//! The validity periods of a process's certificates, so that monitoring can warn before a certificate expires.
 
 use x509_parser::parse_x509_certificate;
 

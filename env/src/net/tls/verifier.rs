@@ -1,4 +1,4 @@
-//! Checks a server by the holder that its certificate names, in place of its address.
+//! The mTLS server verifier: checks the identity in the server's certificate instead of its host name.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A coordinator that dies during a call: another one answers if the call may be repeated, and otherwise the error says
-//! what happened.
+//! Failover when a coordinator dies during a call: another coordinator answers if the call is safe to retry; otherwise the
+//! error says what happened.
 
 use std::time::Duration;
 
