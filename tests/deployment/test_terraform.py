@@ -235,7 +235,7 @@ def test_nodes_and_operators_join_with_tokens_that_only_the_store_sees(cloud: Cl
     assert "nvidia" not in founder.calls()
     assert "enable --now helixflow-tokens.timer" in founder.calls()
     assert cloud.count_writes(founder.renew) == 3
-    assert "you operate cluster helixflow-default" in cloud.join_as_operator(founder)
+    assert "you are now an admin of cluster helixflow-default" in cloud.join_as_operator(founder)
 
     def nodes() -> list[tuple[str, str, int]]:
         status = json.loads(founder.run("operate", "status", "--json"))

@@ -154,7 +154,7 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
     fleet.order("never-ready")?;
     fleet.order("exit")?;
     assert_eq!(fleet.read().await?, expected, "an engine ended again");
-    fleet.recover("has not generated within 5s")?;
+    fleet.recover("generated no token within 5s")?;
 
     let began = Instant::now();
     fleet.order("wedge")?;
@@ -198,7 +198,7 @@ async fn an_answer_that_is_not_repeated_ends_or_goes_on_and_says_so() -> Result<
     };
     order()?;
     let refusal = format!("{:?}", fleet.read().await.expect_err("another answer"));
-    assert!(refusal.contains("did not repeat"), "{refusal}");
+    assert!(refusal.contains("did not reproduce"), "{refusal}");
 
     order()?;
     let mut stream = fleet.client()?.with_any_numerics().generate(fleet.request()).await?;

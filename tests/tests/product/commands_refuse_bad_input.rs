@@ -109,7 +109,7 @@ fn a_data_directory_or_a_backup_that_cannot_be_used_is_refused_before_anything_i
     let other = dir.path().join("other");
     RealDisk.write_durably(&other, b"no backup at all")?;
     let restore = |file: &Path| run(&["cluster", "restore", text(file)?, "--config", text(&config)?]);
-    check_refusal(&restore(&other)?, 1, &[text(&other)?, "no backup of HelixFlow"])?;
+    check_refusal(&restore(&other)?, 1, &[text(&other)?, "not a HelixFlow backup"])?;
     check_refusal(&restore(&dir.path().join("missing"))?, 1, &["missing", "cannot be read"])?;
     RealDisk.write_durably(&config, text_of(0).as_bytes())?;
     check_refusal(&run(&recover)?, 1, &["grpc.listen", "port 0"])

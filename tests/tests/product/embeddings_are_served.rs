@@ -75,10 +75,10 @@ fn reference(file: &Path, texts: &Path) -> Result<Vec<Vec<f32>>> {
 fn check_errors(results: &Value) {
     for (request, code, param, named) in [
         ("dimensions", "INVALID_PARAMETER", "dimensions", "384 dimensions"),
-        ("too_long", "PROMPT_TOO_LONG", "input", "text 1 has more than the 512 tokens"),
+        ("too_long", "PROMPT_TOO_LONG", "input", "text 1 exceeds the model's context length of 512 tokens"),
         ("empty", "INVALID_PARAMETER", "input", "text 1 is empty"),
         ("too_many", "INVALID_PARAMETER", "input", "at most 2048"),
-        ("unknown_parameter", "INVALID_PARAMETER", "temperature", "leave it out"),
+        ("unknown_parameter", "INVALID_PARAMETER", "temperature", "unsupported parameter"),
         ("chat", "INVALID_PARAMETER", "model", "/v1/embeddings"),
     ] {
         let error = &results[request];

@@ -186,7 +186,7 @@ async fn a_node_without_a_board_a_driver_or_kernels_refuses_to_start_and_names_t
     for (script, texts) in [
         (json!({"boards": []}), ["no GPU was found", "install"]),
         (failing("cuInit", 803), ["cuInit failed with error 803", "reboot if the driver was upgraded"]),
-        (failing("cuModuleLoadData", 209), ["errors [209, 209, 209]", "from Ampere on"]),
+        (failing("cuModuleLoadData", 209), ["errors [209, 209, 209]", "Ampere or later"]),
     ] {
         let (output, has_refused) = start_node(&script).await?;
         assert!(has_refused && texts.iter().all(|text| output.contains(text)), "{script}: {output}");

@@ -234,8 +234,8 @@ fn malformed_requests_are_refused_at_once() -> Result<()> {
         (chat(&"[".repeat(50_000)), 400, "recursion limit"),
         ("[]".to_owned(), 400, "a JSON object"),
         (chat("{}"), 400, "messages: "),
-        (chat("[]"), 400, "no message"),
-        (message("7"), 400, "messages[0].content: it must be a text"),
+        (chat("[]"), 400, "messages is empty"),
+        (message("7"), 400, "messages[0].content: expected a string"),
         (message(r#"[{"type": "image_url", "image_url": {}}]"#), 400, "image_url"),
         (message(&format!("\"{}\"", "x".repeat(9 << 20))), 413, "too large"),
     ] {
