@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::{BoardId, Fence, Incarnation, ShardPhase};
+use helixflow_model::{GpuId, Fence, Incarnation, ShardPhase};
 use helixflow_proto::error::{Reason, invalid_argument, status, with_metadata};
 use helixflow_proto::v1;
 use tonic::Status;
@@ -12,12 +12,12 @@ use crate::{RunningShard, ShardSlot, ShardTable};
 
 /// Returns the shard that a request's fence names, unless the caller belongs to an earlier incarnation of the cluster, whose
 /// fences may name other replicas; 0 is a caller that does not say. If the generation is another one, the error's metadata holds the
-/// current one. `unavailable_reason` returns why the given boards take no requests, or `None` if they do.
+/// current one. `unavailable_reason` returns why the given GPUs take no requests, or `None` if they do.
 pub fn find_shard<R: RunningShard>(
     roster: &ShardTable<R>,
     fence: Option<v1::Fence>,
     incarnation: u64,
-    unavailable_reason: impl FnOnce(&[BoardId]) -> Option<String>,
+    unavailable_reason: impl FnOnce(&[GpuId]) -> Option<String>,
 ) -> Result<Arc<R>, Status> {
     let fence: Fence = fence
         .ok_or_else(|| invalid_argument("fence", "the fence is missing; set replica and generation"))?
@@ -33,7 +33,7 @@ pub fn find_shard<R: RunningShard>(
     let shard = slot.running.as_ref().map(Arc::clone);
     let refuse = |reason, problem: &str| Err(status(reason, format!("{} {problem}", fence.replica)));
     match (slot.phase, shard) {
-        (ShardPhase::Ready, Some(shard)) => match unavailable_reason(&shard.boards()) {
+        (ShardPhase::Ready, Some(shard)) => match unavailable_reason(&shard.gpus()) {
             None => Ok(shard),
             Some(cause) => {
                 refuse(Reason::NoReplica, &format!("is not accepting requests: {cause}; try another replica"))
@@ -138,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_on_an_unavailable_board_refuses_requests_and_names_the_cause() {
+    fn a_replica_on_an_unavailable_gpu_refuses_requests_and_names_the_cause() {
         let fence = || Some(v1::Fence::from(FENCE));
         assert!(find_shard(&roster(), fence(), 5, |_| None).is_ok());
-        let result = find_shard(&roster(), fence(), 5, |_| Some("its board is on fire".to_owned())).map(drop);
+        let result = find_shard(&roster(), fence(), 5, |_| Some("its GPU is on fire".to_owned())).map(drop);
         let status = result.expect_err("a refusal");
         assert_eq!(status.code(), Code::Unavailable);
         assert_eq!(Reason::of(&status).as_deref(), Some("NO_REPLICA"));

@@ -3,10 +3,10 @@
 use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy};
-use helixflow_model::{BoardId, LoadReport, NumericsClass};
+use helixflow_model::{GpuId, LoadReport, NumericsClass};
 use tokio::sync::watch;
 
-use crate::board::BoardWatch;
+use crate::gpu::GpuWatch;
 
 /// Fetches and loads shards. Every future may be dropped at any await, which ends its work.
 pub trait ShardHost: Send + Sync + 'static {
@@ -22,13 +22,13 @@ pub trait ShardHost: Send + Sync + 'static {
         notes: &ShardStatusText,
     ) -> impl Future<Output = Result<Self::Weights, ShardError>> + Send;
 
-    /// Reads the weights into memory and tries them: the shard that is returned has generated. `boards` tells which boards take
+    /// Reads the weights into memory and tries them: the shard that is returned has generated. `gpus` tells which GPUs take
     /// shards.
     fn load(
         &self,
         assignment: &DesiredShard,
         weights: Self::Weights,
-        boards: &BoardWatch,
+        gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> impl Future<Output = Result<Self::RunningShard, ShardError>> + Send;
 }
@@ -41,8 +41,8 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns the present load.
     fn load(&self) -> LoadReport;
 
-    /// Returns the boards that the shard computes on; an empty list means all of the node's.
-    fn boards(&self) -> Vec<BoardId> {
+    /// Returns the GPUs that the shard computes on; an empty list means all of the node's.
+    fn gpus(&self) -> Vec<GpuId> {
         Vec::new()
     }
 

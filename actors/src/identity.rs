@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{BoardTraits, Bytes, ClusterId, Region, Zone};
+use helixflow_model::{GpuTraits, Bytes, ClusterId, Region, Zone};
 
 /// What a node sends when it joins, and in part with every report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,6 @@ pub struct NodeIdentity {
     pub memory: Bytes,
     /// The weights that its engine multiplies in a second, in bytes.
     pub weight_rate: Bytes,
-    /// The kinds of its boards, for models that require one.
-    pub boards: BTreeSet<BoardTraits>,
+    /// The kinds of its GPUs, for models that require one.
+    pub gpus: BTreeSet<GpuTraits>,
 }

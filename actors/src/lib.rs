@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! supervisor      applies the desired state, keeps the lifecycle of each shard, restarts what fails
-//! ├─ board        reads one board, sets its clock limit
+//! ├─ GPU        reads one GPU, sets its clock limit
 //! ├─ telemetry    builds a report of readings and shards; the latest wins
 //! ├─ link         keeps the report stream to one coordinator open
 //! ├─ membership   joins the cluster and receives the desired state from any coordinator
@@ -11,10 +11,10 @@
 //!
 //! Links and membership are plain tasks, the others are ractor actors; all are restarted within a budget. State that
 //! others read is published as a latest value ([`tokio::sync::watch`]): readings, shards and reports are never queued.
-//! Inference passes through no mailbox. A [`ShardHost`] fetches and computes weights, a [`Board`] talks to a device.
+//! Inference passes through no mailbox. A [`ShardHost`] fetches and computes weights, a [`Gpu`] talks to a device.
 //! The [`ActorTree`] shows at any time what each actor does.
 
-mod board;
+mod gpu;
 mod certificate;
 mod channel;
 mod coordinators;
@@ -35,7 +35,7 @@ mod supervisor;
 mod telemetry;
 mod tree;
 
-pub use board::{Board, BoardError, BoardWatch, ClockError};
+pub use gpu::{Gpu, GpuAccessError, GpuWatch, ClockError};
 pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::find_shard;
 pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, with_causes};

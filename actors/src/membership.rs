@@ -74,13 +74,13 @@ impl Membership {
         let channel = channel::open(&self.env, &self.identity.cluster, address)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = ClusterServiceClient::new(channel);
-        let NodeIdentity { uuid, region, advertise, memory, boards, .. } = self.identity.clone();
+        let NodeIdentity { uuid, region, advertise, memory, gpus, .. } = self.identity.clone();
         let request = v1::JoinNodeRequest {
             uuid,
             region: region.to_string(),
             advertise,
             memory_bytes: memory.0,
-            boards: boards.into_iter().map(Into::into).collect(),
+            gpus: gpus.into_iter().map(Into::into).collect(),
         };
         let node = in_time(client.join_node(internal_request(&self.env, request))).await?.into_inner().node;
         self.supervisor.send(MembershipEvent::Joined(NodeId(node)));

@@ -11,7 +11,7 @@ use ractor::concurrency::JoinHandle;
 use ractor::{Actor, SpawnErr};
 use tokio::sync::{mpsc, watch};
 
-use crate::board::{Board, BoardWatch, Clock, Readings};
+use crate::gpu::{Gpu, GpuWatch, Clock, Readings};
 use crate::coordinators::Coordinators;
 use crate::host::ShardHost;
 use crate::identity::NodeIdentity;
@@ -32,8 +32,8 @@ pub struct NodePlan<H: ShardHost> {
     pub coordinators: Vec<String>,
     /// The folder of the node ledger.
     pub folder: PathBuf,
-    /// The node's boards.
-    pub boards: Vec<Arc<dyn Board>>,
+    /// The node's GPUs.
+    pub gpus: Vec<Arc<dyn Gpu>>,
     /// Fetches, loads and runs the shards.
     pub host: Arc<H>,
     /// Time, randomness, network and disk.
@@ -59,10 +59,10 @@ pub struct NodeActors<H: ShardHost> {
     supervisor: Mailbox<SupervisorMessage<H::RunningShard>>,
     /// None once the supervisor has ended.
     supervisor_task: Option<JoinHandle<()>>,
-    /// Closes when every board has released its clock limit.
+    /// Closes when every GPU has released its clock limit.
     releases: mpsc::Receiver<Infallible>,
     shards: watch::Receiver<ShardTable<H::RunningShard>>,
-    boards: BoardWatch,
+    gpus: GpuWatch,
     reports: Reports,
     tree: ActorTree,
     coordinators: watch::Receiver<Coordinators>,
@@ -72,7 +72,7 @@ pub struct NodeActors<H: ShardHost> {
 impl<H: ShardHost> NodeActors<H> {
     /// Starts the supervisor, which starts all others.
     pub async fn start(plan: NodePlan<H>) -> Result<Self, ActorStartError> {
-        let NodePlan { identity, coordinators, folder, boards, host, env } = plan;
+        let NodePlan { identity, coordinators, folder, gpus, host, env } = plan;
         let ledger = Ledger::open(Arc::clone(&env.disk), &folder)?;
         let record = ledger.read()?;
         coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
@@ -86,7 +86,7 @@ impl<H: ShardHost> NodeActors<H> {
         // Nothing is ever sent: the channel closes when every sender is dropped.
         let (release_sender, mut releases) = mpsc::channel(1);
         let shards = shard_table.subscribe();
-        let (boards_watch, reports_watch) = (BoardWatch(readings.subscribe()), Reports(reports.subscribe()));
+        let (gpus_watch, reports_watch) = (GpuWatch(readings.subscribe()), Reports(reports.subscribe()));
         let coordinators = watch::Sender::new(coordinators);
         let coordinators_watch = coordinators.subscribe();
         let (draining, draining_watch) = watch::channel(false);
@@ -95,7 +95,7 @@ impl<H: ShardHost> NodeActors<H> {
             coordinators,
             draining,
             env,
-            clocks: boards.into_iter().map(|board| Arc::new(Clock::new(board))).collect(),
+            clocks: gpus.into_iter().map(|gpu| Arc::new(Clock::new(gpu))).collect(),
             readings,
             alarm: watch::Sender::new(()),
             shards: shards.clone(),
@@ -118,7 +118,7 @@ impl<H: ShardHost> NodeActors<H> {
         let (supervisor, task) = match Supervisor::<H>::spawn(None, Supervisor(PhantomData), state).await {
             Ok(started) => started,
             Err(error) => {
-                // Boards that had started were killed, and now release their clock limits.
+                // GPUs that had started were killed, and now release their clock limits.
                 releases.recv().await;
                 return Err(error.into());
             }
@@ -128,7 +128,7 @@ impl<H: ShardHost> NodeActors<H> {
             supervisor_task: Some(task),
             releases,
             shards,
-            boards: boards_watch,
+            gpus: gpus_watch,
             reports: reports_watch,
             tree,
             coordinators: coordinators_watch,
@@ -141,9 +141,9 @@ impl<H: ShardHost> NodeActors<H> {
         self.shards.clone()
     }
 
-    /// Returns the assessments of the boards, always the latest.
-    pub fn boards(&self) -> BoardWatch {
-        self.boards.clone()
+    /// Returns the assessments of the GPUs, always the latest.
+    pub fn gpus(&self) -> GpuWatch {
+        self.gpus.clone()
     }
 
     /// Returns the latest report.

@@ -15,7 +15,7 @@ pub(crate) struct TimedReport {
 }
 
 impl TimedReport {
-    /// Returns the report with its present age. The ages of its boards stay those at `at`.
+    /// Returns the report with its present age. The ages of its GPUs stay those at `at`.
     pub(crate) fn aged(&self) -> NodeReport {
         let mut report = self.report.clone();
         report.age = report.age.saturating_add(self.at.elapsed());
@@ -58,7 +58,7 @@ mod tests {
             advertise: "127.0.0.1:7100".to_owned(),
             sequence: 1,
             age: Duration::from_millis(40),
-            boards: Vec::new(),
+            gpus: Vec::new(),
             replicas: Vec::new(),
         };
         let reports = watch::Sender::new(Some(TimedReport { report, at: Instant::now() }));

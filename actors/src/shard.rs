@@ -11,7 +11,7 @@ use helixflow_control::DesiredShard;
 use helixflow_model::Fence;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use crate::board::BoardWatch;
+use crate::gpu::GpuWatch;
 use crate::host::{RunningShard, ShardError, ShardHost, ShardStatusText};
 use crate::mailbox::{Envelope, Mailbox};
 use crate::tree::ActorStatus;
@@ -45,7 +45,7 @@ pub(crate) struct ShardState<H: ShardHost> {
     pub(crate) host: Arc<H>,
     pub(crate) desired: Arc<DesiredShard>,
     pub(crate) status_text: ShardStatusText,
-    pub(crate) boards: BoardWatch,
+    pub(crate) gpus: GpuWatch,
     pub(crate) supervisor: Mailbox<(Fence, ShardEvent<H::RunningShard>)>,
     pub(crate) status: ActorStatus,
     pub(crate) running: Option<Arc<H::RunningShard>>,
@@ -101,7 +101,7 @@ impl<H: ShardHost> ShardState<H> {
     async fn start(&mut self) -> Result<(), ShardError> {
         let weights = self.host.fetch(&self.desired, &self.status_text).await?;
         self.report(ShardEvent::Fetched);
-        let shard = Arc::new(self.host.load(&self.desired, weights, &self.boards, &self.status_text).await?);
+        let shard = Arc::new(self.host.load(&self.desired, weights, &self.gpus, &self.status_text).await?);
         self.running = Some(Arc::clone(&shard));
         self.report(ShardEvent::Loaded(shard));
         Ok(())

@@ -1,7 +1,7 @@
 //! The supervisor: reconciles the node with its desired state, tracks each shard's lifecycle, and restarts failed actors.
 //!
 //! The decisions are those of `helixflow-control`; here they are persisted, carried out and published. Ending a
-//! supervisor kills its children. So before it ends, for whatever reason, it drains the shards and then lets the boards
+//! supervisor kills its children. So before it ends, for whatever reason, it drains the shards and then lets the GPUs
 //! release their clock limits; telemetry, links and membership hold nothing that has to be released.
 
 mod pending_orders;
@@ -19,7 +19,7 @@ use helixflow_model::{Epoch, Fence};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::task::JoinError;
 
-use crate::board::BoardWatch;
+use crate::gpu::GpuWatch;
 use crate::host::ShardHost;
 use crate::ledger::{Ledger, LedgerError, Record};
 use crate::mailbox::{Envelope, Mailbox};
@@ -259,7 +259,7 @@ impl<H: ShardHost> SupervisorState<H> {
             host: Arc::clone(&self.host),
             desired,
             status_text,
-            boards: BoardWatch(self.services.readings.subscribe()),
+            gpus: GpuWatch(self.services.readings.subscribe()),
             supervisor: Mailbox::new(myself, &self.status.mailbox, |(fence, event)| {
                 SupervisorMessage::Shard(fence, event)
             }),
@@ -295,11 +295,11 @@ impl<H: ShardHost> SupervisorState<H> {
         if self.shutting_down { Ok(()) } else { self.shut_down(myself).await }
     }
 
-    /// Stops the boards, then the supervisor itself.
+    /// Stops the GPUs, then the supervisor itself.
     async fn stop(&mut self, myself: &Myself<H::RunningShard>) {
         tracing::info!("all shards have ended");
-        self.status.set(ActorState::Draining, "waiting for the boards to release their clock limits");
-        self.services.stop_boards().await;
+        self.status.set(ActorState::Draining, "waiting for the GPUs to release their clock limits");
+        self.services.stop_gpus().await;
         myself.stop(None);
     }
 

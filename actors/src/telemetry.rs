@@ -1,7 +1,7 @@
 //! The telemetry actor: builds reports from the latest readings and shards.
 //!
 //! A report is built four times a second while they change and once a second while they do not; and at once when a
-//! shard changes its phase, or a board its band or scheduling state. The latest report wins: links take it from a
+//! shard changes its phase, or a GPU its band or scheduling state. The latest report wins: links take it from a
 //! [`watch`] when their connection is ready.
 
 use std::collections::BTreeMap;
@@ -9,12 +9,12 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
-use helixflow_model::{BoardReport, Fence, NodeId, NodeReport, ShardReport};
+use helixflow_model::{GpuReport, Fence, NodeId, NodeReport, ShardReport};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::board::Readings;
+use crate::gpu::Readings;
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
 use crate::mailbox::Envelope;
@@ -37,7 +37,7 @@ pub(crate) struct Telemetry<R>(pub(crate) PhantomData<fn() -> R>);
 pub(crate) enum TelemetryMessage {
     /// Build a report if one is due.
     Tick,
-    /// A shard has changed its phase, or a board its band or scheduling state: report it at once.
+    /// A shard has changed its phase, or a GPU its band or scheduling state: report it at once.
     Changed,
     /// The cluster has given this node an id, without which there are no reports.
     Joined(NodeId),
@@ -97,11 +97,11 @@ impl<R: RunningShard> TelemetryState<R> {
     /// Publishes a report if it is urgent, if it differs from the last one, or if that one is old.
     fn publish_report(&mut self, is_urgent: bool) {
         let now = Instant::now();
-        let (boards, replicas) = (self.boards(now), self.shards(now));
+        let (gpus, replicas) = (self.gpus(now), self.shards(now));
         let Some(node) = self.node else { return };
         let is_due = self.reports.borrow().as_ref().is_none_or(|TimedReport { report, at }| {
             now.saturating_duration_since(*at) >= REPORT_INTERVAL
-                || !are_same(&report.boards, &boards)
+                || !are_same(&report.gpus, &gpus)
                 || report.replicas != replicas
         });
         if !(is_urgent || is_due) {
@@ -113,12 +113,12 @@ impl<R: RunningShard> TelemetryState<R> {
             let sequence = latest.as_ref().map_or(1, |latest| latest.report.sequence + 1);
             let age = Duration::ZERO;
             let report =
-                NodeReport { node, region, zone, advertise, sequence, age, weight_rate, boards, replicas };
+                NodeReport { node, region, zone, advertise, sequence, age, weight_rate, gpus, replicas };
             *latest = Some(TimedReport { report, at: now });
         });
     }
 
-    fn boards(&self, now: Instant) -> Vec<BoardReport> {
+    fn gpus(&self, now: Instant) -> Vec<GpuReport> {
         self.readings.borrow().values().map(|reading| reading.report(now)).collect()
     }
 
@@ -139,7 +139,7 @@ impl<R: RunningShard> TelemetryState<R> {
 }
 
 /// Returns whether two lists of reports are the same except for their ages.
-fn are_same(last: &[BoardReport], new: &[BoardReport]) -> bool {
-    let ageless = |report: &BoardReport| BoardReport { age: Duration::ZERO, ..report.clone() };
+fn are_same(last: &[GpuReport], new: &[GpuReport]) -> bool {
+    let ageless = |report: &GpuReport| GpuReport { age: Duration::ZERO, ..report.clone() };
     last.len() == new.len() && last.iter().zip(new).all(|(last, new)| ageless(last) == ageless(new))
 }

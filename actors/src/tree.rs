@@ -20,8 +20,10 @@ pub(crate) use actor_status::ActorStatus;
 pub enum ActorKind {
     /// Brings the node to its desired state and restarts the others.
     Supervisor,
-    /// Reads one board and sets its clock limit.
-    Board,
+    /// Reads one GPU and sets its clock limit.
+    #[serde(rename = "board")]
+    #[strum(serialize = "board")]
+    Gpu,
     /// Builds the reports.
     Telemetry,
     /// Sends the reports to one coordinator.
@@ -35,7 +37,7 @@ pub enum ActorKind {
 impl ActorKind {
     /// Every kind.
     pub const ALL: [Self; 6] =
-        [Self::Supervisor, Self::Board, Self::Telemetry, Self::Link, Self::Membership, Self::Shard];
+        [Self::Supervisor, Self::Gpu, Self::Telemetry, Self::Link, Self::Membership, Self::Shard];
 }
 
 /// The state of an actor.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! load          sends the requests and measures each one
-//! energy        reads the power of the boards meanwhile
+//! energy        reads the power of the GPUs meanwhile
 //! report        the results, with confidence intervals, as JSON
 //! comparison    statistically significant differences between two reports
 //! ```

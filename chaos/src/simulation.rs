@@ -1,7 +1,7 @@
 //! Deterministic simulation testing: a whole cluster in one thread and in simulated time, with three regions of coordinators
 //! and nodes, under faults generated from a seed.
 //!
-//! Coordinators are the product's, from Raft to the gateway; nodes are its actors, without boards and with a stand-in for the engine.
+//! Coordinators are the product's, from Raft to the gateway; nodes are its actors, without GPUs and with a stand-in for the engine.
 //! Network, disks, clocks and random numbers are simulated, so a seed repeats its run. Runner, recorder and checks are those of
 //! [experiments](crate::experiment); in addition, the replicated state is checked, and a panic fails its seed.
 //!

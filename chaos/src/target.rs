@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_board_or_a_tenant_that_cannot_be_reset_in_time_is_an_error() {
+    async fn a_gpu_or_a_tenant_that_cannot_be_reset_in_time_is_an_error() {
         for (role, hint) in [("node", "board"), ("coordinator", "tenant")] {
             let LocalCluster { env, data_dir } = cluster(&format!(
                 r#"{{"cluster": "00ff", "processes": [

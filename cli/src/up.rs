@@ -90,8 +90,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME|FILE", value_hint = ValueHint::FilePath)]
     engine: Option<PathBuf>,
     /// GPU to simulate on nodes without one: h100, a100, l4 or mi300x [default: h100]
-    #[arg(long, value_name = "PRODUCT")]
-    board: Option<String>,
+    #[arg(long, alias = "board", value_name = "PRODUCT")]
+    gpu: Option<String>,
     /// Inlet air temperature of simulated GPUs in °C; hot air makes them throttle [default: 25]
     #[arg(long, value_name = "DEGREES", allow_negative_numbers = true)]
     inlet: Option<f64>,
@@ -269,10 +269,10 @@ pub(crate) async fn fetch_model(
 /// The simulated GPUs of every node: as before, unless an option changes them.
 fn simulated(args: &Args, earlier: Option<&NodeConfig>) -> anyhow::Result<SimulatedConfig> {
     let mut simulated = earlier.map(|config| config.simulated.clone()).unwrap_or_default();
-    simulated.product = args.board.clone().unwrap_or(simulated.product);
+    simulated.product = args.gpu.clone().unwrap_or(simulated.product);
     simulated.inlet = args.inlet.unwrap_or(simulated.inlet);
     simulated.check().map_err(|(key, problem)| {
-        let option = if key == "simulated.product" { "--board" } else { "--inlet" };
+        let option = if key == "simulated.product" { "--gpu" } else { "--inlet" };
         anyhow::anyhow!("{option}: {problem}")
     })?;
     Ok(simulated)

@@ -207,7 +207,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: First tokens of {{ $labels.model }} are late {{ $value | printf "%.0f" }} times as often as allowed.
-          description: It has been so for hours. Add replicas with `helixflow model scale`, or look for slow boards.
+          description: It has been so for hours. Add replicas with `helixflow model scale`, or look for slow GPUs.
       - alert: HelixFlowRequestsFailing
         expr: >-
           model:helixflow_failed_requests:rate5m / model:helixflow_requests:rate5m > 0.05
@@ -269,7 +269,7 @@ groups:
     rules:
       - record: region:helixflow_gpu_band:sum
         expr: sum by (cluster, region, band) (helixflow_gpu_band)
-      # Neither the governor's limit nor the power cap counts: a busy board has them all day.
+      # Neither the governor's limit nor the power cap counts: a busy GPU has them all day.
       - record: board:helixflow_gpu_firmware_throttle_seconds:rate5m
         expr: >-
           max by (cluster, region, instance, board) (rate(helixflow_gpu_throttle_seconds_total{
@@ -282,28 +282,28 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the boards in {{ $labels.region }} are hot.'
+          summary: '{{ $value | humanizePercentage }} of the GPUs in {{ $labels.region }} are hot.'
           description: Check the cooling. `helixflow region drain {{ $labels.region }}` moves the work elsewhere.
       - alert: HelixFlowGpuOverheating
         expr: max by (cluster, region, instance, board) (helixflow_gpu_band{band="critical"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Board {{ $labels.board }} of {{ $labels.instance }} is beyond its temperature limit.
+          summary: GPU {{ $labels.board }} of {{ $labels.instance }} is beyond its temperature limit.
           description: A lower clock has not cooled it. Check its fans and its air before it turns itself off.
       - alert: HelixFlowGpuHot
         expr: max by (cluster, region, instance, board) (helixflow_gpu_band{band=~"hot|critical"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Board {{ $labels.board }} of {{ $labels.instance }} stays close to its temperature limit.
+          summary: GPU {{ $labels.board }} of {{ $labels.instance }} stays close to its temperature limit.
           description: It gets few requests and no new shards. Check its fans and its air.
       - alert: HelixFlowGpuThrottled
         expr: board:helixflow_gpu_firmware_throttle_seconds:rate5m > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Firmware slows board {{ $labels.board }} of {{ $labels.instance }} down.
+          summary: Firmware slows GPU {{ $labels.board }} of {{ $labels.instance }} down.
           description: >-
             It does so {{ $value | humanizePercentage }} of the time. Check cooling and power supply, and whether the
             node may set clocks.
@@ -312,7 +312,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Board {{ $labels.board }} of {{ $labels.instance }} is held at a low clock.
+          summary: GPU {{ $labels.board }} of {{ $labels.instance }} is held at a low clock.
           description: >-
             It has {{ $value | humanizePercentage }} of its speed. Check its cooling, and whether another program has
             locked its clock.
@@ -321,8 +321,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The node has taken board {{ $labels.board }} of {{ $labels.instance }} out of service.
-          description: The node's log says why, and whether the board needs a reset or a replacement.
+          summary: The node has taken GPU {{ $labels.board }} of {{ $labels.instance }} out of service.
+          description: The node's log says why, and whether the GPU needs a reset or a replacement.
       # The series of a code begins with its first fault, which `increase` does not see. The codes that are left out
       # are those that the node ignores too, mostly the faults of applications.
       - alert: HelixFlowGpuFault
@@ -333,7 +333,7 @@ groups:
               unless last_over_time(helixflow_gpu_faults_total[1d] offset 15m))
         labels: {severity: warning}
         annotations:
-          summary: Board {{ $labels.board }} of {{ $labels.instance }} has reported fault {{ $labels.code }}.
+          summary: GPU {{ $labels.board }} of {{ $labels.instance }} has reported fault {{ $labels.code }}.
           description: The node's log describes the fault, and what the node has done about it.
       - alert: HelixFlowGpuMemoryFailing
         expr: >-
@@ -342,8 +342,8 @@ groups:
             or increase(helixflow_gpu_ecc_errors_total{kind="uncorrected"}[1h]) > 0)
         labels: {severity: warning}
         annotations:
-          summary: The memory of board {{ $labels.board }} of {{ $labels.instance }} has errors.
-          description: Drain the node and reset the board. Replace it if a row could not be remapped.
+          summary: The memory of GPU {{ $labels.board }} of {{ $labels.instance }} has errors.
+          description: Drain the node and reset the GPU. Replace it if a row could not be remapped.
       - alert: HelixFlowGpuSensorsFailing
         expr: >-
           group by (cluster, region, instance, board) (
@@ -351,7 +351,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Board {{ $labels.board }} of {{ $labels.instance }} gives no reliable readings.
+          summary: GPU {{ $labels.board }} of {{ $labels.instance }} gives no reliable readings.
           description: Its heat is unknown. A sensor has failed or the driver hangs; see `helixflow node inspect`.
 
   - name: helixflow-processes

@@ -171,7 +171,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::NoFurtherNode => "no-further-node",
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",
-        ShortfallReason::NoSuchBoard { .. } => "no-such-board",
+        ShortfallReason::NoSuchGpu { .. } => "no-such-board",
         ShortfallReason::TooHot => "too-hot",
         ShortfallReason::NotEnoughMemory { .. } => "not-enough-memory",
         ShortfallReason::Limit => "limit",
@@ -207,7 +207,7 @@ mod tests {
         apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
         for number in 1..=2 {
             let (uuid, advertise) = (NodeUuid(number), format!("gpu-{number}:7400"));
-            let capacity = Capacity { boards: 1, memory: Bytes(1) };
+            let capacity = Capacity { gpus: 1, memory: Bytes(1) };
             apply(&mut state, Command::JoinNode { uuid, region: region(), advertise, capacity });
         }
         let expected = state.nodes()[&NodeId(2)].health_since;

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::certificates::check_node;
 
-/// The largest report: sixteen boards and hundreds of replicas take a tenth of it.
+/// The largest report: sixteen GPUs and hundreds of replicas take a tenth of it.
 pub(crate) const MAX_REPORT_BYTES: usize = 1 << 20;
 /// A stream without a report for this long is closed; a node that still runs opens another.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# generate.sh TOOLS FOLDER: compiles the kernels for boards into FOLDER, and refuses code that may compute other bits than the CPU, or spills.
+# generate.sh TOOLS FOLDER: compiles the kernels for GPUs into FOLDER, and refuses code that may compute other bits than the CPU, or spills.
 # `make kernels` runs it. The compilers are unpacked into TOOLS, not installed; they are those of Debian 12 on x86-64.
 set -euo pipefail
 tools=$(realpath -m "$1") out=$(realpath -m "$2") work=$(mktemp -d)
@@ -40,9 +40,9 @@ refuse "$ptx" "approximate operations" '\.(approx|full)\.' 'div.approx.f32'
 refuse "$ptx" "flushing of small numbers" '\.ftz\.' 'add.rn.ftz.f32'
 refuse "$ptx" "operations that the driver may fuse" '\b(add|sub|mul|mad)\.f[0-9]' 'mul.f32'
 refuse "$ptx" "atomics" '\b(atom|red)\.' 'red.global.add.f32'
-for board in sm_80 sm_90; do
-  ptxas --verbose --gpu-name $board "$ptx" --output-file "$out/$board.cubin" 2>"$work/$board" || { cat "$work/$board"; exit 1; }
-  refuse "$work/$board" "spills" '\b[1-9][0-9]* bytes (spill|stack)' '0 bytes stack frame, 8 bytes spill stores'
+for target in sm_80 sm_90; do
+  ptxas --verbose --gpu-name $target "$ptx" --output-file "$out/$target.cubin" 2>"$work/$target" || { cat "$work/$target"; exit 1; }
+  refuse "$work/$target" "spills" '\b[1-9][0-9]* bytes (spill|stack)' '0 bytes stack frame, 8 bytes spill stores'
 done
 
 amd=$work/gfx942.s

@@ -25,9 +25,9 @@ pub enum Processor {
     /// The machine's cores.
     #[default]
     Cpu,
-    /// Its boards.
+    /// Its GPUs.
     Gpu,
-    /// The kernels for boards on one core, for tests.
+    /// The kernels for GPUs on one core, for tests.
     Emulated,
 }
 
@@ -65,7 +65,7 @@ pub struct NodeConfig {
     /// Threads that compute one replica; the number of cores by default.
     #[serde(default)]
     pub threads: Option<u16>,
-    /// Bytes that it offers for weights and KV caches; by default its boards' memory if it computes there, else the machine's.
+    /// Bytes that it offers for weights and KV caches; by default its GPUs' memory if it computes there, else the machine's.
     #[serde(default)]
     pub memory: Option<Bytes>,
     /// Bytes for the KV cache of one replica; what the model requires by default.
@@ -90,7 +90,7 @@ pub struct NodeConfig {
     /// Engines that compute in place of the built-in one.
     #[serde(default, deserialize_with = "read_engines")]
     pub engines: Vec<EngineConfig>,
-    /// Simulated boards for a machine without GPUs.
+    /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,
 }

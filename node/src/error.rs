@@ -48,7 +48,7 @@ pub enum NodeError {
     /// A clock limit that an earlier run left on a GPU could not be released.
     #[error(transparent)]
     StillSet(#[from] ActiveClockLimit),
-    /// The boards do not run the kernels.
+    /// The GPUs do not run the kernels.
     #[error("this node cannot compute on a GPU; fix the cause, or choose the processor `cpu`")]
     Gpu(#[from] helixflow_gpu::GpuError),
     /// The actors could not start.

@@ -4,7 +4,7 @@
 //! are counted with every report ([`NodeMetrics::count_all`]). `docs/metrics.md` lists every metric; a test compares it with
 //! what is exported.
 
-mod board;
+mod gpu;
 mod counters;
 mod help;
 
@@ -43,7 +43,7 @@ impl NodeMetrics {
     pub(crate) fn export(&self, report: &NodeReport, now: Instant) {
         let age = now.saturating_duration_since(self.count(report, now));
         gauge!("helixflow_node_info", "node_id" => report.node.to_string()).set(1.0);
-        report.boards.iter().for_each(|board| board::set(board, age));
+        report.gpus.iter().for_each(|gpu| gpu::set(gpu, age));
         report.replicas.iter().for_each(set_replica);
         self.0.lock().counters.set();
     }
@@ -55,7 +55,7 @@ impl NodeMetrics {
         match state.last_counted {
             Some((sequence, made_at)) if sequence == report.sequence => made_at,
             _ => {
-                state.counters.count(&report.boards, made_at);
+                state.counters.count(&report.gpus, made_at);
                 state.last_counted = Some((report.sequence, made_at));
                 made_at
             }

@@ -1,7 +1,7 @@
 //! The HTTP server: Prometheus metrics, and liveness and readiness probes.
 //!
 //! `/healthz` succeeds when the process answers; `/readyz` when the node has joined, can serve and is not shutting down;
-//! `/actors` returns the supervision tree as JSON ([`helixflow_actors::ActorReport`]). With simulated boards, `/simulated`
+//! `/actors` returns the supervision tree as JSON ([`helixflow_actors::ActorReport`]). With simulated GPUs, `/simulated`
 //! shows and changes them.
 
 use std::io;

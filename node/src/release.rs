@@ -5,7 +5,7 @@ use std::sync::Arc;
 use helixflow_env::Env;
 
 use crate::config::NodeConfig;
-use crate::device::{self, DriverProgram, Gpus, Timeouts};
+use crate::device::{self, DriverProgram, HardwareGpus, Timeouts};
 use crate::error::NodeError;
 use crate::run;
 
@@ -19,12 +19,12 @@ pub async fn release_clocks(
     program: DriverProgram,
 ) -> Result<usize, NodeError> {
     let folder = &config.data_dir;
-    if device::count_limited_boards(Arc::clone(&env.disk), folder)? == 0 {
+    if device::count_limited_gpus(Arc::clone(&env.disk), folder)? == 0 {
         return Ok(0);
     }
     let _lock = run::lock(config, env)?;
-    let limited = device::count_limited_boards(Arc::clone(&env.disk), folder)?;
-    let gpus = Gpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), folder).await?;
+    let limited = device::count_limited_gpus(Arc::clone(&env.disk), folder)?;
+    let gpus = HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), folder).await?;
     match gpus.release().await.into_iter().next() {
         None => Ok(limited),
         Some(active) => Err(active.into()),

@@ -19,7 +19,7 @@ use helixflow_env::net::grpc::ANY_NODE;
 use helixflow_env::net::{Listener, Tls};
 use helixflow_env::{Env, service};
 use helixflow_gpu::GpuError;
-use helixflow_model::{BoardInfo, BoardTraits, Bytes, Identity, Requirements, Role, engine_feature};
+use helixflow_model::{GpuInfo, GpuTraits, Bytes, Identity, Requirements, Role, engine_feature};
 use helixflow_proto::hello::Hello;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::attached::{AttachedEngines, EngineConfig};
 use crate::config::{NodeConfig, Processor};
-use crate::device::{ActiveClockLimit, DriverProgram, Gpus, NodeBoards, Timeouts};
+use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
 use crate::gauges::HELP;
 use crate::http::HttpState;
@@ -42,7 +42,7 @@ use crate::{background, device, grpc, http, identity};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has built no report for this long makes no progress. Usually there is one each second.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The built-in engine leaves this part of a board's memory to the driver and to the buffers of steps.
+/// The built-in engine leaves this part of a GPU's memory to the driver and to the buffers of steps.
 const RESERVED_MEMORY_DIVISOR: u64 = 10;
 
 /// Runs a node until `shutdown` completes, then drains it. `/metrics` serves `metrics`. `gpus` is the program that
@@ -53,17 +53,17 @@ const RESERVED_MEMORY_DIVISOR: u64 = 10;
 pub fn run(
     config: NodeConfig,
     env: Env,
-    gpus: Option<DriverProgram>,
+    hardware: Option<DriverProgram>,
     metrics: PrometheusHandle,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), NodeError>> {
-    Box::pin(run_until(config, env, gpus, metrics, shutdown))
+    Box::pin(run_until(config, env, hardware, metrics, shutdown))
 }
 
 async fn run_until(
     config: NodeConfig,
     env: Env,
-    gpus: Option<DriverProgram>,
+    hardware: Option<DriverProgram>,
     metrics: PrometheusHandle,
     shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), NodeError> {
@@ -78,30 +78,30 @@ async fn run_until(
     let _lock = lock(&config, &env)?;
     let grpc = bind("grpc", config.grpc.listen, &env).await?;
     let http = bind("http", config.http.listen, &env).await?;
-    let mut gpus = find_gpus(gpus, &config, &env).await?;
-    let boards = NodeBoards::detect(gpus.as_ref(), &config.simulated);
+    let mut hardware = find_gpus(hardware, &config, &env).await?;
+    let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated);
     let identity = NodeIdentity {
         cluster: config.cluster.clone(),
         uuid,
         region: config.region.clone(),
         zone: config.zone.clone(),
         advertise: config.grpc.advertised(grpc.local_addr()),
-        memory: offered_memory(&config, &boards).await,
-        weight_rate: measure_weight_rate(&config, &boards).await?,
-        boards: boards.all.iter().map(|board| traits(board.info(), &config.engines)).collect(),
+        memory: offered_memory(&config, &gpus).await,
+        weight_rate: measure_weight_rate(&config, &gpus).await?,
+        gpus: gpus.all.iter().map(|gpu| traits(gpu.info(), &config.engines)).collect(),
     };
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
-    let mut actors = NodeActors::start(node_plan(&config, &env, identity, &boards)).await?;
+    let mut actors = NodeActors::start(node_plan(&config, &env, identity, &gpus)).await?;
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, (&grpc, &http), actors.draining(), leaving.clone());
     let mut servers = JoinSet::from_iter(registered);
     let shown = HttpState::new(metrics, Exposition::new(&env, tls.clone(), HELP), &actors);
     let _certificate = keep_certificate(tls, (&env, &actors), first);
-    let server = http::serve(http, shown, device::simulated_router(boards.simulated), stop.clone());
+    let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
     let weights = config.weights_dir();
     let server =
-        grpc::serve(grpc, config.cluster, env, weights, actors.shards(), actors.boards(), stop.clone());
+        grpc::serve(grpc, config.cluster, env, weights, actors.shards(), actors.gpus(), stop.clone());
     servers.spawn(async { ("grpc", server.await.map_err(Into::into)) });
 
     service::ready();
@@ -113,7 +113,7 @@ async fn run_until(
         () = service::feed_watchdog(is_alive) => Ok(()),
         () = actors.wait_until_ended() => Err(NodeError::Actors),
         Some(ended) = servers.join_next() => Err(server_error(ended)),
-        never = report_late_gpus(gpus.as_mut()) => match never {},
+        never = report_late_gpus(hardware.as_mut()) => match never {},
     };
     service::stopping();
     leaving.cancel();
@@ -122,7 +122,7 @@ async fn run_until(
         actors.shut_down();
         actors.wait_until_ended().await;
     }
-    release_clock_limits(gpus.as_ref()).await;
+    release_clock_limits(hardware.as_ref()).await;
     stop.cancel();
     wait_until_closed(servers).await;
     outcome
@@ -161,14 +161,14 @@ fn register(
     }))
 }
 
-/// Models are on the boards, unless the built-in engine computes them on the CPU.
-async fn offered_memory(config: &NodeConfig, boards: &NodeBoards) -> Bytes {
-    let of_boards = match config.processor {
-        Processor::Gpu => boards.memory().await.map(|all| Bytes(all.0 - all.0 / RESERVED_MEMORY_DIVISOR)),
+/// Models are on the GPUs, unless the built-in engine computes them on the CPU.
+async fn offered_memory(config: &NodeConfig, gpus: &NodeGpus) -> Bytes {
+    let of_gpus = match config.processor {
+        Processor::Gpu => gpus.memory().await.map(|all| Bytes(all.0 - all.0 / RESERVED_MEMORY_DIVISOR)),
         _ if config.engines.is_empty() => None,
-        _ => boards.memory().await,
+        _ => gpus.memory().await,
     };
-    config.memory.or(of_boards).unwrap_or_else(device::machine_memory)
+    config.memory.or(of_gpus).unwrap_or_else(device::machine_memory)
 }
 
 /// Reads the certificate of this node, if it has one.
@@ -203,22 +203,22 @@ fn keep_certificate(
     }))
 }
 
-/// Returns what a model can require of a board: its compute features, and the engines that the node has.
-fn traits(board: &BoardInfo, engines: &[EngineConfig]) -> BoardTraits {
-    let mut traits = device::traits(board);
+/// Returns what a model can require of a GPU: its compute features, and the engines that the node has.
+fn traits(gpu: &GpuInfo, engines: &[EngineConfig]) -> GpuTraits {
+    let mut traits = device::traits(gpu);
     traits.features.extend(engines.iter().filter_map(|engine| engine_feature(&engine.name).ok()));
     traits
 }
 
-async fn measure_weight_rate(config: &NodeConfig, boards: &NodeBoards) -> Result<Bytes, NodeError> {
-    let board = boards.allocator().allocate(&Requirements::default(), 1, Bytes(0), |_| true);
-    let (devices, threads) = (ShardDevices::of(config.processor, board.as_ref())?, config.threads());
+async fn measure_weight_rate(config: &NodeConfig, gpus: &NodeGpus) -> Result<Bytes, NodeError> {
+    let gpu = gpus.allocator().allocate(&Requirements::default(), 1, Bytes(0), |_| true);
+    let (devices, threads) = (ShardDevices::of(config.processor, gpu.as_ref())?, config.threads());
     let measure =
         move || devices.map_or_else(|| Ok(cpu::measure_weight_rate(threads)), |devices| devices.measure());
     match background::run(measure).await.unwrap_or(Ok(Bytes(0))) {
-        // One faulty board must not keep the others out of service.
+        // One faulty GPU must not keep the others out of service.
         Err(error @ (GpuError::Call(..) | GpuError::Process(_) | GpuError::OutOfMemory)) => {
-            tracing::warn!(%error, "speed of the first board could not be measured");
+            tracing::warn!(%error, "speed of the first GPU could not be measured");
             Ok(Bytes(0))
         }
         measured => Ok(measured?),
@@ -254,25 +254,25 @@ async fn find_gpus(
     program: Option<DriverProgram>,
     config: &NodeConfig,
     env: &Env,
-) -> Result<Option<Gpus>, NodeError> {
+) -> Result<Option<HardwareGpus>, NodeError> {
     let Some(program) = program else { return Ok(None) };
-    Ok(Some(Gpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), &config.data_dir).await?))
+    Ok(Some(HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), &config.data_dir).await?))
 }
 
 /// Logs when GPUs answer that did not answer before the start timeout.
-async fn report_late_gpus(gpus: Option<&mut Gpus>) -> Infallible {
-    if let Some(gpus) = gpus {
-        let boards = gpus.wait_for_late_boards().await.len();
-        tracing::warn!(boards, "GPUs answered after the node had started; restart the node to use them");
+async fn report_late_gpus(hardware: Option<&mut HardwareGpus>) -> Infallible {
+    if let Some(hardware) = hardware {
+        let gpus = hardware.wait_for_late_gpus().await.len();
+        tracing::warn!(gpus, "GPUs answered after the node had started; restart the node to use them");
     }
     std::future::pending().await
 }
 
 /// Releases the clock limits that this node has set.
-async fn release_clock_limits(gpus: Option<&Gpus>) {
-    let Some(gpus) = gpus else { return };
-    for ActiveClockLimit { board, by_hand, source } in gpus.release().await {
-        tracing::warn!(%board, error = source, by_hand, "clock limit could not be released; the next start of the node tries again");
+async fn release_clock_limits(hardware: Option<&HardwareGpus>) {
+    let Some(hardware) = hardware else { return };
+    for ActiveClockLimit { gpu, by_hand, source } in hardware.release().await {
+        tracing::warn!(%gpu, error = source, by_hand, "clock limit could not be released; the next start of the node tries again");
     }
 }
 
@@ -280,7 +280,7 @@ fn node_plan(
     config: &NodeConfig,
     env: &Env,
     identity: NodeIdentity,
-    boards: &NodeBoards,
+    gpus: &NodeGpus,
 ) -> NodePlan<ShardLoader> {
     let loader = ShardLoader {
         weights: WeightCache {
@@ -295,16 +295,16 @@ fn node_plan(
         },
         processor: config.processor,
         threads: config.threads(),
-        board_memory: Bytes(identity.memory.0 / boards.all.len().max(1) as u64),
+        gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
         engines: AttachedEngines::new(config, Arc::clone(&env.network)),
-        boards: boards.allocator(),
+        gpus: gpus.allocator(),
     };
     NodePlan {
         identity,
         coordinators: config.coordinators.clone(),
         folder: config.data_dir.clone(),
-        boards: boards.all.clone(),
+        gpus: gpus.all.clone(),
         host: Arc::new(loader),
         env: env.clone(),
     }

@@ -39,7 +39,7 @@ macro_rules! convert_structs {
     )*};
 }
 
-mod board;
+mod gpu;
 mod identity;
 mod model_spec;
 mod placement;

@@ -3,12 +3,12 @@
 //! As JSON, keys are added, never renamed.
 #![expect(missing_docs, reason = "the keys of the JSON say what they hold; those that do not are explained")]
 
-mod board;
+mod gpu;
 
 use helixflow_model::{Band, RegionStatus, SchedulingState};
 use serde::Serialize;
 
-pub use self::board::{ShownBoard, ShownDevice, ShownLimits};
+pub use self::gpu::{ShownGpu, ShownDevice, ShownLimits};
 use crate::v1::{self, Consistency, ReplicaPhase};
 
 /// The status from one coordinator.
@@ -64,12 +64,13 @@ pub struct ShownNode {
     /// Age of the data in that report, including its age on arrival.
     #[serde(rename = "told_age_ms")]
     pub data_age_ms: Option<u64>,
-    /// The recorded heat of its boards; null if the coordinator does not report it.
+    /// The recorded heat of its GPUs; null if the coordinator does not report it.
     #[serde(rename = "recorded")]
     pub recorded_heat: Option<RecordedHeat>,
     /// The scheduling state that an operator has set: "full" for none.
     pub operator_duty: &'static str,
-    pub boards: Vec<ShownBoard>,
+    #[serde(rename = "boards")]
+    pub gpus: Vec<ShownGpu>,
     pub replicas: Vec<ShownReplica>,
 }
 
@@ -93,8 +94,9 @@ pub struct ShownReplica {
     pub tokens_per_second: f64,
     /// Queued and active requests, smoothed over some seconds.
     pub busy: f64,
-    /// Ids of its boards.
-    pub boards: Vec<String>,
+    /// Ids of its GPUs.
+    #[serde(rename = "boards")]
+    pub gpus: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -192,10 +194,10 @@ impl From<v1::NodeStatus> for ShownNode {
             data_age_ms,
             operator_duty,
             recorded_heat: wire.heat.map(Into::into),
-            boards: wire
-                .boards
+            gpus: wire
+                .gpus
                 .into_iter()
-                .map(|board| ShownBoard::from_report(board, data_age_ms))
+                .map(|gpu| ShownGpu::from_report(gpu, data_age_ms))
                 .collect(),
             replicas: wire.replicas.into_iter().map(Into::into).collect(),
         }
@@ -230,7 +232,7 @@ impl From<v1::ReplicaReport> for ShownReplica {
             prefill_backlog_tokens: load.prefill_backlog,
             tokens_per_second: load.millitokens_per_second as f64 / 1000.0,
             busy: f64::from(load.busy_milli) / 1000.0,
-            boards: wire.boards,
+            gpus: wire.gpus,
         }
     }
 }
@@ -256,7 +258,7 @@ impl From<v1::ModelStatus> for ShownModel {
     }
 }
 
-/// The scheduling state and thermal band that are recorded for a node in the Raft log, from its worst board. Placement
+/// The scheduling state and thermal band that are recorded for a node in the Raft log, from its worst GPU. Placement
 /// uses them.
 #[derive(Debug, Serialize)]
 pub struct RecordedHeat {

@@ -387,7 +387,7 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", severity="warning"}', value: 1}
 
-  - name: a board that moves between hot and critical stays hot
+  - name: a GPU that moves between hot and critical stays hot
     interval: 1m
     input_series:
       - {series: 'helixflow_gpu_band{instance="n", board="0", band="hot"}', values: 1x4 0x4 1x10}
@@ -407,7 +407,7 @@ tests:
           - {labels: '{instance="n", board="0", severity="warning"}', value: 1}
       - {eval_time: 20m, expr: 'ALERTS{alertname="HelixFlowRegionHot", alertstate="firing"}', exp_samples: []}
 
-  - name: a region is hot when more than half of its boards are, and at least three
+  - name: a region is hot when more than half of its GPUs are, and at least three
     interval: 1m
     input_series:
       - {series: 'helixflow_gpu_band{cluster="c", region="eu", board="0", band="hot"}', values: 1x9}
@@ -477,7 +477,7 @@ tests:
         exp_samples:
           - {labels: '{instance="n", board="0", code="79", severity="warning"}', value: 1}
 
-  - name: boards that need service are named
+  - name: GPUs that need service are named
     interval: 1m
     input_series:
       - {series: 'helixflow_gpu_duty{instance="n", board="0", duty="quarantine"}', values: 1x20}

@@ -264,7 +264,7 @@ def monitors(watched: Watched) -> dict[str, list[str]]:
 
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
-    """Three coordinators and three nodes with certificates. It has served requests; now a board is hot, a node dead."""
+    """Three coordinators and three nodes with certificates. It has served requests; now a GPU is hot, a node dead."""
     folder = tmp_path_factory.mktemp("watched")
     cluster = Watched(folder, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}", [], time.time())
     up = [
@@ -310,7 +310,7 @@ def test_a_dead_node_raises_one_alert_although_three_coordinators_report_it(watc
     assert alerts[0]["receiver"] == "tickets"
 
 
-def test_an_overheating_board_wakes_somebody_and_silences_its_lesser_alerts(watched: Watched) -> None:
+def test_an_overheating_gpu_wakes_somebody_and_silences_its_lesser_alerts(watched: Watched) -> None:
     alert = watched.notified("HelixFlowGpuOverheating")[0]
     assert (alert["receiver"], alert["labels"]["instance"]) == ("pager", watched.processes()[HOT]["http"])
 

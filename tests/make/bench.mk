@@ -9,7 +9,7 @@ GGUF        :=
 LLAMA_BENCH := llama-batched-bench
 
 # The development profile optimises the engine.
-bench-gpu: ## Compare a board's speed with llama.cpp's: make bench-gpu DEVICE=cuda GGUF=model.gguf
+bench-gpu: ## Compare a GPU's speed with llama.cpp's: make bench-gpu DEVICE=cuda GGUF=model.gguf
 	@test -n "$(DEVICE)" || { echo "Name the device: DEVICE=cuda, hip, or emulated for a trial"; exit 1; }
 	cargo build --workspace --locked --example gpu_bench
 	python3 -B tests/scripts/bench_gpu.py --device $(DEVICE) --model "$(GGUF)" --ours $(CARGO_TARGET_DIR)/debug/examples/gpu_bench \

@@ -28,8 +28,8 @@ KERNELS_HASH  = $$(cat $(sort $(wildcard $(KERNELS)/*)) | sha256sum | cut -c 1-1
 kernels: ## Compile the kernels for GPUs into node/gpu/generated
 	node/gpu/generate.sh $(TOOLS)/gpu $(KERNELS)
 
-check-kernels: ## Check that those files are current, and say whether they have run on a board
+check-kernels: ## Check that those files are current, and say whether they have run on a GPU
 	node/gpu/generate.sh $(TOOLS)/gpu $(CARGO_TARGET_DIR)/kernels
 	@diff --brief --recursive $(CARGO_TARGET_DIR)/kernels $(KERNELS) || { echo "The kernels have changed: run make kernels"; exit 1; }
 	@for device in cuda hip; do grep "^$(KERNELS_HASH) $$device " $(RECEIPTS) || \
-	    echo "NOT CHECKED: these kernels on a board; make verify-gpu DEVICE=$$device does that"; done
+	    echo "NOT CHECKED: these kernels on a GPU; make verify-gpu DEVICE=$$device does that"; done

@@ -36,11 +36,11 @@ verify-gemma: $(GEMMA) ## Compare the predictions for Gemma 3 270M with f32 acti
 
 # The name has no default, and must not come from the environment.
 DEVICE :=
-# Tests on a board run one at a time, since those of one program would share its context.
+# Tests on a GPU run one at a time, since those of one program would share its context.
 ON_DEVICE = HELIXFLOW_FULL_COUNTS=1 $(if $(DEVICE),HELIXFLOW_TEST_DEVICE=$(DEVICE) RUST_TEST_THREADS=1) cargo test --workspace --locked
 GPU_LOG  := $(CARGO_TARGET_DIR)/verify-gpu.log
 
-verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a board
+verify-gpu: build model $(GEMMA) ## Compare whole models on the emulated device with the CPU; with DEVICE=cuda or hip, on a GPU
 	$(ON_DEVICE) --test computing gpu::
 	HELIXFLOW_TEST_MODEL=$(MODEL) $(ON_DEVICE) --test product gpus_answer_as_cpus_do::
 	HELIXFLOW_TEST_MODEL=$(GEMMA) $(ON_DEVICE) --test product real_model -- --show-output >$(GPU_LOG) || { cat $(GPU_LOG); exit 1; }
@@ -123,8 +123,8 @@ verify-regions: release model ## Lose one of three distant regions ten times; ex
 
 # The eight nodes share the machine's cores with the coordinator, which makes the measured times longer.
 verify-reaction: export HELIXFLOW_REACTION_NODES := 8
-verify-reaction: release model ## Heat one board after another and measure how long it still gets requests
-	$(PRODUCT_TESTS) a_critical_board_gets_no_requests:: -- --nocapture
+verify-reaction: release model ## Heat one GPU after another and measure how long it still gets requests
+	$(PRODUCT_TESTS) a_critical_gpu_gets_no_requests:: -- --nocapture
 
 verify-quotas: $(BIN)/redis-server ## Let 50 clients use up a quota for two minutes; expect at most 1 % more in any minute
 	cargo test --workspace --locked --test group no_minute_has_more -- --ignored --nocapture

@@ -1,6 +1,6 @@
-"""Measures the engine on a board beside llama.cpp: prints a table, adds a receipt, and fails when a bar is missed.
+"""Measures the engine on a GPU beside llama.cpp: prints a table, adds a receipt, and fails when a bar is missed.
 
-Both sides run the same file on the first visible board, by turns, as in `bench_engine.py`. Ours is the whole engine,
+Both sides run the same file on the first visible GPU, by turns, as in `bench_engine.py`. Ours is the whole engine,
 which chooses the tokens. Theirs is `llama-batched-bench`, which copies the logits to the host and chooses none.
 
 The device `emulated` only tries this script, with small sizes and llama.cpp on the CPU: no bars, and no receipt.
@@ -105,7 +105,7 @@ def main() -> None:
     is_trial = options.device == "emulated"
     rows = works(prompt=32, tokens=4) if is_trial else works(prompt=2048, tokens=128)
     about, measured = measure(options, rows)
-    print("A TRIAL ON THE CPU, which says nothing about any board" if is_trial else about["device"])
+    print("A TRIAL ON THE CPU, which says nothing about any GPU" if is_trial else about["device"])
     print("tokens a second, medians; ratios are medians of paired ratios")
     print("row               ours  spread  llama.cpp  spread  ratio" + ("" if is_trial else "  bar  goal"))
     figures, missed = [], []

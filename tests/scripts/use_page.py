@@ -3,7 +3,7 @@
     python use_page.py API NODE KEY FOLDER
 
 API and NODE are HOST:PORT: the HTTP interface of the coordinator of a cluster with two nodes, and the HTTP port of one
-of them, which has a simulated board. KEY is an API key. Pictures of the page go into FOLDER.
+of them, which has a simulated GPU. KEY is an API key. Pictures of the page go into FOLDER.
 """
 
 import json
@@ -39,7 +39,7 @@ def start(playwright: Playwright) -> Browser:
 
 
 def heat(node: str) -> None:
-    """Lets the sensor of the node's simulated board show 60 degrees more."""
+    """Lets the sensor of the node's simulated GPU show 60 degrees more."""
     body = json.dumps({"faults": ["lying:60"]}).encode()
     urllib.request.urlopen(urllib.request.Request(f"http://{node}/simulated/simulated-0", body, method="PUT")).close()
 
@@ -71,7 +71,7 @@ def look(page: Page, size: tuple[int, int], picture: Path) -> None:
 
 
 def operate(browser: Browser, api: str, node: str, folder: Path) -> None:
-    """An operator sees a board become hot, and holds a conversation by keyboard."""
+    """An operator sees a GPU become hot, and holds a conversation by keyboard."""
     page = browser.new_page(viewport={"width": DESKTOP[0], "height": DESKTOP[1]})
     complaints: list[str] = []
     hosts: set[str] = set()
@@ -107,7 +107,7 @@ def lose_the_coordinator(browser: Browser, api: str) -> None:
     page.on("request", lambda request: asked.append(request.url))
     page.clock.install()
     page.goto(f"http://{api}/")
-    expect(page.locator(".board")).to_have_count(2)
+    expect(page.locator(".gpu")).to_have_count(2)
     page.evaluate("Object.defineProperty(document, 'hidden', { value: true, configurable: true })")
     before = len(asked)
     page.clock.run_for(60_000)
@@ -116,7 +116,7 @@ def lose_the_coordinator(browser: Browser, api: str) -> None:
     page.route("**/v1/status", lambda route: route.abort())
     page.evaluate("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))")
     expect(page.locator("#freshness")).to_contain_text("No news since then: the coordinator cannot be reached")
-    expect(page.locator(".board")).to_have_count(2)
+    expect(page.locator(".gpu")).to_have_count(2)
     page.unroute("**/v1/status")
     page.clock.run_for(60_000)
     expect(page.locator("#freshness")).to_be_empty()
@@ -133,7 +133,7 @@ def visit_with_a_key(browser: Browser, api: str, key: str) -> None:
         expect(page.locator("#access-text")).to_contain_text(answer)
     expect(page.get_by_label("API key")).to_be_hidden()
     ask(page, "What color is the sky?")
-    expect(page.locator(".board")).to_have_count(0)
+    expect(page.locator(".gpu")).to_have_count(0)
 
 
 def main(api: str, node: str, key: str, folder: str) -> None:

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{BoardReading, EccErrors, PcieLink, RecoveryAction, SchedulingState};
+use helixflow_model::{GpuReading, EccErrors, PcieLink, RecoveryAction, SchedulingState};
 
 mod leaky_bucket;
 mod xid;
@@ -14,7 +14,7 @@ mod xid;
 use leaky_bucket::LeakyBucket;
 pub use xid::{Consequence, xid};
 
-/// How long a board is drained after the last fault that requires it.
+/// How long a GPU is drained after the last fault that requires it.
 const DRAIN_TIME: Duration = Duration::from_secs(1800);
 
 /// How long quarantine is required after a fault; the device health adds its own quarantine and probation.
@@ -30,7 +30,7 @@ const COUNTED_EVENTS: LeakyBucket = LeakyBucket::new(5, Duration::from_secs(3600
 /// PCIe replays: NVIDIA's DCGM warns from more than eight a minute.
 const REPLAYS: LeakyBucket = LeakyBucket::new(80, Duration::from_secs(600));
 
-/// The faults of one board so far.
+/// The faults of one GPU so far.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
     ecc: Option<EccErrors>,
@@ -41,7 +41,7 @@ pub(crate) struct Faults {
     cordoned_until: Duration,
     draining_until: Duration,
     quarantined_until: Duration,
-    /// Whether only a reset or a replacement of the board helps.
+    /// Whether only a reset or a replacement of the GPU helps.
     needs_service: bool,
     /// Whether a damaged memory row could not be replaced.
     has_failed_row: bool,
@@ -68,7 +68,7 @@ impl Default for Faults {
 
 impl Faults {
     /// Records the faults of a reading.
-    pub(crate) fn record(&mut self, reading: &BoardReading, now: Duration) {
+    pub(crate) fn record(&mut self, reading: &GpuReading, now: Duration) {
         for event in &reading.faults {
             self.record_event(xid(event.code).0, event.count, now);
         }

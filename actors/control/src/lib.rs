@@ -1,13 +1,13 @@
 //! The pure control logic of a GPU node: desired state, shard lifecycle, restart budget, GPU health and thermal control.
 //!
-//! [`BoardControl`] assesses one GPU board: whether its sensors can be trusted, its thermal band, the clock limit of
+//! [`GpuControl`] assesses one GPU: whether its sensors can be trusted, its thermal band, the clock limit of
 //! the thermal governor, its scheduling state. [`LoadEstimate`] smooths the load of a replica.
 //!
 //! Nothing here waits, sends, reads a clock or draws a random number: time is passed in as the duration since the
 //! process started, randomness as a number. The actors carry out what is decided here.
 
 mod backoff;
-mod board;
+mod gpu;
 mod condition_timer;
 mod desired_state;
 mod faults;
@@ -17,8 +17,8 @@ mod restart;
 mod thermal;
 
 pub use backoff::Backoff;
-pub use board::{
-    ACTIVE_READ_INTERVAL, BoardControl, ClockLimitMethod, DriverState, READING_DEADLINE, ReadingOutcome,
+pub use gpu::{
+    ACTIVE_READ_INTERVAL, GpuControl, ClockLimitMethod, DriverState, READING_DEADLINE, ReadingOutcome,
 };
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use faults::{Consequence, xid};

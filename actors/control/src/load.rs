@@ -9,7 +9,7 @@ use helixflow_model::LoadReport;
 
 /// The time after which half of a change is visible while a replica is idle or has just begun to work: a few decoding steps of a large batch.
 const HALF_TIME: Duration = Duration::from_millis(500);
-/// It grows to this while the replica stays busy. Over less time, a long prompt looks like a slow board.
+/// It grows to this while the replica stays busy. Over less time, a long prompt looks like a slow GPU.
 const LONGEST_HALF_TIME: Duration = Duration::from_secs(10);
 /// In between, it is this fraction of the busy time.
 const BUSY_TIME_DIVISOR: u32 = 4;

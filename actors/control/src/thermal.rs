@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{BoardLimits, BoardReading, ClockReasons, MegaHertz, MilliCelsius};
+use helixflow_model::{GpuLimits, GpuReading, ClockReasons, MegaHertz, MilliCelsius};
 
 mod bands;
 mod clocks;
@@ -34,10 +34,10 @@ const LONGEST_STEP: Duration = Duration::from_secs(60);
 /// restore the full clock.
 const UNTHROTTLED_BEFORE: f64 = 120.0;
 
-/// The thermal model of one board.
+/// The thermal model of one GPU.
 #[derive(Clone, Debug)]
 pub(crate) struct Thermal {
-    /// The clocks that the board supports.
+    /// The clocks that the GPU supports.
     pub(crate) clocks: Clocks,
     core: ThermalZone,
     memory: ThermalZone,
@@ -56,7 +56,7 @@ pub(crate) struct Thermal {
 }
 
 impl Thermal {
-    pub(crate) fn new(limits: BoardLimits) -> Self {
+    pub(crate) fn new(limits: GpuLimits) -> Self {
         let power = PowerCurve::new(limits);
         Self {
             clocks: Clocks::new(limits),
@@ -73,7 +73,7 @@ impl Thermal {
     }
 
     /// Records a reading with the health of its sensors; `limit` is the clock limit that we have set.
-    pub(crate) fn record(&mut self, reading: &BoardReading, limit: Option<MegaHertz>, now: Duration) {
+    pub(crate) fn record(&mut self, reading: &GpuReading, limit: Option<MegaHertz>, now: Duration) {
         let last = self.last_reading.replace(now);
         self.step = last.map_or(LONGEST_STEP, |at| now.saturating_sub(at).min(LONGEST_STEP)).as_secs_f64();
         self.is_fresh = true;
@@ -86,7 +86,7 @@ impl Thermal {
         self.memory.record(reading.memory.live().map(degrees), None, watts, self.step);
     }
 
-    /// Records that no reading came; `is_blind` says whether that has lasted so long that the board counts as hot.
+    /// Records that no reading came; `is_blind` says whether that has lasted so long that the GPU counts as hot.
     pub(crate) const fn record_missing(&mut self, is_blind: bool) {
         (self.is_blind, self.is_fresh) = (is_blind, false);
     }
@@ -118,7 +118,7 @@ impl Thermal {
         self.is_fresh && !self.is_blind
     }
 
-    /// Returns whether the board works now.
+    /// Returns whether the GPU works now.
     pub(crate) fn is_busy(&self) -> bool {
         self.power.is_busy()
     }

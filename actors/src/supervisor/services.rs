@@ -18,7 +18,7 @@ use tokio::task::{AbortHandle, JoinError};
 use tokio::time::Instant;
 
 use super::{Myself, SupervisorMessage};
-use crate::board::{Alarm, BoardActor, BoardPlan, Clock, RELEASE_LIMIT, Readings, Releases};
+use crate::gpu::{Alarm, GpuActor, GpuPlan, Clock, RELEASE_LIMIT, Readings, Releases};
 use crate::channel;
 use crate::coordinators::Coordinators;
 use crate::host::RunningShard;
@@ -44,8 +44,8 @@ const SERVICE_RESTARTS: RestartPolicy = RestartPolicy {
 pub(crate) enum Service {
     Telemetry,
     Membership,
-    /// By the board's index.
-    Board(usize),
+    /// By the GPU's index.
+    Gpu(usize),
     /// By the coordinator's address.
     Link(String),
 }
@@ -82,7 +82,7 @@ pub(crate) struct RunningServices {
     budgets: BTreeMap<Service, RestartBudget>,
     telemetry: watch::Sender<Option<Mailbox<TelemetryMessage>>>,
     /// By index.
-    boards: BTreeMap<usize, ActorCell>,
+    gpus: BTreeMap<usize, ActorCell>,
 }
 
 /// Aborts its task when it is dropped, at the latest with the supervisor.
@@ -100,10 +100,10 @@ impl<R: RunningShard> Services<R> {
         myself: &Myself<R>,
         node: Option<NodeId>,
     ) -> Result<(), ActorProcessingErr> {
-        let boards = (0..self.clocks.len()).map(Service::Board);
+        let gpus = (0..self.clocks.len()).map(Service::Gpu);
         let links = self.coordinators.borrow().report_targets().into_iter().map(Service::Link);
         let all: Vec<Service> =
-            boards.chain([Service::Telemetry]).chain(links).chain([Service::Membership]).collect();
+            gpus.chain([Service::Telemetry]).chain(links).chain([Service::Membership]).collect();
         for service in all {
             self.start(myself, service, node).await?;
         }
@@ -119,7 +119,7 @@ impl<R: RunningShard> Services<R> {
         match &service {
             Service::Telemetry => self.start_telemetry(myself, node).await?,
             Service::Membership => self.start_membership(myself),
-            Service::Board(index) => self.start_board(myself, *index).await?,
+            Service::Gpu(index) => self.start_gpu(myself, *index).await?,
             Service::Link(address) => self.start_link(myself, address)?,
         }
         Ok(())
@@ -148,21 +148,21 @@ impl<R: RunningShard> Services<R> {
         Ok(())
     }
 
-    async fn start_board(&mut self, myself: &Myself<R>, index: usize) -> Result<(), ActorProcessingErr> {
+    async fn start_gpu(&mut self, myself: &Myself<R>, index: usize) -> Result<(), ActorProcessingErr> {
         let Some(clock) = self.clocks.get(index) else { return Ok(()) };
-        let plan = BoardPlan {
+        let plan = GpuPlan {
             clock: Arc::clone(clock),
             releases: self.releases.clone(),
             readings: self.readings.clone(),
             shards: self.shards.clone(),
             alarm: self.alarm.clone(),
             telemetry: self.running.telemetry.subscribe(),
-            status: self.status(&Service::Board(index)),
+            status: self.status(&Service::Gpu(index)),
         };
         let (actor, _) =
-            BoardActor::spawn_linked(None, BoardActor(PhantomData), plan, myself.get_cell()).await?;
-        self.running.actors.insert(actor.get_id(), Service::Board(index));
-        self.running.boards.insert(index, actor.get_cell());
+            GpuActor::spawn_linked(None, GpuActor(PhantomData), plan, myself.get_cell()).await?;
+        self.running.actors.insert(actor.get_id(), Service::Gpu(index));
+        self.running.gpus.insert(index, actor.get_cell());
         Ok(())
     }
 
@@ -261,7 +261,7 @@ impl<R: RunningShard> Services<R> {
     ) -> Result<(), BudgetExhausted> {
         let Some(service) = self.running.actors.remove(&actor) else { return Ok(()) };
         match &service {
-            Service::Board(index) => drop(self.running.boards.remove(index)),
+            Service::Gpu(index) => drop(self.running.gpus.remove(index)),
             _ => drop(self.running.telemetry.send_replace(None)),
         }
         self.restart(myself, service, reason)
@@ -303,13 +303,13 @@ impl<R: RunningShard> Services<R> {
         }
     }
 
-    /// Stops the boards, each of which releases its clock limit first. One that takes too long is killed with the
+    /// Stops the GPUs, each of which releases its clock limit first. One that takes too long is killed with the
     /// supervisor, and its guard releases the limit.
-    pub(super) async fn stop_boards(&mut self) {
-        let boards = std::mem::take(&mut self.running.boards);
-        let stops = boards.values().map(|board| board.stop_and_wait(None, Some(RELEASE_LIMIT)));
+    pub(super) async fn stop_gpus(&mut self) {
+        let gpus = std::mem::take(&mut self.running.gpus);
+        let stops = gpus.values().map(|gpu| gpu.stop_and_wait(None, Some(RELEASE_LIMIT)));
         for error in join_all(stops).await.into_iter().filter_map(Result::err) {
-            tracing::warn!(%error, "a board did not stop in time");
+            tracing::warn!(%error, "a GPU did not stop in time");
         }
     }
 
@@ -318,9 +318,9 @@ impl<R: RunningShard> Services<R> {
         let (kind, name) = match service {
             Service::Telemetry => (ActorKind::Telemetry, String::new()),
             Service::Membership => (ActorKind::Membership, String::new()),
-            Service::Board(index) => {
-                let board = self.clocks.get(*index).map(|clock| clock.board().to_string());
-                (ActorKind::Board, board.unwrap_or_default())
+            Service::Gpu(index) => {
+                let gpu = self.clocks.get(*index).map(|clock| clock.gpu().to_string());
+                (ActorKind::Gpu, gpu.unwrap_or_default())
             }
             Service::Link(address) => (ActorKind::Link, address.clone()),
         };

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use helixflow_actors::{
-    Board, BoardWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost,
+    Gpu, GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost,
     ShardStatusText,
 };
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{BoardTraits, Bytes, DeviceKind, LoadReport, NodeReport, NumericsClass, Region};
+use helixflow_model::{GpuTraits, Bytes, DeviceKind, LoadReport, NodeReport, NumericsClass, Region};
 use tokio::sync::{mpsc, watch};
 
-use crate::board::FakeBoard;
+use crate::gpu::FakeGpu;
 use crate::coordinator::{ADDRESS, cluster};
 
 /// The behavior of the host and its shards; a test may change it at any time.
@@ -91,7 +91,7 @@ impl ShardHost for FakeHost {
         &self,
         assignment: &DesiredShard,
         (): (),
-        _: &BoardWatch,
+        _: &GpuWatch,
         _: &ShardStatusText,
     ) -> Result<FakeReplica, ShardError> {
         self.record("load", assignment);
@@ -144,14 +144,14 @@ impl Drop for FakeReplica {
 
 /// Starts a node's actors. The folder is always the same, as after a restart of the node.
 pub(crate) async fn start(env: &Env, host: &Arc<FakeHost>) -> NodeActors<FakeHost> {
-    start_with(env, host, [&FakeBoard::new("fake-0")]).await
+    start_with(env, host, [&FakeGpu::new("fake-0")]).await
 }
 
-/// Starts a node's actors with these boards.
+/// Starts a node's actors with these GPUs.
 pub(crate) async fn start_with<'b>(
     env: &Env,
     host: &Arc<FakeHost>,
-    boards: impl IntoIterator<Item = &'b Arc<FakeBoard>>,
+    gpus: impl IntoIterator<Item = &'b Arc<FakeGpu>>,
 ) -> NodeActors<FakeHost> {
     let identity = NodeIdentity {
         cluster: cluster(),
@@ -161,13 +161,13 @@ pub(crate) async fn start_with<'b>(
         memory: Bytes(2),
         zone: None,
         weight_rate: Bytes(0),
-        boards: [BoardTraits { kind: DeviceKind::Simulated, features: [].into() }].into(),
+        gpus: [GpuTraits { kind: DeviceKind::Simulated, features: [].into() }].into(),
     };
     let plan = NodePlan {
         identity,
         coordinators: vec![ADDRESS.to_owned()],
         folder: PathBuf::from("/node"),
-        boards: boards.into_iter().map(|board| Arc::clone(board) as Arc<dyn Board>).collect(),
+        gpus: gpus.into_iter().map(|gpu| Arc::clone(gpu) as Arc<dyn Gpu>).collect(),
         host: Arc::clone(host),
         env: env.clone(),
     };

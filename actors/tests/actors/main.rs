@@ -4,8 +4,8 @@
 
 #![cfg(test)]
 
-mod board;
-mod boards;
+mod gpu;
+mod gpus;
 mod clocks;
 mod coordinator;
 mod coordinators;

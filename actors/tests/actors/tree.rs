@@ -8,7 +8,7 @@ use helixflow_actors::{ActorKind, ActorReport, ActorState};
 use helixflow_env::{Env, Randomness};
 use helixflow_model::ShardPhase;
 
-use crate::board::{FakeBoard, ReadBehavior};
+use crate::gpu::{FakeGpu, ReadBehavior};
 use crate::coordinator::{ADDRESS, Coordinator};
 use crate::host::{Behavior, FakeHost, in_time, start, start_with};
 
@@ -22,17 +22,17 @@ async fn every_actor_is_listed_with_what_it_does() {
     let env = Env::simulated(1);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let node = start_with(&env, &host, &["gpu-0", "gpu-1"].map(FakeBoard::new)).await;
+    let node = start_with(&env, &host, &["gpu-0", "gpu-1"].map(FakeGpu::new)).await;
     coordinator.assign(5, &[(1, 1), (2, 4)]);
     coordinator.phase(2, 4, ShardPhase::Ready).await;
     coordinator.phase(1, 1, ShardPhase::Ready).await;
-    coordinator.report(|report| report.boards.len() == 2).await;
+    coordinator.report(|report| report.gpus.len() == 2).await;
     let tree = node.tree().latest();
     let found: Vec<_> = tree.all().iter().map(|actor| (actor.kind, actor.name.as_str())).collect();
     let expected = [
         (ActorKind::Supervisor, ""),
-        (ActorKind::Board, "gpu-0"),
-        (ActorKind::Board, "gpu-1"),
+        (ActorKind::Gpu, "gpu-0"),
+        (ActorKind::Gpu, "gpu-1"),
         (ActorKind::Telemetry, ""),
         (ActorKind::Link, ADDRESS),
         (ActorKind::Membership, ""),
@@ -43,7 +43,7 @@ async fn every_actor_is_listed_with_what_it_does() {
     assert!(tree.all().iter().all(|actor| actor.state == ActorState::Running), "{tree:#?}");
     for (kind, name, expected) in [
         (ActorKind::Supervisor, "", "runs epoch 5"),
-        (ActorKind::Board, "gpu-0", "cool, full"),
+        (ActorKind::Gpu, "gpu-0", "cool, full"),
         (ActorKind::Link, ADDRESS, "reporting"),
         (ActorKind::Membership, "", ADDRESS),
         (ActorKind::Shard, "replica-1 g1", "serving"),
@@ -58,23 +58,23 @@ async fn a_failed_actor_shows_its_used_restarts_and_a_removed_one_is_not_shown()
     let env = Env::simulated(2);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
-    let board = FakeBoard::new("gpu-0");
-    let node = start_with(&env, &host, [&board]).await;
+    let gpu = FakeGpu::new("gpu-0");
+    let node = start_with(&env, &host, [&gpu]).await;
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
     let spent = |kind, name| {
         let tree = node.tree().latest();
         actor(&tree, kind, name).and_then(|actor| actor.restarts).map(|restarts| restarts.spent)
     };
-    assert_eq!((spent(ActorKind::Board, "gpu-0"), spent(ActorKind::Telemetry, "")), (Some(0), Some(0)));
-    board.read_behavior.send_replace(ReadBehavior::Panics);
-    coordinator.report(|_| spent(ActorKind::Board, "gpu-0") == Some(2)).await;
+    assert_eq!((spent(ActorKind::Gpu, "gpu-0"), spent(ActorKind::Telemetry, "")), (Some(0), Some(0)));
+    gpu.read_behavior.send_replace(ReadBehavior::Panics);
+    coordinator.report(|_| spent(ActorKind::Gpu, "gpu-0") == Some(2)).await;
     let tree = node.tree().latest();
-    let failed = actor(&tree, ActorKind::Board, "gpu-0").expect("the board");
+    let failed = actor(&tree, ActorKind::Gpu, "gpu-0").expect("the GPU");
     assert!(failed.state == ActorState::Pausing && failed.doing.contains("on fire"), "{failed:?}");
-    board.read_behavior.send_replace(ReadBehavior::Degrees(40));
+    gpu.read_behavior.send_replace(ReadBehavior::Degrees(40));
     // The restarts leave the window.
-    coordinator.report(|_| spent(ActorKind::Board, "gpu-0") == Some(0)).await;
+    coordinator.report(|_| spent(ActorKind::Gpu, "gpu-0") == Some(0)).await;
 
     coordinator.assign(6, &[]);
     coordinator.report(|report| report.replicas.is_empty()).await;

@@ -77,7 +77,7 @@ impl CompletedRequest {
     }
 }
 
-/// The utilization of a board by its engine, in seconds or as shares of a time.
+/// The utilization of a GPU by its engine, in seconds or as shares of a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Activity {
     /// Time in which steps are computed.

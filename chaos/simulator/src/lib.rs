@@ -1,4 +1,4 @@
-//! A simulated fleet of GPU boards under load. Governor and routing are the same pure code that runs in production.
+//! A simulated fleet of GPUs under load. Governor and routing are the same pure code that runs in production.
 
 mod arrivals;
 mod curve;

@@ -4,10 +4,10 @@ use helixflow_physics::StepTotals;
 
 use crate::{CompletedRequest, Histogram, Objective};
 
-/// Board seconds by the reason that limited the clock. A second can have several reasons.
+/// GPU seconds by the reason that limited the clock. A second can have several reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ClockLimitSeconds {
-    /// All board seconds, limited or not.
+    /// All GPU seconds, limited or not.
     pub total: f64,
     /// Hardware thermal slowdown (0x40).
     pub hardware_thermal: f64,
@@ -31,7 +31,7 @@ impl ClockLimitSeconds {
         self.requested += step.requested;
     }
 
-    /// The share of board time with thermal throttling.
+    /// The share of GPU time with thermal throttling.
     pub fn thermal_share(&self) -> f64 {
         if self.total > 0.0 { self.thermal / self.total } else { 0.0 }
     }
@@ -53,7 +53,7 @@ pub struct FleetOutcome {
     pub seconds: f64,
     /// Requests that arrived.
     pub requests: u64,
-    /// Of these, those that no board accepted.
+    /// Of these, those that no GPU accepted.
     pub refused: u64,
     /// Of these, those that met the objective.
     pub good: u64,
@@ -63,34 +63,34 @@ pub struct FleetOutcome {
     pub clock_limits: ClockLimitSeconds,
     /// The same while the load was between 70 and 90 %.
     pub clock_limits_under_load: ClockLimitSeconds,
-    /// Busy board seconds, whatever limited the clocks.
+    /// Busy GPU seconds, whatever limited the clocks.
     pub busy: f64,
-    /// Busy board seconds weighted by the clock, as a share of the highest; divided by `busy` it is the mean clock.
+    /// Busy GPU seconds weighted by the clock, as a share of the highest; divided by `busy` it is the mean clock.
     pub clock: f64,
-    /// Busy board seconds weighted by the speed; divided by `busy` it is the mean speed.
+    /// Busy GPU seconds weighted by the speed; divided by `busy` it is the mean speed.
     pub work: f64,
     /// The highest temperature rise of a die over its inlet air, K.
     pub peak_rise: f64,
-    /// The sum of each board's highest rise; divided by `boards` it is their mean.
+    /// The sum of each GPU's highest rise; divided by `gpus` it is their mean.
     pub peak_rise_sum: f64,
-    /// The number of boards in that sum.
-    pub boards: f64,
-    /// Energy of the boards, in joules.
+    /// The number of GPUs in that sum.
+    pub gpus: f64,
+    /// Energy of the GPUs, in joules.
     pub joules: f64,
     /// Generated tokens.
     pub tokens: u64,
-    /// Boards that shut down because of overheating.
+    /// GPUs that shut down because of overheating.
     pub shut_down: u64,
-    /// Board seconds by the quarter hour of the day.
+    /// GPU seconds by the quarter hour of the day.
     pub by_quarter: Vec<QuarterHour>,
 }
 
-/// Measured board seconds in one quarter of an hour.
+/// Measured GPU seconds in one quarter of an hour.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct QuarterHour {
-    /// All board seconds.
+    /// All GPU seconds.
     pub total: f64,
-    /// Board seconds with thermal throttling.
+    /// GPU seconds with thermal throttling.
     pub throttled: f64,
 }
 
@@ -100,7 +100,7 @@ impl QuarterHour {
         self.throttled += throttled;
     }
 
-    /// The share of board time with thermal throttling; `None` where nothing was measured.
+    /// The share of GPU time with thermal throttling; `None` where nothing was measured.
     pub fn throttled_share(&self) -> Option<f64> {
         (self.total > 0.0).then(|| self.throttled / self.total)
     }
@@ -115,7 +115,7 @@ impl FleetOutcome {
         self.time_to_first_token.add(first_token);
     }
 
-    /// Records a simulation step of one board.
+    /// Records a simulation step of one GPU.
     pub(crate) fn record_step(&mut self, step: &StepTotals, time: MeasuredTime) {
         self.clock_limits.add(step);
         if self.by_quarter.len() <= time.quarter {
@@ -143,12 +143,12 @@ impl FleetOutcome {
         self.good as f64 / self.seconds.max(f64::MIN_POSITIVE)
     }
 
-    /// The mean clock reduction of busy boards, as a share of the highest clock, whatever its reason.
+    /// The mean clock reduction of busy GPUs, as a share of the highest clock, whatever its reason.
     pub fn clock_reduction(&self) -> f64 {
         1.0 - self.clock / self.busy.max(f64::MIN_POSITIVE)
     }
 
-    /// The mean speed of busy boards, relative to the highest clock.
+    /// The mean speed of busy GPUs, relative to the highest clock.
     pub fn speed(&self) -> f64 {
         self.work / self.busy.max(f64::MIN_POSITIVE)
     }
@@ -158,8 +158,8 @@ impl FleetOutcome {
         self.joules / (self.tokens as f64).max(1.0)
     }
 
-    /// The mean over all boards of their highest temperature rise, K.
+    /// The mean over all GPUs of their highest temperature rise, K.
     pub fn mean_peak_rise(&self) -> f64 {
-        self.peak_rise_sum / self.boards.max(1.0)
+        self.peak_rise_sum / self.gpus.max(1.0)
     }
 }

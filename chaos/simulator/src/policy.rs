@@ -2,20 +2,20 @@
 
 use helixflow_model::ClockControl;
 
-/// A policy. All policies see the same requests, air and boards.
+/// A policy. All policies see the same requests, air and GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     /// (a) Round-robin.
     RoundRobin,
-    /// (b) The board with the fewest requests, whatever its temperature; ties are broken at random. The baseline.
+    /// (b) The GPU with the fewest requests, whatever its temperature; ties are broken at random. The baseline.
     LeastLoaded,
-    /// (c) Power of two choices: of two random boards, the one with fewer requests.
+    /// (c) Power of two choices: of two random GPUs, the one with fewer requests.
     TwoChoices,
-    /// (d) As (b), with a static clock cap on every board.
+    /// (d) As (b), with a static clock cap on every GPU.
     ClockCap,
-    /// (e) As (b), with a static power cap on every board.
+    /// (e) As (b), with a static power cap on every GPU.
     PowerCap,
-    /// (f) HelixFlow: the governor on every board, and thermally aware routing.
+    /// (f) HelixFlow: the governor on every GPU, and thermally aware routing.
     HelixFlow,
     /// (l) As (f), but the governor only monitors: the firmware alone limits clocks.
     MonitorOnly,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, BoardAssessment, BoardId, BoardInfo, BoardReading, BoardReport, Bytes, ClockControl, DeviceKind,
+    Band, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, Bytes, ClockControl, DeviceKind,
     Epoch, Fence, Generation, InvalidName, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
     Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
 };
@@ -14,7 +14,7 @@ use helixflow_physics::Parameters;
 use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
 use helixflow_policy::state::ClusterState;
 
-use crate::inlet_air::BOARDS_PER_SERVER;
+use crate::inlet_air::GPUS_PER_SERVER;
 
 /// The nodes' reports and the routing table that is built from them.
 pub(crate) struct ProductionRouting {
@@ -26,13 +26,13 @@ pub(crate) struct ProductionRouting {
 }
 
 impl ProductionRouting {
-    /// Routing for this many boards of a product, with a replica on each of them.
-    pub(crate) fn new(boards: usize, product: &Parameters) -> Result<Self, InvalidName> {
+    /// Routing for this many GPUs of a product, with a replica on each of them.
+    pub(crate) fn new(gpus: usize, product: &Parameters) -> Result<Self, InvalidName> {
         let (model, region) = (ModelId::new("simulated")?, Region::new("room")?);
         let mut reports = BTreeMap::new();
-        for first in (0..boards).step_by(BOARDS_PER_SERVER) {
-            let node = NodeId((first / BOARDS_PER_SERVER) as u64);
-            let numbers = first..(first + BOARDS_PER_SERVER).min(boards);
+        for first in (0..gpus).step_by(GPUS_PER_SERVER) {
+            let node = NodeId((first / GPUS_PER_SERVER) as u64);
+            let numbers = first..(first + GPUS_PER_SERVER).min(gpus);
             let report = Arc::new(first_report(node, numbers, product, &model, &region)?);
             reports.insert(node, TimedReport { report, age: Duration::ZERO });
         }
@@ -40,13 +40,13 @@ impl ProductionRouting {
         Ok(Self { state, reports, table: RoutingTable::default(), model, region })
     }
 
-    /// Rebuilds the routing table from reports of this age. `update` brings the report of each board and of its replica
-    /// up to date; `own` returns the gateway's requests on a board that the report contains.
+    /// Rebuilds the routing table from reports of this age. `update` brings the report of each GPU and of its replica
+    /// up to date; `own` returns the gateway's requests on a GPU that the report contains.
     pub(crate) fn update_reports(
         &mut self,
         age: Duration,
         own: impl Fn(usize) -> u32,
-        mut update: impl FnMut(usize, &mut BoardReport, &mut LoadReport),
+        mut update: impl FnMut(usize, &mut GpuReport, &mut LoadReport),
     ) {
         // The old table shares the reports: once it is dropped, they are updated in place instead of copied.
         self.table = RoutingTable::default();
@@ -54,11 +54,11 @@ impl ProductionRouting {
             timed.age = age;
             let report = Arc::make_mut(&mut timed.report);
             report.sequence += 1;
-            let first = report.node.0 as usize * BOARDS_PER_SERVER;
-            for (number, (board, replica)) in
-                (first..).zip(report.boards.iter_mut().zip(&mut report.replicas))
+            let first = report.node.0 as usize * GPUS_PER_SERVER;
+            for (number, (gpu, replica)) in
+                (first..).zip(report.gpus.iter_mut().zip(&mut report.replicas))
             {
-                update(number, board, &mut replica.load);
+                update(number, gpu, &mut replica.load);
             }
         }
         self.table = RoutingTable::build(&self.state, &self.reports, |replica, _| own(replica.0 as usize));
@@ -77,7 +77,7 @@ impl ProductionRouting {
     }
 }
 
-/// The first report of a node, with a replica of the model on each of its boards.
+/// The first report of a node, with a replica of the model on each of its GPUs.
 fn first_report(
     node: NodeId,
     numbers: std::ops::Range<usize>,
@@ -93,11 +93,11 @@ fn first_report(
         advertise: format!("node-{}:50051", node.0),
         sequence: 0,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: Vec::new(),
     };
     for number in numbers {
-        let board = BoardId::new(format!("simulated-{number}"))?;
+        let gpu = GpuId::new(format!("simulated-{number}"))?;
         report.replicas.push(ShardReport {
             fence: Fence { replica: ReplicaId(number as u64), generation: Generation(1) },
             epoch: Epoch(1),
@@ -107,18 +107,18 @@ fn first_report(
             detail: String::new(),
             numerics: NumericsClass("simulated".to_owned()),
             load: LoadReport::default(),
-            boards: vec![board.clone()],
+            gpus: vec![gpu.clone()],
         });
-        report.boards.push(BoardReport {
-            info: BoardInfo {
-                board,
+        report.gpus.push(GpuReport {
+            info: GpuInfo {
+                gpu,
                 name: product.name.to_owned(),
                 kind: DeviceKind::Simulated,
                 limits: product.limits(),
             },
-            reading: BoardReading::default(),
+            reading: GpuReading::default(),
             age: Duration::ZERO,
-            assessment: BoardAssessment {
+            assessment: GpuAssessment {
                 band: Band::Cool,
                 scheduling: SchedulingState::Active,
                 control: ClockControl::Governed,

@@ -1,6 +1,6 @@
 //! A scenario: one day in a data hall, with its inlet air, fan failures, load and requests.
 //!
-//! Rows are shares of the fleet, so a scenario fits any number of boards. It names the product of the boards; their
+//! Rows are shares of the fleet, so a scenario fits any number of GPUs. It names the product of the GPUs; their
 //! physical model lies elsewhere.
 
 use helixflow_physics::{A100_SXM, H100_SXM, MI300X, Parameters};
@@ -14,7 +14,7 @@ use crate::Curve;
 pub struct Scenario {
     /// The scenario's name.
     pub name: String,
-    /// The product of every board.
+    /// The product of every GPU.
     pub product: ProductName,
     /// Number of server rows; each holds the same share of the fleet.
     pub rows: usize,
@@ -57,15 +57,15 @@ impl ProductName {
     }
 }
 
-/// The air at the boards' heat sinks.
+/// The air at the GPUs' heat sinks.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Inlet {
     /// Its temperature over the day, °C.
     pub celsius: Curve,
-    /// Standard deviation between boards, K. Drawn once per board.
+    /// Standard deviation between GPUs, K. Drawn once per GPU.
     pub spread: f64,
-    /// How much warmer the air of a server's rear boards is when the front boards draw full power, K.
+    /// How much warmer the air of a server's rear GPUs is when the front GPUs draw full power, K.
     pub behind: f64,
 }
 

@@ -1,4 +1,4 @@
-//! The serving capacity of each product: a language model that fits on one board, with continuous batching.
+//! The serving capacity of each product: a language model that fits on one GPU, with continuous batching.
 //!
 //! Step times follow the roofline model (Williams, Waterman, Patterson, 2009): weights and keys are read at 80 % of the
 //! data sheet's bandwidth, and arithmetic runs at about half of its rate for dense matrices. They estimate a good
@@ -10,7 +10,7 @@ use crate::{EngineSpec, ProductName, Requests, StepTime};
 
 /// Positions per KV page, as in `helixflow-engine`.
 const PAGE_POSITIONS: u32 = 64;
-/// Maximum number of queued requests per board, as in `helixflow-engine`.
+/// Maximum number of queued requests per GPU, as in `helixflow-engine`.
 const QUEUE: usize = 64;
 /// Maximum rows of a step, and maximum prompt rows beside generating sequences: a typical prompt takes three steps.
 const ROWS: usize = 2048;
@@ -21,7 +21,7 @@ const OVERHEAD: f64 = 0.003;
 /// batch with occasional prompts is good, one at 80 % of that speed is not.
 const TOKEN_STEPS: f64 = 1.2;
 /// Its first token comes within the time of this many steps: about two seconds, some three times what the longest
-/// prompts take on an idle board.
+/// prompts take on an idle GPU.
 const FIRST_TOKEN_STEPS: f64 = 80.0;
 
 /// A model on a product. Times are in seconds.
@@ -78,7 +78,7 @@ pub struct Objective {
     pub time_per_token: f64,
 }
 
-/// The engine of a board and its capacity.
+/// The engine of a GPU and its capacity.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Serving {
     /// The engine.

@@ -24,7 +24,7 @@ fn scenario(celsius: f64) -> Scenario {
     }
 }
 
-const SPAN: Span = Span { boards: 16, from: 14.0, to: 14.1, warm_up: 300.0 };
+const SPAN: Span = Span { gpus: 16, from: 14.0, to: 14.1, warm_up: 300.0 };
 
 fn outcome(celsius: f64, policy: Policy, seed: u64) -> FleetOutcome {
     let cap = match policy {
@@ -56,12 +56,12 @@ fn every_policy_gets_the_same_requests_and_loses_none() {
 }
 
 #[test]
-fn energy_is_board_power_over_time() {
+fn energy_is_gpu_power_over_time() {
     for policy in Policy::ALL {
         let outcome = outcome(34.0, policy, 4);
         assert!((outcome.clock_limits.total - 16.0 * 360.0).abs() < 1e-6);
         let watts = outcome.joules / outcome.clock_limits.total;
-        assert!((150.0..700.0).contains(&watts), "{policy:?} draws {watts} W a board");
+        assert!((150.0..700.0).contains(&watts), "{policy:?} draws {watts} W a GPU");
         assert!((outcome.energy_per_token() * outcome.tokens as f64 - outcome.joules).abs() < 1.0);
     }
 }

@@ -13,7 +13,7 @@ const READINGS: u32 = 4;
 /// Time limit of a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the mean watts in each part of the measured time; `None` for a client that may not see the status, and for boards without that sensor.
+/// Returns the mean watts in each part of the measured time; `None` for a client that may not see the status, and for GPUs without that sensor.
 pub(super) async fn measure_power(
     client: &Client,
     model: &str,
@@ -33,14 +33,14 @@ pub(super) async fn measure_power(
     Some(parts)
 }
 
-/// The power of the boards that have a replica of the model, whatever else they compute.
+/// The power of the GPUs that have a replica of the model, whatever else they compute.
 fn watts(status: &StatusResponse, model: &str) -> Option<f64> {
-    let boards = status.nodes.iter().filter(|node| node.health != "lost").flat_map(|node| {
-        node.boards.iter().filter(|board| {
+    let gpus = status.nodes.iter().filter(|node| node.health != "lost").flat_map(|node| {
+        node.gpus.iter().filter(|gpu| {
             let mut replicas = node.replicas.iter().filter(|replica| replica.model == model);
-            replicas.any(|replica| replica.boards.is_empty() || replica.boards.contains(&board.board))
+            replicas.any(|replica| replica.gpus.is_empty() || replica.gpus.contains(&gpu.gpu))
         })
     });
-    let watts = boards.map(|board| Some(f64::from(board.reading.as_ref()?.power_milliwatts?) / 1e3));
+    let watts = gpus.map(|gpu| Some(f64::from(gpu.reading.as_ref()?.power_milliwatts?) / 1e3));
     watts.sum::<Option<f64>>().filter(|watts| *watts > 0.0)
 }

@@ -34,7 +34,7 @@ pub enum FigureKind {
     Tokens,
     /// Requests per second whose answers kept both limits.
     GoodRequests,
-    /// Joules that the boards of the model drew for each token that arrived.
+    /// Joules that the GPUs of the model drew for each token that arrived.
     EnergyPerToken,
 }
 

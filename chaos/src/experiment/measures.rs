@@ -55,11 +55,11 @@ pub enum Measure {
     FailedRegions,
     /// Replicas that were placed anew
     PlacedReplicas,
-    /// Nodes with a board that got less work because of its health
+    /// Nodes with a GPU that got less work because of its health
     RestrictedNodes,
-    /// Highest temperature of a board, in °C
+    /// Highest temperature of a GPU, in °C
     PeakCelsius,
-    /// Median clock of the slowest board while it computed during a fault, in MHz
+    /// Median clock of the slowest GPU while it computed during a fault, in MHz
     SlowestClockMhz,
     /// Longest time in which a node's reported temperature stayed the same, in seconds
     FlatTemperatureS,
@@ -119,7 +119,7 @@ impl Measure {
     }
 }
 
-/// A median, since a board that has just begun to compute still shows its idle clock.
+/// A median, since a GPU that has just begun to compute still shows its idle clock.
 fn slowest_clock(Recording { samples, faults, .. }: &Recording) -> u32 {
     let mut clocks: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
     let during = samples.iter().filter(|sample| faults.iter().any(|fault| fault.during.contains(&sample.at)));

@@ -69,7 +69,7 @@ pub(crate) struct NodeSample {
     pub(crate) running: BTreeSet<Fence>,
     pub(crate) ready: BTreeSet<Fence>,
     pub(crate) is_busy: bool,
-    /// Whether a board is cordoned, draining or quarantined, or has lost half its weight in routing.
+    /// Whether a GPU is cordoned, draining or quarantined, or has lost half its weight in routing.
     pub(crate) is_restricted: bool,
     pub(crate) celsius: Option<f64>,
     pub(crate) clock_mhz: Option<u32>,
@@ -145,8 +145,8 @@ fn shards(model: &ModelStatus) -> impl Iterator<Item = PlacedShard> {
 impl NodeSample {
     fn of(node: &NodeStatus, asked: Duration) -> Self {
         let ready = node.replicas.iter().filter(|replica| replica.phase() == ReplicaPhase::Ready);
-        let readings = || node.boards.iter().filter_map(|board| board.reading.as_ref());
-        let mut standings = node.boards.iter().filter_map(|board| board.standing.as_ref());
+        let readings = || node.gpus.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let mut standings = node.gpus.iter().filter_map(|gpu| gpu.standing.as_ref());
         let age = node.report_age_ms.map(|age| Duration::from_millis(age + node.report_own_age_ms));
         Self {
             address: node.advertise.clone(),

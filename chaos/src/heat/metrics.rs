@@ -15,7 +15,7 @@ const STUDENT_BEYOND: f64 = 2.042;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Metric {
-    /// Board seconds with thermal throttling by firmware or hardware (0x20, 0x40).
+    /// GPU seconds with thermal throttling by firmware or hardware (0x20, 0x40).
     ThrottleSeconds,
     /// The highest temperature rise of a die over its inlet air.
     PeakRise,
@@ -23,7 +23,7 @@ pub enum Metric {
     Goodput,
     /// The 99th percentile of the time to first token.
     P99Ttft,
-    /// Energy of the boards per generated token.
+    /// Energy of the GPUs per generated token.
     EnergyPerToken,
 }
 

@@ -3,7 +3,7 @@
 use helixflow_simulator::{Peak, Scenario, Span};
 use serde::Serialize;
 
-/// Warm-up in seconds before the measured time: ten times the longest thermal time constant of a board, about a minute.
+/// Warm-up in seconds before the measured time: ten times the longest thermal time constant of a GPU, about a minute.
 const WARM_UP: f64 = 600.0;
 /// Warm-up of a sampled stage, which dominates its run time: seven time constants leave a thousandth of the initial
 /// error.
@@ -16,9 +16,9 @@ const WINDOW: f64 = 120.0 / 3600.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scale {
-    /// A day with 64 boards, the peak hours with 512, and the peak hour with 10,000 (sampled).
+    /// A day with 64 GPUs, the peak hours with 512, and the peak hour with 10,000 (sampled).
     Full,
-    /// Half an hour of the peak with 64 boards.
+    /// Half an hour of the peak with 64 GPUs.
     Quick,
     /// A few minutes of it, as a smoke test.
     Sample,
@@ -39,7 +39,7 @@ pub(super) struct Stage {
 #[must_use]
 pub(super) fn stages(scenario: &Scenario, scale: Scale, seeds: u64) -> Vec<Stage> {
     let Peak { hours, hour } = scenario.peak;
-    let span = |boards, from, to| Span { boards, from, to, warm_up: WARM_UP };
+    let span = |gpus, from, to| Span { gpus, from, to, warm_up: WARM_UP };
     let stage = |key, description, spans: &[Span]| {
         let spans = (1..=seeds).zip(spans.iter().cycle()).map(|(_, span)| *span).collect();
         Stage { key, description, spans }
@@ -59,11 +59,11 @@ pub(super) fn stages(scenario: &Scenario, scale: Scale, seeds: u64) -> Vec<Stage
 }
 
 /// Windows at equal distances in an hour.
-fn windows(hour: (f64, f64), boards: usize) -> Vec<Span> {
+fn windows(hour: (f64, f64), gpus: usize) -> Vec<Span> {
     let distance = (hour.1 - hour.0) / f64::from(WINDOWS);
     let window = |n: u32| {
         let from = hour.0 + distance * (f64::from(n) + 0.5);
-        Span { boards, from, to: from + WINDOW, warm_up: SAMPLED_WARM_UP }
+        Span { gpus, from, to: from + WINDOW, warm_up: SAMPLED_WARM_UP }
     };
     (0..WINDOWS).map(window).collect()
 }
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn the_full_study_has_its_published_sizes() {
         let stages = stages(&scenarios::load("heat-wave").unwrap(), Scale::Full, 11);
-        let sizes: Vec<_> = stages.iter().map(|stage| (stage.spans[0].boards, stage.spans.len())).collect();
+        let sizes: Vec<_> = stages.iter().map(|stage| (stage.spans[0].gpus, stage.spans.len())).collect();
         assert_eq!(sizes, [(64, 11), (512, 11), (10_000, 11)]);
         let sampled = &stages[2].spans;
         assert!(sampled[..10].windows(2).all(|pair| pair[0].to < pair[1].from));

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::metrics::{Interval, Metric};
 use super::plan::Stage;
 
-/// A scenario is relevant only if the baseline throttles for more than this share of board time at 70 to 90 % load.
+/// A scenario is relevant only if the baseline throttles for more than this share of GPU time at 70 to 90 % load.
 const RELEVANT_THROTTLING: f64 = 0.02;
 /// Reduction of throttle seconds: the requirement and the target.
 const REQUIRED_THROTTLE_REDUCTION: f64 = 0.8;
@@ -24,13 +24,14 @@ pub struct StageResults {
     /// The description in reports.
     #[serde(rename = "what")]
     pub description: &'static str,
-    /// Number of boards.
-    pub boards: usize,
+    /// Number of GPUs.
+    #[serde(rename = "boards")]
+    pub gpus: usize,
     /// Start and end of each span, in hours of the day.
     pub hours: Vec<(f64, f64)>,
     /// Requests per policy in the measured time, over all seeds.
     pub requests: u64,
-    /// The share of board time in which the baseline throttles at 70 to 90 % load.
+    /// The share of GPU time in which the baseline throttles at 70 to 90 % load.
     #[serde(rename = "least_loaded_throttles")]
     pub baseline_throttling: f64,
     /// Whether that is enough for the stage to be relevant.
@@ -62,35 +63,35 @@ pub struct PolicyResults {
     /// Secondary metrics.
     #[serde(rename = "beside")]
     pub secondary: SecondaryMetrics,
-    /// The mean share of throttled boards per quarter hour of the day; null where nothing was measured.
+    /// The mean share of throttled GPUs per quarter hour of the day; null where nothing was measured.
     pub by_quarter: Vec<Option<f64>>,
 }
 
 /// Secondary metrics, as means over the seeds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct SecondaryMetrics {
-    /// Board seconds with hardware thermal slowdown (0x40).
+    /// GPU seconds with hardware thermal slowdown (0x40).
     #[serde(rename = "hardware_seconds")]
     pub hardware_thermal_seconds: f64,
-    /// Board seconds at the power limit (0x4).
+    /// GPU seconds at the power limit (0x4).
     pub power_cap_seconds: f64,
-    /// Board seconds with the power brake (0x80).
+    /// GPU seconds with the power brake (0x80).
     pub power_brake_seconds: f64,
-    /// Board seconds with a requested clock limit (0x2), from the governor or static.
+    /// GPU seconds with a requested clock limit (0x2), from the governor or static.
     pub requested_seconds: f64,
-    /// The mean clock reduction of busy boards, as a share of the highest clock, whatever its reason.
+    /// The mean clock reduction of busy GPUs, as a share of the highest clock, whatever its reason.
     #[serde(rename = "clock_lost")]
     pub clock_reduction: f64,
-    /// The mean speed of busy boards, relative to the highest clock.
+    /// The mean speed of busy GPUs, relative to the highest clock.
     pub speed: f64,
-    /// The mean over boards of their highest temperature rise, K.
+    /// The mean over GPUs of their highest temperature rise, K.
     #[serde(rename = "mean_rise")]
     pub mean_peak_rise: f64,
     /// Offered requests per second.
     pub offered: f64,
     /// Refused requests.
     pub refused: f64,
-    /// Boards that shut down because of overheating.
+    /// GPUs that shut down because of overheating.
     #[serde(rename = "turned_off")]
     pub shut_down: f64,
 }
@@ -177,7 +178,7 @@ impl PolicyRuns {
 pub(super) fn evaluate(stage: &Stage, all: &[PolicyRuns]) -> Option<StageResults> {
     let of = |policy: Policy| all.iter().find(|runs| runs.setting.policy == policy);
     let (baseline, helixflow) = (of(Policy::LeastLoaded)?, of(Policy::HelixFlow)?);
-    let boards = stage.spans.first()?.boards;
+    let gpus = stage.spans.first()?.gpus;
     let mut hours: Vec<_> = stage.spans.iter().map(|span| (span.from, span.to)).collect();
     hours.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     hours.dedup();
@@ -189,7 +190,7 @@ pub(super) fn evaluate(stage: &Stage, all: &[PolicyRuns]) -> Option<StageResults
     Some(StageResults {
         key: stage.key,
         description: stage.description,
-        boards,
+        gpus,
         hours,
         requests: baseline.outcomes.iter().map(|outcome| outcome.requests).sum(),
         baseline_throttling,
@@ -287,7 +288,7 @@ mod tests {
     }
 
     fn checks(helixflow: [FleetOutcome; 3]) -> Vec<bool> {
-        let span = Span { boards: 64, from: 14.0, to: 15.0, warm_up: 0.0 };
+        let span = Span { gpus: 64, from: 14.0, to: 15.0, warm_up: 0.0 };
         let stage = Stage { key: "64", description: "a test", spans: vec![span; 3] };
         let baseline =
             runs(Policy::LeastLoaded, [50.0, 60.0, 70.0].map(|throttled| outcome(throttled, 900, 50.0)));

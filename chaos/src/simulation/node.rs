@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::{
-    BoardWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
+    GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
     ShardTable, find_shard,
 };
 use helixflow_control::DesiredShard;
@@ -50,10 +50,10 @@ pub(super) async fn run(
         advertise: machine.member.grpc.clone(),
         memory: Bytes(u64::from(MEMORY_MIB) << 20 << u8::from(bug == Some(PlantedBug::OverstatedMemory))),
         weight_rate: Bytes(0),
-        boards: [].into(),
+        gpus: [].into(),
     };
     let (coordinators, host) = (machine.world.endpoints.clone(), Arc::new(Host));
-    let plan = NodePlan { identity, coordinators, folder: "/data".into(), boards: Vec::new(), host, env };
+    let plan = NodePlan { identity, coordinators, folder: "/data".into(), gpus: Vec::new(), host, env };
     let mut actors = NodeActors::start(plan).await?;
     let service =
         ShardServiceServer::new(Service { shards: actors.shards(), world: Arc::clone(&machine.world) });
@@ -80,7 +80,7 @@ impl ShardHost for Host {
         &self,
         desired: &DesiredShard,
         (): (),
-        _: &BoardWatch,
+        _: &GpuWatch,
         _: &ShardStatusText,
     ) -> Result<Shard, ShardError> {
         sleep(LOAD_TIME).await;
@@ -112,7 +112,7 @@ impl RunningShard for Shard {
         self.requests.subscribe()
     }
 
-    /// Only boards ask for it.
+    /// Only GPUs ask for it.
     fn progress(&self) -> u64 {
         0
     }

@@ -36,7 +36,7 @@ const CLEAN_UP_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, Default, PartialEq)]
 struct ProcessFaults {
     injected: InjectedFaults,
-    board: BoardFaults,
+    gpu: GpuFaults,
     is_paused: bool,
     lacks_files: bool,
     is_engine_wedged: bool,
@@ -44,7 +44,7 @@ struct ProcessFaults {
 
 /// As the HTTP port of a node takes them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-struct BoardFaults {
+struct GpuFaults {
     inlet_celsius: Option<f64>,
     locked_clock_mhz: Option<u32>,
     faults: Vec<&'static str>,
@@ -56,13 +56,13 @@ impl ProcessFaults {
             FaultKind::Pause {} => self.is_paused = true,
             FaultKind::NoFileDescriptors {} => self.lacks_files = true,
             FaultKind::WedgedEngine {} => self.is_engine_wedged = true,
-            FaultKind::HotInlet { celsius } => self.board.inlet_celsius = Some(celsius),
-            FaultKind::LockedClock { mhz } => self.board.locked_clock_mhz = Some(mhz),
-            FaultKind::FailedFan {} => self.board.faults.push("fan"),
-            FaultKind::StuckSensor {} => self.board.faults.push("stuck"),
-            FaultKind::BlockedDriver {} => self.board.faults.push("blocked"),
-            FaultKind::Xid79 {} => self.board.faults.push("bus"),
-            FaultKind::EccStorm {} => self.board.faults.push("ecc"),
+            FaultKind::HotInlet { celsius } => self.gpu.inlet_celsius = Some(celsius),
+            FaultKind::LockedClock { mhz } => self.gpu.locked_clock_mhz = Some(mhz),
+            FaultKind::FailedFan {} => self.gpu.faults.push("fan"),
+            FaultKind::StuckSensor {} => self.gpu.faults.push("stuck"),
+            FaultKind::BlockedDriver {} => self.gpu.faults.push("blocked"),
+            FaultKind::Xid79 {} => self.gpu.faults.push("bus"),
+            FaultKind::EccStorm {} => self.gpu.faults.push("ecc"),
             _ => {}
         }
         self
@@ -149,7 +149,7 @@ impl LocalTestbed {
             line.split(|byte| *byte == 0).any(|argument| argument == b"--allow-faults")
         };
         let own = ProcessFaults::default().with(kind);
-        let needs_node = own.is_engine_wedged || own.board != BoardFaults::default();
+        let needs_node = own.is_engine_wedged || own.gpu != GpuFaults::default();
         let hits_coordinator =
             matches!(target, FaultTarget::Processes(ids) if ids.iter().any(|id| !id.starts_with("node")));
         match kind {
@@ -267,11 +267,11 @@ async fn change(
             )));
         }
     }
-    if before.board != wanted.board {
-        let answer = timeout(CALL_TIMEOUT, set_board(cluster.env(), process, &wanted.board)).await;
+    if before.gpu != wanted.gpu {
+        let answer = timeout(CALL_TIMEOUT, set_gpu(cluster.env(), process, &wanted.gpu)).await;
         answer.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             ChaosError::Experiment(format!(
-                "{} must run and have a simulated board for this fault: {error}",
+                "{} must run and have a simulated GPU for this fault: {error}",
                 process.id
             ))
         })?;
@@ -295,7 +295,7 @@ fn write_faults(
     outcome.map_err(|source| ChaosError::Fault { id: process.id.clone(), source })
 }
 
-async fn set_board(env: &Env, node: &ProcessRecord, faults: &BoardFaults) -> io::Result<()> {
+async fn set_gpu(env: &Env, node: &ProcessRecord, faults: &GpuFaults) -> io::Result<()> {
     let address =
         node.http.clone().filter(|address| is_loopback(address)).ok_or(io::ErrorKind::AddrNotAvailable)?;
     let (mut connection, body) = (env.network.connect(address).await?, serde_json::to_string(faults)?);
@@ -323,10 +323,10 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
     for process in cluster.processes()? {
         outcome = outcome.and(write_faults(&cluster, &process, &none.injected));
         outcome = outcome.and(unless_ended(change(&cluster, &process, &all, &none).await));
-        // Only a running node with simulated boards can have faults of them, so a refusal is fine.
-        let reset = timeout(CALL_TIMEOUT, set_board(env, &process, &none.board));
+        // Only a running node with simulated GPUs can have faults of them, so a refusal is fine.
+        let reset = timeout(CALL_TIMEOUT, set_gpu(env, &process, &none.gpu));
         if process.role == ProcessRole::Node && reset.await.is_err() {
-            let text = format!("{} has not answered the reset of its board: start it again", process.id);
+            let text = format!("{} has not answered the reset of its GPU: start it again", process.id);
             outcome = outcome.and(Err(ChaosError::Experiment(text)));
         }
     }

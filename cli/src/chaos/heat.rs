@@ -23,7 +23,7 @@ pub(crate) struct HeatArgs {
     /// Number of seeds
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(2..=1000))]
     seeds: u64,
-    /// Simulate only half an hour of each scenario's peak with 64 boards; takes about a minute
+    /// Simulate only half an hour of each scenario's peak with 64 GPUs; takes about a minute
     #[arg(long)]
     quick: bool,
     /// Number of threads [default: one per core, at most 8]

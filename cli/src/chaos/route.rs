@@ -13,7 +13,7 @@ use helixflow_env::config::expand_path;
 
 use crate::terminal;
 
-/// The speeds of unequal replicas, as in a fleet of three generations of boards.
+/// The speeds of unequal replicas, as in a fleet of three generations of GPUs.
 const UNEQUAL: [f64; 4] = [1.0, 1.0, 0.7, 0.5];
 /// The largest age of a report and the largest factor of `--speed`.
 const MAX_AGE_SECONDS: f64 = 600.0;

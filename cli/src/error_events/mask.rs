@@ -59,10 +59,10 @@ static PHRASES: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
 static LISTED_FIELDS: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let fields = r"(?x) ^(?:
           (?:epoch|generation|id|node|peer|replica|to) = (?:coordinator-|e|g|node-|replica-) [0-9]+
-        | board = (?: GPU-[0-9a-f-]{36} | amd-[0-9a-f:.]{1,16} | simulated-[0-9]+ )
+        | gpu = (?: GPU-[0-9a-f-]{36} | amd-[0-9a-f:.]{1,16} | simulated-[0-9]+ )
         | request_id = (?: [0-9a-f]{16} | [0-9a-f]{8} (?:-[0-9a-f]{4}){3} -[0-9a-f]{12} )
         | pause = [0-9]+ (?:\.[0-9]+)? [nµm]?s
-        | service = (?: Board\([0-9]+\) | Link | Membership | Telemetry )
+        | service = (?: GPU\([0-9]+\) | Link | Membership | Telemetry )
         | phase = (?: Draining | Failed | Fetching | Loading | Ready )
         | health = (?: Live | Lost )
         | status = (?: evacuating | failed | healthy | returning | suspect )
@@ -184,7 +184,7 @@ mod tests {
         for (name, value, sent) in [
             ("replica", "replica-7", Some("replica-7")),
             ("replica", "replica-7 of Jane", None),
-            ("board", "simulated-0", Some("simulated-0")),
+            ("gpu", "simulated-0", Some("simulated-0")),
             ("pause", "1.5s", Some("1.5s")),
             ("service", "Link(\"10.1.2.3:7100\")", Some("Link")),
             ("request_id", "00c0ffee00c0ffee", Some("00c0ffee00c0ffee")),

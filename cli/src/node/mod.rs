@@ -45,7 +45,7 @@ pub(crate) enum Command {
     /// Read devices for the parent node
     #[command(hide = true)]
     ReadDevices,
-    /// Compute on a board for the parent node
+    /// Compute on a GPU for the parent node
     #[command(hide = true)]
     RunDevice,
     /// Run an inference engine for the parent node, and terminate the processes that the engine leaves behind

@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn every_actor_has_a_row_below_its_supervisor() {
-        let boards = ["gpu-0", "gpu-1"].map(|name| actor(ActorKind::Board, name, Vec::new())).to_vec();
-        let text = render(&actor(ActorKind::Supervisor, "", boards)).to_string();
+        let gpus = ["gpu-0", "gpu-1"].map(|name| actor(ActorKind::Gpu, name, Vec::new())).to_vec();
+        let text = render(&actor(ActorKind::Supervisor, "", gpus)).to_string();
         let lines: Vec<&str> = text.lines().skip(2).map(str::trim).collect();
         assert_eq!(lines.len(), 3, "{text}");
         assert!(lines[0].starts_with("supervisor"), "{text}");

@@ -125,7 +125,7 @@ struct Sums {
     cached_tokens: u64,
     generated_tokens: u64,
     duration_us: u64,
-    /// `None` if no board has reported its power.
+    /// `None` if no GPU has reported its power.
     microjoules: Option<u64>,
 }
 

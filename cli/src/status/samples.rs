@@ -2,14 +2,14 @@
 
 use helixflow_model::ClockReasons;
 use helixflow_proto::v1::{
-    Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, CoordinatorMember,
+    Band, GpuLimits, GpuReading, GpuReport, GpuStanding, ClockControl, CoordinatorMember,
     CoordinatorStatus, DeviceKind, DeviceReading, Duty, FaultEvent, Fence, LoadReport, NodeStatus, Partition,
     ReplicaPhase, ReplicaReport, Sensor, StatusResponse,
 };
 
 /// A hot H100 with a clock limit, a failed sensor, a frozen one and an XID.
-pub(crate) fn hot_board() -> BoardReport {
-    let reading = BoardReading {
+pub(crate) fn hot_gpu() -> GpuReport {
+    let reading = GpuReading {
         core_millicelsius: Some(86_500),
         memory_millicelsius: Some(94_000),
         margin_millicelsius: Some(3_500),
@@ -30,11 +30,11 @@ pub(crate) fn hot_board() -> BoardReport {
         frozen: vec![Sensor::Margin.into()],
         ..Default::default()
     };
-    BoardReport {
-        board: "GPU-5a1c".to_owned(),
+    GpuReport {
+        gpu: "GPU-5a1c".to_owned(),
         name: "NVIDIA H100 80GB HBM3".to_owned(),
         kind: DeviceKind::Nvidia.into(),
-        limits: Some(BoardLimits {
+        limits: Some(GpuLimits {
             operating_millicelsius: Some(87_000),
             slowdown_millicelsius: Some(90_000),
             clock_most_mhz: Some(1980),
@@ -42,7 +42,7 @@ pub(crate) fn hot_board() -> BoardReport {
         }),
         reading: Some(reading),
         age_ms: 120,
-        standing: Some(BoardStanding {
+        standing: Some(GpuStanding {
             band: Band::Hot.into(),
             duty: Duty::NoNewShards.into(),
             control: ClockControl::Governed.into(),
@@ -55,19 +55,19 @@ pub(crate) fn hot_board() -> BoardReport {
     }
 }
 
-/// A simulated board at this temperature, whose clock is only monitored.
-pub(crate) fn cool_board(board: &str, millicelsius: i32) -> BoardReport {
-    BoardReport {
-        board: board.to_owned(),
-        name: "simulated board".to_owned(),
+/// A simulated GPU at this temperature, whose clock is only monitored.
+pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> GpuReport {
+    GpuReport {
+        gpu: gpu.to_owned(),
+        name: "simulated GPU".to_owned(),
         kind: DeviceKind::Simulated.into(),
-        reading: Some(BoardReading {
+        reading: Some(GpuReading {
             core_millicelsius: Some(millicelsius),
             reasons: Some(ClockReasons::IDLE.0),
             ..Default::default()
         }),
         age_ms: 80,
-        standing: Some(BoardStanding {
+        standing: Some(GpuStanding {
             band: Band::Cool.into(),
             duty: Duty::Full.into(),
             control: ClockControl::MonitorOnly.into(),
@@ -79,8 +79,8 @@ pub(crate) fn cool_board(board: &str, millicelsius: i32) -> BoardReport {
     }
 }
 
-/// A ready replica on a board with this load.
-pub(crate) fn replica(id: u64, board: &str, active: u32, queued: u32) -> ReplicaReport {
+/// A ready replica on a GPU with this load.
+pub(crate) fn replica(id: u64, gpu: &str, active: u32, queued: u32) -> ReplicaReport {
     ReplicaReport {
         fence: Some(Fence { replica: id, generation: 1 }),
         model: "smollm2-135m-instruct".to_owned(),
@@ -95,16 +95,16 @@ pub(crate) fn replica(id: u64, board: &str, active: u32, queued: u32) -> Replica
             busy_milli: 1000 * (active + queued),
             ..Default::default()
         }),
-        boards: vec![board.to_owned()],
+        gpus: vec![gpu.to_owned()],
         ..Default::default()
     }
 }
 
-/// A node with these boards and replicas that reported 250 ms ago.
+/// A node with these GPUs and replicas that reported 250 ms ago.
 pub(crate) fn node(
     id: u64,
     region: &str,
-    boards: Vec<BoardReport>,
+    gpus: Vec<GpuReport>,
     replicas: Vec<ReplicaReport>,
 ) -> NodeStatus {
     NodeStatus {
@@ -115,14 +115,14 @@ pub(crate) fn node(
         advertise: format!("127.0.0.1:{}", 21_000 + id),
         health: "live".to_owned(),
         report_age_ms: Some(250),
-        boards,
+        gpus,
         replicas,
         report_own_age_ms: 0,
         set_duty: Duty::Full.into(),
     }
 }
 
-/// Two regions with a busy node with a hot board, an idle node and a lost one.
+/// Two regions with a busy node with a hot GPU, an idle node and a lost one.
 pub(crate) fn fleet() -> StatusResponse {
     let coordinator = |id: u64, region: &str, role: &str| CoordinatorStatus {
         member: Some(CoordinatorMember { id, region: region.to_owned(), ..Default::default() }),
@@ -143,8 +143,8 @@ pub(crate) fn fleet() -> StatusResponse {
             coordinator(3, "us-1", "follower"),
         ],
         nodes: vec![
-            node(1, "eu-1", vec![cool_board("simulated-0", 40_000)], vec![replica(1, "simulated-0", 0, 0)]),
-            node(2, "eu-1", vec![hot_board()], vec![replica(2, "GPU-5a1c", 3, 2)]),
+            node(1, "eu-1", vec![cool_gpu("simulated-0", 40_000)], vec![replica(1, "simulated-0", 0, 0)]),
+            node(2, "eu-1", vec![hot_gpu()], vec![replica(2, "GPU-5a1c", 3, 2)]),
             lost,
         ],
         ..Default::default()

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use comfy_table::Table;
 use helixflow_model::RegionStatus;
 use helixflow_proto::shown::{
-    PlacedReplica, RecordedHeat, ShownBoard, ShownModel, ShownNode, ShownReplica, ShownStatus,
+    PlacedReplica, RecordedHeat, ShownGpu, ShownModel, ShownNode, ShownReplica, ShownStatus,
 };
 
 use crate::terminal::table;
@@ -74,7 +74,7 @@ fn nodes(status: &ShownStatus) -> Table {
         "node",
         "region",
         "health",
-        "board",
+        "GPU",
         "temperature",
         "clock",
         "replica",
@@ -88,9 +88,9 @@ fn nodes(status: &ShownStatus) -> Table {
             format!("node-{}", node.id),
             node.zone.iter().fold(node.region.clone(), |region, zone| format!("{region}, {zone}")),
             health(node),
-            each(&node.boards, board),
-            each(&node.boards, temperature),
-            each(&node.boards, clock),
+            each(&node.gpus, gpu),
+            each(&node.gpus, temperature),
+            each(&node.gpus, clock),
             each(&node.replicas, replica),
             each(&node.replicas, |r| r.active.to_string()),
             each(&node.replicas, |r| r.queued.to_string()),
@@ -101,7 +101,7 @@ fn nodes(status: &ShownStatus) -> Table {
     table
 }
 
-/// The node's health, what an operator has set, and the state of its boards.
+/// The node's health, what an operator has set, and the state of its GPUs.
 fn health(node: &ShownNode) -> String {
     let recorded = node.recorded_heat.as_ref().and_then(RecordedHeat::restriction);
     let notes = [node.set_by_operator(), recorded].into_iter().flatten();
@@ -116,31 +116,31 @@ fn each<T>(items: &[T], line: impl Fn(&T) -> String) -> String {
     items.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// The board's name, with its kind unless the name contains it.
-fn board(board: &ShownBoard) -> String {
-    if board.name.contains(board.kind) {
-        board.name.clone()
+/// The GPU's name, with its kind unless the name contains it.
+fn gpu(gpu: &ShownGpu) -> String {
+    if gpu.name.contains(gpu.kind) {
+        gpu.name.clone()
     } else {
-        format!("{} ({})", board.name, board.kind)
+        format!("{} ({})", gpu.name, gpu.kind)
     }
 }
 
 /// The temperature, with thermal band and scheduling state unless they are normal.
-fn temperature(board: &ShownBoard) -> String {
-    let celsius = board.temperature_celsius;
+fn temperature(gpu: &ShownGpu) -> String {
+    let celsius = gpu.temperature_celsius;
     let celsius = celsius.map_or_else(|| "unknown".to_owned(), |celsius| format!("{celsius:.1} °C"));
-    let states = board.elevated_band().into_iter().chain(board.scheduling_restriction());
+    let states = gpu.elevated_band().into_iter().chain(gpu.scheduling_restriction());
     states.fold(celsius, |text, state| format!("{text}, {state}"))
 }
 
 /// The clock, its limit if there is one, and who controls it if not the node.
-fn clock(board: &ShownBoard) -> String {
-    let now = board.core_clock_mhz.map(|clock| format!("{clock} MHz"));
-    let limit = board.target_clock_mhz.map(|clock| format!("limit {clock}"));
-    let control = if board.is_only_monitored() {
+fn clock(gpu: &ShownGpu) -> String {
+    let now = gpu.core_clock_mhz.map(|clock| format!("{clock} MHz"));
+    let limit = gpu.target_clock_mhz.map(|clock| format!("limit {clock}"));
+    let control = if gpu.is_only_monitored() {
         Some(MONITORED.to_owned())
     } else {
-        board.is_clocked_by_others().then(|| "set by another program".to_owned())
+        gpu.is_clocked_by_others().then(|| "set by another program".to_owned())
     };
     let parts: Vec<String> = [now, limit, control].into_iter().flatten().collect();
     if parts.is_empty() { "–".to_owned() } else { parts.join(", ") }
@@ -151,9 +151,9 @@ const MONITORED: &str = "monitored";
 
 /// Explains the mark, if it is used.
 fn monitoring_note(status: &ShownStatus) -> &'static str {
-    let monitored = status.nodes.iter().flat_map(|node| &node.boards).any(ShownBoard::is_only_monitored);
+    let monitored = status.nodes.iter().flat_map(|node| &node.gpus).any(ShownGpu::is_only_monitored);
     if monitored {
-        "\nmonitored: the node cannot limit this board's clock; placement and routing still consider its temperature\n"
+        "\nmonitored: the node cannot limit this GPU's clock; placement and routing still consider its temperature\n"
     } else {
         ""
     }
@@ -229,7 +229,7 @@ mod tests {
         let text = render(&samples::fleet().into());
         assert!(text.contains("86.5 °C, hot, no-new-shards"), "{text}");
         assert!(text.contains("1500 MHz, limit 1450"), "{text}");
-        assert!(text.contains("40.0 °C  "), "a cool board shows only its temperature: {text}");
+        assert!(text.contains("40.0 °C  "), "a cool GPU shows only its temperature: {text}");
     }
 
     #[test]

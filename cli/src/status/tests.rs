@@ -1,21 +1,21 @@
-//! A board's keys and values in `status --json`, and its notes.
+//! A GPU's keys and values in `status --json`, and its notes.
 
-use helixflow_proto::shown::{ShownBoard, ShownNode};
+use helixflow_proto::shown::{ShownGpu, ShownNode};
 use helixflow_proto::v1;
 use serde_json::json;
 
 use super::samples;
 
-/// Returns a board of a node that reported so long ago.
-fn shown(board: v1::BoardReport, report_age_ms: Option<u64>) -> ShownBoard {
-    let node = samples::node(1, "eu-1", vec![board], vec![]);
-    ShownNode::from(v1::NodeStatus { report_age_ms, ..node }).boards.remove(0)
+/// Returns a GPU of a node that reported so long ago.
+fn shown(gpu: v1::GpuReport, report_age_ms: Option<u64>) -> ShownGpu {
+    let node = samples::node(1, "eu-1", vec![gpu], vec![]);
+    ShownNode::from(v1::NodeStatus { report_age_ms, ..node }).gpus.remove(0)
 }
 
 #[test]
-fn a_board_has_every_sensor_limit_and_assessment() {
-    let board = shown(samples::hot_board(), Some(250));
-    let json = serde_json::to_value(&board).expect("JSON");
+fn a_gpu_has_every_sensor_limit_and_assessment() {
+    let gpu = shown(samples::hot_gpu(), Some(250));
+    let json = serde_json::to_value(&gpu).expect("JSON");
     for (field, value) in [
         ("temperature_celsius", json!(86.5)),
         ("memory_temperature_celsius", json!(94.0)),
@@ -44,13 +44,13 @@ fn a_board_has_every_sensor_limit_and_assessment() {
 
 #[test]
 fn the_age_of_a_reading_includes_the_age_of_the_report() {
-    assert_eq!(shown(samples::hot_board(), Some(250)).reading_age_ms, Some(250 + 120));
-    assert_eq!(shown(samples::hot_board(), None).reading_age_ms, None);
+    assert_eq!(shown(samples::hot_gpu(), Some(250)).reading_age_ms, Some(250 + 120));
+    assert_eq!(shown(samples::hot_gpu(), None).reading_age_ms, None);
 }
 
 #[test]
 fn missing_values_are_null_and_missing_assessments_are_unknown() {
-    let json = serde_json::to_value(shown(v1::BoardReport::default(), Some(1))).expect("JSON");
+    let json = serde_json::to_value(shown(v1::GpuReport::default(), Some(1))).expect("JSON");
     for field in ["temperature_celsius", "margin_celsius", "reasons", "ecc", "remapping", "pcie", "fan"] {
         assert_eq!(json[field], json!(null), "{field}");
     }
@@ -63,14 +63,14 @@ fn missing_values_are_null_and_missing_assessments_are_unknown() {
 }
 
 #[test]
-fn a_hot_board_has_notes_on_its_state_reasons_sensors_and_faults() {
-    let notes = shown(samples::hot_board(), None).notes();
+fn a_hot_gpu_has_notes_on_its_state_reasons_sensors_and_faults() {
+    let notes = shown(samples::hot_gpu(), None).notes();
     let expected =
         ["no-new-shards", "requested, software-thermal", "missing fan", "frozen margin", "XID 63 ×1"];
     assert_eq!(notes, expected);
 }
 
 #[test]
-fn a_cool_board_has_no_notes() {
-    assert_eq!(shown(samples::cool_board("simulated-0", 40_000), None).notes(), [""; 0]);
+fn a_cool_gpu_has_no_notes() {
+    assert_eq!(shown(samples::cool_gpu("simulated-0", 40_000), None).notes(), [""; 0]);
 }

@@ -5,7 +5,7 @@ use ratatui::text::Line;
 
 use super::columns::{Column, fit, header, row, wrap};
 use super::palette::{ERROR, WARM};
-use super::sections::{board_notes, boards, regions, replicas};
+use super::sections::{gpu_notes, gpus, regions, replicas};
 use super::view::View;
 
 /// Indentation of the notes below a row.
@@ -24,7 +24,7 @@ pub(super) fn lines(status: &ShownStatus, view: &View<'_>, width: u16) -> Vec<Li
         lines.push(Line::styled(problem, ERROR));
     }
     section(&mut lines, &regions(), &view.regions, width, |_| String::new());
-    section(&mut lines, &boards(), &view.boards, width, board_notes);
+    section(&mut lines, &gpus(), &view.gpus, width, gpu_notes);
     section(&mut lines, &replicas(), &view.replicas, width, |row| row.replica.detail.clone());
     for warning in labelled("warning", &status.warnings) {
         lines.push(Line::styled(warning, WARM));

@@ -70,16 +70,16 @@ fn leader(status: &ShownStatus) -> String {
     format!("{leads}   from coordinator-{}, {quorum}", status.coordinator)
 }
 
-/// Totals of nodes, boards and requests.
+/// Totals of nodes, GPUs and requests.
 fn totals(status: &ShownStatus) -> String {
     let live = status.nodes.iter().filter(|node| is_live(node)).count();
-    let boards = || status.nodes.iter().flat_map(|node| &node.boards);
-    let hot = boards().filter(|board| matches!(board.band, "hot" | "critical")).count();
+    let gpus = || status.nodes.iter().flat_map(|node| &node.gpus);
+    let hot = gpus().filter(|gpu| matches!(gpu.band, "hot" | "critical")).count();
     let Load { active, queued, tokens_per_second } = Load::of_nodes(&status.nodes);
     format!(
-        "nodes {live}/{} live   boards {}, {hot} hot   {active} active   {queued} queued   {tokens_per_second:.1} tokens/s   cluster {}",
+        "nodes {live}/{} live   GPUs {}, {hot} hot   {active} active   {queued} queued   {tokens_per_second:.1} tokens/s   cluster {}",
         status.nodes.len(),
-        boards().count(),
+        gpus().count(),
         status.cluster,
     )
 }

@@ -1,29 +1,29 @@
-//! The recent temperatures of each board, and their sparkline.
+//! The recent temperatures of each GPU, and their sparkline.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use helixflow_proto::shown::ShownStatus;
 
-/// Temperatures per board: as many as the widest sparkline has columns.
+/// Temperatures per GPU: as many as the widest sparkline has columns.
 const MAX_TEMPERATURES: usize = 40;
 /// Minimum range of a sparkline in degrees, so that small changes look small.
 const MIN_RANGE: f64 = 10.0;
 /// Characters from the lowest to the highest level.
 const LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// The temperatures of each board by node and board, oldest first.
+/// The temperatures of each GPU by node and GPU, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct History(BTreeMap<(u64, String), VecDeque<f64>>);
 
 impl History {
-    /// Adds the temperatures of a status, and removes boards that are no longer listed.
+    /// Adds the temperatures of a status, and removes GPUs that are no longer listed.
     pub(super) fn add(&mut self, status: &ShownStatus) {
         let mut previous = std::mem::take(&mut self.0);
         for node in &status.nodes {
-            for board in &node.boards {
-                let key = (node.id, board.id.clone());
+            for gpu in &node.gpus {
+                let key = (node.id, gpu.id.clone());
                 let mut temperatures = previous.remove(&key).unwrap_or_default();
-                if let Some(celsius) = board.temperature_celsius {
+                if let Some(celsius) = gpu.temperature_celsius {
                     temperatures.push_back(celsius);
                 }
                 temperatures.drain(..temperatures.len().saturating_sub(MAX_TEMPERATURES));
@@ -32,9 +32,9 @@ impl History {
         }
     }
 
-    /// The sparkline of a board's latest temperatures, at most this many columns wide.
-    pub(super) fn sparkline(&self, node: u64, board: &str, width: usize) -> String {
-        let Some(temperatures) = self.0.get(&(node, board.to_owned())) else { return String::new() };
+    /// The sparkline of a GPU's latest temperatures, at most this many columns wide.
+    pub(super) fn sparkline(&self, node: u64, gpu: &str, width: usize) -> String {
+        let Some(temperatures) = self.0.get(&(node, gpu.to_owned())) else { return String::new() };
         let latest = temperatures.iter().copied().skip(temperatures.len().saturating_sub(width));
         let (low, high) = latest
             .clone()
@@ -57,9 +57,9 @@ mod tests {
     fn temperatures(temperatures: &[i32]) -> History {
         let mut history = History::default();
         for celsius in temperatures {
-            let boards = vec![samples::cool_board("b", celsius * 1000)];
+            let gpus = vec![samples::cool_gpu("b", celsius * 1000)];
             let mut fleet = samples::fleet();
-            fleet.nodes = vec![samples::node(1, "eu-1", boards, vec![])];
+            fleet.nodes = vec![samples::node(1, "eu-1", gpus, vec![])];
             history.add(&fleet.into());
         }
         history
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn boards_that_are_no_longer_listed_are_removed() {
+    fn gpus_that_are_no_longer_listed_are_removed() {
         let mut history = temperatures(&[40]);
         let mut fleet = samples::fleet();
         fleet.nodes.clear();

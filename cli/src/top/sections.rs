@@ -1,16 +1,16 @@
-//! The columns of regions, boards and replicas, and which of them are hidden on a narrow terminal.
+//! The columns of regions, GPUs and replicas, and which of them are hidden on a narrow terminal.
 //!
-//! The boards' columns with priority 0 fill exactly 80 cells. Other facts are in the notes below each row.
+//! The GPUs' columns with priority 0 fill exactly 80 cells. Other facts are in the notes below each row.
 
 use std::time::Duration;
 
-use helixflow_proto::shown::{ShownBoard, ShownNode};
+use helixflow_proto::shown::{ShownGpu, ShownNode};
 use ratatui::layout::HorizontalAlignment::{self as Alignment, Left, Right};
 use ratatui::text::Span;
 
 use super::columns::{Column, truncate};
 use super::palette::{DIM, ERROR, HOT, PLAIN, WARM, of_band};
-use super::view::{BoardRow, Load, RegionRow, ReplicaRow, STALE, is_live};
+use super::view::{GpuRow, Load, RegionRow, ReplicaRow, STALE, is_live};
 
 /// The content of an empty cell.
 const EMPTY: &str = "–";
@@ -37,21 +37,21 @@ pub(super) fn regions<'a>() -> [Column<RegionRow<'a>>; 7] {
     ]
 }
 
-/// The columns of boards.
-pub(super) fn boards<'a>() -> [Column<BoardRow<'a>>; 14] {
+/// The columns of GPUs.
+pub(super) fn gpus<'a>() -> [Column<GpuRow<'a>>; 14] {
     [
         column("NODE", (7, 10, 0), Left, |row, _| node(row.node)),
         column("REGION", (8, 14, 5), Left, |row, _| Span::raw(row.node.region.clone())),
-        column("BOARD", (11, 26, 0), Left, |row, width| of_board(row, |board| name(board, width))),
+        column("GPU", (11, 26, 0), Left, |row, width| of_gpu(row, |gpu| name(gpu, width))),
         column("BAND", (8, 8, 0), Left, |row, _| band(row)),
-        column("°C/MEM", (7, 7, 0), Right, |row, _| of_board(row, temperature)),
+        column("°C/MEM", (7, 7, 0), Right, |row, _| of_gpu(row, temperature)),
         column("TREND", (5, 20, 0), Left, trend),
-        column("HDRM", (5, 5, 0), Right, |row, _| of_board(row, headroom)),
-        column("MHZ/LIM", (9, 9, 0), Right, |row, _| of_board(row, clock)),
-        column("CONTROL", (8, 8, 0), Left, |row, _| of_board(row, control)),
-        column("W/LIMIT", (7, 7, 0), Right, |row, _| of_board(row, power)),
-        column("SCHEDULING", (13, 13, 2), Left, |row, _| of_board(row, scheduling)),
-        column("SPEED", (5, 5, 3), Right, |row, _| of_board(row, |board| share(Some(board.speed)))),
+        column("HDRM", (5, 5, 0), Right, |row, _| of_gpu(row, headroom)),
+        column("MHZ/LIM", (9, 9, 0), Right, |row, _| of_gpu(row, clock)),
+        column("CONTROL", (8, 8, 0), Left, |row, _| of_gpu(row, control)),
+        column("W/LIMIT", (7, 7, 0), Right, |row, _| of_gpu(row, power)),
+        column("SCHEDULING", (13, 13, 2), Left, |row, _| of_gpu(row, scheduling)),
+        column("SPEED", (5, 5, 3), Right, |row, _| of_gpu(row, |gpu| share(Some(gpu.speed)))),
         column("REQS", (5, 5, 1), Right, |row, _| requests(row.load)),
         column("AGE", (4, 4, 0), Right, |row, _| age(row.age)),
     ]
@@ -66,7 +66,7 @@ pub(super) fn replicas<'a>() -> [Column<ReplicaRow<'a>>; 11] {
         column("MODEL", (22, 40, 0), Left, |row, _| Span::raw(row.replica.model.clone())),
         column("PHASE", (8, 8, 0), Left, |row, _| phase(row)),
         column("NODE", (7, 10, 0), Left, |row, _| node(row.node)),
-        column("BOARDS", (11, 30, 2), Left, |row, _| Span::raw(row.replica.boards.join(" "))),
+        column("GPUS", (11, 30, 2), Left, |row, _| Span::raw(row.replica.gpus.join(" "))),
         column("ACTIVE", (6, 6, 0), Right, |row, _| Span::raw(row.replica.active.to_string())),
         column("QUEUED", (6, 6, 0), Right, |row, _| queued(Load::of([row.replica]))),
         column("BUSY", (5, 5, 1), Right, |row, _| Span::raw(format!("{:.1}", row.replica.busy))),
@@ -76,9 +76,9 @@ pub(super) fn replicas<'a>() -> [Column<ReplicaRow<'a>>; 11] {
     ]
 }
 
-/// The notes below a board's row; empty if nothing is unusual.
-pub(super) fn board_notes(row: &BoardRow<'_>) -> String {
-    row.board.map_or_else(String::new, |board| board.notes().join(" · "))
+/// The notes below a GPU's row; empty if nothing is unusual.
+pub(super) fn gpu_notes(row: &GpuRow<'_>) -> String {
+    row.gpu.map_or_else(String::new, |gpu| gpu.notes().join(" · "))
 }
 
 /// A duration in at most four cells.
@@ -97,8 +97,8 @@ fn empty() -> Span<'static> {
     Span::styled(EMPTY, DIM)
 }
 
-fn of_board(row: &BoardRow<'_>, cell: impl FnOnce(&ShownBoard) -> Span<'static>) -> Span<'static> {
-    row.board.map_or_else(empty, cell)
+fn of_gpu(row: &GpuRow<'_>, cell: impl FnOnce(&ShownGpu) -> Span<'static>) -> Span<'static> {
+    row.gpu.map_or_else(empty, cell)
 }
 
 fn node(node: &ShownNode) -> Span<'static> {
@@ -106,66 +106,66 @@ fn node(node: &ShownNode) -> Span<'static> {
     Span::styled(format!("node-{}", node.id), style)
 }
 
-/// The board's name, or its id if the name is too long and the id fits.
-fn name(board: &ShownBoard, width: usize) -> Span<'static> {
-    let shorter = board.name.chars().count() > width && board.id.chars().count() <= width;
-    Span::raw(if shorter { &board.id } else { &board.name }.clone())
+/// The GPU's name, or its id if the name is too long and the id fits.
+fn name(gpu: &ShownGpu, width: usize) -> Span<'static> {
+    let shorter = gpu.name.chars().count() > width && gpu.id.chars().count() <= width;
+    Span::raw(if shorter { &gpu.id } else { &gpu.name }.clone())
 }
 
 /// The thermal band; for a lost node its health instead, because the band is unknown.
-fn band(row: &BoardRow<'_>) -> Span<'static> {
+fn band(row: &GpuRow<'_>) -> Span<'static> {
     if is_live(row.node) {
-        return of_board(row, |board| Span::styled(board.band, of_band(board.band)));
+        return of_gpu(row, |gpu| Span::styled(gpu.band, of_band(gpu.band)));
     }
     Span::styled(row.node.health.clone(), ERROR)
 }
 
 /// Temperatures of the GPU and its memory in whole degrees, with marks for failed and frozen sensors.
-fn temperature(board: &ShownBoard) -> Span<'static> {
+fn temperature(gpu: &ShownGpu) -> Span<'static> {
     let value = |celsius: Option<f64>, sensor: &str| match celsius {
-        Some(_) if board.frozen.contains(&sensor) => "!".to_owned(),
+        Some(_) if gpu.frozen.contains(&sensor) => "!".to_owned(),
         Some(celsius) => format!("{celsius:.0}"),
-        None if board.missing.contains(&sensor) => "?".to_owned(),
+        None if gpu.missing.contains(&sensor) => "?".to_owned(),
         None => EMPTY.to_owned(),
     };
-    let core = value(board.temperature_celsius, "core");
-    Span::styled(format!("{core}/{}", value(board.memory_temperature_celsius, "memory")), of_band(board.band))
+    let core = value(gpu.temperature_celsius, "core");
+    Span::styled(format!("{core}/{}", value(gpu.memory_temperature_celsius, "memory")), of_band(gpu.band))
 }
 
-fn trend(row: &BoardRow<'_>, width: usize) -> Span<'static> {
-    of_board(row, |board| {
-        let sparkline = row.history.sparkline(row.node.id, &board.id, width);
-        Span::styled(sparkline, of_band(board.band))
+fn trend(row: &GpuRow<'_>, width: usize) -> Span<'static> {
+    of_gpu(row, |gpu| {
+        let sparkline = row.history.sparkline(row.node.id, &gpu.id, width);
+        Span::styled(sparkline, of_band(gpu.band))
     })
 }
 
-fn headroom(board: &ShownBoard) -> Span<'static> {
-    board.headroom_celsius.map_or_else(empty, |celsius| {
+fn headroom(gpu: &ShownGpu) -> Span<'static> {
+    gpu.headroom_celsius.map_or_else(empty, |celsius| {
         let style = if celsius < 0.0 { HOT } else { PLAIN };
         Span::styled(format!("{celsius:.1}"), style)
     })
 }
 
 /// The clock, and its limit if there is one.
-fn clock(board: &ShownBoard) -> Span<'static> {
-    let Some(now) = board.core_clock_mhz else { return empty() };
-    Span::raw(board.target_clock_mhz.map_or_else(|| now.to_string(), |limit| format!("{now}/{limit}")))
+fn clock(gpu: &ShownGpu) -> Span<'static> {
+    let Some(now) = gpu.core_clock_mhz else { return empty() };
+    Span::raw(gpu.target_clock_mhz.map_or_else(|| now.to_string(), |limit| format!("{now}/{limit}")))
 }
 
-fn control(board: &ShownBoard) -> Span<'static> {
-    let word = if board.is_only_monitored() { "monitor" } else { board.clock_control };
-    Span::styled(word, if board.is_clocked_by_others() { WARM } else { PLAIN })
+fn control(gpu: &ShownGpu) -> Span<'static> {
+    let word = if gpu.is_only_monitored() { "monitor" } else { gpu.clock_control };
+    Span::styled(word, if gpu.is_clocked_by_others() { WARM } else { PLAIN })
 }
 
-fn power(board: &ShownBoard) -> Span<'static> {
-    let Some(watts) = board.power_watts else { return empty() };
-    let limit = board.power_limit_watts.map_or_else(String::new, |limit| format!("/{limit:.0}"));
+fn power(gpu: &ShownGpu) -> Span<'static> {
+    let Some(watts) = gpu.power_watts else { return empty() };
+    let limit = gpu.power_limit_watts.map_or_else(String::new, |limit| format!("/{limit:.0}"));
     Span::raw(format!("{watts:.0}{limit}"))
 }
 
-fn scheduling(board: &ShownBoard) -> Span<'static> {
-    let style = if board.scheduling_restriction().is_some() { WARM } else { PLAIN };
-    Span::styled(board.scheduling, style)
+fn scheduling(gpu: &ShownGpu) -> Span<'static> {
+    let style = if gpu.scheduling_restriction().is_some() { WARM } else { PLAIN };
+    Span::styled(gpu.scheduling, style)
 }
 
 fn share(value: Option<f64>) -> Span<'static> {
@@ -181,10 +181,10 @@ fn live_nodes(row: &RegionRow<'_>) -> Span<'static> {
     Span::styled(format!("{}/{}", row.live, row.nodes), style)
 }
 
-fn hottest(board: &ShownBoard) -> Span<'static> {
-    let celsius = board.temperature_celsius;
+fn hottest(gpu: &ShownGpu) -> Span<'static> {
+    let celsius = gpu.temperature_celsius;
     let celsius = celsius.map_or_else(|| EMPTY.to_owned(), |celsius| format!("{celsius:.0} °C"));
-    Span::styled(format!("{celsius} {}", board.band), of_band(board.band))
+    Span::styled(format!("{celsius} {}", gpu.band), of_band(gpu.band))
 }
 
 fn requests(load: Load) -> Span<'static> {
@@ -233,8 +233,8 @@ mod tests {
     }
 
     #[test]
-    fn the_board_columns_with_priority_0_fill_eighty_cells() {
-        let first = boards().into_iter().filter(|column| column.priority == 0);
+    fn the_gpu_columns_with_priority_0_fill_eighty_cells() {
+        let first = gpus().into_iter().filter(|column| column.priority == 0);
         assert_eq!(first.map(|column| column.min_width + 1).sum::<u16>() - 1, 80);
     }
 }

@@ -1,11 +1,11 @@
-//! Turns a status into sorted rows of regions, boards and replicas. Pure.
+//! Turns a status into sorted rows of regions, GPUs and replicas. Pure.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
-use helixflow_proto::shown::{ShownBoard, ShownNode, ShownReplica, ShownStatus};
+use helixflow_proto::shown::{ShownGpu, ShownNode, ShownReplica, ShownStatus};
 
 use super::history::History;
 
@@ -20,7 +20,7 @@ pub(super) enum Sort {
     Heat,
     /// By number of requests.
     Load,
-    /// By node id, then board id.
+    /// By node id, then GPU id.
     Name,
 }
 
@@ -61,14 +61,14 @@ pub(super) struct RegionRow<'a> {
     pub(super) coordinators: String,
     pub(super) nodes: usize,
     pub(super) live: usize,
-    pub(super) hottest: Option<&'a ShownBoard>,
+    pub(super) hottest: Option<&'a ShownGpu>,
     pub(super) load: Load,
 }
 
-/// One board. A node without boards has one row, too.
-pub(super) struct BoardRow<'a> {
+/// One GPU. A node without GPUs has one row, too.
+pub(super) struct GpuRow<'a> {
     pub(super) node: &'a ShownNode,
-    pub(super) board: Option<&'a ShownBoard>,
+    pub(super) gpu: Option<&'a ShownGpu>,
     /// The load of its replicas.
     pub(super) load: Load,
     /// Age of its reading.
@@ -87,7 +87,7 @@ pub(super) struct ReplicaRow<'a> {
 /// All rows.
 pub(super) struct View<'a> {
     pub(super) regions: Vec<RegionRow<'a>>,
-    pub(super) boards: Vec<BoardRow<'a>>,
+    pub(super) gpus: Vec<GpuRow<'a>>,
     pub(super) replicas: Vec<ReplicaRow<'a>>,
 }
 
@@ -99,12 +99,12 @@ impl<'a> View<'a> {
         sort: Sort,
         status_age: Duration,
     ) -> Self {
-        let mut boards: Vec<_> =
-            status.nodes.iter().flat_map(|node| boards(node, history, status_age)).collect();
+        let mut gpus: Vec<_> =
+            status.nodes.iter().flat_map(|node| gpus(node, history, status_age)).collect();
         let mut replicas: Vec<_> = status.nodes.iter().flat_map(|node| replicas(node, status_age)).collect();
-        boards.sort_by(|one, other| compare_boards(one, other, sort));
+        gpus.sort_by(|one, other| compare_gpus(one, other, sort));
         replicas.sort_by(|one, other| compare_replicas(one, other, sort));
-        Self { regions: regions(status), boards, replicas }
+        Self { regions: regions(status), gpus, replicas }
     }
 }
 
@@ -113,17 +113,17 @@ pub(super) fn is_live(node: &ShownNode) -> bool {
     node.health == "live"
 }
 
-fn boards<'a>(node: &'a ShownNode, history: &'a History, status_age: Duration) -> Vec<BoardRow<'a>> {
-    if node.boards.is_empty() {
+fn gpus<'a>(node: &'a ShownNode, history: &'a History, status_age: Duration) -> Vec<GpuRow<'a>> {
+    if node.gpus.is_empty() {
         let age = age_now(node.data_age_ms, status_age);
-        return vec![BoardRow { node, board: None, load: Load::of(&node.replicas), age, history }];
+        return vec![GpuRow { node, gpu: None, load: Load::of(&node.replicas), age, history }];
     }
-    let row = |board: &'a ShownBoard| {
-        let here = node.replicas.iter().filter(|replica| replica.boards.contains(&board.id));
-        let age = age_now(board.reading_age_ms, status_age);
-        BoardRow { node, board: Some(board), load: Load::of(here), age, history }
+    let row = |gpu: &'a ShownGpu| {
+        let here = node.replicas.iter().filter(|replica| replica.gpus.contains(&gpu.id));
+        let age = age_now(gpu.reading_age_ms, status_age);
+        GpuRow { node, gpu: Some(gpu), load: Load::of(here), age, history }
     };
-    node.boards.iter().map(row).collect()
+    node.gpus.iter().map(row).collect()
 }
 
 fn replicas(node: &ShownNode, status_age: Duration) -> impl Iterator<Item = ReplicaRow<'_>> {
@@ -136,13 +136,13 @@ fn age_now(age_ms: Option<u64>, status_age: Duration) -> Option<Duration> {
     age_ms.map(|age| Duration::from_millis(age).saturating_add(status_age))
 }
 
-fn compare_boards(one: &BoardRow<'_>, other: &BoardRow<'_>, sort: Sort) -> Ordering {
-    let name = |row: &BoardRow<'_>| (row.node.id, row.board.map(|board| board.id.clone()));
+fn compare_gpus(one: &GpuRow<'_>, other: &GpuRow<'_>, sort: Sort) -> Ordering {
+    let name = |row: &GpuRow<'_>| (row.node.id, row.gpu.map(|gpu| gpu.id.clone()));
     let by_name = || name(one).cmp(&name(other));
     match sort {
         Sort::Name => by_name(),
         Sort::Load => other.load.requests().cmp(&one.load.requests()).then_with(by_name),
-        Sort::Heat => hotter_first(one.board, other.board).then_with(by_name),
+        Sort::Heat => hotter_first(one.gpu, other.gpu).then_with(by_name),
     }
 }
 
@@ -157,24 +157,24 @@ fn compare_replicas(one: &ReplicaRow<'_>, other: &ReplicaRow<'_>, sort: Sort) ->
     }
 }
 
-/// The hottest board of a replica.
-fn hottest_of<'a>(row: &ReplicaRow<'a>) -> Option<&'a ShownBoard> {
-    let here = row.node.boards.iter().filter(|board| row.replica.boards.contains(&board.id));
+/// The hottest GPU of a replica.
+fn hottest_of<'a>(row: &ReplicaRow<'a>) -> Option<&'a ShownGpu> {
+    let here = row.node.gpus.iter().filter(|gpu| row.replica.gpus.contains(&gpu.id));
     here.min_by(|one, other| hotter_first(Some(one), Some(other)))
 }
 
-/// Orders the hotter board first, and a missing one last.
-fn hotter_first(one: Option<&ShownBoard>, other: Option<&ShownBoard>) -> Ordering {
+/// Orders the hotter GPU first, and a missing one last.
+fn hotter_first(one: Option<&ShownGpu>, other: Option<&ShownGpu>) -> Ordering {
     let (Some(one), Some(other)) = (one, other) else { return other.is_some().cmp(&one.is_some()) };
-    let headroom = |board: &ShownBoard| board.headroom_celsius.unwrap_or(f64::INFINITY);
-    let celsius = |board: &ShownBoard| board.temperature_celsius.unwrap_or(f64::NEG_INFINITY);
+    let headroom = |gpu: &ShownGpu| gpu.headroom_celsius.unwrap_or(f64::INFINITY);
+    let celsius = |gpu: &ShownGpu| gpu.temperature_celsius.unwrap_or(f64::NEG_INFINITY);
     severity(other.band)
         .cmp(&severity(one.band))
         .then_with(|| headroom(one).total_cmp(&headroom(other)))
         .then_with(|| celsius(other).total_cmp(&celsius(one)))
 }
 
-/// The rank of a thermal band. An unknown one counts as hot, like a board whose sensors have failed.
+/// The rank of a thermal band. An unknown one counts as hot, like a GPU whose sensors have failed.
 fn severity(band: &str) -> u8 {
     match band {
         "cool" => 0,
@@ -199,7 +199,7 @@ fn region<'a>(status: &'a ShownStatus, name: &'a str) -> RegionRow<'a> {
         nodes: nodes().count(),
         live: nodes().filter(|node| is_live(node)).count(),
         hottest: nodes()
-            .flat_map(|node| &node.boards)
+            .flat_map(|node| &node.gpus)
             .min_by(|one, other| hotter_first(Some(one), Some(other))),
         load: Load::of_nodes(nodes()),
     }
@@ -228,7 +228,7 @@ mod tests {
     fn order(wire: StatusResponse, sort: Sort) -> Vec<(u64, Option<String>)> {
         let (status, history) = (ShownStatus::from(wire), History::default());
         let view = View::of(&status, &history, sort, Duration::ZERO);
-        view.boards.iter().map(|row| (row.node.id, row.board.map(|board| board.id.clone()))).collect()
+        view.gpus.iter().map(|row| (row.node.id, row.gpu.map(|gpu| gpu.id.clone()))).collect()
     }
 
     fn nodes(wire: StatusResponse, sort: Sort) -> Vec<u64> {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn boards_are_sorted_by_heat_load_or_name_and_a_node_without_any_has_a_row() {
+    fn gpus_are_sorted_by_heat_load_or_name_and_a_node_without_any_has_a_row() {
         assert_eq!(nodes(samples::fleet(), Sort::Heat), [2, 1, 3]);
         assert_eq!(nodes(samples::fleet(), Sort::Name), [1, 2, 3]);
         let mut busy = samples::fleet();
@@ -245,20 +245,20 @@ mod tests {
     }
 
     #[test]
-    fn of_two_boards_in_a_band_the_hotter_one_comes_first() {
-        let boards = |id, celsius| samples::node(id, "eu-1", vec![samples::cool_board("b", celsius)], vec![]);
-        let nodes_of = vec![boards(1, 40_000), boards(2, 55_000), boards(3, 48_000)];
+    fn of_two_gpus_in_a_band_the_hotter_one_comes_first() {
+        let gpus = |id, celsius| samples::node(id, "eu-1", vec![samples::cool_gpu("b", celsius)], vec![]);
+        let nodes_of = vec![gpus(1, 40_000), gpus(2, 55_000), gpus(3, 48_000)];
         let wire = StatusResponse { nodes: nodes_of, ..samples::fleet() };
         assert_eq!(nodes(wire, Sort::Heat), [2, 3, 1]);
     }
 
     #[test]
-    fn a_board_has_the_load_of_the_replicas_that_run_on_it() {
+    fn a_gpu_has_the_load_of_the_replicas_that_run_on_it() {
         let mut wire = samples::fleet();
-        wire.nodes[1].boards.push(samples::cool_board("other", 40_000));
+        wire.nodes[1].gpus.push(samples::cool_gpu("other", 40_000));
         let (status, history) = (ShownStatus::from(wire), History::default());
         let view = View::of(&status, &history, Sort::Name, Duration::ZERO);
-        let loads: Vec<u32> = view.boards.iter().map(|row| row.load.requests()).collect();
+        let loads: Vec<u32> = view.gpus.iter().map(|row| row.load.requests()).collect();
         assert_eq!(loads, [0, 5, 0, 0]);
     }
 
@@ -266,9 +266,9 @@ mod tests {
     fn ages_grow_while_no_status_arrives() {
         let (status, history) = (ShownStatus::from(samples::fleet()), History::default());
         let view = View::of(&status, &history, Sort::Name, Duration::from_secs(4));
-        assert_eq!(view.boards[1].age, Some(Duration::from_millis(4000 + 250 + 120)));
+        assert_eq!(view.gpus[1].age, Some(Duration::from_millis(4000 + 250 + 120)));
         assert_eq!(view.replicas[1].age, Some(Duration::from_millis(4000 + 250)));
-        assert_eq!(view.boards[2].age, None, "a node that never reported");
+        assert_eq!(view.gpus[2].age, None, "a node that never reported");
     }
 
     #[test]
@@ -277,18 +277,18 @@ mod tests {
         wire.nodes[1].report_own_age_ms = 3_000;
         let (status, history) = (ShownStatus::from(wire), History::default());
         let view = View::of(&status, &history, Sort::Name, Duration::ZERO);
-        assert_eq!(view.boards[1].age, Some(Duration::from_millis(250 + 3_000 + 120)));
+        assert_eq!(view.gpus[1].age, Some(Duration::from_millis(250 + 3_000 + 120)));
         assert_eq!(view.replicas[1].age, Some(Duration::from_millis(250 + 3_000)));
     }
 
     #[test]
-    fn a_region_has_its_coordinators_nodes_and_hottest_board() {
+    fn a_region_has_its_coordinators_nodes_and_hottest_gpu() {
         let (status, history) = (ShownStatus::from(samples::fleet()), History::default());
         let view = View::of(&status, &history, Sort::Heat, Duration::ZERO);
         let [eu, us] = &view.regions[..] else { panic!("two regions") };
         assert_eq!((eu.name, eu.coordinators.as_str()), ("eu-1", "leader 1, follower 2"));
         assert_eq!((eu.live, eu.nodes, us.live, us.nodes), (2, 2, 0, 1));
-        assert_eq!(eu.hottest.map(|board| board.band), Some("hot"));
+        assert_eq!(eu.hottest.map(|gpu| gpu.band), Some("hot"));
         assert_eq!((eu.load.active, eu.load.queued), (3, 2));
     }
 

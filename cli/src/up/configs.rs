@@ -87,7 +87,7 @@ mod tests {
     use crate::up::layout::ClusterShape;
 
     #[tokio::test]
-    async fn all_nodes_get_the_same_simulated_boards_with_different_seeds() {
+    async fn all_nodes_get_the_same_simulated_gpus_with_different_seeds() {
         let (env, dir) = (Env::simulated(1), DataDir::new(Path::new("/")).expect("a path"));
         let shape = ClusterShape { coordinators: Some(1), nodes: Some(2), ..ClusterShape::default() };
         let layout = Layout::open(&env, &dir, &shape).await.expect("a layout");

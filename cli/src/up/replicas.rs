@@ -96,7 +96,7 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
     if ready > 0 {
         return ModelState::Ready;
     }
-    // Boards that are hot now take replicas again once they have cooled.
+    // GPUs that are hot now take replicas again once they have cooled.
     let is_hot = |node: &NodeStatus| node.heat.is_some_and(|heat| heat.duty() != Duty::Full);
     if status.nodes.iter().any(is_hot) {
         return ModelState::Waiting;

@@ -45,7 +45,7 @@ coordinators:
       networking.gke.io/internal-load-balancer-allow-global-access: "true"
 
 nodes:
-  # True: privileged pods that lower the clocks of hot boards. False: pods without privileges that only read the boards.
+  # True: privileged pods that lower the clocks of hot GPUs. False: pods without privileges that only read the GPUs.
   setClocks: true
   # The folder of each machine for model files and for the record of clock limits. With "", a pod loses them when it is replaced.
   # Pods without privileges need "", or a folder that belongs to the user 65532.

@@ -213,7 +213,7 @@ impl Snapshot {
         next
     }
 
-    /// Tells the replicas with requests what their boards draw now.
+    /// Tells the replicas with requests what their GPUs draw now.
     fn update_power(&self) {
         let busy =
             self.connections.replicas.iter().filter(|(_, link)| link.counts.in_flight.load(Relaxed) > 0);

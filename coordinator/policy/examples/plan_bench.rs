@@ -67,7 +67,7 @@ fn fleet(seed: u64, load: u64) -> Outcome<ClusterState> {
             uuid: NodeUuid(u128::from(node)),
             region: Region::new(format!("region-{}", node % REGIONS))?,
             advertise: format!("node-{node}:7400"),
-            capacity: Capacity { boards: 1, memory: Bytes(size << 30) },
+            capacity: Capacity { gpus: 1, memory: Bytes(size << 30) },
         };
         apply(&mut state, join)?;
     }

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use helixflow_model::{BoardReport, NodeId, NodeReport};
+use helixflow_model::{GpuReport, NodeId, NodeReport};
 
 use crate::state::{ClusterState, Command, Heat, MAX_HEAT_CHANGES};
 
@@ -15,11 +15,11 @@ use crate::state::{ClusterState, Command, Heat, MAX_HEAT_CHANGES};
 /// soon enough.
 pub const HEAT_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node's heat according to its report: that of its best board, since the next shard runs on one that takes it. `None` if it reported no board.
+/// A node's heat according to its report: that of its best GPU, since the next shard runs on one that takes it. `None` if it reported no GPU.
 pub fn heat_of(report: &NodeReport) -> Option<Heat> {
     let heat =
-        |board: &BoardReport| Heat { scheduling: board.assessment.scheduling, band: board.assessment.band };
-    report.boards.iter().map(heat).min_by_key(|heat| (!heat.takes_shards(), *heat))
+        |gpu: &GpuReport| Heat { scheduling: gpu.assessment.scheduling, band: gpu.assessment.band };
+    report.gpus.iter().map(heat).min_by_key(|heat| (!heat.takes_shards(), *heat))
 }
 
 /// The command that records the heat of these reports where it differs from the state; `None` if nothing does.

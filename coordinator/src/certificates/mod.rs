@@ -190,7 +190,7 @@ mod tests {
         let mut state = ClusterState::default();
         let cluster = ClusterId::new("alpha").expect("a valid name");
         state.apply(1, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
-        let (advertise, capacity) = ("node:7400".to_owned(), Capacity { boards: 1, memory: Bytes(1) });
+        let (advertise, capacity) = ("node:7400".to_owned(), Capacity { gpus: 1, memory: Bytes(1) });
         state.apply(2, Command::JoinNode { uuid: NodeUuid(1), region: region("eu-1"), advertise, capacity });
         let may = |name: &str, of: &str, uuid: u128| {
             let peer = Peer::Certified { identity: Identity::node(name, region(of)), issued_at: 1 };

@@ -10,7 +10,7 @@ use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    BoardTraits, Bytes, ClusterId, CoordinatorId, FeatureLevel, Incarnation, NodeId, Region,
+    GpuTraits, Bytes, ClusterId, CoordinatorId, FeatureLevel, Incarnation, NodeId, Region,
 };
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state::{
@@ -101,22 +101,22 @@ impl Service {
         check_outcome(self.raft.propose(command, context).await?)
     }
 
-    /// Records the kinds of a node's boards if they have changed. A coordinator whose build cannot read the record is no reason
+    /// Records the kinds of a node's GPUs if they have changed. A coordinator whose build cannot read the record is no reason
     /// to refuse the node: models with requirements wait until it is updated.
-    async fn describe_boards(
+    async fn describe_gpus(
         &self,
         node: NodeId,
-        boards: BTreeSet<BoardTraits>,
+        gpus: BTreeSet<GpuTraits>,
         context: CallContext,
     ) -> Result<(), Status> {
-        let is_known = |state: &ClusterState| state.nodes().get(&node).is_some_and(|n| n.boards == boards);
-        if boards.is_empty() || is_known(&self.state.borrow()) {
+        let is_known = |state: &ClusterState| state.nodes().get(&node).is_some_and(|n| n.gpus == gpus);
+        if gpus.is_empty() || is_known(&self.state.borrow()) {
             return Ok(());
         }
-        match self.raft.propose(Command::DescribeBoards { node, boards }, context).await {
+        match self.raft.propose(Command::DescribeGpus { node, gpus }, context).await {
             Ok(applied) => check_outcome(applied).map(drop),
             Err(error @ ProposeError::LevelTooLow { .. }) => {
-                tracing::info!(%node, %error, "the kinds of a node's boards are not recorded yet");
+                tracing::info!(%node, %error, "the kinds of a node's GPUs are not recorded yet");
                 Ok(())
             }
             Err(error) => Err(error.into()),
@@ -228,11 +228,11 @@ impl ClusterService for Service {
         };
         check_node(&context.peer, &request.uuid, &state)?;
         check_region(&context.peer, &request.region)?;
-        let JoinCommands { join, boards } = join_commands(request)?;
+        let JoinCommands { join, gpus } = join_commands(request)?;
         let applied = self.write(join, context.clone()).await?;
         match applied.outcome {
             CommandOutcome::Joined { node } => {
-                self.describe_boards(node, boards, context).await?;
+                self.describe_gpus(node, gpus, context).await?;
                 Ok(Response::new(JoinNodeResponse { node: node.0, epoch: applied.index }))
             }
             other => Err(unexpected_outcome(&other)),
@@ -515,19 +515,19 @@ impl ClusterService for Service {
     }
 }
 
-/// What a join writes: the node, and then the kinds of its boards.
+/// What a join writes: the node, and then the kinds of its GPUs.
 struct JoinCommands {
     join: Command,
-    boards: BTreeSet<BoardTraits>,
+    gpus: BTreeSet<GpuTraits>,
 }
 
 fn join_commands(request: JoinNodeRequest) -> Result<JoinCommands, Status> {
-    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards } = request;
+    let JoinNodeRequest { uuid, region, advertise, memory_bytes, gpus } = request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
     let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
     check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;
-    // A join names the memory of all boards together; placement does not need more yet.
-    let capacity = Capacity { boards: 1, memory: Bytes(memory_bytes) };
-    let boards = boards.into_iter().map(BoardTraits::try_from).collect::<Result<_, _>>()?;
-    Ok(JoinCommands { join: Command::JoinNode { uuid, region, advertise, capacity }, boards })
+    // A join names the memory of all GPUs together; placement does not need more yet.
+    let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
+    let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
+    Ok(JoinCommands { join: Command::JoinNode { uuid, region, advertise, capacity }, gpus })
 }

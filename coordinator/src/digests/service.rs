@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::PeerLiveness;
 
-/// The largest digest, 64 MiB: four kibibytes for each node of the largest cluster. One with eight boards and four
+/// The largest digest, 64 MiB: four kibibytes for each node of the largest cluster. One with eight GPUs and four
 /// replicas on all of them takes three.
 pub(crate) const MAX_DIGEST_BYTES: usize = MAX_NODES << 12;
 
@@ -106,7 +106,7 @@ impl DigestService for Service {
 #[cfg(test)]
 mod tests {
     use helixflow_model::{
-        Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, Bytes,
+        Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes,
         ClockControl, ClockReasons, DeviceKind, Epoch, Fence, Generation, LoadReport, MegaHertz,
         MilliCelsius, MilliWatts, ModelId, NodeId, NumericsClass, Permille, ReplicaId, SchedulingState,
         SensorValue, ShardPhase, ShardReport,
@@ -118,27 +118,27 @@ mod tests {
 
     use super::*;
 
-    fn id(number: u32) -> BoardId {
-        BoardId::new(format!("GPU-5fd4e2b6-3c0a-9d1e-7a55-{number:012x}")).expect("a valid name")
+    fn id(number: u32) -> GpuId {
+        GpuId::new(format!("GPU-5fd4e2b6-3c0a-9d1e-7a55-{number:012x}")).expect("a valid name")
     }
 
-    fn board(number: u32) -> BoardReport {
-        let info = BoardInfo {
-            board: id(number),
+    fn gpu(number: u32) -> GpuReport {
+        let info = GpuInfo {
+            gpu: id(number),
             name: "NVIDIA H100 80GB HBM3".to_owned(),
             kind: DeviceKind::Nvidia,
-            limits: BoardLimits::default(),
+            limits: GpuLimits::default(),
         };
         let celsius = MilliCelsius(87_000);
-        let reading = BoardReading {
+        let reading = GpuReading {
             core: SensorValue::Live(celsius),
             memory: SensorValue::Live(celsius),
             power: SensorValue::Live(MilliWatts(700_000)),
             core_clock: SensorValue::Live(MegaHertz(1980)),
             reasons: SensorValue::Live(ClockReasons(u32::MAX)),
-            ..BoardReading::default()
+            ..GpuReading::default()
         };
-        let assessment = BoardAssessment {
+        let assessment = GpuAssessment {
             band: Band::Critical,
             scheduling: SchedulingState::Quarantined,
             control: ClockControl::Governed,
@@ -148,7 +148,7 @@ mod tests {
             speed: Permille(1000),
             weight: Permille(1000),
         };
-        BoardReport { info, reading, age: Duration::from_secs(60), assessment }
+        GpuReport { info, reading, age: Duration::from_secs(60), assessment }
     }
 
     fn replica(number: u64) -> ShardReport {
@@ -171,7 +171,7 @@ mod tests {
             detail: String::new(),
             numerics: NumericsClass("nvidia-h100-80gb-hbm3-cuda-12.8-bf16".to_owned()),
             load,
-            boards: (0..8).map(id).collect(),
+            gpus: (0..8).map(id).collect(),
         }
     }
 
@@ -186,7 +186,7 @@ mod tests {
             advertise: "node-16384.europe-west-12.example.org:50051".to_owned(),
             sequence: u64::from(u32::MAX),
             age: Duration::from_secs(60),
-            boards: (0..8).map(board).collect(),
+            gpus: (0..8).map(gpu).collect(),
             replicas: (MAX_REPLICAS as u64..).take(each as usize).map(replica).collect(),
         };
         let encoded = |nodes| RegionDigest { nodes, ..RegionDigest::default() }.encoded_len();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    BoardReport, Bytes, DeviceKind, Fence, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
+    GpuReport, Bytes, DeviceKind, Fence, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
@@ -121,7 +121,7 @@ impl NodeMonitor {
                 .iter()
                 .filter_map(|(id, received)| Some((id, received.report.zone.clone()?)))
                 .collect(),
-            boards: reports.iter().flat_map(|(_, received)| shard_boards(&received.report)).collect(),
+            gpus: reports.iter().flat_map(|(_, received)| shard_gpus(&received.report)).collect(),
         }
     }
 }
@@ -135,21 +135,21 @@ fn ready_shards(reports: &NodeReports) -> BTreeSet<(Fence, NodeId)> {
     reports.iter().flat_map(|(_, received)| of_node(&received.report)).collect()
 }
 
-/// Returns the weights that a node multiplies in a second; `None` if it has not measured that. Only simulated boards slow its engine,
+/// Returns the weights that a node multiplies in a second; `None` if it has not measured that. Only simulated GPUs slow its engine,
 /// which runs on the CPU.
 fn speed(report: &NodeReport) -> Option<u64> {
-    let simulated = report.boards.iter().filter(|board| board.info.kind == DeviceKind::Simulated);
-    let sustained = simulated.map(|board| u64::from(board.assessment.speed.0)).max();
+    let simulated = report.gpus.iter().filter(|gpu| gpu.info.kind == DeviceKind::Simulated);
+    let sustained = simulated.map(|gpu| u64::from(gpu.assessment.speed.0)).max();
     (report.weight_rate > Bytes(0)).then(|| report.weight_rate.0 / 1000 * sustained.unwrap_or(1000))
 }
 
-/// Returns the worst scheduling state of the boards of each shard; of all boards for one that names none.
-fn shard_boards(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> {
+/// Returns the worst scheduling state of the GPUs of each shard; of all GPUs for one that names none.
+fn shard_gpus(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> {
     let scheduling = |shard: &ShardReport| {
         let runs_on =
-            |board: &&BoardReport| shard.boards.is_empty() || shard.boards.contains(&board.info.board);
-        let boards = report.boards.iter().filter(runs_on);
-        let worst = boards.map(|board| board.assessment.scheduling).max()?;
+            |gpu: &&GpuReport| shard.gpus.is_empty() || shard.gpus.contains(&gpu.info.gpu);
+        let gpus = report.gpus.iter().filter(runs_on);
+        let worst = gpus.map(|gpu| gpu.assessment.scheduling).max()?;
         Some(((shard.fence, report.node), worst))
     };
     report.replicas.iter().filter_map(scheduling).collect()
@@ -157,8 +157,8 @@ fn shard_boards(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> 
 
 #[cfg(test)]
 mod tests {
-    use helixflow_gateway::telemetry::fixtures::{board, replica, report, reports_of};
-    use helixflow_model::{Band, BoardId, Generation, Permille, ReplicaId};
+    use helixflow_gateway::telemetry::fixtures::{gpu, replica, report, reports_of};
+    use helixflow_model::{Band, GpuId, Generation, Permille, ReplicaId};
 
     use super::*;
 
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_planner_gets_the_ready_shards_even_while_no_board_is_drained() {
+    async fn the_planner_gets_the_ready_shards_even_while_no_gpu_is_drained() {
         let (state, node, now) = (ClusterState::default(), NodeId(1), Instant::now());
         let reports = reports(node);
         let mut monitor = NodeMonitor::start(Duration::from_secs(10), &state, now);
@@ -183,19 +183,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_as_fast_as_its_best_board_and_a_shard_as_restricted_as_its_own() {
-        let board = |name: &str, scheduling, speed| {
-            let mut report = board(Band::Cool, scheduling);
-            report.info.board = BoardId::new(name).expect("a valid name");
+    fn a_node_is_as_fast_as_its_best_gpu_and_a_shard_as_restricted_as_its_own() {
+        let gpu = |name: &str, scheduling, speed| {
+            let mut report = gpu(Band::Cool, scheduling);
+            report.info.gpu = GpuId::new(name).expect("a valid name");
             report.assessment.speed = Permille(speed);
             report
         };
-        let boards =
-            vec![board("a", SchedulingState::Active, 500), board("b", SchedulingState::Draining, 250)];
-        let shard = ShardReport { boards: vec![boards[1].info.board.clone()], ..replica(ShardPhase::Ready) };
-        let report = NodeReport { weight_rate: Bytes(8000), boards, replicas: vec![shard], ..report(1, 1) };
+        let gpus =
+            vec![gpu("a", SchedulingState::Active, 500), gpu("b", SchedulingState::Draining, 250)];
+        let shard = ShardReport { gpus: vec![gpus[1].info.gpu.clone()], ..replica(ShardPhase::Ready) };
+        let report = NodeReport { weight_rate: Bytes(8000), gpus, replicas: vec![shard], ..report(1, 1) };
         assert_eq!(speed(&report), Some(4000));
-        assert_eq!(shard_boards(&report), [((fence(1), NodeId(1)), SchedulingState::Draining)]);
+        assert_eq!(shard_gpus(&report), [((fence(1), NodeId(1)), SchedulingState::Draining)]);
         assert_eq!(speed(&NodeReport { weight_rate: Bytes(0), ..report }), None);
     }
 }

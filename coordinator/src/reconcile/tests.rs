@@ -91,7 +91,7 @@ fn state() -> ClusterState {
         uuid: NodeUuid(uuid),
         region: region("eu-1"),
         advertise: "127.0.0.1:9".to_owned(),
-        capacity: Capacity { boards: 1, memory: Bytes(1 << 30) },
+        capacity: Capacity { gpus: 1, memory: Bytes(1 << 30) },
     };
     let mut state = ClusterState::default();
     let bootstrap = Command::Bootstrap { cluster, incarnation: Incarnation(1) };

@@ -8,7 +8,7 @@ use helixflow_policy::routing::{InFlight, PickContext, pick};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, BoardReport, BoardStanding, ClockControl, Consistency, DeviceKind, Duty,
+    AddModelRequest, Band, GpuReport, GpuStanding, ClockControl, Consistency, DeviceKind, Duty,
     JoinNodeRequest, ModelSpec, NodePart, NodeReport, ReplicaPhase, ReplicaReport, StatusRequest,
     WatchNodeRequest,
 };
@@ -29,7 +29,7 @@ async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
         region: "eu-1".to_owned(),
         advertise: node_address(cluster),
         memory_bytes: 1 << 30,
-        boards: Vec::new(),
+        gpus: Vec::new(),
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }
@@ -66,7 +66,7 @@ fn idle(node: u64, sequence: u64) -> NodeReport {
         sequence,
         age_ms: 0,
         weight_bytes_per_second: 0,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: Vec::new(),
     }
 }
@@ -208,21 +208,21 @@ async fn a_coordinator_that_cannot_ask_the_leader_warns_that_shortfalls_are_unkn
     assert!(status.warnings.iter().any(unknown), "{:?}", status.warnings);
 }
 
-/// Returns the report of a node with a ready replica on a board of this band.
+/// Returns the report of a node with a ready replica on a GPU of this band.
 fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
-    let assessment = BoardStanding {
+    let assessment = GpuStanding {
         band: band.into(),
         duty: Duty::Full.into(),
         control: ClockControl::Governed.into(),
         speed_permille: 1000,
         weight_permille: 1000,
-        ..BoardStanding::default()
+        ..GpuStanding::default()
     };
-    let board = BoardReport {
-        board: format!("simulated-{node}"),
+    let gpu = GpuReport {
+        gpu: format!("simulated-{node}"),
         kind: DeviceKind::Simulated.into(),
         standing: Some(assessment),
-        ..BoardReport::default()
+        ..GpuReport::default()
     };
     let replica = ReplicaReport {
         fence: Some(fence.into()),
@@ -230,10 +230,10 @@ fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
         version: "1".to_owned(),
         phase: ReplicaPhase::Ready.into(),
         numerics_class: "cpu-1".to_owned(),
-        boards: vec![board.board.clone()],
+        gpus: vec![gpu.gpu.clone()],
         ..ReplicaReport::default()
     };
-    NodeReport { boards: vec![board], replicas: vec![replica], ..idle(node, sequence) }
+    NodeReport { gpus: vec![gpu], replicas: vec![replica], ..idle(node, sequence) }
 }
 
 /// Returns the nodes that many random picks choose now.
@@ -257,7 +257,7 @@ fn picked(cluster: &Cluster) -> BTreeSet<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_board_that_turns_critical_gets_no_further_request() {
+async fn a_gpu_that_turns_critical_gets_no_further_request() {
     let cluster = Cluster::bootstrapped(1).await;
     let nodes = [join(&cluster, 1, &"1".repeat(32)).await, join(&cluster, 1, &"2".repeat(32)).await];
     for node in nodes {

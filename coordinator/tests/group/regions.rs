@@ -11,7 +11,7 @@ use helixflow_proto::inference::ModelReadyRequest;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, BoardReading, BoardReport, BoardStanding, BoardTraits, DeviceKind, Duty,
+    AddModelRequest, Band, GpuReading, GpuReport, GpuStanding, GpuTraits, DeviceKind, Duty,
     JoinNodeRequest, NodePart, NodeReport, NodeStatus, RegionStatus, ReplicaPhase, ReplicaReport,
     Requirements, StatusRequest, WatchNodeRequest,
 };
@@ -38,7 +38,7 @@ struct Node {
 
 impl Node {
     /// Joins at a coordinator and watches its desired state there.
-    async fn join(cluster: &Cluster, at: u64, digit: &str, region: &str, boards: Vec<BoardTraits>) -> Self {
+    async fn join(cluster: &Cluster, at: u64, digit: &str, region: &str, gpus: Vec<GpuTraits>) -> Self {
         // Its coordinator accepts connections there.
         let advertise = cluster.running[&at].addresses.grpc.clone();
         let request = JoinNodeRequest {
@@ -46,14 +46,14 @@ impl Node {
             region: region.to_owned(),
             advertise: advertise.clone(),
             memory_bytes: 1 << 30,
-            boards,
+            gpus,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
         let report = NodeReport {
             node: id,
             region: region.to_owned(),
             advertise,
-            boards: vec![board(Duty::Full, Band::Cool)],
+            gpus: vec![gpu(Duty::Full, Band::Cool)],
             ..NodeReport::default()
         };
         let (report, reports) = watch::channel(report);
@@ -79,7 +79,7 @@ impl Node {
     }
 
     fn set_heat(&self, duty: Duty, band: Band) {
-        self.report.send_modify(|report| report.boards = vec![board(duty, band)]);
+        self.report.send_modify(|report| report.gpus = vec![gpu(duty, band)]);
     }
 }
 
@@ -137,23 +137,23 @@ fn ready(desired: &NodePart) -> Vec<ReplicaReport> {
         version: "1".to_owned(),
         phase: ReplicaPhase::Ready.into(),
         numerics_class: "cpu-1".to_owned(),
-        boards: vec!["simulated-0".to_owned()],
+        gpus: vec!["simulated-0".to_owned()],
         ..ReplicaReport::default()
     };
     desired.assignments.iter().map(replica).collect()
 }
 
-fn board(duty: Duty, band: Band) -> BoardReport {
-    BoardReport {
-        board: "simulated-0".to_owned(),
-        name: "a board".to_owned(),
+fn gpu(duty: Duty, band: Band) -> GpuReport {
+    GpuReport {
+        gpu: "simulated-0".to_owned(),
+        name: "a GPU".to_owned(),
         kind: DeviceKind::Simulated.into(),
-        reading: Some(BoardReading {
+        reading: Some(GpuReading {
             core_millicelsius: Some(71_000),
             fan_permille: Some(900),
             ..Default::default()
         }),
-        standing: Some(BoardStanding {
+        standing: Some(GpuStanding {
             band: band.into(),
             duty: duty.into(),
             control: helixflow_proto::v1::ClockControl::Governed.into(),
@@ -161,7 +161,7 @@ fn board(duty: Duty, band: Band) -> BoardReport {
             weight_permille: 1000,
             ..Default::default()
         }),
-        ..BoardReport::default()
+        ..GpuReport::default()
     }
 }
 
@@ -213,10 +213,10 @@ async fn a_node_reports_to_its_own_region_and_gateways_elsewhere_route_by_digest
     add(&cluster, 3, None).await;
     wait_until_routable(&cluster, 3).await;
     let far = node_status(&cluster, 3, node.id).await.expect("a node");
-    let board = &far.boards[0];
-    let reading = board.reading.as_ref().expect("a reading");
+    let gpu = &far.gpus[0];
+    let reading = gpu.reading.as_ref().expect("a reading");
     assert_eq!((reading.core_millicelsius, reading.fan_permille), (Some(71_000), None));
-    assert_eq!(board.standing.as_ref().map(|assessment| assessment.speed_permille), Some(900));
+    assert_eq!(gpu.standing.as_ref().map(|assessment| assessment.speed_permille), Some(900));
     assert_eq!(far.replicas.len(), 1);
     assert!(far.report_age_ms.is_some());
 }
@@ -232,7 +232,7 @@ async fn when_the_regional_reporter_stops_the_next_coordinator_takes_over() {
     wait_for_heat(&cluster, 3, node.id, Duty::NoNewShards, Band::Hot).await;
     eventually("a digest of the next reporter", || async {
         let known = node_status(&cluster, 3, node.id).await?;
-        let assessment = known.boards.first()?.standing?;
+        let assessment = known.gpus.first()?.standing?;
         (assessment.band() == Band::Hot).then_some(())
     })
     .await;
@@ -292,7 +292,7 @@ async fn other_regions_take_over_from_one_that_is_lost_as_a_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_move_away_from_a_node_whose_boards_drain() {
+async fn replicas_move_away_from_a_node_whose_gpus_drain() {
     for regions in [&["eu-1"][..], &["us-1", "eu-1", "ap-1"]] {
         let cluster = Cluster::in_regions(regions).await;
         let nodes = [
@@ -314,10 +314,10 @@ async fn replicas_move_away_from_a_node_whose_boards_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_model_that_requires_a_board_waits_until_there_is_one() {
+async fn a_model_that_requires_a_gpu_waits_until_there_is_one() {
     let cluster = Cluster::bootstrapped(1).await;
-    let board = |kind: DeviceKind| BoardTraits { kind: kind.into(), features: vec!["fp8".to_owned()] };
-    let amd = Node::join(&cluster, 1, "a", "eu-1", vec![board(DeviceKind::Amd)]).await;
+    let gpu = |kind: DeviceKind| GpuTraits { kind: kind.into(), features: vec!["fp8".to_owned()] };
+    let amd = Node::join(&cluster, 1, "a", "eu-1", vec![gpu(DeviceKind::Amd)]).await;
     let requires =
         Requirements { vendors: vec![DeviceKind::Nvidia.into()], features: vec!["fp8".to_owned()] };
     add(&cluster, 1, Some(requires)).await;
@@ -327,7 +327,7 @@ async fn a_model_that_requires_a_board_waits_until_there_is_one() {
     })
     .await;
     assert!(shortfall.contains("no other live node has one"), "{shortfall}");
-    let nvidia = Node::join(&cluster, 1, "b", "eu-1", vec![board(DeviceKind::Nvidia)]).await;
+    let nvidia = Node::join(&cluster, 1, "b", "eu-1", vec![gpu(DeviceKind::Nvidia)]).await;
     assert_eq!(eventually("a replica", || placed_on(&cluster, 1)).await, nvidia.id);
     assert_ne!(amd.id, nvidia.id);
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! gpu_bench cuda|hip|emulated MODEL.gguf
 //! < 8 1 128             sequences, tokens of each prompt, tokens of each answer
-//! > {"seconds":0.6}     from the first request to the last token; the board chooses the likeliest tokens
+//! > {"seconds":0.6}     from the first request to the last token; the GPU chooses the likeliest tokens
 //! gpu_bench tiny-model FILE    writes a model that is small enough for the emulated device
 //! ```
 //! The first output line has the device, and the bytes of weights that a token reads.
@@ -27,7 +27,7 @@ use helixflow_gguf_reference::byte_model;
 use helixflow_gpu::{ComputeApi, DeviceProcess, DriverDevice, serve_device};
 use helixflow_model::{Sampling, TokenId};
 
-/// The batches of a node on a board, and pages for 64 sequences of 256 positions.
+/// The batches of a node on a GPU, and pages for 64 sequences of 256 positions.
 const LIMITS: Limits = Limits { rows: 256, logit_rows: 128, pages: 256 };
 /// A device that does not answer for so long has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-/* The driver of the emulated device. It has the functions of CUDA's driver interface, so tests run the same host code as boards do. Every call
+/* The driver of the emulated device. It has the functions of CUDA's driver interface, so tests run the same host code as GPUs do. Every call
  * completes before it returns. */
 
 #include <stdio.h>

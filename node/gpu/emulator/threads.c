@@ -1,4 +1,4 @@
-/* Runs the threads of a kernel as fibers, in the least helpful orders that a board may choose: blocks, warps and lanes in an order drawn from a
+/* Runs the threads of a kernel as fibers, in the least helpful orders that a GPU may choose: blocks, warps and lanes in an order drawn from a
  * seed, and each warp as far ahead of the others as barriers allow. Shared memory is NaN until it is written, and during a copy. */
 
 #include <stdlib.h>
@@ -85,7 +85,7 @@ void *emulated_shared(u32 bytes) {
 void emulated_start_copy(u8 *to, const u8 *from) {
     Fiber *fiber = own();
     memset(to, POISON, COPY_BYTES);
-    /* A board would refuse an unaligned copy; here it never arrives. */
+    /* A GPU would refuse an unaligned copy; here it never arrives. */
     if (fiber->copies == MAX_COPIES || ((u64)to | (u64)from) % COPY_BYTES) return;
     fiber->to[fiber->copies] = to;
     fiber->from[fiber->copies++] = from;

@@ -1,7 +1,7 @@
 /* What the emulated device offers to kernels and to its driver. */
 #pragma once
 
-/* The most that a kernel can declare on every board. */
+/* The most that a kernel can declare on every GPU. */
 enum { SHARED_BYTES = 48 << 10 };
 
 typedef enum { AT_END, AT_BARRIER, AT_WARP_BARRIER, AT_COPIES, AT_SHUFFLE, AT_PRODUCT } Wait;

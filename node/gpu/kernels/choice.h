@@ -1,4 +1,4 @@
-/* Chooses tokens as node/engine/src/sampling does, so that their logits need not leave the board. A block has one row. */
+/* Chooses tokens as node/engine/src/sampling does, so that their logits need not leave the GPU. A block has one row. */
 #pragma once
 #include "arithmetic.h"
 

@@ -1,5 +1,5 @@
 /* What kernels may use of a device. They are C for gcc, which compiles them for the emulated device, and C++ for clang, which compiles them
- * for boards. Both get -ffp-contract=off, so every float operation is an IEEE one, in the order in which it is written.
+ * for GPUs. Both get -ffp-contract=off, so every float operation is an IEEE one, in the order in which it is written.
  *
  *   barrier()           all threads of the block meet, and see each other's writes
  *   warp_barrier()      the same for the LANES threads of a warp

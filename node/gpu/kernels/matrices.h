@@ -145,7 +145,7 @@ INLINE void multiply_many(u32 type, const Product *a, MatrixMemory *shared) {
         }
 }
 
-/* Weights that are floats cannot use the matrix unit, whose rounding differs between boards. Two threads share a row: its even and its odd columns. */
+/* Weights that are floats cannot use the matrix unit, whose rounding differs between GPUs. Two threads share a row: its even and its odd columns. */
 INLINE void multiply_plain(u32 type, const Product *a) {
     const u32 group = BLOCK_Y * BLOCK_GROUPS + THREAD / (2 * GROUP), row = group * GROUP + THREAD % GROUP, parity = THREAD / GROUP % 2;
     const u32 input = BLOCK_X * PLAIN, columns = a->in.columns;

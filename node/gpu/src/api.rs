@@ -23,9 +23,9 @@ unsafe extern "C" {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum ComputeApi {
-    /// The first board that `CUDA_VISIBLE_DEVICES` leaves.
+    /// The first GPU that `CUDA_VISIBLE_DEVICES` leaves.
     Cuda,
-    /// The first board that `ROCR_VISIBLE_DEVICES` leaves.
+    /// The first GPU that `ROCR_VISIBLE_DEVICES` leaves.
     Hip,
     /// The calling thread.
     Emulated(Emulation),
@@ -50,7 +50,7 @@ impl Emulation {
 }
 
 impl ComputeApi {
-    /// The code to try, in order: machine code, then text that the driver compiles for newer boards. Each is aligned and ends with a zero.
+    /// The code to try, in order: machine code, then text that the driver compiles for newer GPUs. Each is aligned and ends with a zero.
     pub(crate) fn images(self) -> Vec<Vec<u64>> {
         let files: &[&[u8]] = match self {
             Self::Cuda => &[

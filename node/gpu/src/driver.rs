@@ -17,7 +17,7 @@ const MAX_ARGUMENTS: usize = 32;
 /// The most uploads under way: those of two batches.
 const MAX_UPLOADS: usize = 8;
 
-/// A board or the emulated device, with the kernels loaded.
+/// A GPU or the emulated device, with the kernels loaded.
 pub struct DriverDevice {
     api: Api,
     description: String,
@@ -104,7 +104,7 @@ impl DriverDevice {
         }
     }
 
-    /// The board's name and the driver's version.
+    /// The GPU's name and the driver's version.
     pub fn description(&self) -> &str {
         &self.description
     }

@@ -38,20 +38,20 @@ pub enum GpuError {
     /// The driver's library or one of its functions is missing.
     #[error("the GPU's driver cannot be loaded ({0}): install NVIDIA driver 525 or later, or ROCm 6 or 7")]
     NoDriver(String),
-    /// The library is there, but this function has returned this code before a board was opened.
+    /// The library is there, but this function has returned this code before a GPU was opened.
     #[error(
         "the GPU's driver does not start ({0} failed with error {1}): let this user open /dev/nvidia* or /dev/kfd, reboot if \
          the driver was upgraded, and see dmesg"
     )]
     DriverStart(String, i32),
-    /// The machine has no real board.
+    /// The machine has no real GPU.
     #[error(
         "no GPU was found: see the node's log, and install NVIDIA driver 525 or later, or ROCm 6 or 7"
     )]
-    NoBoard,
-    /// One of AMD's boards cannot be given to a process.
+    NoGpu,
+    /// One of AMD's GPUs cannot be given to a process.
     #[error(
-        "an AMD board lacks the unique id that ROCm needs to select it: check unique_id in sysfs, or use an attached engine"
+        "an AMD GPU lacks the unique id that ROCm needs to select it: check unique_id in sysfs, or use an attached engine"
     )]
     NoUniqueId,
     /// The driver accepts none of the generated code, and has returned these codes for it.
@@ -69,7 +69,7 @@ pub enum GpuError {
     #[error("{0} failed with error {1}: check dmesg for GPU faults")]
     Call(String, i32),
     /// The device's process has ended or does not answer.
-    #[error("the board's process {0}")]
+    #[error("the GPU's process {0}")]
     Process(String),
     /// A graph or a download does not exist.
     #[error("the engine referred to a graph or download that does not exist on the device; report this")]

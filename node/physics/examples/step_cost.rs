@@ -5,25 +5,25 @@
 
 use std::time::Instant;
 
-use helixflow_physics::{Airflow, BoardModel, PRODUCTS, Work};
+use helixflow_physics::{Airflow, ThermalModel, PRODUCTS, Work};
 
 const STEPS: u32 = 2_000_000;
 
 fn main() {
     for product in PRODUCTS {
         for (name, inlet, fans) in [("cool", 22.0, 1.0), ("hot", 45.0, 0.5)] {
-            let mut board = BoardModel::new(product, Airflow { inlet, fans }, 1);
+            let mut gpu = ThermalModel::new(product, Airflow { inlet, fans }, 1);
             let mut work = 0.0;
             let mut hottest = f64::MIN;
             let (mut thermal, mut capped) = (0.0, 0.0);
             let start = Instant::now();
             for step in 0..STEPS {
                 let busy = 0.7 + 0.3 * f64::from(step % 7) / 6.0;
-                let totals = board.step(1.0, Work { busy, memory_bound: 0.5 });
+                let totals = gpu.step(1.0, Work { busy, memory_bound: 0.5 });
                 work += totals.work;
                 thermal += totals.thermal;
                 capped += totals.power_cap;
-                hottest = hottest.max(board.die_temperature());
+                hottest = hottest.max(gpu.die_temperature());
             }
             let nanoseconds = start.elapsed().as_nanos() / u128::from(STEPS);
             let share = |seconds: f64| 100.0 * seconds / f64::from(STEPS);

@@ -90,7 +90,7 @@ impl OperatingPoint {
         }
     }
 
-    /// Returns the operating point of an idle board, with a low, gated clock. `ready` is the one at which work would
+    /// Returns the operating point of an idle GPU, with a low, gated clock. `ready` is the one at which work would
     /// run.
     pub(crate) fn idle(parameters: &Parameters, ready: Self) -> Self {
         let power = &parameters.power;
@@ -105,7 +105,7 @@ impl OperatingPoint {
         }
     }
 
-    /// Returns the power of the whole board in watts, given the leakage at the voltage of the highest clock.
+    /// Returns the power of the whole GPU in watts, given the leakage at the voltage of the highest clock.
     pub(crate) fn power(&self, parameters: &Parameters, leakage: f64) -> f64 {
         parameters.power.other + self.core + self.memory + self.voltage_squared * leakage
     }

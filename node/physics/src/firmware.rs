@@ -1,7 +1,7 @@
 //! Firmware throttling, which applies regardless of a governor's limits: the power limit, the software thermal
 //! slowdown, the hardware thermal slowdown, and the power brake.
 //!
-//! The power control of a real board settles within some ten milliseconds, far faster than temperatures change, so here
+//! The power control of a real GPU settles within some ten milliseconds, far faster than temperatures change, so here
 //! it acts at once. The rates of the thermal slowdown are estimates: vendors publish its limits, but not how fast it
 //! acts.
 
@@ -54,7 +54,7 @@ pub(crate) struct Firmware {
     is_halved: bool,
     /// The work for which `current` and `next_higher` were computed.
     work: Work,
-    /// The clock at which the board runs, or would run if it had work: its index, and the operating point.
+    /// The clock at which the GPU runs, or would run if it had work: its index, and the operating point.
     current: (u32, OperatingPoint),
     /// The next higher clock, while it exceeds the power limit.
     next_higher: Option<(u32, OperatingPoint)>,
@@ -76,7 +76,7 @@ impl Firmware {
         }
     }
 
-    /// Applies all limits for the next time step, and returns where the board runs.
+    /// Applies all limits for the next time step, and returns where the GPU runs.
     pub(crate) fn update(
         &mut self,
         parameters: &Parameters,

@@ -1,16 +1,16 @@
-//! A simulated GPU board: heat, power, clocks, firmware, and faults.
+//! A simulated GPU: heat, power, clocks, firmware, and faults.
 //!
 //! Pure: time, work and seeds are arguments. It uses only additions, multiplications, divisions and comparisons, so a
 //! seed gives the same run on every machine. It is cheap enough to simulate a fleet for days, second by second.
 //!
-//! [`BoardModel::step`] advances the time under some [`Work`]. [`BoardModel::reading`] returns what a driver would
-//! report, with its rounding, noise and faults; [`BoardModel::true_state`] returns what no driver knows.
+//! [`ThermalModel::step`] advances the time under some [`Work`]. [`ThermalModel::reading`] returns what a driver would
+//! report, with its rounding, noise and faults; [`ThermalModel::true_state`] returns what no driver knows.
 //!
 //! Left out: voltage regulators and links except for a constant power, temperature differences across the die, air that
-//! one board heats for the next (the caller sets the inlet temperature), and the contents of memory: a node adds the
+//! one GPU heats for the next (the caller sets the inlet temperature), and the contents of memory: a node adds the
 //! devices to the reading.
 
-mod board;
+mod gpu;
 mod electrical;
 mod faults;
 mod firmware;
@@ -20,8 +20,8 @@ mod products;
 mod step;
 mod thermal;
 
-pub use board::BoardModel;
-pub use faults::{BoardFault, SensorReadError, UnknownFault};
+pub use gpu::ThermalModel;
+pub use faults::{GpuFault, SensorReadError, UnknownFault};
 pub use parameters::{Clocks, Cooling, HeatPath, Parameters, Power, TemperatureLimits, ThermalMass};
 pub use products::{A100_SXM, H100_SXM, L4, MI300X, PRODUCTS};
 pub use step::{Airflow, StepTotals, TrueState, Work};

@@ -1,13 +1,13 @@
 //! The parameters of a GPU product: its clocks, power, heat path and limits.
 
-use helixflow_model::{BoardLimits, DeviceKind, MegaHertz, MilliCelsius, MilliWatts};
+use helixflow_model::{GpuLimits, DeviceKind, MegaHertz, MilliCelsius, MilliWatts};
 
 use crate::noise::noise;
 
-/// How much the thermal resistance between die and sink differs between boards, because of paste and mounting. An
+/// How much the thermal resistance between die and sink differs between GPUs, because of paste and mounting. An
 /// estimate.
 const RESISTANCE_SPREAD: f64 = 0.06;
-/// How much the leakage differs between boards, because of the silicon. An estimate.
+/// How much the leakage differs between GPUs, because of the silicon. An estimate.
 const LEAKAGE_SPREAD: f64 = 0.15;
 
 /// The parameters of a product. `products.rs` names the source of each figure.
@@ -17,7 +17,7 @@ pub struct Parameters {
     pub key: &'static str,
     /// The name that the driver reports.
     pub name: &'static str,
-    /// The vendor, whose driver reads the board. NVIDIA's reports faults as XIDs.
+    /// The vendor, whose driver reads the GPU. NVIDIA's reports faults as XIDs.
     pub vendor: DeviceKind,
     /// The clocks.
     pub clocks: Clocks,
@@ -115,16 +115,16 @@ pub struct TemperatureLimits {
     pub operating: f64,
     /// From this die temperature on the hardware halves the clock.
     pub slowdown: f64,
-    /// At this die temperature the board turns itself off.
+    /// At this die temperature the GPU turns itself off.
     pub shutdown: f64,
     /// Above this memory temperature the firmware lowers the clock step by step.
     pub memory: f64,
-    /// At this memory temperature the board turns itself off.
+    /// At this memory temperature the GPU turns itself off.
     pub memory_shutdown: f64,
 }
 
 impl Parameters {
-    /// Returns the parameters of one board, which differ a little in thermal resistance and leakage.
+    /// Returns the parameters of one GPU, which differ a little in thermal resistance and leakage.
     #[must_use]
     pub fn varied(mut self, seed: u64) -> Self {
         self.thermal.die.resistance *= 1.0 + RESISTANCE_SPREAD * noise(seed, 0);
@@ -133,9 +133,9 @@ impl Parameters {
     }
 
     /// Returns the limits that a driver reports.
-    pub fn limits(&self) -> BoardLimits {
+    pub fn limits(&self) -> GpuLimits {
         let degrees = |celsius: f64| Some(MilliCelsius((celsius * 1000.0) as i32));
-        BoardLimits {
+        GpuLimits {
             operating: degrees(self.limits.operating),
             slowdown: degrees(self.limits.slowdown),
             shutdown: degrees(self.limits.shutdown),

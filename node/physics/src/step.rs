@@ -2,7 +2,7 @@
 
 use helixflow_model::ClockReasons;
 
-/// The air that cools a board.
+/// The air that cools a GPU.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Airflow {
     /// The temperature at the inlet, in degrees Celsius.
@@ -18,10 +18,10 @@ impl Default for Airflow {
     }
 }
 
-/// The work that a board does.
+/// The work that a GPU does.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Work {
-    /// The share of time in which the board is busy, 0 to 1. The caller knows how long its work takes at the board's
+    /// The share of time in which the GPU is busy, 0 to 1. The caller knows how long its work takes at the GPU's
     /// speed.
     pub busy: f64,
     /// The share of the work's time, at the highest clock, in which the compute units wait for memory: about 0.2 during
@@ -78,7 +78,7 @@ impl StepTotals {
     }
 }
 
-/// The true state of a board, which no sensor reports.
+/// The true state of a GPU, which no sensor reports.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TrueState {
     /// The die's temperature, in degrees Celsius.
@@ -95,6 +95,6 @@ pub struct TrueState {
     pub power: f64,
     /// The speed of work, relative to that at the highest clock.
     pub speed: f64,
-    /// Whether the board has turned itself off because of heat.
+    /// Whether the GPU has turned itself off because of heat.
     pub turned_off: bool,
 }

@@ -17,15 +17,15 @@ use crate::weights::is_folder;
 /// The most sequences that an engine may compute at a time.
 const MAX_SEQUENCES: u32 = 4096;
 const DEFAULT_SEQUENCES: u32 = 16;
-/// The most engines of a node. Each is a feature of its boards, of which the cluster accepts 32.
+/// The most engines of a node. Each is a feature of its GPUs, of which the cluster accepts 32.
 const MAX_ENGINES: usize = 16;
 const MAX_NAME_BYTES: usize = 64;
 /// A large model is read, compiled and warmed up for minutes.
 const DEFAULT_START_LIMIT_S: u32 = 900;
 /// A full batch of long prompts is computed first.
 const DEFAULT_STALL_LIMIT_S: u32 = 120;
-/// The most boards of a machine.
-const MAX_BOARDS: usize = 64;
+/// The most GPUs of a machine.
+const MAX_GPUS: usize = 64;
 /// The longest limit: a day.
 const MAX_LIMIT_S: u32 = 86_400;
 
@@ -52,9 +52,9 @@ pub struct EngineConfig {
     /// How many sequences it computes at a time.
     #[serde(default = "default_sequences")]
     pub sequences: u32,
-    /// The number of boards that each replica computes on.
-    #[serde(default = "default_boards")]
-    pub boards: usize,
+    /// The number of GPUs that each replica computes on.
+    #[serde(default = "default_gpus", alias = "boards")]
+    pub gpus: usize,
     /// Seconds until it must have generated its first token.
     #[serde(default = "default_start_limit")]
     pub start_limit_s: u32,
@@ -84,7 +84,7 @@ const fn default_sequences() -> u32 {
     DEFAULT_SEQUENCES
 }
 
-const fn default_boards() -> usize {
+const fn default_gpus() -> usize {
     1
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Placeholders {
     pub(super) context: u32,
     pub(super) sequences: u32,
     pub(super) threads: usize,
-    pub(super) boards: usize,
+    pub(super) gpus: usize,
 }
 
 impl Placeholders {
@@ -137,7 +137,7 @@ impl Placeholders {
                     filled.push_str(&tokens.to_string());
                 }
                 "threads" => filled.push_str(&self.threads.to_string()),
-                "boards" => filled.push_str(&self.boards.to_string()),
+                "gpus" | "boards" => filled.push_str(&self.gpus.to_string()),
                 unknown => return Err(unknown.to_owned()),
             }
             rest = &after[name.len() + 2..];
@@ -199,7 +199,7 @@ impl EngineConfig {
     }
 
     fn problem(&self) -> Option<String> {
-        let Self { name, command, address, models, sequences, boards, start_limit_s, stall_limit_s, .. } =
+        let Self { name, command, address, models, sequences, gpus, start_limit_s, stall_limit_s, .. } =
             self;
         if !(1..=MAX_NAME_BYTES).contains(&name.len())
             || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
@@ -226,12 +226,12 @@ impl EngineConfig {
             context: 1,
             sequences: 1,
             threads: 1,
-            boards: 1,
+            gpus: 1,
         };
         if let Err(unknown) = self.command(&any) {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
-                 {{sequences}}, {{kv_tokens}}, {{threads}} and {{boards}}"
+                 {{sequences}}, {{kv_tokens}}, {{threads}} and {{gpus}}"
             ));
         }
         if !command.is_empty() && !command.iter().any(|argument| argument.contains("{port}")) {
@@ -240,8 +240,8 @@ impl EngineConfig {
         if !(1..=MAX_SEQUENCES).contains(sequences) {
             return Some(format!("{name}.sequences: {sequences} is not in the range 1 to {MAX_SEQUENCES}"));
         }
-        if !(1..=MAX_BOARDS).contains(boards) {
-            return Some(format!("{name}.boards: {boards} is not in the range 1 to {MAX_BOARDS}"));
+        if !(1..=MAX_GPUS).contains(gpus) {
+            return Some(format!("{name}.gpus: {gpus} is not in the range 1 to {MAX_GPUS}"));
         }
         let limits = [("start_limit_s", *start_limit_s), ("stall_limit_s", *stall_limit_s)];
         let (key, limit) = limits.into_iter().find(|(_, limit)| !(1..=MAX_LIMIT_S).contains(limit))?;
@@ -292,7 +292,7 @@ mod tests {
             context: 8192,
             sequences: 4,
             threads: 2,
-            boards: 1,
+            gpus: 1,
         };
         let command = engine.command(&values).expect("known placeholders");
         let expected = ["llama-server", "-m", "/m.gguf", "--port", "81", "--json", r#"{"a": {"b": 1}}"#];

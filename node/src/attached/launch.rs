@@ -46,7 +46,7 @@ pub(crate) struct EngineShardFiles<'a> {
     /// The model's file.
     pub(crate) model: PathBuf,
     pub(crate) text: &'a ModelText,
-    pub(crate) board: Option<&'a DeviceAllocation>,
+    pub(crate) gpu: Option<&'a DeviceAllocation>,
 }
 
 /// Why an engine cannot be attached.
@@ -59,9 +59,9 @@ enum LaunchError {
     #[error("the engine {name} cannot be used")]
     Unfit { name: String, source: EngineError },
     #[error(
-        "the engine {name} needs {needed} GPUs of one kind, but this node has {found}: lower `boards` in its configuration"
+        "the engine {name} needs {needed} GPUs of one kind, but this node has {found}: lower `gpus` in its configuration"
     )]
-    TooFewBoards { name: String, needed: usize, found: usize },
+    TooFewGpus { name: String, needed: usize, found: usize },
     #[error("the engine {name} {how}")]
     Ended { name: String, how: String },
     #[error(
@@ -103,10 +103,10 @@ impl AttachedEngines {
         notes: &ShardStatusText,
     ) -> Result<Arc<dyn Backend>, ShardError> {
         let name = &config.name;
-        let found = shard.board.map_or(0, |board| board.boards().len());
-        if found < config.boards && config.boards > 1 {
-            let (name, needed) = (name.clone(), config.boards);
-            return Err(ShardError::permanent(LaunchError::TooFewBoards { name, needed, found }));
+        let found = shard.gpu.map_or(0, |gpu| gpu.gpus().len());
+        if found < config.gpus && config.gpus > 1 {
+            let (name, needed) = (name.clone(), config.gpus);
+            return Err(ShardError::permanent(LaunchError::TooFewGpus { name, needed, found }));
         }
         notes.set(format!("starting the engine {name}"));
         let start = |error| LaunchError::Start(name.clone(), error);
@@ -131,7 +131,7 @@ impl AttachedEngines {
         let first = shard.text.tokenizer.bos().unwrap_or_default();
         let only_embeds =
             wait_until_ready(config, &mut calls, process.as_ref(), (first, spec.architecture), notes).await?;
-        let numerics = numerics(config, &calls, shard.board).await;
+        let numerics = numerics(config, &calls, shard.gpu).await;
         let context = usize::try_from(spec.context).unwrap_or(usize::MAX);
         let metrics = calls.read_metrics();
         let stall_limit = config.stall_limit();
@@ -160,13 +160,13 @@ impl AttachedEngines {
             context: spec.context,
             sequences: config.sequences,
             threads: self.threads,
-            boards: config.boards,
+            gpus: config.gpus,
         };
         let arguments = config
             .command(&values)
             .map_err(|unknown| io::Error::other(format!("unknown placeholder {{{unknown}}}")))?;
-        let boards = shard.board.and_then(DeviceAllocation::visible_devices);
-        let environment = boards.into_iter().chain(config.environment.clone()).collect();
+        let gpus = shard.gpu.and_then(DeviceAllocation::visible_devices);
+        let environment = gpus.into_iter().chain(config.environment.clone()).collect();
         let log = self.logs.join(format!("{}-{}.log", config.name, spec.id.as_str().replace('/', "-")));
         let command = EngineCommand { arguments, environment, log };
         let guard = DriverProgram::this_binary(&super::GUARD_ARGUMENTS)?;
@@ -239,12 +239,12 @@ async fn served_model(calls: &Calls) -> Option<String> {
     own.or_else(|| ids.first()).map(|id| (*id).to_owned())
 }
 
-/// Returns what tells replicas apart that may compute different tokens: engine, version, settings and kind of board.
-async fn numerics(config: &EngineConfig, calls: &Calls, board: Option<&DeviceAllocation>) -> String {
+/// Returns what tells replicas apart that may compute different tokens: engine, version, settings and kind of GPU.
+async fn numerics(config: &EngineConfig, calls: &Calls, gpu: Option<&DeviceAllocation>) -> String {
     let (path, field) = config.dialect.version();
     let answer = calls.client.ask(path).await;
     let version = answer.as_ref().and_then(|answer| answer.get(field)?.as_str()).unwrap_or("unknown");
-    let settings = (&config.command, &config.environment, config.boards, board.map(DeviceAllocation::traits));
+    let settings = (&config.command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
     let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}")));
     format!("{}-{}", config.name, hash.get(..SETTINGS_DIGITS).unwrap_or(&hash))
 }

@@ -4,40 +4,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use helixflow_engine::Throttle;
-use helixflow_model::{BoardId, BoardTraits, Bytes, DeviceKind, Requirements};
+use helixflow_model::{GpuId, GpuTraits, Bytes, DeviceKind, Requirements};
 
-use super::simulated::{BoardPace, SimulatedBoard};
+use super::simulated::{GpuPace, SimulatedGpu};
 
-/// A board, and the memory that its replicas use.
+/// A GPU, and the memory that its replicas use.
 #[derive(Clone)]
-struct SharedBoard {
-    board: BoardId,
-    traits: BoardTraits,
-    /// The model of a simulated board, whose clock sets the replicas' pace.
-    simulated: Option<Arc<SimulatedBoard>>,
+struct SharedGpu {
+    gpu: GpuId,
+    traits: GpuTraits,
+    /// The model of a simulated GPU, whose clock sets the replicas' pace.
+    simulated: Option<Arc<SimulatedGpu>>,
     used: Arc<AtomicU64>,
 }
 
-/// Assigns replicas to the boards of a node.
+/// Assigns replicas to the GPUs of a node.
 #[derive(Default)]
-pub(crate) struct DeviceAllocator(Vec<SharedBoard>);
+pub(crate) struct DeviceAllocator(Vec<SharedGpu>);
 
-/// The boards that a replica runs on, all of one kind. Dropping it frees the allocation.
+/// The GPUs that a replica runs on, all of one kind. Dropping it frees the allocation.
 pub(crate) struct DeviceAllocation {
-    first: SharedBoard,
-    others: Vec<SharedBoard>,
+    first: SharedGpu,
+    others: Vec<SharedGpu>,
     /// The memory that it uses of each.
     share: u64,
 }
 
 impl DeviceAllocator {
-    /// Creates an allocator of idle boards, the simulated ones with their model.
+    /// Creates an allocator of idle GPUs, the simulated ones with their model.
     pub(crate) fn new(
-        boards: impl IntoIterator<Item = (BoardId, BoardTraits, Option<Arc<SimulatedBoard>>)>,
+        gpus: impl IntoIterator<Item = (GpuId, GpuTraits, Option<Arc<SimulatedGpu>>)>,
     ) -> Self {
         let idle =
-            |(board, traits, simulated)| SharedBoard { board, traits, simulated, used: Arc::default() };
-        Self(boards.into_iter().map(idle).collect())
+            |(gpu, traits, simulated)| SharedGpu { gpu, traits, simulated, used: Arc::default() };
+        Self(gpus.into_iter().map(idle).collect())
     }
 
     /// Allocates memory on the `count` least used GPUs, preferring those that meet the requirements and accept new
@@ -47,13 +47,13 @@ impl DeviceAllocator {
         requires: &Requirements,
         count: usize,
         memory: Bytes,
-        takes_shards: impl Fn(&BoardId) -> bool,
+        takes_shards: impl Fn(&GpuId) -> bool,
     ) -> Option<DeviceAllocation> {
-        let load = |known: &&SharedBoard| {
+        let load = |known: &&SharedGpu| {
             let used = known.used.load(Ordering::Relaxed);
-            (!requires.is_met_by(&known.traits), !takes_shards(&known.board), used)
+            (!requires.is_met_by(&known.traits), !takes_shards(&known.gpu), used)
         };
-        let mut least_used: Vec<&SharedBoard> = self.0.iter().collect();
+        let mut least_used: Vec<&SharedGpu> = self.0.iter().collect();
         least_used.sort_by_key(load);
         let (first, others) = least_used.split_first()?;
         let alike = others.iter().filter(|other| other.traits.kind == first.traits.kind);
@@ -63,43 +63,43 @@ impl DeviceAllocator {
             others,
             share: (memory.0 / count.max(1) as u64).max(1),
         };
-        // Two concurrent calls may get the same boards, which is only less than ideal.
-        for board in allocation.all() {
-            board.used.fetch_add(allocation.share, Ordering::Relaxed);
+        // Two concurrent calls may get the same GPUs, which is only less than ideal.
+        for gpu in allocation.all() {
+            gpu.used.fetch_add(allocation.share, Ordering::Relaxed);
         }
         Some(allocation)
     }
 }
 
 impl DeviceAllocation {
-    fn all(&self) -> impl Iterator<Item = &SharedBoard> {
+    fn all(&self) -> impl Iterator<Item = &SharedGpu> {
         std::iter::once(&self.first).chain(&self.others)
     }
 
-    /// Returns the boards.
-    pub(crate) fn boards(&self) -> Vec<BoardId> {
-        self.all().map(|known| known.board.clone()).collect()
+    /// Returns the GPUs.
+    pub(crate) fn gpus(&self) -> Vec<GpuId> {
+        self.all().map(|known| known.gpu.clone()).collect()
     }
 
     /// Returns the compute features of the first one.
-    pub(crate) const fn traits(&self) -> &BoardTraits {
+    pub(crate) const fn traits(&self) -> &GpuTraits {
         &self.first.traits
     }
 
-    /// Returns the environment variable that limits a program to these boards; `None` for simulated ones.
+    /// Returns the environment variable that limits a program to these GPUs; `None` for simulated ones.
     pub(crate) fn visible_devices(&self) -> Option<(String, String)> {
         let (variables, names): (Vec<_>, Vec<_>) =
             self.each_visible_device().into_iter().collect::<Option<_>>()?;
         Some((variables.into_iter().next()?, names.join(",")))
     }
 
-    /// Returns the same for each board alone.
+    /// Returns the same for each GPU alone.
     pub(crate) fn each_visible_device(&self) -> Vec<Option<(String, String)>> {
-        let visible = |known: &SharedBoard| match known.traits.kind {
-            DeviceKind::Nvidia => Some(("CUDA_VISIBLE_DEVICES".to_owned(), known.board.to_string())),
-            // ROCm names a board by its unique id. A board without one has the address of its slot here.
+        let visible = |known: &SharedGpu| match known.traits.kind {
+            DeviceKind::Nvidia => Some(("CUDA_VISIBLE_DEVICES".to_owned(), known.gpu.to_string())),
+            // ROCm names a GPU by its unique id. A GPU without one has the address of its slot here.
             DeviceKind::Amd => {
-                let id = known.board.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
+                let id = known.gpu.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
                 Some(("ROCR_VISIBLE_DEVICES".to_owned(), format!("GPU-{id}")))
             }
             DeviceKind::Simulated => None,
@@ -107,17 +107,17 @@ impl DeviceAllocation {
         self.all().map(visible).collect()
     }
 
-    /// Returns the pace that the clock of a simulated board sets; `None` for a real board.
+    /// Returns the pace that the clock of a simulated GPU sets; `None` for a real GPU.
     pub(crate) fn pace(&self) -> Option<Box<dyn Throttle>> {
         let simulated = self.first.simulated.as_ref()?;
-        Some(Box::new(BoardPace::new(Arc::clone(simulated))))
+        Some(Box::new(GpuPace::new(Arc::clone(simulated))))
     }
 }
 
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
-        for board in self.all() {
-            board.used.fetch_sub(self.share, Ordering::Relaxed);
+        for gpu in self.all() {
+            gpu.used.fetch_sub(self.share, Ordering::Relaxed);
         }
     }
 }
@@ -131,32 +131,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_are_spread_over_boards_and_dropped_allocations_are_reused() {
+    fn replicas_are_spread_over_gpus_and_dropped_allocations_are_reused() {
         let id = |number| {
-            let traits = BoardTraits { kind: DeviceKind::Nvidia, features: BTreeSet::new() };
-            (BoardId::new(format!("GPU-{number}")).expect("a valid name"), traits, None)
+            let traits = GpuTraits { kind: DeviceKind::Nvidia, features: BTreeSet::new() };
+            (GpuId::new(format!("GPU-{number}")).expect("a valid name"), traits, None)
         };
         let any = Requirements::default();
         let allocator = DeviceAllocator::new([id(0), id(1)]);
-        let allocate = || allocator.allocate(&any, 1, Bytes(1), |_| true).expect("a board");
-        let board_of = |allocation: &DeviceAllocation| allocation.boards()[0].to_string();
+        let allocate = || allocator.allocate(&any, 1, Bytes(1), |_| true).expect("a GPU");
+        let gpu_of = |allocation: &DeviceAllocation| allocation.gpus()[0].to_string();
         let (first, second, third) = (allocate(), allocate(), allocate());
-        assert_eq!([board_of(&first), board_of(&second), board_of(&third)], ["GPU-0", "GPU-1", "GPU-0"]);
-        assert!(first.pace().is_none(), "a real board needs no simulated pace");
+        assert_eq!([gpu_of(&first), gpu_of(&second), gpu_of(&third)], ["GPU-0", "GPU-1", "GPU-0"]);
+        assert!(first.pace().is_none(), "a real GPU needs no simulated pace");
         drop((first, third));
-        assert_eq!(board_of(&allocate()), "GPU-0");
+        assert_eq!(gpu_of(&allocate()), "GPU-0");
         let hot = id(0).0;
         assert_eq!(
-            board_of(&allocator.allocate(&any, 1, Bytes(1), |board| *board != hot).expect("a board")),
+            gpu_of(&allocator.allocate(&any, 1, Bytes(1), |gpu| *gpu != hot).expect("a GPU")),
             "GPU-1"
         );
         assert!(DeviceAllocator::default().allocate(&any, 1, Bytes(1), |_| true).is_none());
 
-        let both = allocator.allocate(&any, 2, Bytes(1), |_| true).expect("two boards");
-        let visible = both.visible_devices().expect("real boards");
+        let both = allocator.allocate(&any, 2, Bytes(1), |_| true).expect("two GPUs");
+        let visible = both.visible_devices().expect("real GPUs");
         assert_eq!(visible, ("CUDA_VISIBLE_DEVICES".to_owned(), "GPU-0,GPU-1".to_owned()));
-        assert_eq!(allocator.allocate(&any, 3, Bytes(1), |_| true).expect("the boards").boards().len(), 2);
-        let large = allocator.allocate(&any, 1, Bytes(100), |_| true).expect("a board");
-        assert!([allocate(), allocate(), allocate()].iter().all(|small| small.boards() != large.boards()));
+        assert_eq!(allocator.allocate(&any, 3, Bytes(1), |_| true).expect("the GPUs").gpus().len(), 2);
+        let large = allocator.allocate(&any, 1, Bytes(100), |_| true).expect("a GPU");
+        assert!([allocate(), allocate(), allocate()].iter().all(|small| small.gpus() != large.gpus()));
     }
 }

@@ -1,13 +1,13 @@
-//! Limits a board's clock and releases the limit. Each setting is recorded in the journal before it is made.
+//! Limits a GPU's clock and releases the limit. Each setting is recorded in the journal before it is made.
 //!
-//! The clock is locked where the board supports that. Elsewhere its power limit is lowered, which holds the clock down
+//! The clock is locked where the GPU supports that. Elsewhere its power limit is lowered, which holds the clock down
 //! too; the governor sees from the readings by how much.
 
 use std::sync::Arc;
 
 use helixflow_actors::ClockError;
 use helixflow_control::ClockLimitMethod;
-use helixflow_model::{BoardId, BoardLimits, MegaHertz, MilliWatts};
+use helixflow_model::{GpuId, GpuLimits, MegaHertz, MilliWatts};
 use parking_lot::Mutex;
 
 use super::driver::{DriverError, WATT, whole_watts};
@@ -15,10 +15,10 @@ use super::journal::{Journal, JournalError, Setting};
 use super::protocol::{Operation, Response};
 use super::supervisor::{CallError, DriverClient};
 
-/// The journal of settings, shared by all boards.
+/// The journal of settings, shared by all GPUs.
 pub(super) type SharedJournal = Arc<Mutex<Journal>>;
 
-/// How a board's clock can be limited.
+/// How a GPU's clock can be limited.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Method {
     /// By a clock lock.
@@ -47,13 +47,13 @@ pub(super) enum SetError {
     UnexpectedResponse,
 }
 
-/// Limits the clock of one board.
+/// Limits the clock of one GPU.
 #[derive(Debug)]
 pub(super) struct ClockLimiter {
     driver: DriverClient,
     journal: SharedJournal,
-    board: BoardId,
-    limits: BoardLimits,
+    gpu: GpuId,
+    limits: GpuLimits,
     method: Mutex<Method>,
 }
 
@@ -61,10 +61,10 @@ impl ClockLimiter {
     pub(super) fn new(
         driver: DriverClient,
         journal: SharedJournal,
-        board: BoardId,
-        limits: BoardLimits,
+        gpu: GpuId,
+        limits: GpuLimits,
     ) -> Self {
-        Self { driver, journal, board, limits, method: Mutex::default() }
+        Self { driver, journal, gpu, limits, method: Mutex::default() }
     }
 
     /// Limits the clock to `max`, or releases the limit, and returns by what the clock is held. If there is no limit to
@@ -72,8 +72,8 @@ impl ClockLimiter {
     pub(super) async fn limit(&self, max: Option<MegaHertz>) -> Result<ClockLimitMethod, ClockError> {
         let outcome = match max {
             Some(max) => self.set_limit(max).await,
-            None if self.journal.lock().setting(&self.board).is_some() => {
-                release(&self.driver, &self.journal, &self.board).await.map(|()| ClockLimitMethod::Clock)
+            None if self.journal.lock().setting(&self.gpu).is_some() => {
+                release(&self.driver, &self.journal, &self.gpu).await.map(|()| ClockLimitMethod::Clock)
             }
             None => self.check_permission().await.map(|()| ClockLimitMethod::Clock),
         };
@@ -89,20 +89,20 @@ impl ClockLimiter {
     /// it back, and restores it only if no other program has changed it.
     pub(super) fn forget_lock(&self) {
         let mut journal = self.journal.lock();
-        if journal.setting(&self.board) == Some(Setting::LockedClock)
-            && let Err(error) = journal.clear(&self.board)
+        if journal.setting(&self.gpu) == Some(Setting::LockedClock)
+            && let Err(error) = journal.clear(&self.gpu)
         {
-            tracing::warn!(board = %self.board, %error, "clock lock of another program is still in the journal and will be reset when this node stops");
+            tracing::warn!(gpu = %self.gpu, %error, "clock lock of another program is still in the journal and will be reset when this node stops");
         }
     }
 
     async fn check_permission(&self) -> Result<(), SetError> {
-        expect_done(self.driver.call(&self.board, Operation::CheckPermission).await?)
+        expect_done(self.driver.call(&self.gpu, Operation::CheckPermission).await?)
     }
 
     async fn set_limit(&self, max: MegaHertz) -> Result<ClockLimitMethod, SetError> {
         // A power limit that an earlier run left set has to be restored, so the power limit stays the method.
-        let is_power = matches!(self.journal.lock().setting(&self.board), Some(Setting::PowerLimit { .. }));
+        let is_power = matches!(self.journal.lock().setting(&self.gpu), Some(Setting::PowerLimit { .. }));
         if self.method() == Method::ClockLock && !is_power {
             match self.set(Setting::LockedClock, Operation::LockClock(max)).await {
                 Err(SetError::Driver(DriverError::Unsupported(_))) => {
@@ -114,11 +114,11 @@ impl ClockLimiter {
         if let Method::Unavailable(why) = self.method() {
             return Err(DriverError::NotPermitted(why).into());
         }
-        let current = power_limit(&self.driver, &self.board).await?;
+        let current = power_limit(&self.driver, &self.gpu).await?;
         let limit =
             power_limit_for(&self.limits, self.original_power_limit(current), max).ok_or_else(|| {
                 DriverError::Unsupported(
-                    "the board has neither a clock lock nor a range of power limits".to_owned(),
+                    "the GPU has neither a clock lock nor a range of power limits".to_owned(),
                 )
             })?;
         let setting = self.power_setting(current, limit)?;
@@ -132,7 +132,7 @@ impl ClockLimiter {
 
     /// Returns the power limit from before this node changed it.
     fn original_power_limit(&self, current: MilliWatts) -> MilliWatts {
-        match self.journal.lock().setting(&self.board) {
+        match self.journal.lock().setting(&self.gpu) {
             Some(Setting::PowerLimit { original, .. }) => original,
             Some(Setting::LockedClock) | None => current,
         }
@@ -142,14 +142,14 @@ impl ClockLimiter {
     /// node did, it is left to that program.
     fn power_setting(&self, current: MilliWatts, next: MilliWatts) -> Result<Setting, SetError> {
         let mut journal = self.journal.lock();
-        match journal.setting(&self.board) {
+        match journal.setting(&self.gpu) {
             Some(Setting::PowerLimit { original, applied })
                 if applied.contains(&current) || current == original =>
             {
                 Ok(Setting::PowerLimit { original, applied: vec![current, next] })
             }
             Some(Setting::PowerLimit { .. }) => {
-                journal.clear(&self.board)?;
+                journal.clear(&self.gpu)?;
                 let why = format!("another program has set the power limit to {} mW", current.0);
                 *self.method.lock() = Method::Unavailable(why.clone());
                 Err(DriverError::NotPermitted(why).into())
@@ -161,9 +161,9 @@ impl ClockLimiter {
     }
 
     async fn set(&self, setting: Setting, operation: Operation) -> Result<(), SetError> {
-        let previous = self.journal.lock().setting(&self.board);
-        self.journal.lock().record(&self.board, setting)?;
-        let outcome = expect_done(self.driver.call(&self.board, operation).await?);
+        let previous = self.journal.lock().setting(&self.gpu);
+        self.journal.lock().record(&self.gpu, setting)?;
+        let outcome = expect_done(self.driver.call(&self.gpu, operation).await?);
         // These two errors mean that nothing has changed. After any other the setting may be made, so the entry stays.
         if matches!(
             outcome,
@@ -171,41 +171,41 @@ impl ClockLimiter {
         ) {
             let mut journal = self.journal.lock();
             match previous {
-                Some(previous) => journal.record(&self.board, previous)?,
-                None => journal.clear(&self.board)?,
+                Some(previous) => journal.record(&self.gpu, previous)?,
+                None => journal.clear(&self.gpu)?,
             }
         }
         outcome
     }
 }
 
-/// Releases a board's clock limit and removes it from the journal. A power limit that another program has changed since
+/// Releases a GPU's clock limit and removes it from the journal. A power limit that another program has changed since
 /// is left alone.
 pub(super) async fn release(
     driver: &DriverClient,
     journal: &SharedJournal,
-    board: &BoardId,
+    gpu: &GpuId,
 ) -> Result<(), SetError> {
-    let setting = journal.lock().setting(board);
+    let setting = journal.lock().setting(gpu);
     match setting {
         None => return Ok(()),
-        Some(Setting::LockedClock) => match expect_done(driver.call(board, Operation::ResetClock).await?) {
-            // A board without clock locks has none: the lock was recorded but never set.
+        Some(Setting::LockedClock) => match expect_done(driver.call(gpu, Operation::ResetClock).await?) {
+            // A GPU without clock locks has none: the lock was recorded but never set.
             Err(SetError::Driver(DriverError::Unsupported(_))) => {}
             outcome => outcome?,
         },
         Some(Setting::PowerLimit { original, applied }) => {
-            let current = power_limit(driver, board).await?;
+            let current = power_limit(driver, gpu).await?;
             if applied.contains(&current) && current != original {
-                expect_done(driver.call(board, Operation::SetPowerLimit(original)).await?)?;
+                expect_done(driver.call(gpu, Operation::SetPowerLimit(original)).await?)?;
             }
         }
     }
-    Ok(journal.lock().clear(board)?)
+    Ok(journal.lock().clear(gpu)?)
 }
 
-async fn power_limit(driver: &DriverClient, board: &BoardId) -> Result<MilliWatts, SetError> {
-    match driver.call(board, Operation::GetPowerLimit).await? {
+async fn power_limit(driver: &DriverClient, gpu: &GpuId) -> Result<MilliWatts, SetError> {
+    match driver.call(gpu, Operation::GetPowerLimit).await? {
         Response::PowerLimit(limit) => Ok(limit),
         Response::Error(error) => Err(error.into()),
         Response::Reading(_) | Response::Done => Err(SetError::UnexpectedResponse),
@@ -221,12 +221,12 @@ fn expect_done(response: Response) -> Result<(), SetError> {
 }
 
 /// Returns the power limit that replaces a clock limit of `max`, in whole watts. Its relative position in the range of power
-/// limits is that of the clock in the range of clocks. Power grows faster than the clock, so the board runs somewhat faster
+/// limits is that of the clock in the range of clocks. Power grows faster than the clock, so the GPU runs somewhat faster
 /// than requested; if it gets too warm, the governor requests less.
 ///
 /// The range ends at `original`, the limit from before this node's: an operator may have lowered it to protect a rack
 /// or a power supply.
-fn power_limit_for(limits: &BoardLimits, original: MilliWatts, max: MegaHertz) -> Option<MilliWatts> {
+fn power_limit_for(limits: &GpuLimits, original: MilliWatts, max: MegaHertz) -> Option<MilliWatts> {
     let max_power = limits.max_power?.0.min(original.0);
     let min_power = limits.min_power?.0.min(max_power);
     let (min_clock, max_clock) = (limits.min_clock?.0, limits.max_clock?.0);
@@ -247,14 +247,14 @@ mod tests {
 
     prop_compose! {
         fn limits()(power in 1_000_u32..500_000, range in 0_u32..500_000, clock in 1_u32..1_000, span in 1_u32..3_000)
-            -> BoardLimits
+            -> GpuLimits
         {
-            BoardLimits {
+            GpuLimits {
                 min_power: Some(MilliWatts(power)),
                 max_power: Some(MilliWatts(power + range)),
                 min_clock: Some(MegaHertz(clock)),
                 max_clock: Some(MegaHertz(clock + span)),
-                ..BoardLimits::default()
+                ..GpuLimits::default()
             }
         }
     }
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_board_without_limits_has_no_power_limit_for_a_clock() {
-        assert_eq!(power_limit_for(&BoardLimits::default(), MilliWatts(500_000), MegaHertz(1000)), None);
+    fn a_gpu_without_limits_has_no_power_limit_for_a_clock() {
+        assert_eq!(power_limit_for(&GpuLimits::default(), MilliWatts(500_000), MegaHertz(1000)), None);
     }
 }

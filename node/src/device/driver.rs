@@ -1,14 +1,14 @@
-//! The interface that each GPU driver implements for its boards, inside the driver process.
+//! The interface that each GPU driver implements for its GPUs, inside the driver process.
 //!
 //! Every call here may block for as long as the driver hangs; that is why it runs in a process of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{BoardInfo, BoardReading, FaultEvent, MegaHertz, MilliWatts, SensorValue};
+use helixflow_model::{GpuInfo, GpuReading, FaultEvent, MegaHertz, MilliWatts, SensorValue};
 use serde::{Deserialize, Serialize};
 
-/// A driver, or one of its boards, that is yet to be opened. Opening may fail or hang; a failure is retried.
+/// A driver, or one of its GPUs, that is yet to be opened. Opening may fail or hang; a failure is retried.
 pub(super) struct Probe<T> {
     /// The name for people: `NVIDIA GPU 3`.
     pub(super) name: String,
@@ -16,29 +16,29 @@ pub(super) struct Probe<T> {
     pub(super) open: Box<dyn FnMut() -> Result<T, String> + Send>,
 }
 
-/// The boards that a driver lists, each of which is opened on its own.
+/// The GPUs that a driver lists, each of which is opened on its own.
 #[derive(Default)]
 pub(super) struct Enumeration {
-    /// The boards.
-    pub(super) boards: Vec<Probe<Box<dyn Driver>>>,
-    /// Why the driver has no boards, if it is not installed or lists none that can be used. This is no error.
+    /// The GPUs.
+    pub(super) gpus: Vec<Probe<Box<dyn Driver>>>,
+    /// Why the driver has no GPUs, if it is not installed or lists none that can be used. This is no error.
     pub(super) absent: Option<String>,
 }
 
-/// Receives the fault events of one board, from any thread.
+/// Receives the fault events of one GPU, from any thread.
 pub(super) type FaultSink = Arc<dyn Fn(FaultEvent) + Send + Sync>;
 
-/// One board.
+/// One GPU.
 pub(super) trait Driver: Send {
-    /// Returns the board's identity and limits.
-    fn info(&self) -> &BoardInfo;
+    /// Returns the GPU's identity and limits.
+    fn info(&self) -> &GpuInfo;
 
     /// Subscribes to fault events, where the driver has any. Called once after opening and before each reading, because
     /// a driver that refuses now may accept later.
     fn subscribe_faults(&mut self, _sink: &FaultSink) {}
 
-    /// Reads all sensors; fault events go to the sink instead. Every sensor of a lost board is `Missing`.
-    fn read(&mut self) -> BoardReading;
+    /// Reads all sensors; fault events go to the sink instead. Every sensor of a lost GPU is `Missing`.
+    fn read(&mut self) -> GpuReading;
 
     /// Checks whether this process may change settings, as far as that can be found out without changing any.
     fn check_permission(&mut self) -> Result<(), DriverError>;
@@ -63,7 +63,7 @@ pub(super) enum DriverError {
     /// This process lacks the permission.
     #[error("{0}")]
     NotPermitted(String),
-    /// The board has no such setting.
+    /// The GPU has no such setting.
     #[error("{0}")]
     Unsupported(String),
     /// The driver failed this time; a retry may succeed.

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use helixflow_actors::{Board, BoardError, ClockError};
+use helixflow_actors::{Gpu, GpuAccessError, ClockError};
 use helixflow_control::ClockLimitMethod;
 use helixflow_env::Disk;
-use helixflow_model::{BoardId, BoardInfo, BoardReading, MegaHertz};
+use helixflow_model::{GpuId, GpuInfo, GpuReading, MegaHertz};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use super::supervisor::{DriverClient, DriverProgram, Timeouts};
 
 /// All GPUs, and the driver process that reads them.
 #[derive(Debug)]
-pub struct Gpus {
+pub struct HardwareGpus {
     driver: DriverClient,
     journal: SharedJournal,
     timeouts: Timeouts,
@@ -29,10 +29,10 @@ pub struct Gpus {
 
 /// A clock limit of this node that could not be released.
 #[derive(Debug, thiserror::Error)]
-#[error("the clock limit on {board} is still set; {by_hand}")]
+#[error("the clock limit on {gpu} is still set; {by_hand}")]
 pub struct ActiveClockLimit {
-    /// The board.
-    pub board: BoardId,
+    /// The GPU.
+    pub gpu: GpuId,
     /// How an operator releases it.
     pub by_hand: String,
     /// Why it could not be released.
@@ -44,7 +44,7 @@ pub struct ActiveClockLimit {
 #[error("the driver did not respond in time; run `nvidia-smi` to see whether it hangs")]
 struct DriverTimeout;
 
-impl Gpus {
+impl HardwareGpus {
     /// Starts the driver process, waits for its inventory, and releases clock limits that an earlier run of this node
     /// left set. If a driver hangs, the node starts without GPUs after a timeout, and the drivers are tried again.
     pub async fn find(
@@ -58,105 +58,105 @@ impl Gpus {
         let journal = Arc::new(Mutex::new(journal));
         let driver = DriverClient::start(program, timeouts);
         let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
-        let gpus = Self { driver, journal, timeouts, inventory };
-        match &gpus.inventory {
+        let hardware = Self { driver, journal, timeouts, inventory };
+        match &hardware.inventory {
             None => tracing::warn!("GPU drivers did not respond in time; starting without GPUs"),
             Some(inventory) => {
                 for reason in &inventory.absent {
                     tracing::info!(reason, "driver has no GPU");
                 }
-                for BoardInfo { board, name, .. } in &inventory.boards {
-                    tracing::info!(%board, name, "GPU found");
+                for GpuInfo { gpu, name, .. } in &inventory.gpus {
+                    tracing::info!(%gpu, name, "GPU found");
                 }
-                gpus.release_earlier_limits().await;
+                hardware.release_earlier_limits().await;
             }
         }
-        Ok(gpus)
+        Ok(hardware)
     }
 
     /// Returns the GPUs that were found.
-    pub fn boards(&self) -> Vec<Arc<dyn Board>> {
-        let boards = self.inventory.iter().flat_map(|inventory| &inventory.boards);
-        boards.map(|info| Arc::new(self.board(info.clone())) as Arc<dyn Board>).collect()
+    pub fn gpus(&self) -> Vec<Arc<dyn Gpu>> {
+        let gpus = self.inventory.iter().flat_map(|inventory| &inventory.gpus);
+        gpus.map(|info| Arc::new(self.gpu(info.clone())) as Arc<dyn Gpu>).collect()
     }
 
-    fn board(&self, info: BoardInfo) -> GpuBoard {
+    fn gpu(&self, info: GpuInfo) -> HardwareGpu {
         let clock = ClockLimiter::new(
             self.driver.clone(),
             Arc::clone(&self.journal),
-            info.board.clone(),
+            info.gpu.clone(),
             info.limits,
         );
         let processes = Mutex::new(self.driver.new_processes());
-        GpuBoard { info, driver: self.driver.clone(), clock, processes }
+        HardwareGpu { info, driver: self.driver.clone(), clock, processes }
     }
 
     /// Waits for GPUs that were not available at the start, and releases clock limits that were left set on them. Never
     /// returns if there was at least one GPU at the start, or if the machine has none.
-    pub async fn wait_for_late_boards(&mut self) -> Vec<Arc<dyn Board>> {
-        let has_boards = |inventory: &Inventory| !inventory.boards.is_empty();
-        let is_complete = self.inventory.as_ref().is_some_and(has_boards);
-        let inventory = if is_complete { None } else { self.driver.wait_for_inventory(has_boards).await };
+    pub async fn wait_for_late_gpus(&mut self) -> Vec<Arc<dyn Gpu>> {
+        let has_gpus = |inventory: &Inventory| !inventory.gpus.is_empty();
+        let is_complete = self.inventory.as_ref().is_some_and(has_gpus);
+        let inventory = if is_complete { None } else { self.driver.wait_for_inventory(has_gpus).await };
         if inventory.is_none() {
             return std::future::pending().await;
         }
         self.inventory = inventory;
         self.release_earlier_limits().await;
-        self.boards()
+        self.gpus()
     }
 
     /// Releases all clock limits, and returns those that could not be released: they stay in the journal for the next
     /// start.
     pub async fn release(&self) -> Vec<ActiveClockLimit> {
         let mut failed = Vec::new();
-        let boards = self.journal.lock().boards();
-        for board in boards {
-            match self.release_board(&board).await {
-                Ok(()) => tracing::info!(%board, "clock limit released"),
+        let gpus = self.journal.lock().gpus();
+        for gpu in gpus {
+            match self.release_gpu(&gpu).await {
+                Ok(()) => tracing::info!(%gpu, "clock limit released"),
                 Err(source) => {
-                    let by_hand = self.manual_release(&board);
-                    failed.push(ActiveClockLimit { board, by_hand, source });
+                    let by_hand = self.manual_release(&gpu);
+                    failed.push(ActiveClockLimit { gpu, by_hand, source });
                 }
             }
         }
         failed
     }
 
-    /// Returns how an operator releases a board's clock limit, also of a board that was removed from the machine.
-    fn manual_release(&self, board: &BoardId) -> String {
+    /// Returns how an operator releases a GPU's clock limit, also of a GPU that was removed from the machine.
+    fn manual_release(&self, gpu: &GpuId) -> String {
         let journal = self.journal.lock();
-        let instructions = journal.setting(board).map(|setting| setting.manual_release(board));
+        let instructions = journal.setting(gpu).map(|setting| setting.manual_release(gpu));
         let instructions = instructions.unwrap_or_default();
-        let is_listed = |inventory: &Inventory| inventory.boards.iter().any(|info| info.board == *board);
+        let is_listed = |inventory: &Inventory| inventory.gpus.iter().any(|info| info.gpu == *gpu);
         if self.inventory.as_ref().is_none_or(is_listed) {
             return instructions;
         }
         let file = journal.path().display();
         format!(
-            "{instructions}; no driver lists this board: if it was removed from the machine, stop the node and delete the board \
+            "{instructions}; no driver lists this GPU: if it was removed from the machine, stop the node and delete the GPU \
              from {file}"
         )
     }
 
-    async fn release_board(&self, board: &BoardId) -> Result<(), BoardError> {
+    async fn release_gpu(&self, gpu: &GpuId) -> Result<(), GpuAccessError> {
         // Drivers that did not open in time would not respond to this call either.
         if self.inventory.is_none() {
             return Err(DriverTimeout.into());
         }
-        let released = timeout(self.timeouts.release, release(&self.driver, &self.journal, board)).await;
+        let released = timeout(self.timeouts.release, release(&self.driver, &self.journal, gpu)).await;
         Ok(released.map_err(|_| DriverTimeout)??)
     }
 
     async fn release_earlier_limits(&self) {
-        for ActiveClockLimit { board, by_hand, source } in self.release().await {
-            tracing::warn!(%board, error = source, "clock limit of an earlier run could not be released; {by_hand}");
+        for ActiveClockLimit { gpu, by_hand, source } in self.release().await {
+            tracing::warn!(%gpu, error = source, "clock limit of an earlier run could not be released; {by_hand}");
         }
     }
 }
 
 /// One GPU.
-struct GpuBoard {
-    info: BoardInfo,
+struct HardwareGpu {
+    info: GpuInfo,
     driver: DriverClient,
     clock: ClockLimiter,
     /// Changes when a driver process has opened the GPUs, or one that was late: until then no process of this node may have used
@@ -164,14 +164,14 @@ struct GpuBoard {
     processes: Mutex<watch::Receiver<Option<Inventory>>>,
 }
 
-impl Board for GpuBoard {
-    fn info(&self) -> &BoardInfo {
+impl Gpu for HardwareGpu {
+    fn info(&self) -> &GpuInfo {
         &self.info
     }
 
-    fn read(&self) -> BoxFuture<'_, Result<BoardReading, BoardError>> {
+    fn read(&self) -> BoxFuture<'_, Result<GpuReading, GpuAccessError>> {
         Box::pin(async {
-            match self.driver.call(&self.info.board, Operation::Read).await? {
+            match self.driver.call(&self.info.gpu, Operation::Read).await? {
                 Response::Reading(reading) => Ok(*reading),
                 Response::Error(error) => Err(error.into()),
                 Response::PowerLimit(_) | Response::Done => Err(SetError::UnexpectedResponse.into()),

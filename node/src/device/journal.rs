@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helixflow_env::Disk;
-use helixflow_model::{BoardId, MilliWatts};
+use helixflow_model::{GpuId, MilliWatts};
 use serde::{Deserialize, Serialize};
 
 /// The version of the file format. A file of another version is refused.
@@ -23,7 +23,7 @@ const NAME: &str = "clocks.json";
 /// The kernel's boot id: random for each boot (`random(4)`), the same in every container.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A setting of one board.
+/// A setting of one GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Setting {
@@ -43,13 +43,13 @@ pub(super) enum Setting {
 
 impl Setting {
     /// Returns instructions for an operator to release it.
-    pub(super) fn manual_release(&self, board: &BoardId) -> String {
+    pub(super) fn manual_release(&self, gpu: &GpuId) -> String {
         match self {
-            Self::LockedClock => format!("reset its clock lock by hand (`nvidia-smi -rgc -i {board}`)"),
+            Self::LockedClock => format!("reset its clock lock by hand (`nvidia-smi -rgc -i {gpu}`)"),
             Self::PowerLimit { original, .. } => {
                 let watts = original.0 / 1000;
                 format!(
-                    "restore its power limit of {watts} W by hand (`nvidia-smi -i {board} -pl {watts}`; for an AMD board write the \
+                    "restore its power limit of {watts} W by hand (`nvidia-smi -i {gpu} -pl {watts}`; for an AMD GPU write the \
                      file `power1_cap`, in microwatts)"
                 )
             }
@@ -64,7 +64,8 @@ struct File {
     /// The boot in which the settings were made; absent if the kernel has no boot id, and in files of earlier builds.
     #[serde(rename = "boot", default, skip_serializing_if = "Option::is_none")]
     boot_id: Option<String>,
-    boards: BTreeMap<BoardId, Setting>,
+    #[serde(rename = "boards")]
+    gpus: BTreeMap<GpuId, Setting>,
 }
 
 /// Why the journal cannot be read or written.
@@ -83,7 +84,7 @@ pub enum JournalError {
     /// The file is damaged or has another format.
     #[error(
         "{path} is damaged or has an unsupported format; reset clock locks by hand (`nvidia-smi -rgc`), restore lowered power \
-         limits (`nvidia-smi -pl`, for AMD boards the file `power1_cap`), then delete the file"
+         limits (`nvidia-smi -pl`, for AMD GPUs the file `power1_cap`), then delete the file"
     )]
     Damaged {
         /// The file.
@@ -99,7 +100,7 @@ pub(super) struct Journal {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     boot_id: Option<String>,
-    boards: BTreeMap<BoardId, Setting>,
+    gpus: BTreeMap<GpuId, Setting>,
     /// How many entries of the file are from before the last boot.
     expired: usize,
 }
@@ -116,9 +117,9 @@ impl Journal {
             Err(source) => return Err(JournalError::Disk { action: "read", path, source }),
         };
         let is_expired = boot_id.is_some() && file.boot_id.is_some() && file.boot_id != boot_id;
-        let (expired, boards) =
-            if is_expired { (file.boards.len(), BTreeMap::new()) } else { (0, file.boards) };
-        Ok(Self { disk, path, boot_id, boards, expired })
+        let (expired, gpus) =
+            if is_expired { (file.gpus.len(), BTreeMap::new()) } else { (0, file.gpus) };
+        Ok(Self { disk, path, boot_id, gpus, expired })
     }
 
     /// Removes entries from before the last boot from the file.
@@ -127,8 +128,8 @@ impl Journal {
         if expired == 0 {
             return;
         }
-        tracing::info!(boards = expired, "clock limits from before the last reboot are no longer set");
-        if let Err(error) = self.write(self.boards.clone()) {
+        tracing::info!(gpus = expired, "clock limits from before the last reboot are no longer set");
+        if let Err(error) = self.write(self.gpus.clone()) {
             tracing::warn!(%error, "expired entries could not be removed from the clock journal; they are ignored");
         }
     }
@@ -138,42 +139,42 @@ impl Journal {
         &self.path
     }
 
-    /// Returns the boards with a setting.
-    pub(super) fn boards(&self) -> Vec<BoardId> {
-        self.boards.keys().cloned().collect()
+    /// Returns the GPUs with a setting.
+    pub(super) fn gpus(&self) -> Vec<GpuId> {
+        self.gpus.keys().cloned().collect()
     }
 
-    /// Returns a board's setting.
-    pub(super) fn setting(&self, board: &BoardId) -> Option<Setting> {
-        self.boards.get(board).cloned()
+    /// Returns a GPU's setting.
+    pub(super) fn setting(&self, gpu: &GpuId) -> Option<Setting> {
+        self.gpus.get(gpu).cloned()
     }
 
     /// Records a setting that is about to be made; durable on return. Blocks for about one disk flush, which is
     /// acceptable since clocks change seldom.
-    pub(super) fn record(&mut self, board: &BoardId, setting: Setting) -> Result<(), JournalError> {
-        if self.boards.get(board) == Some(&setting) {
+    pub(super) fn record(&mut self, gpu: &GpuId, setting: Setting) -> Result<(), JournalError> {
+        if self.gpus.get(gpu) == Some(&setting) {
             return Ok(());
         }
-        let mut boards = self.boards.clone();
-        boards.insert(board.clone(), setting);
-        self.write(boards)
+        let mut gpus = self.gpus.clone();
+        gpus.insert(gpu.clone(), setting);
+        self.write(gpus)
     }
 
-    /// Removes a board's setting.
-    pub(super) fn clear(&mut self, board: &BoardId) -> Result<(), JournalError> {
-        let mut boards = self.boards.clone();
-        if boards.remove(board).is_none() {
+    /// Removes a GPU's setting.
+    pub(super) fn clear(&mut self, gpu: &GpuId) -> Result<(), JournalError> {
+        let mut gpus = self.gpus.clone();
+        if gpus.remove(gpu).is_none() {
             return Ok(());
         }
-        self.write(boards)
+        self.write(gpus)
     }
 
-    fn write(&mut self, boards: BTreeMap<BoardId, Setting>) -> Result<(), JournalError> {
+    fn write(&mut self, gpus: BTreeMap<GpuId, Setting>) -> Result<(), JournalError> {
         let failed = |source| JournalError::Disk { action: "write", path: self.path.clone(), source };
-        let file = File { format: FORMAT, boot_id: self.boot_id.clone(), boards };
+        let file = File { format: FORMAT, boot_id: self.boot_id.clone(), gpus };
         let bytes = serde_json::to_vec_pretty(&file).map_err(|error| failed(error.into()))?;
         self.disk.write_durably(&self.path, &bytes).map_err(failed)?;
-        self.boards = file.boards;
+        self.gpus = file.gpus;
         Ok(())
     }
 }
@@ -211,26 +212,26 @@ mod tests {
 
     #[test]
     fn a_setting_is_known_to_the_next_start_until_it_is_cleared() {
-        let (disk, board) = (disk(), BoardId::new("GPU-1").expect("a valid id"));
+        let (disk, gpu) = (disk(), GpuId::new("GPU-1").expect("a valid id"));
         let setting =
             Setting::PowerLimit { original: MilliWatts(700_000), applied: vec![MilliWatts(500_000)] };
-        open(&disk).expect("an empty journal").record(&board, setting.clone()).expect("a write");
+        open(&disk).expect("an empty journal").record(&gpu, setting.clone()).expect("a write");
         let mut next = open(&disk).expect("the same journal");
-        assert_eq!((next.boards(), next.setting(&board)), (vec![board.clone()], Some(setting)));
-        next.clear(&board).expect("a write");
-        assert_eq!(open(&disk).expect("an empty journal").boards(), []);
+        assert_eq!((next.gpus(), next.setting(&gpu)), (vec![gpu.clone()], Some(setting)));
+        next.clear(&gpu).expect("a write");
+        assert_eq!(open(&disk).expect("an empty journal").gpus(), []);
     }
 
     #[test]
     fn the_file_keeps_its_format() {
-        let (disk, board) = (disk(), BoardId::new("GPU-1").expect("a valid id"));
+        let (disk, gpu) = (disk(), GpuId::new("GPU-1").expect("a valid id"));
         boot_as(&disk, "one\n");
         let setting = Setting::PowerLimit { original: MilliWatts(7), applied: vec![MilliWatts(5)] };
-        open(&disk).expect("an empty journal").record(&board, setting).expect("a write");
+        open(&disk).expect("an empty journal").record(&gpu, setting).expect("a write");
         let file = disk.read(Path::new("/node/clocks.json")).expect("a file");
         let file: serde_json::Value = serde_json::from_slice(&file).expect("JSON");
-        let boards = serde_json::json!({ "GPU-1": { "power-limit": { "before": 7, "ours": [5] } } });
-        assert_eq!(file, serde_json::json!({ "format": 1, "boot": "one", "boards": boards }));
+        let gpus = serde_json::json!({ "GPU-1": { "power-limit": { "before": 7, "ours": [5] } } });
+        assert_eq!(file, serde_json::json!({ "format": 1, "boot": "one", "boards": gpus }));
     }
 
     /// Gives the machine another boot id, as a reboot does.
@@ -243,23 +244,23 @@ mod tests {
     fn locked_in(boot_id: &str) -> Arc<dyn Disk> {
         let disk = disk();
         boot_as(&disk, boot_id);
-        let board = BoardId::new("GPU-1").expect("a valid id");
-        open(&disk).expect("an empty journal").record(&board, Setting::LockedClock).expect("a write");
+        let gpu = GpuId::new("GPU-1").expect("a valid id");
+        open(&disk).expect("an empty journal").record(&gpu, Setting::LockedClock).expect("a write");
         disk
     }
 
     #[test]
     fn settings_from_before_a_reboot_are_ignored_and_removed_by_the_next_start() {
         let disk = locked_in("one\n");
-        assert_eq!(open(&disk).expect("the same boot").boards().len(), 1);
+        assert_eq!(open(&disk).expect("the same boot").gpus().len(), 1);
         boot_as(&disk, "two\n");
         let file = || disk.read(Path::new("/node/clocks.json")).expect("a file");
         let before = file();
         let mut journal = open(&disk).expect("another boot");
-        assert_eq!((journal.boards(), file()), (vec![], before), "opening changes nothing");
+        assert_eq!((journal.gpus(), file()), (vec![], before), "opening changes nothing");
         journal.remove_expired();
         boot_as(&disk, "one\n");
-        assert_eq!(open(&disk).expect("an empty journal").boards(), [], "the file has no entry any more");
+        assert_eq!(open(&disk).expect("an empty journal").gpus(), [], "the file has no entry any more");
     }
 
     #[test]
@@ -269,7 +270,7 @@ mod tests {
             boot_as(&disk, now);
             let mut journal = open(&disk).expect("a journal");
             journal.remove_expired();
-            assert_eq!(journal.boards().len(), 1, "{earlier:?}, then {now:?}");
+            assert_eq!(journal.gpus().len(), 1, "{earlier:?}, then {now:?}");
         }
     }
 

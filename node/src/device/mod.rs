@@ -4,11 +4,11 @@
 //! starts a child process that does, the driver process, and replaces it when a call hangs.
 //!
 //! ```text
-//! node_boards     all boards of the node, real or simulated   allocation  which board a replica runs on
-//! simulated       a physical model, heated by the CPU's work  traits      the compute features of a board
+//! node_gpus     all GPUs of the node, real or simulated   allocation  which GPU a replica runs on
+//! simulated       a physical model, heated by the CPU's work  traits      the compute features of a GPU
 //! gpus            the GPUs as the node's actors use them      clock       limits the clock of a GPU
 //! supervisor      starts and replaces the driver process      journal     the clock limits that are set, on disk
-//! driver_process  that process, with one thread a board       driver      the interface that nvml and amdgpu implement
+//! driver_process  that process, with one thread a GPU       driver      the interface that nvml and amdgpu implement
 //!                                                             protocol    the messages between node and driver process
 //! ```
 
@@ -19,7 +19,7 @@ mod driver;
 mod driver_process;
 mod gpus;
 mod journal;
-mod node_boards;
+mod node_gpus;
 mod nvml;
 mod protocol;
 mod simulated;
@@ -33,13 +33,13 @@ use helixflow_env::Disk;
 use helixflow_model::Bytes;
 
 pub(crate) use allocation::{DeviceAllocation, DeviceAllocator};
-pub(crate) use node_boards::NodeBoards;
+pub(crate) use node_gpus::NodeGpus;
 pub use simulated::SimulatedConfig;
 pub(crate) use simulated::router as simulated_router;
 pub(crate) use traits::traits;
 
 pub use driver_process::{DriverPaths, DriverProcessError, run_driver_process};
-pub use gpus::{ActiveClockLimit, Gpus};
+pub use gpus::{ActiveClockLimit, HardwareGpus};
 pub use journal::JournalError;
 pub use supervisor::{DriverProgram, Timeouts};
 
@@ -48,7 +48,7 @@ pub(crate) fn machine_memory() -> Bytes {
     simulated::memory().total
 }
 
-/// Returns on how many boards the node with this data folder has set a clock limit.
-pub(crate) fn count_limited_boards(disk: Arc<dyn Disk>, folder: &Path) -> Result<usize, JournalError> {
-    Ok(journal::Journal::open(disk, folder)?.boards().len())
+/// Returns on how many GPUs the node with this data folder has set a clock limit.
+pub(crate) fn count_limited_gpus(disk: Arc<dyn Disk>, folder: &Path) -> Result<usize, JournalError> {
+    Ok(journal::Journal::open(disk, folder)?.gpus().len())
 }

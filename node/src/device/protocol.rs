@@ -4,12 +4,12 @@
 //! time that it changes, and one response to each request, in any order. Fault events are sent as they occur: an event
 //! that explains a hang must not wait behind the call that hangs.
 
-use helixflow_model::{BoardId, BoardInfo, BoardReading, FaultEvent, MegaHertz, MilliWatts};
+use helixflow_model::{GpuId, GpuInfo, GpuReading, FaultEvent, MegaHertz, MilliWatts};
 use serde::{Deserialize, Serialize};
 
 use super::driver::DriverError;
 
-/// The longest line, in bytes. A reading takes about two thousand; an inventory grows with the number of boards.
+/// The longest line, in bytes. A reading takes about two thousand; an inventory grows with the number of GPUs.
 pub(super) const MAX_LINE: usize = 1 << 20;
 
 /// A request to the driver process.
@@ -17,13 +17,13 @@ pub(super) const MAX_LINE: usize = 1 << 20;
 pub(super) struct Request {
     /// Repeated in the response.
     pub(super) id: u64,
-    /// The board that the request is for.
-    pub(super) board: BoardId,
+    /// The GPU that the request is for.
+    pub(super) gpu: GpuId,
     /// What to do.
     pub(super) operation: Operation,
 }
 
-/// An operation on one board.
+/// An operation on one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Operation {
@@ -51,20 +51,20 @@ pub(super) enum Message {
     Response(u64, Response),
     /// The request with this id did not reach a driver, for this reason.
     Rejected(u64, String),
-    /// A fault event of a board. Each is sent once; readings carry none.
-    Fault(BoardId, FaultEvent),
+    /// A fault event of a GPU. Each is sent once; readings carry none.
+    Fault(GpuId, FaultEvent),
 }
 
-/// The boards of the machine.
+/// The GPUs of the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Inventory {
-    /// Boards that are open.
-    pub(super) boards: Vec<BoardInfo>,
-    /// Why drivers have no boards: they are not installed, or list none that can be used. These are no errors.
+    /// GPUs that are open.
+    pub(super) gpus: Vec<GpuInfo>,
+    /// Why drivers have no GPUs: they are not installed, or list none that can be used. These are no errors.
     pub(super) absent: Vec<String>,
-    /// Drivers and boards that failed to open.
+    /// Drivers and GPUs that failed to open.
     pub(super) errors: Vec<String>,
-    /// Drivers and boards that are still opening.
+    /// Drivers and GPUs that are still opening.
     pub(super) opening: Vec<String>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Inventory {
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Response {
     /// The sensors' values.
-    Reading(Box<BoardReading>),
+    Reading(Box<GpuReading>),
     /// The power limit.
     PowerLimit(MilliWatts),
     /// The operation succeeded and returns nothing.

@@ -3,9 +3,9 @@
 //! NVIDIA: bfloat16 in tensor cores from compute capability 8.0, FP8 from 8.9 ("CUDA C++ Programming Guide", chapter
 //! "Compute Capabilities", with the list "CUDA-Enabled GPUs"). AMD: bfloat16 from CDNA on, FP8 from CDNA 3 ("AMD
 //! Instinct MI300 Instruction Set Architecture", and those of the generations before). Only data centre products are
-//! listed; any other board has its vendor as its only trait.
+//! listed; any other GPU has its vendor as its only trait.
 
-use helixflow_model::{BoardInfo, BoardTraits, DeviceFeature};
+use helixflow_model::{GpuInfo, GpuTraits, DeviceFeature};
 
 /// Products with FP8 and bfloat16: Ada, Hopper, Blackwell; CDNA 3 and 4.
 const WITH_FP8: &[&str] = &[
@@ -16,8 +16,8 @@ const WITH_FP8: &[&str] = &[
 const WITH_BF16: &[&str] =
     &["A2", "A10", "A16", "A30", "A40", "A100", "A800", "MI100", "MI210", "MI250", "MI250X"];
 
-/// Returns the traits of a board.
-pub(crate) fn traits(info: &BoardInfo) -> BoardTraits {
+/// Returns the traits of a GPU.
+pub(crate) fn traits(info: &GpuInfo) -> GpuTraits {
     // `A100-SXM4-80GB` is three words.
     let words = || info.name.split(|character: char| !character.is_ascii_alphanumeric());
     let is_any_of = |products: &[&str]| words().any(|word| products.contains(&word));
@@ -27,19 +27,19 @@ pub(crate) fn traits(info: &BoardInfo) -> BoardTraits {
         (false, false) => &[],
     };
     let features = features.iter().filter_map(|name| DeviceFeature::new(*name).ok()).collect();
-    BoardTraits { kind: info.kind, features }
+    GpuTraits { kind: info.kind, features }
 }
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{BoardId, BoardLimits, DeviceKind};
+    use helixflow_model::{GpuId, GpuLimits, DeviceKind};
 
     use super::*;
 
     fn features(kind: DeviceKind, name: &str) -> Vec<String> {
-        let board = BoardId::new("b").expect("a valid name");
-        let info = BoardInfo { board, name: name.to_owned(), kind, limits: BoardLimits::default() };
-        let BoardTraits { kind: vendor, features } = traits(&info);
+        let gpu = GpuId::new("b").expect("a valid name");
+        let info = GpuInfo { gpu, name: name.to_owned(), kind, limits: GpuLimits::default() };
+        let GpuTraits { kind: vendor, features } = traits(&info);
         assert_eq!(vendor, kind);
         features.into_iter().map(Into::into).collect()
     }
@@ -50,6 +50,6 @@ mod tests {
         assert_eq!(features(DeviceKind::Nvidia, "NVIDIA A100-SXM4-80GB"), ["bf16"]);
         assert_eq!(features(DeviceKind::Nvidia, "Tesla T4"), [""; 0]);
         assert_eq!(features(DeviceKind::Amd, "AMD Instinct MI300X"), ["bf16", "fp8"]);
-        assert_eq!(features(DeviceKind::Simulated, "CPU (simulated board)"), [""; 0]);
+        assert_eq!(features(DeviceKind::Simulated, "CPU (simulated GPU)"), [""; 0]);
     }
 }

@@ -6,36 +6,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{BoardId, BoardReport, ClockReasons};
+use helixflow_model::{GpuId, GpuReport, ClockReasons};
 use metrics::counter;
 use tokio::time::Instant;
 
-use super::board::{Labels, labels, with};
+use super::gpu::{Labels, labels, with};
 
 /// The longest time that a reading counts for. Readings are made at least once a second and time out after five; what a
-/// board does after that is unknown.
+/// GPU does after that is unknown.
 const MAX_READING_TIME: Duration = Duration::from_secs(5);
 /// The most fault codes with a series of their own: more than any driver has been seen to report, and few enough for a
 /// metrics server. Further codes are counted together.
 const MAX_CODES: usize = 64;
 /// The label of the further codes.
 const OTHER: &str = "other";
-/// The clock reason of an idle board, which is no throttling.
+/// The clock reason of an idle GPU, which is no throttling.
 const IDLE: &str = "idle";
 
 /// The counters since the node's start.
 #[derive(Default)]
 pub(super) struct Counters {
-    boards: BTreeMap<BoardId, BoardCounters>,
+    gpus: BTreeMap<GpuId, GpuCounters>,
     /// The fault codes with a series of their own.
     codes: BTreeSet<u32>,
 }
 
-/// The counters of one board.
-struct BoardCounters {
+/// The counters of one GPU.
+struct GpuCounters {
     labels: Labels,
     /// The latest report.
-    latest: BoardReport,
+    latest: GpuReport,
     /// When its reading was made.
     read_at: Instant,
     throttled: BTreeMap<&'static str, Duration>,
@@ -44,14 +44,14 @@ struct BoardCounters {
 }
 
 impl Counters {
-    /// Counts the reports of a node's boards, made at `now`. Must be called once for each report.
-    pub(super) fn count(&mut self, boards: &[BoardReport], now: Instant) {
-        for report in boards {
+    /// Counts the reports of a node's GPUs, made at `now`. Must be called once for each report.
+    pub(super) fn count(&mut self, gpus: &[GpuReport], now: Instant) {
+        for report in gpus {
             let read_at = now.checked_sub(report.age).unwrap_or(now);
-            let is_new = match self.boards.get_mut(&report.info.board) {
+            let is_new = match self.gpus.get_mut(&report.info.gpu) {
                 Some(counters) => counters.advance(report, read_at),
                 None => {
-                    self.boards.insert(report.info.board.clone(), BoardCounters::new(report, read_at));
+                    self.gpus.insert(report.info.gpu.clone(), GpuCounters::new(report, read_at));
                     true
                 }
             };
@@ -61,8 +61,8 @@ impl Counters {
         }
     }
 
-    fn count_faults(&mut self, report: &BoardReport) {
-        let Some(counters) = self.boards.get_mut(&report.info.board) else { return };
+    fn count_faults(&mut self, report: &GpuReport) {
+        let Some(counters) = self.gpus.get_mut(&report.info.gpu) else { return };
         for fault in &report.reading.faults {
             let has_series = self.codes.contains(&fault.code)
                 || (self.codes.len() < MAX_CODES && self.codes.insert(fault.code));
@@ -73,7 +73,7 @@ impl Counters {
 
     /// Exports every counter.
     pub(super) fn set(&self) {
-        for BoardCounters { labels, throttled, energy, faults, .. } in self.boards.values() {
+        for GpuCounters { labels, throttled, energy, faults, .. } in self.gpus.values() {
             for (reason, time) in throttled {
                 let labels = with(labels, "reason", reason);
                 counter!("helixflow_gpu_throttle_seconds_total", &labels).absolute(time.as_secs());
@@ -89,8 +89,8 @@ impl Counters {
     }
 }
 
-impl BoardCounters {
-    fn new(report: &BoardReport, read_at: Instant) -> Self {
+impl GpuCounters {
+    fn new(report: &GpuReport, read_at: Instant) -> Self {
         let mut counters = Self {
             labels: labels(report),
             latest: report.clone(),
@@ -116,7 +116,7 @@ impl BoardCounters {
     }
 
     /// Counts the time until a reading that was made at `read_at`; returns whether the reading is new.
-    fn advance(&mut self, report: &BoardReport, read_at: Instant) -> bool {
+    fn advance(&mut self, report: &GpuReport, read_at: Instant) -> bool {
         let elapsed = read_at.saturating_duration_since(self.read_at).min(MAX_READING_TIME);
         let previous = &self.latest.reading;
         for reason in previous.reasons.live().into_iter().flat_map(ClockReasons::names) {

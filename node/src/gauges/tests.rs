@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::channel::mpsc;
 use helixflow_model::{
-    Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, Bytes, ClockControl,
+    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
     ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, Epoch, FaultEvent, Fence, Generation,
     LoadReport, MegaHertz, MilliCelsius, MilliWatts, ModelId, NodeId, NumericsClass, Partition, PcieLink,
     Permille, RecoveryAction, Region, ReplicaId, RowRemapping, SchedulingState, SensorValue,
@@ -14,9 +14,9 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::*;
 
-/// Returns a board with every sensor.
-fn board() -> BoardReport {
-    let reading = BoardReading {
+/// Returns a GPU with every sensor.
+fn gpu() -> GpuReport {
+    let reading = GpuReading {
         core: SensorValue::Live(MilliCelsius(81_000)),
         memory: SensorValue::Live(MilliCelsius(90_000)),
         margin: SensorValue::Live(MilliCelsius(6_000)),
@@ -39,12 +39,12 @@ fn board() -> BoardReport {
             memory_used: Bytes(2 << 30),
         }],
     };
-    let limits = BoardLimits {
+    let limits = GpuLimits {
         slowdown: Some(MilliCelsius(87_000)),
         max_clock: Some(MegaHertz(1980)),
-        ..BoardLimits::default()
+        ..GpuLimits::default()
     };
-    let assessment = BoardAssessment {
+    let assessment = GpuAssessment {
         band: Band::Hot,
         scheduling: SchedulingState::Cordoned,
         control: ClockControl::Governed,
@@ -54,9 +54,9 @@ fn board() -> BoardReport {
         speed: Permille(820),
         weight: Permille(1000),
     };
-    let id = BoardId::new("GPU-1").expect("a valid name");
-    let info = BoardInfo { board: id, name: "H100".to_owned(), kind: DeviceKind::Nvidia, limits };
-    BoardReport { info, reading, age: Duration::ZERO, assessment }
+    let id = GpuId::new("GPU-1").expect("a valid name");
+    let info = GpuInfo { gpu: id, name: "H100".to_owned(), kind: DeviceKind::Nvidia, limits };
+    GpuReport { info, reading, age: Duration::ZERO, assessment }
 }
 
 fn replica() -> ShardReport {
@@ -69,11 +69,11 @@ fn replica() -> ShardReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
-        boards: Vec::new(),
+        gpus: Vec::new(),
     }
 }
 
-pub(crate) fn report(sequence: u64, boards: Vec<BoardReport>) -> NodeReport {
+pub(crate) fn report(sequence: u64, gpus: Vec<GpuReport>) -> NodeReport {
     NodeReport {
         zone: None,
         weight_rate: Bytes(0),
@@ -82,7 +82,7 @@ pub(crate) fn report(sequence: u64, boards: Vec<BoardReport>) -> NodeReport {
         advertise: "127.0.0.1:7001".to_owned(),
         sequence,
         age: Duration::ZERO,
-        boards,
+        gpus,
         replicas: vec![replica()],
     }
 }
@@ -123,14 +123,14 @@ fn seconds(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
 
-/// Returns a report with a modified board.
-fn changed(sequence: u64, change: impl FnOnce(&mut BoardReport)) -> NodeReport {
-    let mut board = board();
-    change(&mut board);
-    report(sequence, vec![board])
+/// Returns a report with a modified GPU.
+fn changed(sequence: u64, change: impl FnOnce(&mut GpuReport)) -> NodeReport {
+    let mut gpu = gpu();
+    change(&mut gpu);
+    report(sequence, vec![gpu])
 }
 
-/// Returns the value of a board's series. `more` are the labels beside `board` and `name`.
+/// Returns the value of a GPU's series. `more` are the labels beside `gpu` and `name`.
 fn value(text: &str, name: &str, more: &str) -> Option<f64> {
     let series = format!("{name}{{board=\"GPU-1\",name=\"H100\"{more}}} ");
     text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
@@ -142,7 +142,7 @@ fn throttled(text: &str, reason: &str) -> Option<f64> {
 
 #[test]
 fn every_documented_metric_is_exported_and_every_exported_one_is_documented() {
-    let text = scrape(&[(Duration::ZERO, report(1, vec![board()]))], Duration::ZERO);
+    let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], Duration::ZERO);
     let exported: BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     let page = include_str!("../../../docs/metrics.md");
@@ -157,7 +157,7 @@ fn every_documented_metric_is_exported_and_every_exported_one_is_documented() {
 
 #[test]
 fn every_label_value_is_documented() {
-    let text = scrape(&[(Duration::ZERO, report(1, vec![board()]))], Duration::ZERO);
+    let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], Duration::ZERO);
     let page = include_str!("../../../docs/metrics.md");
     for label in ["reason", "band", "duty", "control", "state", "kind"] {
         let start = format!(",{label}=\"");
@@ -171,8 +171,8 @@ fn every_label_value_is_documented() {
 }
 
 #[test]
-fn a_hot_board_is_exported_with_its_sensors_and_states() {
-    let text = scrape(&[(Duration::ZERO, report(1, vec![board()]))], seconds(1.5));
+fn a_hot_gpu_is_exported_with_its_sensors_and_states() {
+    let text = scrape(&[(Duration::ZERO, report(1, vec![gpu()]))], seconds(1.5));
     for (name, more, expected) in [
         ("helixflow_gpu_temperature_celsius", "", 81.0),
         ("helixflow_gpu_memory_temperature_celsius", "", 90.0),
@@ -192,10 +192,10 @@ fn a_hot_board_is_exported_with_its_sensors_and_states() {
 
 #[test]
 fn a_missing_sensor_is_nan_and_an_unsupported_one_has_no_series() {
-    let lost = changed(2, |board| {
-        board.reading.core = SensorValue::Missing;
-        board.reading.power = SensorValue::Frozen(MilliWatts(1));
-        board.reading.fan = SensorValue::Unsupported;
+    let lost = changed(2, |gpu| {
+        gpu.reading.core = SensorValue::Missing;
+        gpu.reading.power = SensorValue::Frozen(MilliWatts(1));
+        gpu.reading.fan = SensorValue::Unsupported;
     });
     let text = scrape(&[(Duration::ZERO, lost)], Duration::ZERO);
     for name in ["helixflow_gpu_temperature_celsius", "helixflow_gpu_power_watts"] {
@@ -211,12 +211,12 @@ fn a_missing_sensor_is_nan_and_an_unsupported_one_has_no_series() {
 #[test]
 fn throttled_time_and_energy_add_up_from_reading_to_reading() {
     // Thermal throttling for 1.2 s, then 1 s at a power cap and half the power, then idle.
-    let capped = changed(2, |board| {
-        board.reading.reasons = SensorValue::Live(ClockReasons::POWER_CAP);
-        board.reading.power = SensorValue::Live(MilliWatts(320_000));
+    let capped = changed(2, |gpu| {
+        gpu.reading.reasons = SensorValue::Live(ClockReasons::POWER_CAP);
+        gpu.reading.power = SensorValue::Live(MilliWatts(320_000));
     });
-    let free = changed(3, |board| board.reading.reasons = SensorValue::Live(ClockReasons::IDLE));
-    let reports = [(Duration::ZERO, report(1, vec![board()])), (seconds(1.2), capped), (seconds(2.2), free)];
+    let free = changed(3, |gpu| gpu.reading.reasons = SensorValue::Live(ClockReasons::IDLE));
+    let reports = [(Duration::ZERO, report(1, vec![gpu()])), (seconds(1.2), capped), (seconds(2.2), free)];
     let text = scrape(&reports, seconds(60.0));
     assert_eq!(throttled(&text, "software-thermal"), Some(1.0), "1.2 s is exported as whole seconds");
     assert_eq!(throttled(&text, "power-cap"), Some(1.0));
@@ -227,23 +227,23 @@ fn throttled_time_and_energy_add_up_from_reading_to_reading() {
 
 #[test]
 fn fractions_of_seconds_add_up() {
-    let reports: Vec<_> = (0..=40).map(|n| (seconds(0.1) * n, report(n.into(), vec![board()]))).collect();
+    let reports: Vec<_> = (0..=40).map(|n| (seconds(0.1) * n, report(n.into(), vec![gpu()]))).collect();
     assert_eq!(throttled(&scrape(&reports, seconds(4.0)), "software-thermal"), Some(4.0));
 }
 
 #[test]
 fn a_reading_counts_for_five_seconds_at_most() {
-    let reports = [(Duration::ZERO, report(1, vec![board()])), (seconds(600.0), report(2, vec![board()]))];
+    let reports = [(Duration::ZERO, report(1, vec![gpu()])), (seconds(600.0), report(2, vec![gpu()]))];
     assert_eq!(throttled(&scrape(&reports, seconds(600.0)), "software-thermal"), Some(5.0));
 }
 
 #[test]
 fn a_reading_that_is_reported_again_is_counted_once() {
-    let again = changed(2, |board| board.age = seconds(0.25));
-    let reports = [(Duration::ZERO, report(1, vec![board()])), (seconds(0.25), again)];
+    let again = changed(2, |gpu| gpu.age = seconds(0.25));
+    let reports = [(Duration::ZERO, report(1, vec![gpu()])), (seconds(0.25), again)];
     let text = scrape(&reports, seconds(0.25));
     assert_eq!(value(&text, "helixflow_gpu_faults_total", ",code=\"63\""), Some(2.0));
-    let next = changed(3, |board| board.age = seconds(0.1));
+    let next = changed(3, |gpu| gpu.age = seconds(0.1));
     let text = scrape(&[&reports[..], &[(seconds(1.1), next)]].concat(), seconds(1.1));
     assert_eq!(
         value(&text, "helixflow_gpu_faults_total", ",code=\"63\""),
@@ -256,7 +256,7 @@ fn a_reading_that_is_reported_again_is_counted_once() {
 #[test]
 fn fault_codes_beyond_the_limit_are_counted_together() {
     let faults = (0..100).map(|code| FaultEvent { code, count: 1 }).collect();
-    let many = changed(1, |board| board.reading.faults = faults);
+    let many = changed(1, |gpu| gpu.reading.faults = faults);
     let text = scrape(&[(Duration::ZERO, many)], Duration::ZERO);
     let series = text.lines().filter(|line| line.starts_with("helixflow_gpu_faults_total{")).count();
     assert_eq!(series, 65);
@@ -272,7 +272,7 @@ async fn reports_are_counted_between_scrapes() {
         tokio::spawn(async move { meter.count_all(reports).await })
     };
     for sequence in 1..=3 {
-        sender.unbounded_send(report(sequence, vec![board()])).expect("a receiver");
+        sender.unbounded_send(report(sequence, vec![gpu()])).expect("a receiver");
         let counted = || meter.0.lock().last_counted.map(|(sequence, _)| sequence);
         while counted() != Some(sequence) {
             tokio::task::yield_now().await;

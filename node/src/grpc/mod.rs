@@ -8,7 +8,7 @@ mod weights;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_actors::{BoardWatch, ShardTable};
+use helixflow_actors::{GpuWatch, ShardTable};
 use helixflow_env::Env;
 use helixflow_env::net::Listener;
 use helixflow_env::net::grpc::{incoming, server};
@@ -38,14 +38,14 @@ pub(crate) async fn serve(
     env: Env,
     weights_dir: PathBuf,
     roster: watch::Receiver<ShardTable<NodeShard>>,
-    boards: BoardWatch,
+    gpus: GpuWatch,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let pipeline = PipelineGrpcService { roster: roster.clone(), boards: boards.clone() };
+    let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
-    let service = ShardServiceServer::new(ShardGrpcService::new(roster, boards))
+    let service = ShardServiceServer::new(ShardGrpcService::new(roster, gpus))
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let random = Arc::clone(&env.random);
     server()

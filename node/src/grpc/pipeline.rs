@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_actors::{BoardWatch, ShardTable, find_shard};
+use helixflow_actors::{GpuWatch, ShardTable, find_shard};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::LayerBatch;
 use helixflow_proto::v1::pipeline_service_server::PipelineService;
@@ -18,7 +18,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The gRPC service that the first node of a split replica calls.
 pub(super) struct PipelineGrpcService {
     pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
-    pub(super) boards: BoardWatch,
+    pub(super) gpus: GpuWatch,
 }
 
 #[tonic::async_trait]
@@ -35,9 +35,9 @@ impl PipelineService for PipelineGrpcService {
             .map_err(|_| status(Reason::DeadlineExceeded, "timed out waiting for the first message"))??;
         let first =
             first.ok_or_else(|| invalid_argument("fence", "the stream is empty; send a fence first"))?;
-        let boards = |boards: &[_]| self.boards.first_unavailable(boards);
+        let gpus = |gpus: &[_]| self.gpus.first_unavailable(gpus);
         // The first node has checked the gateway's incarnation.
-        let shard = find_shard(&self.roster.borrow(), first.fence, 0, boards)?;
+        let shard = find_shard(&self.roster.borrow(), first.fence, 0, gpus)?;
         Ok(Response::new(shard.layers()?.serve(first, batches)))
     }
 }

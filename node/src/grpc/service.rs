@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{BoardWatch, RunningShard, ShardTable, find_shard};
+use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
 use helixflow_model::{NumericsClass, Sampling, StreamId, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -20,16 +20,16 @@ use crate::shard::{
 /// The gRPC service that gateways call.
 pub(super) struct ShardGrpcService {
     roster: watch::Receiver<ShardTable<NodeShard>>,
-    boards: BoardWatch,
+    gpus: GpuWatch,
 }
 
 impl ShardGrpcService {
-    pub(super) const fn new(roster: watch::Receiver<ShardTable<NodeShard>>, boards: BoardWatch) -> Self {
-        Self { roster, boards }
+    pub(super) const fn new(roster: watch::Receiver<ShardTable<NodeShard>>, gpus: GpuWatch) -> Self {
+        Self { roster, gpus }
     }
 
     fn shard(&self, fence: Option<v1::Fence>, incarnation: u64) -> Result<Arc<NodeShard>, Status> {
-        find_shard(&self.roster.borrow(), fence, incarnation, |boards| self.boards.first_unavailable(boards))
+        find_shard(&self.roster.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
     }
 }
 

@@ -9,7 +9,7 @@ use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
 use helixflow_engine::schedule::Request;
-use helixflow_model::{BoardId, LoadReport, NumericsClass, Sampling, TenantId, TokenId, Usage};
+use helixflow_model::{GpuId, LoadReport, NumericsClass, Sampling, TenantId, TokenId, Usage};
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
@@ -42,8 +42,8 @@ pub(crate) struct EngineShard {
     text: Arc<ModelText>,
     health_check: HealthCheck,
     metrics: ReplicaMetrics,
-    /// The boards that the shard runs on; `None` on a machine without any.
-    board: Option<DeviceAllocation>,
+    /// The GPUs that the shard runs on; `None` on a machine without any.
+    gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
     request_notifier: watch::Sender<()>,
 }
@@ -71,7 +71,7 @@ impl EngineShard {
         assignment: DesiredShard,
         engine: Arc<dyn Backend>,
         text: ModelText,
-        board: Option<DeviceAllocation>,
+        gpu: Option<DeviceAllocation>,
     ) -> Result<Self, ShardError> {
         let first = text.tokenizer.bos().unwrap_or_default();
         let health_check = HealthCheck::start(engine.as_ref(), first).await?;
@@ -83,7 +83,7 @@ impl EngineShard {
             text,
             health_check,
             metrics,
-            board,
+            gpu,
             request_notifier: watch::Sender::default(),
         })
     }
@@ -228,8 +228,8 @@ impl RunningShard for EngineShard {
         self.engine.load()
     }
 
-    fn boards(&self) -> Vec<BoardId> {
-        self.board.as_ref().map(DeviceAllocation::boards).unwrap_or_default()
+    fn gpus(&self) -> Vec<GpuId> {
+        self.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default()
     }
 
     fn requests(&self) -> watch::Receiver<()> {

@@ -24,8 +24,8 @@ struct Sizes {
     measured_rows: usize,
 }
 
-/// The measured matrix has 272 MiB, more than a board's caches.
-const ON_A_BOARD: Sizes = Sizes { rows: 256, sequences: 128, measured_rows: 65_536 };
+/// The measured matrix has 272 MiB, more than a GPU's caches.
+const ON_A_GPU: Sizes = Sizes { rows: 256, sequences: 128, measured_rows: 65_536 };
 /// Emulation is so slow that larger batches of the default model would count as a stall.
 const EMULATED: Sizes = Sizes { rows: 16, sequences: 8, measured_rows: 64 };
 
@@ -34,39 +34,39 @@ const EMULATED: Sizes = Sizes { rows: 16, sequences: 8, measured_rows: 64 };
 pub(crate) struct ShardDevices {
     api: ComputeApi,
     sizes: Sizes,
-    /// For each, the environment variable that hides all other boards.
+    /// For each, the environment variable that hides all other GPUs.
     visible: Vec<Option<(String, String)>>,
 }
 
 impl ShardDevices {
-    /// Returns a device for each of the boards; `None` if the CPU computes.
+    /// Returns a device for each of the GPUs; `None` if the CPU computes.
     pub(crate) fn of(
         processor: Processor,
-        boards: Option<&DeviceAllocation>,
+        gpus: Option<&DeviceAllocation>,
     ) -> Result<Option<Self>, GpuError> {
-        let visible = boards.map_or_else(|| vec![None], DeviceAllocation::each_visible_device);
-        let (api, sizes) = match (processor, boards.map(|boards| boards.traits().kind)) {
+        let visible = gpus.map_or_else(|| vec![None], DeviceAllocation::each_visible_device);
+        let (api, sizes) = match (processor, gpus.map(|gpus| gpus.traits().kind)) {
             (Processor::Cpu, _) => return Ok(None),
             (Processor::Emulated, _) => (ComputeApi::Emulated(Emulation::default()), EMULATED),
-            (Processor::Gpu, Some(DeviceKind::Nvidia)) => (ComputeApi::Cuda, ON_A_BOARD),
+            (Processor::Gpu, Some(DeviceKind::Nvidia)) => (ComputeApi::Cuda, ON_A_GPU),
             (Processor::Gpu, Some(DeviceKind::Amd)) if visible.contains(&None) => {
                 return Err(GpuError::NoUniqueId);
             }
-            (Processor::Gpu, Some(DeviceKind::Amd)) => (ComputeApi::Hip, ON_A_BOARD),
-            (Processor::Gpu, _) => return Err(GpuError::NoBoard),
+            (Processor::Gpu, Some(DeviceKind::Amd)) => (ComputeApi::Hip, ON_A_GPU),
+            (Processor::Gpu, _) => return Err(GpuError::NoGpu),
         };
         Ok(Some(Self { api, sizes, visible }))
     }
 
-    fn command(&self, board: usize) -> Result<Command, GpuError> {
+    fn command(&self, gpu: usize) -> Result<Command, GpuError> {
         let program = DriverProgram::this_binary(&PROCESS_ARGUMENTS)?;
         let mut command = Command::new(program.path);
-        command.args(program.arguments).envs(self.visible.get(board).cloned().flatten());
+        command.args(program.arguments).envs(self.visible.get(gpu).cloned().flatten());
         Ok(command)
     }
 
-    fn start(&self, board: usize) -> Result<DeviceProcess, GpuError> {
-        DeviceProcess::start(self.command(board)?, self.api, STALL_LIMIT)
+    fn start(&self, gpu: usize) -> Result<DeviceProcess, GpuError> {
+        DeviceProcess::start(self.command(gpu)?, self.api, STALL_LIMIT)
     }
 
     /// Returns the weights that the first one multiplies in a second.
@@ -90,15 +90,15 @@ impl ShardDevices {
         if output == OutputLayer::WithLastLayer {
             (limits.rows, limits.logit_rows) = (self.sizes.rows, self.sizes.sequences);
         }
-        let boards = layers.count().min(self.visible.len() as u32);
-        let cut = |board: u32| layers.first + layers.count() * board / boards;
+        let gpus = layers.count().min(self.visible.len() as u32);
+        let cut = |gpu: u32| layers.first + layers.count() * gpu / gpus;
         let mut ranges: Vec<Box<dyn LocalLayers>> = Vec::new();
-        for board in 0..boards {
+        for gpu in 0..gpus {
             let output =
-                if board > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
+                if gpu > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
             let (device, own) = (
-                Box::new(self.start(board as usize)?),
-                LayerRange { first: cut(board), end: cut(board + 1) },
+                Box::new(self.start(gpu as usize)?),
+                LayerRange { first: cut(gpu), end: cut(gpu + 1) },
             );
             ranges.push(Box::new(GpuModel::load(device, file, (own, output), limits, progress)?));
         }
@@ -114,34 +114,34 @@ impl ShardDevices {
 mod tests {
     use std::ffi::OsStr;
 
-    use helixflow_model::{BoardId, BoardTraits, Requirements};
+    use helixflow_model::{GpuId, GpuTraits, Requirements};
 
     use super::*;
     use crate::device::DeviceAllocator;
 
     fn on_gpus(kind: DeviceKind, ids: &[&str]) -> Result<Option<ShardDevices>, GpuError> {
-        let board = |id: &&str| {
+        let gpu = |id: &&str| {
             (
-                BoardId::new(*id).expect("a valid name"),
-                BoardTraits { kind, features: Default::default() },
+                GpuId::new(*id).expect("a valid name"),
+                GpuTraits { kind, features: Default::default() },
                 None,
             )
         };
-        let allocator = DeviceAllocator::new(ids.iter().map(board));
-        let boards = allocator.allocate(&Requirements::default(), ids.len(), Bytes(1), |_| true);
-        ShardDevices::of(Processor::Gpu, boards.as_ref())
+        let allocator = DeviceAllocator::new(ids.iter().map(gpu));
+        let gpus = allocator.allocate(&Requirements::default(), ids.len(), Bytes(1), |_| true);
+        ShardDevices::of(Processor::Gpu, gpus.as_ref())
     }
 
     #[test]
-    fn each_process_gets_the_interface_of_the_vendor_and_sees_only_its_board() {
+    fn each_process_gets_the_interface_of_the_vendor_and_sees_only_its_gpu() {
         for (kind, ids, api, variable) in [
             (DeviceKind::Nvidia, ["GPU-a", "GPU-b"], ComputeApi::Cuda, "CUDA_VISIBLE_DEVICES"),
             (DeviceKind::Amd, ["amd-a", "amd-b"], ComputeApi::Hip, "ROCR_VISIBLE_DEVICES"),
         ] {
-            let devices = on_gpus(kind, &ids).expect("usable boards").expect("devices");
+            let devices = on_gpus(kind, &ids).expect("usable GPUs").expect("devices");
             assert_eq!(devices.api, api);
-            for (board, name) in ["GPU-a", "GPU-b"].into_iter().enumerate() {
-                let command = devices.command(board).expect("this program");
+            for (gpu, name) in ["GPU-a", "GPU-b"].into_iter().enumerate() {
+                let command = devices.command(gpu).expect("this program");
                 assert_eq!(
                     Vec::from_iter(command.get_envs()),
                     [(OsStr::new(variable), Some(OsStr::new(name)))]
@@ -151,9 +151,9 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_board_and_a_missing_id_are_told_apart() {
-        assert_eq!(on_gpus(DeviceKind::Nvidia, &[]).err(), Some(GpuError::NoBoard));
-        assert_eq!(on_gpus(DeviceKind::Simulated, &["simulated-0"]).err(), Some(GpuError::NoBoard));
+    fn a_missing_gpu_and_a_missing_id_are_told_apart() {
+        assert_eq!(on_gpus(DeviceKind::Nvidia, &[]).err(), Some(GpuError::NoGpu));
+        assert_eq!(on_gpus(DeviceKind::Simulated, &["simulated-0"]).err(), Some(GpuError::NoGpu));
         assert_eq!(
             on_gpus(DeviceKind::Amd, &["amd-a", "amd-0000:03:00.0"]).err(),
             Some(GpuError::NoUniqueId)

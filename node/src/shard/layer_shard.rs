@@ -7,7 +7,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::ShardError;
 use helixflow_engine::compute::Compute;
 use helixflow_engine::{LayerWorker, Throttle};
-use helixflow_model::BoardId;
+use helixflow_model::GpuId;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::LayerBatch;
 use tokio::sync::{oneshot, watch};
@@ -19,7 +19,7 @@ use crate::device::DeviceAllocation;
 /// A worker with the shard's layers, for one stream of batches at a time.
 pub(crate) struct LayerShard {
     worker: LayerWorker,
-    board: Option<DeviceAllocation>,
+    gpu: Option<DeviceAllocation>,
     streams: watch::Sender<Streams>,
     batches: AtomicU64,
     /// Notifies subscribers of each batch.
@@ -50,12 +50,12 @@ impl LayerShard {
     pub(super) fn start(
         model: Box<dyn Compute>,
         pace: Option<Box<dyn Throttle>>,
-        board: Option<DeviceAllocation>,
+        gpu: Option<DeviceAllocation>,
     ) -> Result<Arc<Self>, ShardError> {
         let worker = LayerWorker::start(model, pace).map_err(ShardError::transient)?;
         Ok(Arc::new(Self {
             worker,
-            board,
+            gpu,
             streams: watch::Sender::default(),
             batches: AtomicU64::new(0),
             notifier: watch::Sender::default(),
@@ -89,8 +89,8 @@ impl LayerShard {
         Ok(LayerBatch { activations: encode_floats(&hidden), ..message })
     }
 
-    pub(super) fn boards(&self) -> Vec<BoardId> {
-        self.board.as_ref().map(DeviceAllocation::boards).unwrap_or_default()
+    pub(super) fn gpus(&self) -> Vec<GpuId> {
+        self.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default()
     }
 
     pub(super) fn requests(&self) -> watch::Receiver<()> {
@@ -103,7 +103,7 @@ impl LayerShard {
 
     pub(super) fn check(&self) -> Result<(), ShardError> {
         if self.worker.has_failed() {
-            return Err(ShardError::transient("the thread or the board that computes the layers has failed"));
+            return Err(ShardError::transient("the thread or the GPU that computes the layers has failed"));
         }
         Ok(())
     }

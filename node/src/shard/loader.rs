@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{BoardWatch, ShardError, ShardHost, ShardStatusText};
+use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LoadError, LocalLayers, OutputLayer};
@@ -27,14 +27,14 @@ pub(crate) struct ShardLoader {
     pub(crate) weights: WeightCache,
     pub(crate) processor: Processor,
     pub(crate) threads: usize,
-    /// What each board offers.
-    pub(crate) board_memory: Bytes,
+    /// What each GPU offers.
+    pub(crate) gpu_memory: Bytes,
     /// `None` for the size in the model's description.
     pub(crate) kv_memory: Option<Bytes>,
     /// The engines that can compute in place of the built-in one.
     pub(crate) engines: AttachedEngines,
-    /// Assigns shards to boards.
-    pub(crate) boards: DeviceAllocator,
+    /// Assigns shards to GPUs.
+    pub(crate) gpus: DeviceAllocator,
 }
 
 /// The model could not be loaded.
@@ -100,33 +100,33 @@ impl ShardHost for ShardLoader {
         &self,
         assignment: &DesiredShard,
         weights: ShardFiles,
-        boards: &BoardWatch,
+        gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
-        let (count, memory) = self.board_demand(assignment, engine);
-        let board = self
-            .boards
-            .allocate(&assignment.spec.requires, count, memory, |board| boards.takes_shards(board));
+        let (count, memory) = self.gpu_demand(assignment, engine);
+        let gpu = self
+            .gpus
+            .allocate(&assignment.spec.requires, count, memory, |gpu| gpus.takes_shards(gpu));
         if let Some(config) = engine {
-            return self.attach(config, assignment, weights, board, notes).await;
+            return self.attach(config, assignment, weights, gpu, notes).await;
         }
-        let pace = board.as_ref().and_then(DeviceAllocation::pace);
+        let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
         if assignment.spec.architecture == Architecture::Bert {
             let (encoder, text) = self.load_encoder(assignment.clone(), weights, notes.clone()).await?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
-            let shard = EngineShard::start(assignment.clone(), engine, text, board).await?;
+            let shard = EngineShard::start(assignment.clone(), engine, text, gpu).await?;
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
-        let devices = ShardDevices::of(self.processor, board.as_ref()).map_err(ShardError::permanent)?;
+        let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
         let options = EngineOptions {
             context,
             ..devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default()
         };
         let (model, text) = self.load_layers(assignment.clone(), weights, devices, notes.clone()).await?;
-        let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, board)?)) };
+        let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, gpu)?)) };
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
             model
         } else {
@@ -138,18 +138,18 @@ impl ShardHost for ShardLoader {
             None => Engine::start(model, &options),
         };
         let engine = Arc::new(engine.map_err(ModelLoadError::from)?);
-        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, board).await?)))
+        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, gpu).await?)))
     }
 }
 
 impl ShardLoader {
-    /// Returns the number of boards that a shard needs, and its memory.
-    fn board_demand(&self, shard: &DesiredShard, engine: Option<&EngineConfig>) -> (usize, Bytes) {
+    /// Returns the number of GPUs that a shard needs, and its memory.
+    fn gpu_demand(&self, shard: &DesiredShard, engine: Option<&EngineConfig>) -> (usize, Bytes) {
         let memory = shard.spec.memory.0 / u64::from(shard.spec.layers.max(1))
             * u64::from(shard.replica.layers.count());
         let own =
-            if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.board_memory.0.max(1)) };
-        (engine.map_or(own as usize, |config| config.boards), Bytes(memory))
+            if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.gpu_memory.0.max(1)) };
+        (engine.map_or(own as usize, |config| config.gpus), Bytes(memory))
     }
 
     /// Starts an attached engine for the shard, or connects to one.
@@ -158,7 +158,7 @@ impl ShardLoader {
         config: &EngineConfig,
         assignment: &DesiredShard,
         weights: ShardFiles,
-        board: Option<DeviceAllocation>,
+        gpu: Option<DeviceAllocation>,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let model = weights.whole_file().to_owned();
@@ -167,9 +167,9 @@ impl ShardLoader {
             Ok::<_, ModelLoadError>(ModelText::read(file.metadata())?)
         });
         let text = text.await.ok_or(ModelLoadError::Panicked)??;
-        let files = EngineShardFiles { assignment, model, text: &text, board: board.as_ref() };
+        let files = EngineShardFiles { assignment, model, text: &text, gpu: gpu.as_ref() };
         let engine = self.engines.launch(config, files, notes).await?;
-        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, board).await?)))
+        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, gpu).await?)))
     }
 
     /// Reads a model that computes embeddings into memory, and its tokenizer.

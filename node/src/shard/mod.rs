@@ -4,7 +4,7 @@
 //! loader        fetches weights, loads them and probes the engine
 //! engine_shard  a loaded model: engine, tokenizer, health check
 //! backend       the built-in engine, or an attached one
-//! gpu           puts the built-in engine's layers on boards
+//! gpu           puts the built-in engine's layers on GPUs
 //! embedder      the built-in engine for models that compute embeddings
 //! embedding     a request for embeddings
 //! prompt        turns a request's prompt into token ids

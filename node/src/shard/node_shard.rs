@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_actors::{RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_model::{BoardId, LoadReport, NumericsClass};
+use helixflow_model::{GpuId, LoadReport, NumericsClass};
 use helixflow_proto::error::{Reason, status};
 use tokio::sync::watch;
 use tonic::Status;
@@ -60,10 +60,10 @@ impl RunningShard for NodeShard {
         }
     }
 
-    fn boards(&self) -> Vec<BoardId> {
+    fn gpus(&self) -> Vec<GpuId> {
         match self {
-            Self::Engine(shard) => shard.boards(),
-            Self::Layers(shard) => shard.boards(),
+            Self::Engine(shard) => shard.gpus(),
+            Self::Layers(shard) => shard.gpus(),
         }
     }
 

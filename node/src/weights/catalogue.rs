@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn board_requirements_are_parsed_and_unknown_ones_are_refused() {
+    fn gpu_requirements_are_parsed_and_unknown_ones_are_refused() {
         let with =
             |requires: &str| EMBEDDED.replace("layers = 30", &format!("layers = 30\nrequires = {requires}"));
         let text = with("{ vendors = [\"nvidia\", \"amd\"], features = [\"fp8\"] }");

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use helixflow_actors::ClockError;
 use helixflow_env::disk::RealDisk;
 use helixflow_model::{
-    BoardLimits, BoardReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors,
+    GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors,
     MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
 };
-use helixflow_node::device::Gpus;
+use helixflow_node::device::HardwareGpus;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use tempfile::TempDir;
 
@@ -130,18 +130,18 @@ impl FakeSysfs {
         self.write("gpu_metrics", &table);
     }
 
-    async fn gpus(&self) -> Gpus {
+    async fn hardware(&self) -> HardwareGpus {
         let program = driver_process::program(&[
             ("HELIXFLOW_NVML_LIBRARY", OsStr::new("/nowhere/libnvidia-ml.so.1")),
             ("HELIXFLOW_SYSFS", self.folder.path().as_os_str()),
         ]);
-        let gpus = Gpus::find(program, TIMEOUTS, Arc::new(RealDisk), Path::new(self.folder.path()));
-        within(gpus).await.expect("a journal that can be read")
+        let hardware = HardwareGpus::find(program, TIMEOUTS, Arc::new(RealDisk), Path::new(self.folder.path()));
+        within(hardware).await.expect("a journal that can be read")
     }
 }
 
-fn healthy() -> BoardReading {
-    BoardReading {
+fn healthy() -> GpuReading {
+    GpuReading {
         core: SensorValue::Live(MilliCelsius(62_000)),
         memory: SensorValue::Live(MilliCelsius(58_000)),
         margin: SensorValue::Unsupported,
@@ -169,12 +169,12 @@ fn healthy() -> BoardReading {
 #[tokio::test]
 async fn a_card_is_read_with_its_sensors_and_limits() {
     let tree = FakeSysfs::new();
-    let gpus = tree.gpus().await;
-    let [board] = gpus.boards().try_into().unwrap_or_else(|_| panic!("one card"));
-    let info = board.info();
-    assert_eq!((info.board.as_str(), info.kind), ("amd-7f3cde1a90b2", DeviceKind::Amd));
+    let hardware = tree.hardware().await;
+    let [gpu] = hardware.gpus().try_into().unwrap_or_else(|_| panic!("one card"));
+    let info = gpu.info();
+    assert_eq!((info.gpu.as_str(), info.kind), ("amd-7f3cde1a90b2", DeviceKind::Amd));
     assert_eq!(info.name, "AMD Instinct MI300X");
-    let limits = BoardLimits {
+    let limits = GpuLimits {
         operating: Some(MilliCelsius(100_000)),
         slowdown: None,
         shutdown: Some(MilliCelsius(105_000)),
@@ -185,12 +185,12 @@ async fn a_card_is_read_with_its_sensors_and_limits() {
         max_clock: Some(MegaHertz(2100)),
     };
     assert_eq!(info.limits, limits);
-    assert_eq!(read(&board).await.expect("a reading"), healthy());
+    assert_eq!(read(&gpu).await.expect("a reading"), healthy());
 }
 
 /// Reads each device's id and kind, and its total and used memory in GiB.
-async fn devices(gpus: &Gpus) -> Vec<(String, Partition, u64, u64)> {
-    let reading = read(&gpus.boards()[0]).await.expect("a reading");
+async fn devices(hardware: &HardwareGpus) -> Vec<(String, Partition, u64, u64)> {
+    let reading = read(&hardware.gpus()[0]).await.expect("a reading");
     let gibibytes = |bytes: Bytes| bytes.0 >> 30;
     let summary = |device: &DeviceReading| {
         let DeviceReading { device, partition, memory_total, memory_used } = device;
@@ -200,14 +200,14 @@ async fn devices(gpus: &Gpus) -> Vec<(String, Partition, u64, u64)> {
 }
 
 #[tokio::test]
-async fn compute_partitions_are_devices_of_their_board_and_change_with_it() {
+async fn compute_partitions_are_devices_of_their_gpu_and_change_with_it() {
     let tree = FakeSysfs::new();
     tree.topology("generation_id", "2\n");
     tree.topology("nodes/0/properties", "cpu_cores_count 96\nlocation_id 0\ndomain 0\n");
     tree.node(1, 0x8300, 192);
     tree.node(2, 0x8400, 192);
-    let gpus = tree.gpus().await;
-    assert_eq!(devices(&gpus).await, [("amd-7f3cde1a90b2".to_owned(), Partition::Whole, 191, 1)]);
+    let hardware = tree.hardware().await;
+    assert_eq!(devices(&hardware).await, [("amd-7f3cde1a90b2".to_owned(), Partition::Whole, 191, 1)]);
 
     // Newer kernels have the partition's number above the PCI address, older ones within it.
     for [first, second, third] in [[0x8300, 0x1000_8300, 0x2000_8300], [0x8300, 0x8301, 0x8302]] {
@@ -218,22 +218,22 @@ async fn compute_partitions_are_devices_of_their_board_and_change_with_it() {
         tree.topology("nodes/11/properties", "location_id 0\ndomain 0\n");
         tree.topology("generation_id", &format!("3{second}\n"));
         let amd = |number: u32, used| (format!("amd-7f3cde1a90b2-{number}"), Partition::Amd, 48, used);
-        assert_eq!(devices(&gpus).await, [amd(0, 3), amd(1, 10)], "a change that is not complete yet");
+        assert_eq!(devices(&hardware).await, [amd(0, 3), amd(1, 10)], "a change that is not complete yet");
         tree.node(11, third, 48);
-        assert_eq!(devices(&gpus).await, [amd(0, 3), amd(1, 10), amd(2, 11)]);
-        assert_eq!(devices(&gpus).await.len(), 3, "no further change");
+        assert_eq!(devices(&hardware).await, [amd(0, 3), amd(1, 10), amd(2, 11)]);
+        assert_eq!(devices(&hardware).await.len(), 3, "no further change");
         tree.write("mem_info_vram_used", &(8_u64 << 30).to_string().into_bytes());
         std::fs::remove_file(
             tree.folder.path().join("class/kfd/kfd/topology/nodes/10/mem_banks/0/used_memory"),
         )
         .expect("a file that was there");
         assert_eq!(
-            devices(&gpus).await,
+            devices(&hardware).await,
             [amd(0, 3), amd(1, 2), amd(2, 11)],
             "48 of 192 GiB give 2 of the 8 GiB in use"
         );
         tree.topology("nodes/10/mem_banks/0/properties", "?\n");
-        assert_eq!(devices(&gpus).await, [amd(0, 3), amd(2, 11)], "without the partition that has no size");
+        assert_eq!(devices(&hardware).await, [amd(0, 3), amd(2, 11)], "without the partition that has no size");
     }
 }
 
@@ -241,31 +241,31 @@ async fn compute_partitions_are_devices_of_their_board_and_change_with_it() {
 async fn the_minimum_power_limit_is_the_reported_one_unless_that_is_zero() {
     let tree = FakeSysfs::new();
     tree.write(&format!("{HWMON}/power1_cap_min"), b"250000000\n");
-    let least = |gpus: Gpus| gpus.boards()[0].info().limits.min_power;
-    assert_eq!(least(tree.gpus().await), Some(MilliWatts(250_000)));
+    let least = |hardware: HardwareGpus| hardware.gpus()[0].info().limits.min_power;
+    assert_eq!(least(tree.hardware().await), Some(MilliWatts(250_000)));
     tree.remove(&format!("{HWMON}/power1_cap_min"));
-    assert_eq!(least(tree.gpus().await), None);
+    assert_eq!(least(tree.hardware().await), None);
 }
 
 #[tokio::test]
 async fn instantaneous_power_is_preferred_to_the_average() {
     let tree = FakeSysfs::new();
-    let gpus = tree.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = tree.hardware().await;
+    let gpu = &hardware.gpus()[0];
     tree.write(&format!("{HWMON}/power1_input"), b"555000000\n");
-    assert_eq!(read(board).await.expect("a reading").power, SensorValue::Live(MilliWatts(555_000)));
+    assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Live(MilliWatts(555_000)));
     tree.write(&format!("{HWMON}/power1_input"), b"no number\n");
-    assert_eq!(read(board).await.expect("a reading").power, SensorValue::Missing);
+    assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
     tree.remove(&format!("{HWMON}/power1_input"));
     tree.remove(&format!("{HWMON}/power1_average"));
-    assert_eq!(read(board).await.expect("a reading").power, SensorValue::Unsupported);
+    assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Unsupported);
 }
 
 #[tokio::test]
 async fn a_missing_or_invalid_file_affects_only_its_own_sensor() {
     let tree = FakeSysfs::new();
-    let gpus = tree.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = tree.hardware().await;
+    let gpu = &hardware.gpus()[0];
     for (file, sensor) in [
         ("hwmon/hwmon5/temp2_input", "core"),
         ("hwmon/hwmon5/temp3_input", "memory"),
@@ -282,30 +282,30 @@ async fn a_missing_or_invalid_file_affects_only_its_own_sensor() {
         let mut expected = serde_json::to_value(healthy()).expect("a reading");
         tree.write(file, b"?\n");
         expected[sensor] = "missing".into();
-        let reading = read(board).await.expect("a reading");
+        let reading = read(gpu).await.expect("a reading");
         assert_eq!(serde_json::to_value(reading).expect("a reading"), expected, "{file} is invalid");
         tree.remove(file);
         expected[sensor] = "unsupported".into();
-        let reading = read(board).await.expect("a reading");
+        let reading = read(gpu).await.expect("a reading");
         assert_eq!(serde_json::to_value(reading).expect("a reading"), expected, "{file} is missing");
         tree.write(file, text.as_bytes());
     }
     tree.write("ras/umc_err_count", b"?\n");
-    assert_eq!(read(board).await.expect("a reading").ecc, SensorValue::Missing);
+    assert_eq!(read(gpu).await.expect("a reading").ecc, SensorValue::Missing);
 }
 
 #[tokio::test]
 async fn throttle_reasons_are_read_from_gpu_metrics_of_a_supported_version() {
     let tree = FakeSysfs::new();
     tree.metrics(1 << 36);
-    let gpus = tree.gpus().await;
-    let board = &gpus.boards()[0];
-    let reasons = read(board).await.expect("a reading").reasons;
+    let hardware = tree.hardware().await;
+    let gpu = &hardware.gpus()[0];
+    let reasons = read(gpu).await.expect("a reading").reasons;
     assert_eq!(reasons, SensorValue::Live(ClockReasons::SOFTWARE_THERMAL));
     tree.metrics(1);
-    assert_eq!(read(board).await.expect("a reading").reasons, SensorValue::Live(ClockReasons::POWER_CAP));
+    assert_eq!(read(gpu).await.expect("a reading").reasons, SensorValue::Live(ClockReasons::POWER_CAP));
     tree.write("gpu_metrics", &[8, 0, 9, 9, 0, 0, 0, 0]);
-    assert_eq!(read(board).await.expect("a reading").reasons, SensorValue::Unsupported);
+    assert_eq!(read(gpu).await.expect("a reading").reasons, SensorValue::Unsupported);
 }
 
 #[tokio::test]
@@ -314,37 +314,37 @@ async fn a_card_without_serial_number_or_junction_sensor_uses_its_pci_address_an
     tree.remove("unique_id");
     tree.remove("product_name");
     tree.remove("hwmon/hwmon5/temp2_label");
-    let gpus = tree.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = tree.hardware().await;
+    let gpu = &hardware.gpus()[0];
     assert_eq!(
-        (board.info().board.as_str(), board.info().name.as_str()),
+        (gpu.info().gpu.as_str(), gpu.info().name.as_str()),
         ("amd-0000:83:00.0", "AMD GPU 0x74a1")
     );
-    assert_eq!(read(board).await.expect("a reading").core, SensorValue::Live(MilliCelsius(51_000)));
+    assert_eq!(read(gpu).await.expect("a reading").core, SensorValue::Live(MilliCelsius(51_000)));
 }
 
 #[tokio::test]
 async fn cards_of_other_vendors_and_cards_without_sensors_are_ignored() {
     let tree = FakeSysfs::new();
     tree.write("vendor", b"0x10de\n");
-    assert!(tree.gpus().await.boards().is_empty());
+    assert!(tree.hardware().await.gpus().is_empty());
     tree.write("vendor", b"0x1002\n");
     tree.write(&format!("{HWMON}/name"), b"nvme\n");
-    assert!(tree.gpus().await.boards().is_empty());
+    assert!(tree.hardware().await.gpus().is_empty());
 }
 
 #[tokio::test]
 async fn the_clock_is_limited_by_the_power_cap_which_the_next_start_restores() {
     let tree = FakeSysfs::new();
     let cap = format!("{HWMON}/power1_cap");
-    let gpus = tree.gpus().await;
-    let boards = gpus.boards();
-    within(boards[0].limit_clock(None)).await.expect("a file that may be written");
+    let hardware = tree.hardware().await;
+    let gpus = hardware.gpus();
+    within(gpus[0].limit_clock(None)).await.expect("a file that may be written");
     assert_eq!(tree.text(&cap), "750000000\n", "checking the permission changes nothing");
-    within(boards[0].limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set");
+    within(gpus[0].limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set");
     assert_eq!(tree.text(&cap).trim(), "468000000");
-    drop((gpus, boards));
-    let _next = tree.gpus().await;
+    drop((hardware, gpus));
+    let _next = tree.hardware().await;
     assert_eq!(tree.text(&cap).trim(), "750000000");
 }
 
@@ -352,15 +352,15 @@ async fn the_clock_is_limited_by_the_power_cap_which_the_next_start_restores() {
 async fn the_lowest_power_cap_is_recognized_after_the_kernel_has_rounded_it() {
     let tree = FakeSysfs::new();
     let cap = format!("{HWMON}/power1_cap");
-    let gpus = tree.gpus().await;
-    let boards = gpus.boards();
+    let hardware = tree.hardware().await;
+    let gpus = hardware.gpus();
     for (clock, watts) in [(500, "187000000"), (1300, "468000000"), (500, "187000000")] {
-        within(boards[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
+        within(gpus[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
         tree.keep_whole_watts();
         assert_eq!(tree.text(&cap).trim(), watts);
     }
-    drop((gpus, boards));
-    let _next = tree.gpus().await;
+    drop((hardware, gpus));
+    let _next = tree.hardware().await;
     assert_eq!(tree.text(&cap).trim(), "750000000");
 }
 
@@ -377,19 +377,19 @@ fn refusing_file(text: &str) -> File {
 async fn a_power_cap_that_the_kernel_refuses_during_a_reset_can_be_retried() {
     let tree = FakeSysfs::new();
     let cap = format!("{HWMON}/power1_cap");
-    let gpus = tree.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = tree.hardware().await;
+    let gpu = &hardware.gpus()[0];
     let sealed = refusing_file("750000000\n");
     let path = format!("/proc/{}/fd/{}", std::process::id(), sealed.as_raw_fd());
     tree.remove(&cap);
     symlink(path, tree.device().join(&cap)).expect("a link");
-    within(board.limit_clock(None)).await.expect("a file that may be opened");
-    let refused = within(board.limit_clock(Some(MegaHertz(1300)))).await;
+    within(gpu.limit_clock(None)).await.expect("a file that may be opened");
+    let refused = within(gpu.limit_clock(Some(MegaHertz(1300)))).await;
     let Err(ClockError::Failed(why)) = refused else { panic!("{refused:?}") };
     assert!(why.to_string().contains("not permitted"), "{why}");
     tree.remove(&cap);
     tree.write(&cap, b"750000000\n");
-    within(board.limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set after the reset");
+    within(gpu.limit_clock(Some(MegaHertz(1300)))).await.expect("a limit that is set after the reset");
     assert_eq!(tree.text(&cap).trim(), "468000000");
 }
 
@@ -397,9 +397,9 @@ async fn a_power_cap_that_the_kernel_refuses_during_a_reset_can_be_retried() {
 async fn a_card_without_a_power_cap_has_no_clock_limit() {
     let tree = FakeSysfs::new();
     tree.remove(&format!("{HWMON}/power1_cap"));
-    let gpus = tree.gpus().await;
+    let hardware = tree.hardware().await;
     for clock in [None, Some(MegaHertz(1300))] {
-        let refused = within(gpus.boards()[0].limit_clock(clock)).await;
+        let refused = within(hardware.gpus()[0].limit_clock(clock)).await;
         assert!(matches!(refused, Err(ClockError::NotPermitted { .. })), "{refused:?}");
     }
     assert!(!tree.device().join(HWMON).join("power1_cap").exists(), "the file was created");
@@ -411,7 +411,7 @@ async fn the_graphics_of_a_processor_are_no_gpu() {
     for name in ["temp2_crit", "temp3_crit", "power1_cap", "power1_cap_min", "power1_cap_max"] {
         sysfs.remove(&format!("{HWMON}/{name}"));
     }
-    assert!(sysfs.gpus().await.boards().is_empty());
+    assert!(sysfs.hardware().await.gpus().is_empty());
     sysfs.write(&format!("{HWMON}/power1_cap"), b"750000000\n");
-    assert_eq!(sysfs.gpus().await.boards().len(), 1, "a card whose power can be limited");
+    assert_eq!(sysfs.hardware().await.gpus().len(), 1, "a card whose power can be limited");
 }

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helixflow_actors::{Board, ClockError};
+use helixflow_actors::{Gpu, ClockError};
 use helixflow_control::ClockLimitMethod;
 use helixflow_env::Disk;
 use helixflow_env::disk::{MemoryDisk, RealDisk};
 use helixflow_model::MegaHertz;
-use helixflow_node::device::Gpus;
+use helixflow_node::device::HardwareGpus;
 use serde_json::{Value, json};
 
 use crate::machine::{Machine, TIMEOUTS, within};
@@ -16,12 +16,12 @@ use crate::machine::{Machine, TIMEOUTS, within};
 /// NVML's code for a missing permission.
 const NO_PERMISSION: u32 = 4;
 
-async fn limit(gpus: &Gpus, clock: Option<u32>) -> Result<ClockLimitMethod, ClockError> {
-    let board: Arc<dyn Board> = Arc::clone(&gpus.boards()[0]);
-    within(board.limit_clock(clock.map(MegaHertz))).await
+async fn limit(hardware: &HardwareGpus, clock: Option<u32>) -> Result<ClockLimitMethod, ClockError> {
+    let gpu: Arc<dyn Gpu> = Arc::clone(&hardware.gpus()[0]);
+    within(gpu.limit_clock(clock.map(MegaHertz))).await
 }
 
-/// Reads the boards' entries of the journal.
+/// Reads the GPUs' entries of the journal.
 fn journal(folder: &Path) -> Value {
     let bytes = RealDisk.read(&folder.join("clocks.json")).unwrap_or_else(|_| b"{\"boards\":{}}".to_vec());
     let file: Value = serde_json::from_slice(&bytes).expect("a journal");
@@ -29,20 +29,20 @@ fn journal(folder: &Path) -> Value {
 }
 
 /// Drops everything without releasing clock limits.
-fn kill(gpus: Gpus) {
-    drop(gpus);
+fn kill(hardware: HardwareGpus) {
+    drop(hardware);
 }
 
 #[tokio::test]
 async fn a_clock_lock_is_recorded_set_and_released() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
-    let by = within(boards[0].limit_clock(Some(MegaHertz(1200)))).await.expect("a clock that is set");
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
+    let by = within(gpus[0].limit_clock(Some(MegaHertz(1200)))).await.expect("a clock that is set");
     assert_eq!(by, ClockLimitMethod::Clock);
-    within(boards[0].limit_clock(Some(MegaHertz(900)))).await.expect("another one");
+    within(gpus[0].limit_clock(Some(MegaHertz(900)))).await.expect("another one");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
-    within(boards[0].limit_clock(None)).await.expect("a clock that is released");
+    within(gpus[0].limit_clock(None)).await.expect("a clock that is released");
     let set = [
         "SetGpuLockedClocks GPU-0 210 1200",
         "SetGpuLockedClocks GPU-0 210 900",
@@ -55,11 +55,11 @@ async fn a_clock_lock_is_recorded_set_and_released() {
 #[tokio::test]
 async fn the_next_start_releases_the_clock_lock_of_a_killed_node() {
     let machine = Machine::new(json!([{}, {}]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, Some(1200)).await.expect("a clock that is set");
-    kill(gpus);
+    let hardware = machine.hardware().await;
+    limit(&hardware, Some(1200)).await.expect("a clock that is set");
+    kill(hardware);
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
-    let _next = machine.gpus().await;
+    let _next = machine.hardware().await;
     assert_eq!(machine.script.set(), ["SetGpuLockedClocks GPU-0 210 1200", "ResetGpuLockedClocks GPU-0"]);
     assert_eq!(journal(machine.folder.path()), json!({}));
 }
@@ -67,49 +67,49 @@ async fn the_next_start_releases_the_clock_lock_of_a_killed_node() {
 #[tokio::test]
 async fn a_clock_lock_that_cannot_be_released_stays_in_the_journal() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, Some(1200)).await.expect("a clock that is set");
+    let hardware = machine.hardware().await;
+    limit(&hardware, Some(1200)).await.expect("a clock that is set");
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
-    let still_set = within(gpus.release()).await;
-    assert_eq!(still_set[0].board.as_str(), "GPU-0");
+    let still_set = within(hardware.release()).await;
+    assert_eq!(still_set[0].gpu.as_str(), "GPU-0");
     let error = still_set[0].to_string();
     assert!(error.contains("nvidia-smi -rgc -i GPU-0"), "{error}");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }));
     machine.change(0, "errors", json!({}));
-    assert_eq!(within(gpus.release()).await.len(), 0);
+    assert_eq!(within(hardware.release()).await.len(), 0);
     assert_eq!(journal(machine.folder.path()), json!({}));
 }
 
 #[tokio::test]
 async fn a_clock_lock_that_the_start_could_not_release_is_released_by_the_first_request_to() {
     let machine = Machine::new(json!([{}, {}]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, Some(1200)).await.expect("a clock that is set");
-    kill(gpus);
+    let hardware = machine.hardware().await;
+    limit(&hardware, Some(1200)).await.expect("a clock that is set");
+    kill(hardware);
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
-    let next = machine.gpus().await;
+    let next = machine.hardware().await;
     machine.change(0, "errors", json!({}));
-    for board in next.boards() {
-        within(board.limit_clock(None)).await.expect("clocks that may be set");
+    for gpu in next.gpus() {
+        within(gpu.limit_clock(None)).await.expect("clocks that may be set");
     }
     let set = [
         "SetGpuLockedClocks GPU-0 210 1200",
         "ResetGpuLockedClocks GPU-0",
         "SetPowerManagementLimit GPU-1 700000",
     ];
-    assert_eq!(machine.script.set(), set, "the other board has no limit, so only the permission is checked");
+    assert_eq!(machine.script.set(), set, "the other GPU has no limit, so only the permission is checked");
     assert_eq!(journal(machine.folder.path()), json!({}));
 }
 
 #[tokio::test]
 async fn a_clock_lock_that_another_program_took_over_is_not_released_but_a_power_limit_is_restored() {
     let machine = Machine::new(json!([{}, { "errors": { "nvmlDeviceSetGpuLockedClocks": 3 } }]));
-    let gpus = machine.gpus().await;
-    for board in gpus.boards() {
-        within(board.limit_clock(Some(MegaHertz(1095)))).await.expect("a clock that is limited");
-        board.forget_clock_limit();
+    let hardware = machine.hardware().await;
+    for gpu in hardware.gpus() {
+        within(gpu.limit_clock(Some(MegaHertz(1095)))).await.expect("a clock that is limited");
+        gpu.forget_clock_limit();
     }
-    assert_eq!(within(gpus.release()).await.len(), 0);
+    assert_eq!(within(hardware.release()).await.len(), 0);
     let set = [
         "SetGpuLockedClocks GPU-0 210 1095",
         "SetPowerManagementLimit GPU-1 450000",
@@ -132,9 +132,9 @@ async fn without_permission_nothing_is_set_and_the_error_says_why() {
         "errors",
         Value::Object(errors.map(|(call, code)| (call.into(), code.into())).into_iter().collect()),
     );
-    let gpus = machine.gpus().await;
+    let hardware = machine.hardware().await;
     for clock in [None, Some(1200)] {
-        let refused = limit(&gpus, clock).await;
+        let refused = limit(&hardware, clock).await;
         let Err(ClockError::NotPermitted { why }) = refused else { panic!("{clock:?}: {refused:?}") };
         assert!(why.contains("only root"), "{why}");
     }
@@ -144,8 +144,8 @@ async fn without_permission_nothing_is_set_and_the_error_says_why() {
 #[tokio::test]
 async fn releasing_a_clock_that_is_not_limited_changes_nothing() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, None).await.expect("a node that may set clocks");
+    let hardware = machine.hardware().await;
+    limit(&hardware, None).await.expect("a node that may set clocks");
     assert_eq!(
         machine.script.set(),
         ["SetPowerManagementLimit GPU-0 700000"],
@@ -154,18 +154,18 @@ async fn releasing_a_clock_that_is_not_limited_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_board_without_clock_locks_is_limited_by_its_power_limit() {
+async fn a_gpu_without_clock_locks_is_limited_by_its_power_limit() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceSetGpuLockedClocks": 3 } }]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
     for clock in [1095, 210, 1980] {
-        let by = within(boards[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
+        let by = within(gpus[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
         assert_eq!(by, ClockLimitMethod::Power);
     }
     let journalled = journal(machine.folder.path());
     assert_eq!(journalled["GPU-0"]["power-limit"]["before"], 700_000);
-    kill(gpus);
-    let _next = machine.gpus().await;
+    kill(hardware);
+    let _next = machine.hardware().await;
     let limits: Vec<_> =
         machine.script.set().iter().filter_map(|line| line.rsplit(' ').next().map(str::to_owned)).collect();
     assert_eq!(
@@ -180,10 +180,10 @@ async fn a_board_without_clock_locks_is_limited_by_its_power_limit() {
 async fn a_power_limit_that_an_operator_has_lowered_is_never_raised() {
     let errors = json!({ "nvmlDeviceSetGpuLockedClocks": 3 });
     let machine = Machine::new(json!([{ "errors": errors, "power_limit_now": 400_000 }]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
     for clock in [1980, 1891, 1095, 210] {
-        within(boards[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
+        within(gpus[0].limit_clock(Some(MegaHertz(clock)))).await.expect("a limit that is set");
     }
     let limits = machine.script.set();
     let limits: Vec<_> = limits.iter().filter_map(|line| line.rsplit(' ').next()).collect();
@@ -193,10 +193,10 @@ async fn a_power_limit_that_an_operator_has_lowered_is_never_raised() {
 #[tokio::test]
 async fn a_power_limit_is_restored_by_the_next_start() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceSetGpuLockedClocks": 3 } }]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, Some(1095)).await.expect("a limit that is set");
-    kill(gpus);
-    let _next = machine.gpus().await;
+    let hardware = machine.hardware().await;
+    limit(&hardware, Some(1095)).await.expect("a limit that is set");
+    kill(hardware);
+    let _next = machine.hardware().await;
     let set = ["SetPowerManagementLimit GPU-0 450000", "SetPowerManagementLimit GPU-0 700000"];
     assert_eq!(machine.script.set(), set);
 }
@@ -204,21 +204,21 @@ async fn a_power_limit_is_restored_by_the_next_start() {
 #[tokio::test]
 async fn the_error_for_a_power_limit_that_cannot_be_restored_has_manual_instructions() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceSetGpuLockedClocks": 3 } }]));
-    let gpus = machine.gpus().await;
-    limit(&gpus, Some(1095)).await.expect("a limit that is set");
+    let hardware = machine.hardware().await;
+    limit(&hardware, Some(1095)).await.expect("a limit that is set");
     machine.change(0, "errors", json!({ "nvmlDeviceSetPowerManagementLimit": 999 }));
-    let error = within(gpus.release()).await[0].to_string();
+    let error = within(hardware.release()).await[0].to_string();
     assert!(error.contains("nvidia-smi -i GPU-0 -pl 700") && !error.contains("-rgc"), "{error}");
 }
 
 #[tokio::test]
-async fn a_recorded_clock_lock_of_a_board_without_clock_locks_is_removed_from_the_journal() {
+async fn a_recorded_clock_lock_of_a_gpu_without_clock_locks_is_removed_from_the_journal() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceResetGpuLockedClocks": 3 } }]));
     let written = br#"{"format": 1, "boards": {"GPU-0": "locked-clock"}}"#;
     RealDisk.write_durably(&machine.folder.path().join("clocks.json"), written).expect("a journal");
-    let gpus = machine.gpus().await;
+    let hardware = machine.hardware().await;
     assert_eq!(journal(machine.folder.path()), json!({}));
-    assert_eq!(within(gpus.release()).await.len(), 0);
+    assert_eq!(within(hardware.release()).await.len(), 0);
 }
 
 #[tokio::test]
@@ -231,13 +231,13 @@ async fn a_clock_lock_from_before_a_reboot_is_not_released() {
     }
     let boot = |id: &[u8]| disk.write_durably(&random.join("boot_id"), id).expect("a write");
     let start = async || {
-        let gpus = Gpus::find(machine.program(), TIMEOUTS, Arc::clone(&disk), node);
-        within(gpus).await.expect("a journal that can be read")
+        let hardware = HardwareGpus::find(machine.program(), TIMEOUTS, Arc::clone(&disk), node);
+        within(hardware).await.expect("a journal that can be read")
     };
     boot(b"one\n");
-    let gpus = start().await;
-    limit(&gpus, Some(1200)).await.expect("a clock that is set");
-    kill(gpus);
+    let hardware = start().await;
+    limit(&hardware, Some(1200)).await.expect("a clock that is set");
+    kill(hardware);
     boot(b"two\n");
     let next = start().await;
     assert_eq!(within(next.release()).await.len(), 0);
@@ -249,15 +249,15 @@ async fn a_clock_lock_from_before_a_reboot_is_not_released() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_removed_board_says_how_to_delete_it_from_the_journal() {
+async fn the_error_for_a_removed_gpu_says_how_to_delete_it_from_the_journal() {
     let machine = Machine::new(json!([{}]));
     let written = br#"{"format": 1, "boards": {"GPU-0": "locked-clock", "GPU-1": "locked-clock"}}"#;
     let file = machine.folder.path().join("clocks.json");
     RealDisk.write_durably(&file, written).expect("a journal");
     machine.change(0, "errors", json!({ "nvmlDeviceResetGpuLockedClocks": 999 }));
-    let gpus = machine.gpus().await;
-    let errors: Vec<String> = within(gpus.release()).await.iter().map(ToString::to_string).collect();
-    let [present, removed] = &errors[..] else { panic!("two boards: {errors:?}") };
+    let hardware = machine.hardware().await;
+    let errors: Vec<String> = within(hardware.release()).await.iter().map(ToString::to_string).collect();
+    let [present, removed] = &errors[..] else { panic!("two GPUs: {errors:?}") };
     assert!(!present.contains("removed from the machine"), "{present}");
     for text in ["removed from the machine", &file.display().to_string()] {
         assert!(removed.contains(text), "{text} in {removed}");
@@ -267,26 +267,26 @@ async fn the_error_for_a_removed_board_says_how_to_delete_it_from_the_journal() 
 #[tokio::test]
 async fn a_power_limit_of_another_program_is_neither_changed_nor_restored() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceSetGpuLockedClocks": 3 } }]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
-    within(boards[0].limit_clock(Some(MegaHertz(1095)))).await.expect("a limit that is set");
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
+    within(gpus[0].limit_clock(Some(MegaHertz(1095)))).await.expect("a limit that is set");
     machine.change(0, "power_limit_now", json!(600_000));
     for _ in 0..2 {
-        let refused = within(boards[0].limit_clock(Some(MegaHertz(500)))).await;
+        let refused = within(gpus[0].limit_clock(Some(MegaHertz(500)))).await;
         let Err(ClockError::NotPermitted { why }) = refused else { panic!("{refused:?}") };
         assert!(why.contains("another program"), "{why}");
     }
-    assert_eq!(within(gpus.release()).await.len(), 0);
+    assert_eq!(within(hardware.release()).await.len(), 0);
     assert_eq!(machine.script.set(), ["SetPowerManagementLimit GPU-0 450000"]);
 }
 
 #[tokio::test]
 async fn a_clock_lock_that_fails_stays_in_the_journal_and_can_be_retried() {
     let machine = Machine::new(json!([{ "errors": { "nvmlDeviceSetGpuLockedClocks": 999 } }]));
-    let gpus = machine.gpus().await;
-    let failed = limit(&gpus, Some(1200)).await;
+    let hardware = machine.hardware().await;
+    let failed = limit(&hardware, Some(1200)).await;
     assert!(matches!(failed, Err(ClockError::Failed(_))), "{failed:?}");
     assert_eq!(journal(machine.folder.path()), json!({ "GPU-0": "locked-clock" }), "the lock may be set");
     machine.change(0, "errors", json!({}));
-    limit(&gpus, Some(1200)).await.expect("a clock that is set");
+    limit(&hardware, Some(1200)).await.expect("a clock that is set");
 }

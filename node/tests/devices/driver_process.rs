@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 
 use helixflow_env::disk::RealDisk;
-use helixflow_node::device::{DriverPaths, DriverProgram, Gpus, run_driver_process};
+use helixflow_node::device::{DriverPaths, DriverProgram, HardwareGpus, run_driver_process};
 
 use crate::machine::{TIMEOUTS, within};
 
@@ -43,6 +43,6 @@ async fn finds_gpus_after_its_binary_was_replaced() {
     assert!(folder.starts_with(std::env::temp_dir()), "only a copy may be replaced");
     std::fs::remove_file(&path).expect("the old build is gone");
     std::fs::write(&path, "another build").expect("a file in its place");
-    let gpus = within(Gpus::find(program, TIMEOUTS, Arc::new(RealDisk), folder)).await;
-    assert_eq!(gpus.expect("an empty journal").boards().len(), 1);
+    let hardware = within(HardwareGpus::find(program, TIMEOUTS, Arc::new(RealDisk), folder)).await;
+    assert_eq!(hardware.expect("an empty journal").gpus().len(), 1);
 }

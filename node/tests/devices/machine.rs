@@ -4,11 +4,11 @@ use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_actors::{Board, BoardError};
+use helixflow_actors::{Gpu, GpuAccessError};
 use helixflow_control::Backoff;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::BoardReading;
-use helixflow_node::device::{DriverProgram, Gpus, Timeouts};
+use helixflow_model::GpuReading;
+use helixflow_node::device::{DriverProgram, HardwareGpus, Timeouts};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -23,8 +23,8 @@ pub(crate) const TIMEOUTS: Timeouts = Timeouts {
     startup: Duration::from_secs(30),
     open: Duration::from_secs(30),
     open_remaining: Duration::from_secs(20),
-    all_boards: Duration::from_secs(3),
-    one_board: Duration::from_secs(50),
+    all_gpus: Duration::from_secs(3),
+    one_gpu: Duration::from_secs(50),
     backoff: Backoff { first: Duration::from_millis(10), longest: Duration::from_millis(100) },
     max_abandoned: 4,
     release: Duration::from_secs(30),
@@ -42,15 +42,15 @@ pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
 }
 
 impl Machine {
-    /// Creates a machine with boards of these values. A board without a `uuid` gets one from its index.
-    pub(crate) fn new(boards: Value) -> Self {
+    /// Creates a machine with GPUs of these values. A GPU without a `uuid` gets one from its index.
+    pub(crate) fn new(gpus: Value) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut boards = boards;
-        for (index, board) in boards.as_array_mut().expect("a list of boards").iter_mut().enumerate() {
+        let mut gpus = gpus;
+        for (index, gpu) in gpus.as_array_mut().expect("a list of GPUs").iter_mut().enumerate() {
             let uuid = format!("GPU-{index}");
-            board.as_object_mut().expect("a board").entry("uuid").or_insert(uuid.into());
+            gpu.as_object_mut().expect("a GPU").entry("uuid").or_insert(uuid.into());
         }
-        let script = Script::new(folder.path(), json!({ "boards": boards }));
+        let script = Script::new(folder.path(), json!({ "gpus": gpus }));
         Self { script, folder }
     }
 
@@ -63,31 +63,31 @@ impl Machine {
     }
 
     /// Finds the machine's GPUs as a node does.
-    pub(crate) async fn gpus_with(&self, timeouts: Timeouts) -> Gpus {
-        let gpus = Gpus::find(self.program(), timeouts, Arc::new(RealDisk), self.folder.path());
-        within(gpus).await.expect("a journal that can be read")
+    pub(crate) async fn hardware_with(&self, timeouts: Timeouts) -> HardwareGpus {
+        let hardware = HardwareGpus::find(self.program(), timeouts, Arc::new(RealDisk), self.folder.path());
+        within(hardware).await.expect("a journal that can be read")
     }
 
-    pub(crate) async fn gpus(&self) -> Gpus {
-        self.gpus_with(TIMEOUTS).await
+    pub(crate) async fn hardware(&self) -> HardwareGpus {
+        self.hardware_with(TIMEOUTS).await
     }
 
-    /// Changes a value of one board.
-    pub(crate) fn change(&self, board: usize, key: &str, value: Value) {
-        self.script.change(|script| script["boards"][board][key] = value);
+    /// Changes a value of one GPU.
+    pub(crate) fn change(&self, gpu: usize, key: &str, value: Value) {
+        self.script.change(|script| script["gpus"][gpu][key] = value);
     }
 }
 
-/// Reads a board.
-pub(crate) async fn read(board: &Arc<dyn Board>) -> Result<BoardReading, BoardError> {
-    within(board.read()).await
+/// Reads a GPU.
+pub(crate) async fn read(gpu: &Arc<dyn Gpu>) -> Result<GpuReading, GpuAccessError> {
+    within(gpu.read()).await
 }
 
-/// Reads a board until it succeeds, as its actor does.
-pub(crate) async fn read_until_ok(board: &Arc<dyn Board>) -> BoardReading {
+/// Reads a GPU until it succeeds, as its actor does.
+pub(crate) async fn read_until_ok(gpu: &Arc<dyn Gpu>) -> GpuReading {
     within(async {
         loop {
-            match board.read().await {
+            match gpu.read().await {
                 Ok(reading) => return reading,
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }

@@ -14,10 +14,10 @@ fn with_mig() -> Value {
 }
 
 #[tokio::test]
-async fn the_devices_of_a_board_with_mig_are_its_instances() {
+async fn the_devices_of_a_gpu_with_mig_are_its_instances() {
     let machine = Machine::new(with_mig());
-    let gpus = machine.gpus().await;
-    let reading = read(&gpus.boards()[0]).await.expect("a reading");
+    let hardware = machine.hardware().await;
+    let reading = read(&hardware.gpus()[0]).await.expect("a reading");
     let devices: Vec<_> = reading
         .devices
         .iter()
@@ -35,23 +35,23 @@ async fn the_devices_of_a_board_with_mig_are_its_instances() {
 #[tokio::test]
 async fn an_error_does_not_turn_mig_off() {
     let machine = Machine::new(with_mig());
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
-    read(&boards[0]).await.expect("a reading");
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
+    read(&gpus[0]).await.expect("a reading");
     machine.change(0, "errors", json!({ "nvmlDeviceGetMigMode": 999 }));
-    assert_eq!(read(&boards[0]).await.expect("a reading").devices.len(), 2);
+    assert_eq!(read(&gpus[0]).await.expect("a reading").devices.len(), 2);
     machine.change(0, "errors", json!({ "nvmlDeviceGetMaxMigDeviceCount": 999 }));
-    assert_eq!(read(&boards[0]).await.expect("a reading").devices, []);
+    assert_eq!(read(&gpus[0]).await.expect("a reading").devices, []);
     machine.change(0, "errors", json!({ "nvmlDeviceGetMigDeviceHandleByIndex": 999 }));
-    assert_eq!(read(&boards[0]).await.expect("a reading").devices, []);
+    assert_eq!(read(&gpus[0]).await.expect("a reading").devices, []);
 }
 
 #[tokio::test]
 async fn mig_can_be_enabled_while_the_node_runs() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
-    assert_eq!(read(&boards[0]).await.expect("a reading").devices[0].partition, Partition::Whole);
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
+    assert_eq!(read(&gpus[0]).await.expect("a reading").devices[0].partition, Partition::Whole);
     machine.change(0, "mig", with_mig()[0]["mig"].clone());
-    assert_eq!(read(&boards[0]).await.expect("a reading").devices[1].partition, Partition::Mig);
+    assert_eq!(read(&gpus[0]).await.expect("a reading").devices[1].partition, Partition::Mig);
 }

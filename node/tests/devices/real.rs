@@ -5,7 +5,7 @@ use std::sync::Arc;
 use helixflow_control::Backoff;
 use helixflow_env::disk::RealDisk;
 use helixflow_model::DeviceKind;
-use helixflow_node::device::Gpus;
+use helixflow_node::device::HardwareGpus;
 
 use crate::driver_process;
 use crate::machine::{TIMEOUTS, read, within};
@@ -17,14 +17,14 @@ async fn the_gpus_of_this_machine_are_read_if_there_are_any() {
         backoff: Backoff { first: std::time::Duration::from_secs(1), ..TIMEOUTS.backoff },
         ..TIMEOUTS
     };
-    let gpus = Gpus::find(driver_process::program(&[]), timeouts, Arc::new(RealDisk), folder.path());
-    let gpus = within(gpus).await.expect("an empty journal");
-    if gpus.boards().is_empty() {
+    let hardware = HardwareGpus::find(driver_process::program(&[]), timeouts, Arc::new(RealDisk), folder.path());
+    let hardware = within(hardware).await.expect("an empty journal");
+    if hardware.gpus().is_empty() {
         println!("no GPU of this machine responds, so no real GPU was read");
     }
-    for board in gpus.boards() {
+    for gpu in hardware.gpus() {
         for _ in 0..10 {
-            let reading = read(&board).await.expect("a reading");
+            let reading = read(&gpu).await.expect("a reading");
             assert!(!reading.is_blind(), "{reading:?}");
             let core = reading.core.live().expect("a temperature");
             assert!((1_000..120_000).contains(&core.0), "{reading:?}");
@@ -32,7 +32,7 @@ async fn the_gpus_of_this_machine_are_read_if_there_are_any() {
                 assert!(device.memory_used <= device.memory_total, "{device:?}");
             }
         }
-        let (info, reading) = (board.info(), read(&board).await.expect("a reading"));
+        let (info, reading) = (gpu.info(), read(&gpu).await.expect("a reading"));
         if info.kind == DeviceKind::Nvidia {
             assert!(info.limits.slowdown.is_some() && info.limits.max_clock.is_some(), "{info:?}");
         }

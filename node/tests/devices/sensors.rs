@@ -1,7 +1,7 @@
 //! Tests of NVML readings: a call that fails affects only its own sensor.
 
 use helixflow_model::{
-    BoardLimits, BoardReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, MegaHertz,
+    GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, MegaHertz,
     MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 use serde_json::{Value, json};
@@ -40,8 +40,8 @@ const NO_SENSOR: &[&str] = &[
     "nvmlDeviceGetFieldValues:230",
 ];
 
-fn healthy() -> BoardReading {
-    BoardReading {
+fn healthy() -> GpuReading {
+    GpuReading {
         core: SensorValue::Live(MilliCelsius(45_000)),
         memory: SensorValue::Live(MilliCelsius(50_000)),
         margin: SensorValue::Live(MilliCelsius(42_000)),
@@ -66,18 +66,18 @@ fn healthy() -> BoardReading {
     }
 }
 
-fn value(reading: &BoardReading) -> Value {
+fn value(reading: &GpuReading) -> Value {
     serde_json::to_value(reading).expect("a reading")
 }
 
 #[tokio::test]
-async fn a_healthy_board_reports_every_sensor() {
+async fn a_healthy_gpu_reports_every_sensor() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let [board] = gpus.boards().try_into().unwrap_or_else(|_| panic!("one board"));
-    let info = board.info();
-    assert_eq!((info.board.as_str(), info.name.as_str()), ("GPU-0", "Stub H100"));
-    let limits = BoardLimits {
+    let hardware = machine.hardware().await;
+    let [gpu] = hardware.gpus().try_into().unwrap_or_else(|_| panic!("one GPU"));
+    let info = gpu.info();
+    assert_eq!((info.gpu.as_str(), info.name.as_str()), ("GPU-0", "Stub H100"));
+    let limits = GpuLimits {
         operating: Some(MilliCelsius(87_000)),
         slowdown: Some(MilliCelsius(89_000)),
         shutdown: Some(MilliCelsius(92_000)),
@@ -88,17 +88,17 @@ async fn a_healthy_board_reports_every_sensor() {
         max_clock: Some(MegaHertz(1980)),
     };
     assert_eq!(info.limits, limits);
-    assert_eq!(read(&board).await.expect("a reading"), healthy());
+    assert_eq!(read(&gpu).await.expect("a reading"), healthy());
 }
 
 #[tokio::test]
 async fn limits_relative_to_the_margin_give_the_same_temperatures() {
     let withdrawn = json!({ "errors": { "nvmlDeviceGetTemperatureThreshold": NOT_SUPPORTED } });
     let zero = json!({ "threshold0": 0, "threshold1": 0, "threshold2": 0, "threshold3": 0 });
-    for board in [withdrawn, zero] {
-        let machine = Machine::new(json!([board]));
-        let gpus = machine.gpus().await;
-        let limits = gpus.boards()[0].info().limits;
+    for gpu in [withdrawn, zero] {
+        let machine = Machine::new(json!([gpu]));
+        let hardware = machine.hardware().await;
+        let limits = hardware.gpus()[0].info().limits;
         let temperatures = [limits.operating, limits.slowdown, limits.shutdown];
         assert_eq!(temperatures, [87_000, 89_000, 92_000].map(|limit| Some(MilliCelsius(limit))));
         assert_eq!(limits.memory, None, "the default for memory applies");
@@ -108,19 +108,19 @@ async fn limits_relative_to_the_margin_give_the_same_temperatures() {
 #[tokio::test]
 async fn a_call_that_fails_affects_only_its_own_sensor() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
     for (code, state) in [(UNKNOWN, "missing"), (NOT_SUPPORTED, "unsupported")] {
         for (call, sensor) in CALLS {
             machine.change(0, "errors", json!({ *call: code }));
-            let reading = read(board).await.expect("a reading");
+            let reading = read(gpu).await.expect("a reading");
             let mut expected = value(&healthy());
             expected[sensor] = state.into();
             assert_eq!(value(&reading), expected, "{call} with {code}");
         }
         for call in NO_SENSOR {
             machine.change(0, "errors", json!({ *call: code }));
-            assert_eq!(read(board).await.expect("a reading"), healthy(), "{call} with {code}");
+            assert_eq!(read(gpu).await.expect("a reading"), healthy(), "{call} with {code}");
         }
     }
 }
@@ -128,76 +128,76 @@ async fn a_call_that_fails_affects_only_its_own_sensor() {
 #[tokio::test]
 async fn a_fan_above_its_rated_speed_counts_as_full_speed() {
     let machine = Machine::new(json!([{ "fan0": 130, "fan1": 104 }]));
-    let gpus = machine.gpus().await;
-    assert_eq!(read(&gpus.boards()[0]).await.expect("a reading").fan, SensorValue::Live(Permille(1000)));
+    let hardware = machine.hardware().await;
+    assert_eq!(read(&hardware.gpus()[0]).await.expect("a reading").fan, SensorValue::Live(Permille(1000)));
 }
 
 #[tokio::test]
 async fn a_call_that_serves_two_sensors_affects_both() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
     machine.change(0, "errors", json!({ "nvmlDeviceGetClockInfo": UNKNOWN }));
-    let reading = read(board).await.expect("a reading");
+    let reading = read(gpu).await.expect("a reading");
     let expected =
-        BoardReading { core_clock: SensorValue::Missing, memory_clock: SensorValue::Missing, ..healthy() };
+        GpuReading { core_clock: SensorValue::Missing, memory_clock: SensorValue::Missing, ..healthy() };
     assert_eq!(reading, expected);
     machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues": UNKNOWN }));
-    let reading = read(board).await.expect("a reading");
+    let reading = read(gpu).await.expect("a reading");
     assert_eq!(
         reading,
-        BoardReading { memory: SensorValue::Missing, power: SensorValue::Missing, ..healthy() }
+        GpuReading { memory: SensorValue::Missing, power: SensorValue::Missing, ..healthy() }
     );
     machine.change(0, "errors", json!({ "nvmlDeviceGetMemoryInfo_v2": UNKNOWN }));
-    let reading = read(board).await.expect("a reading");
-    assert_eq!(reading, BoardReading { devices: Vec::new(), ..healthy() });
+    let reading = read(gpu).await.expect("a reading");
+    assert_eq!(reading, GpuReading { devices: Vec::new(), ..healthy() });
 }
 
 #[tokio::test]
 async fn a_driver_without_instantaneous_power_gives_the_average() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
     for code in [NOT_SUPPORTED, 2] {
         machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues:186": code }));
-        assert_eq!(read(board).await.expect("a reading").power, SensorValue::Live(MilliWatts(300_000)));
+        assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Live(MilliWatts(300_000)));
     }
     machine.change(0, "errors", json!({ "nvmlDeviceGetFieldValues:186": UNKNOWN }));
-    assert_eq!(read(board).await.expect("a reading").power, SensorValue::Missing);
+    assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
     machine.change(
         0,
         "errors",
         json!({ "nvmlDeviceGetFieldValues:186": NOT_SUPPORTED, "nvmlDeviceGetPowerUsage": UNKNOWN }),
     );
-    assert_eq!(read(board).await.expect("a reading").power, SensorValue::Missing);
+    assert_eq!(read(gpu).await.expect("a reading").power, SensorValue::Missing);
 }
 
 #[tokio::test]
-async fn a_lost_board_gives_missing_sensors_and_no_error() {
+async fn a_lost_gpu_gives_missing_sensors_and_no_error() {
     let machine = Machine::new(json!([{}, {}]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
     machine.change(0, "errors", json!({ "nvmlDeviceGetHandleByUUID": 15 }));
-    let lost = read(&boards[0]).await.expect("a reading");
+    let lost = read(&gpus[0]).await.expect("a reading");
     assert!(lost.is_blind() && lost.devices.is_empty(), "{lost:?}");
     assert_eq!((lost.power, lost.reasons), (SensorValue::Missing, SensorValue::Missing));
-    assert!(!read(&boards[1]).await.expect("a reading").is_blind());
+    assert!(!read(&gpus[1]).await.expect("a reading").is_blind());
     machine.change(0, "errors", json!({}));
-    assert_eq!(read(&boards[0]).await.expect("a reading"), healthy(), "it is back");
+    assert_eq!(read(&gpus[0]).await.expect("a reading"), healthy(), "it is back");
 }
 
 #[tokio::test]
 async fn implausible_values_are_reported_unchanged_except_for_shares_above_one() {
     let machine = Machine::new(json!([{}]));
-    let gpus = machine.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
     machine.script.change(|script| {
-        script["boards"][0] = json!({
+        script["gpus"][0] = json!({
             "uuid": "GPU-0", "temperature0": 250, "margin": -161, "power_instant": 4_000_000, "busy": 300,
             "clock1": 0, "used": 90_i64 << 30, "reasons": 0x68,
         });
     });
-    let reading = read(board).await.expect("a reading");
+    let reading = read(gpu).await.expect("a reading");
     assert_eq!(reading.core, SensorValue::Live(MilliCelsius(250_000)));
     assert_eq!(reading.margin, SensorValue::Live(MilliCelsius(-161_000)));
     assert_eq!(reading.power, SensorValue::Live(MilliWatts(4_000_000)));
@@ -210,8 +210,8 @@ async fn implausible_values_are_reported_unchanged_except_for_shares_above_one()
 #[tokio::test]
 async fn a_clock_that_is_low_for_no_other_reason_counts_as_requested() {
     let machine = Machine::new(json!([{ "busy": 90, "reasons": 0 }]));
-    let gpus = machine.gpus().await;
-    let board = &gpus.boards()[0];
+    let hardware = machine.hardware().await;
+    let gpu = &hardware.gpus()[0];
     // A lock from before the start, none, a mild one, heat, and no work.
     for (clock, reasons, busy, expected) in [
         (1200, 0, 90, ClockReasons::REQUESTED),
@@ -223,16 +223,16 @@ async fn a_clock_that_is_low_for_no_other_reason_counts_as_requested() {
         for (key, value) in [("clock1", clock), ("reasons", reasons), ("busy", busy)] {
             machine.change(0, key, json!(value));
         }
-        let reading = read(board).await.expect("a reading");
+        let reading = read(gpu).await.expect("a reading");
         assert_eq!(reading.reasons, SensorValue::Live(expected), "{clock} MHz");
     }
 }
 
 #[tokio::test]
-async fn a_board_recovers_as_the_driver_and_its_chip_ask() {
+async fn a_gpu_recovers_as_the_driver_and_its_chip_ask() {
     let machine = Machine::new(json!([{}, { "capability_major": 8, "capability_minor": 9 }]));
-    let gpus = machine.gpus().await;
-    let boards = gpus.boards();
+    let hardware = machine.hardware().await;
+    let gpus = hardware.gpus();
     for (action, expected) in [
         (1, RecoveryAction::Reset),
         (2, RecoveryAction::Reset),
@@ -240,12 +240,12 @@ async fn a_board_recovers_as_the_driver_and_its_chip_ask() {
         (0, RecoveryAction::None),
     ] {
         machine.change(0, "recovery_action", json!(action));
-        assert_eq!(read(&boards[0]).await.expect("a reading").recovery, expected, "{action}");
+        assert_eq!(read(&gpus[0]).await.expect("a reading").recovery, expected, "{action}");
     }
     for (index, expected) in [(0, RecoveryAction::None), (1, RecoveryAction::Drain)] {
         machine.change(index, "rows_pending", json!(1));
-        let reading = read(&boards[index]).await.expect("a reading");
+        let reading = read(&gpus[index]).await.expect("a reading");
         assert!(reading.remapping.live().is_some_and(|rows| rows.pending));
-        assert_eq!(reading.recovery, expected, "a row that waits for a reset on board {index}");
+        assert_eq!(reading.recovery, expected, "a row that waits for a reset on GPU {index}");
     }
 }

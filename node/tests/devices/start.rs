@@ -10,11 +10,11 @@ use crate::driver_process;
 use crate::machine::{Machine, TIMEOUTS, read, within};
 
 #[tokio::test]
-async fn a_board_that_fails_to_open_is_left_out_and_the_others_are_available() {
+async fn a_gpu_that_fails_to_open_is_left_out_and_the_others_are_available() {
     for call in ["nvmlDeviceGetHandleByIndex_v2", "nvmlDeviceGetUUID"] {
         let machine = Machine::new(json!([{ "errors": { call: 15 } }, {}]));
-        let gpus = machine.gpus().await;
-        let ids: Vec<_> = gpus.boards().iter().map(|board| board.info().board.to_string()).collect();
+        let hardware = machine.hardware().await;
+        let ids: Vec<_> = hardware.gpus().iter().map(|gpu| gpu.info().gpu.to_string()).collect();
         assert_eq!(ids, ["GPU-1"], "{call}");
     }
 }
@@ -32,8 +32,8 @@ async fn limits_that_the_driver_does_not_return_are_unknown() {
         // Without the margin, the limits relative to it are unknown as well.
         let errors = json!({ call: 999, "nvmlDeviceGetMarginTemperature": 999 });
         let machine = Machine::new(json!([{ "errors": errors }]));
-        let gpus = machine.gpus().await;
-        let info = gpus.boards()[0].info().clone();
+        let hardware = machine.hardware().await;
+        let info = hardware.gpus()[0].info().clone();
         let limits = info.limits;
         match call {
             "nvmlDeviceGetName" => assert_eq!(info.name, "NVIDIA GPU"),
@@ -44,12 +44,12 @@ async fn limits_that_the_driver_does_not_return_are_unknown() {
             "nvmlDeviceGetSupportedMemoryClocks" => assert_eq!(limits.min_clock, None),
             _ => assert_eq!(limits.max_clock, None),
         }
-        read(&gpus.boards()[0]).await.expect("a reading");
+        read(&hardware.gpus()[0]).await.expect("a reading");
     }
 }
 
 #[tokio::test]
-async fn a_board_that_hangs_while_opening_does_not_block_the_others() {
+async fn a_gpu_that_hangs_while_opening_does_not_block_the_others() {
     let calls = [
         "nvmlDeviceGetHandleByIndex_v2",
         "nvmlDeviceGetUUID",
@@ -58,12 +58,12 @@ async fn a_board_that_hangs_while_opening_does_not_block_the_others() {
     ];
     for call in calls {
         let machine = Machine::new(json!([{ "blocked": [call] }, {}]));
-        let gpus =
-            machine.gpus_with(Timeouts { open_remaining: Duration::from_millis(100), ..TIMEOUTS }).await;
-        let boards = gpus.boards();
-        let ids: Vec<_> = boards.iter().map(|board| board.info().board.to_string()).collect();
+        let hardware =
+            machine.hardware_with(Timeouts { open_remaining: Duration::from_millis(100), ..TIMEOUTS }).await;
+        let gpus = hardware.gpus();
+        let ids: Vec<_> = gpus.iter().map(|gpu| gpu.info().gpu.to_string()).collect();
         assert_eq!(ids, ["GPU-1"], "{call}");
-        read(&boards[0]).await.expect("a reading");
+        read(&gpus[0]).await.expect("a reading");
     }
 }
 
@@ -72,11 +72,11 @@ async fn a_driver_that_fails_to_start_is_retried() {
     for call in ["nvmlInit_v2", "nvmlDeviceGetCount_v2"] {
         let machine = Machine::new(json!([{}]));
         machine.script.change(|script| script["errors"] = json!({ call: 9 }));
-        let mut gpus = machine.gpus().await;
-        assert!(gpus.boards().is_empty(), "{call}");
+        let mut hardware = machine.hardware().await;
+        assert!(hardware.gpus().is_empty(), "{call}");
         machine.script.change(|script| script["errors"] = json!({}));
-        let boards = within(gpus.wait_for_late_boards()).await;
-        read(&boards[0]).await.expect("a reading");
+        let gpus = within(hardware.wait_for_late_gpus()).await;
+        read(&gpus[0]).await.expect("a reading");
     }
 }
 
@@ -85,11 +85,11 @@ async fn a_driver_that_blocks_at_the_start_delays_the_node_only_until_the_timeou
     let machine = Machine::new(json!([{}]));
     machine.script.change(|script| script["blocked"] = json!(["nvmlInit_v2"]));
     let timeouts = Timeouts { startup: Duration::from_millis(300), ..TIMEOUTS };
-    let mut gpus = machine.gpus_with(timeouts).await;
-    assert!(gpus.boards().is_empty());
+    let mut hardware = machine.hardware_with(timeouts).await;
+    assert!(hardware.gpus().is_empty());
     machine.script.change(|script| script["blocked"] = json!([]));
-    let boards = within(gpus.wait_for_late_boards()).await;
-    read(&boards[0]).await.expect("a reading");
+    let gpus = within(hardware.wait_for_late_gpus()).await;
+    read(&gpus[0]).await.expect("a reading");
 }
 
 #[tokio::test]
@@ -97,11 +97,11 @@ async fn a_driver_process_that_never_opens_the_drivers_is_replaced() {
     let machine = Machine::new(json!([{}]));
     machine.script.change(|script| script["held"] = json!(["nvmlInit_v2"]));
     let timeouts = Timeouts { startup: Duration::from_millis(100), open: Duration::from_secs(2), ..TIMEOUTS };
-    let mut gpus = machine.gpus_with(timeouts).await;
+    let mut hardware = machine.hardware_with(timeouts).await;
     // The first process hangs for good, whatever the script says from now on, unless it has yet to start.
     machine.script.change(|script| script["held"] = json!([]));
-    let boards = within(gpus.wait_for_late_boards()).await;
-    read(&boards[0]).await.expect("a reading");
+    let gpus = within(hardware.wait_for_late_gpus()).await;
+    read(&gpus[0]).await.expect("a reading");
 }
 
 #[test]
@@ -117,8 +117,8 @@ fn a_node_whose_binary_was_replaced_starts_a_driver_process_of_its_own_build() {
 }
 
 #[tokio::test]
-async fn a_machine_without_gpus_has_no_boards() {
+async fn a_machine_without_gpus_has_no_gpus() {
     let machine = Machine::new(json!([]));
-    let gpus = machine.gpus().await;
-    assert!(gpus.boards().is_empty());
+    let hardware = machine.hardware().await;
+    assert!(hardware.gpus().is_empty());
 }

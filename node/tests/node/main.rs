@@ -4,7 +4,7 @@
 
 #![cfg(test)]
 
-mod boards;
+mod gpus;
 mod continuation;
 mod coordinator;
 mod describe;

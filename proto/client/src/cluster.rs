@@ -15,7 +15,7 @@ use helixflow_proto::v1::{
 use crate::retry::CallKind;
 use crate::{Client, ClientError};
 
-/// The largest status: sixteen kibibytes for each node of the largest cluster. One with eight boards and four replicas takes
+/// The largest status: sixteen kibibytes for each node of the largest cluster. One with eight GPUs and four replicas takes
 /// about half of that.
 const MAX_STATUS_BYTES: usize = 256 << 20;
 

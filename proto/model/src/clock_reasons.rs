@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 pub struct ClockReasons(pub u32);
 
 impl ClockReasons {
-    /// The board is idle.
+    /// The GPU is idle.
     pub const IDLE: Self = Self(0x1);
     /// A clock limit is set, by HelixFlow or another program.
     pub const REQUESTED: Self = Self(0x2);
-    /// The software keeps the board within its power limit.
+    /// The software keeps the GPU within its power limit.
     pub const POWER_CAP: Self = Self(0x4);
     /// The hardware lowers the clock by half or more; set together with [`Self::HARDWARE_THERMAL`] or [`Self::POWER_BRAKE`].
     pub const HARDWARE_SLOWDOWN: Self = Self(0x8);
-    /// The board runs at the same clock as others in its group.
+    /// The GPU runs at the same clock as others in its group.
     pub const SYNC_BOOST: Self = Self(0x10);
     /// The firmware lowers the clock because of the temperature.
     pub const SOFTWARE_THERMAL: Self = Self(0x20);

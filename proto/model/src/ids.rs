@@ -151,15 +151,15 @@ name!(
     ModelId, "model"
 );
 name!(
-    /// A board: NVML's UUID, `amd-` with the chip's unique id or the bus address, or `simulated-` with a number.
-    BoardId, "board"
+    /// A GPU: NVML's UUID, `amd-` with the chip's unique id or the bus address, or `simulated-` with a number.
+    GpuId, "GPU"
 );
 name!(
-    /// A device, which runs shards: a whole board, a MIG instance or an AMD partition.
+    /// A device, which runs shards: a whole GPU, a MIG instance or an AMD partition.
     DeviceId, "device"
 );
 name!(
-    /// A hardware feature of a board, such as `bf16` or `fp8`.
+    /// A hardware feature of a GPU, such as `bf16` or `fp8`.
     DeviceFeature, "feature"
 );
 name!(

@@ -3,7 +3,7 @@
 //! Nothing here does IO, reads a clock or uses randomness. The replicated state consists of these types, so they contain no
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
-mod board;
+mod gpu;
 mod clock_reasons;
 mod identity;
 mod ids;
@@ -17,22 +17,22 @@ mod sampling;
 mod sensor_value;
 mod units;
 
-pub use board::{Band, BoardInfo, BoardLimits, ClockControl, DeviceKind, SchedulingState};
+pub use gpu::{Band, GpuInfo, GpuLimits, ClockControl, DeviceKind, SchedulingState};
 pub use clock_reasons::ClockReasons;
 pub use identity::{Identity, Peer, Role};
 pub use ids::{
-    BoardId, ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation, Incarnation,
+    GpuId, ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation, Incarnation,
     InvalidName, KeyId, ModelId, NodeId, Region, ReplicaId, RequestId, Sequence, SessionId, StreamId,
     TenantId, Zone,
 };
 pub use model_spec::{Architecture, ModelSource, ModelSpec, NumericsClass, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};
 pub use reading::{
-    BoardReading, DeviceReading, EccErrors, FaultEvent, Partition, PcieLink, RecoveryAction, RowRemapping,
+    GpuReading, DeviceReading, EccErrors, FaultEvent, Partition, PcieLink, RecoveryAction, RowRemapping,
 };
 pub use region_status::RegionStatus;
-pub use report::{BoardAssessment, BoardReport, LoadReport, NodeReport, ShardReport};
-pub use requirements::{BoardTraits, Requirements, engine_feature};
+pub use report::{GpuAssessment, GpuReport, LoadReport, NodeReport, ShardReport};
+pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use sampling::{
     FinishReason, HEARTBEAT_INTERVAL, InvalidSampling, MAX_CHOICES, MAX_LOGPROBS, MAX_STOP_BYTES,
     MAX_STOP_STRINGS, Sampling, TokenId, Usage,

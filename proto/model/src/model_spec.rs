@@ -138,6 +138,6 @@ pub struct ModelSpec {
     pub sources: Vec<ModelSource>,
     /// The desired number of replicas.
     pub replicas: u32,
-    /// Its requirements for the boards that run it.
+    /// Its requirements for the GPUs that run it.
     pub requires: Requirements,
 }

@@ -1,13 +1,13 @@
-//! One reading of the sensors of a board.
+//! One reading of the sensors of a GPU.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Bytes, ClockReasons, DeviceId, MegaHertz, MilliCelsius, MilliWatts, Permille, SensorValue};
 
-/// The values of all sensors of a board at one moment.
+/// The values of all sensors of a GPU at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BoardReading {
-    /// Temperature of the die; of its hottest spot where the board has such a sensor.
+pub struct GpuReading {
+    /// Temperature of the die; of its hottest spot where the GPU has such a sensor.
     pub core: SensorValue<MilliCelsius>,
     /// Temperature of the memory.
     pub memory: SensorValue<MilliCelsius>,
@@ -21,9 +21,9 @@ pub struct BoardReading {
     pub core_clock: SensorValue<MegaHertz>,
     /// Clock of the memory.
     pub memory_clock: SensorValue<MegaHertz>,
-    /// Share of time in which the board was busy.
+    /// Share of time in which the GPU was busy.
     pub utilization: SensorValue<Permille>,
-    /// Fan speed as a share of its full speed: the intended one of NVIDIA's boards, the measured one of AMD's.
+    /// Fan speed as a share of its full speed: the intended one of NVIDIA's GPUs, the measured one of AMD's.
     pub fan: SensorValue<Permille>,
     /// Why the clock is below its highest value.
     pub reasons: SensorValue<ClockReasons>,
@@ -33,16 +33,16 @@ pub struct BoardReading {
     pub remapping: SensorValue<RowRemapping>,
     /// The PCIe link to the machine.
     pub pcie: SensorValue<PcieLink>,
-    /// What the board needs to recover from its faults. Its node acts on it, so reports leave it out.
+    /// What the GPU needs to recover from its faults. Its node acts on it, so reports leave it out.
     pub recovery: RecoveryAction,
     /// Fault events since the last reading, one entry for each code.
     pub faults: Vec<FaultEvent>,
-    /// The readings of the devices on the board.
+    /// The readings of the devices on the GPU.
     pub devices: Vec<DeviceReading>,
 }
 
-impl BoardReading {
-    /// Whether a temperature sensor has stopped working. Such a board is treated as hot.
+impl GpuReading {
+    /// Whether a temperature sensor has stopped working. Such a GPU is treated as hot.
     pub const fn is_blind(&self) -> bool {
         self.core.is_faulty() || self.memory.is_faulty() || self.margin.is_faulty()
     }
@@ -53,7 +53,7 @@ impl BoardReading {
 pub struct DeviceReading {
     /// The device.
     pub device: DeviceId,
-    /// Whether it is a whole board or a partition.
+    /// Whether it is a whole GPU or a partition.
     pub partition: Partition,
     /// Total memory.
     pub memory_total: Bytes,
@@ -65,12 +65,12 @@ pub struct DeviceReading {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Partition {
-    /// The whole board.
+    /// The whole GPU.
     #[default]
     Whole,
-    /// A MIG instance of an NVIDIA board.
+    /// A MIG instance of an NVIDIA GPU.
     Mig,
-    /// A compute partition of an AMD board.
+    /// A compute partition of an AMD GPU.
     Amd,
 }
 
@@ -90,13 +90,13 @@ pub struct RowRemapping {
     pub corrected: u32,
     /// Rows replaced after uncorrected errors.
     pub uncorrected: u32,
-    /// Whether a replacement waits for a reset of the board.
+    /// Whether a replacement waits for a reset of the GPU.
     pub pending: bool,
-    /// Whether a row could not be replaced. The board must then be exchanged.
+    /// Whether a row could not be replaced. The GPU must then be exchanged.
     pub failed: bool,
 }
 
-/// What a board needs to recover from its faults.
+/// What a GPU needs to recover from its faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RecoveryAction {
@@ -105,7 +105,7 @@ pub enum RecoveryAction {
     None,
     /// A reset, before which it can finish its work.
     Drain,
-    /// A reset of the board or its machine, without which it cannot work.
+    /// A reset of the GPU or its machine, without which it cannot work.
     Reset,
 }
 

@@ -5,26 +5,26 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Band, BoardId, BoardInfo, BoardReading, Bytes, ClockControl, Epoch, Fence, MegaHertz, MilliCelsius,
+    Band, GpuId, GpuInfo, GpuReading, Bytes, ClockControl, Epoch, Fence, MegaHertz, MilliCelsius,
     ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
 };
 
-/// The state of one board.
+/// The state of one GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BoardReport {
+pub struct GpuReport {
     /// Its constant properties.
-    pub info: BoardInfo,
+    pub info: GpuInfo,
     /// The latest reading of its sensors.
-    pub reading: BoardReading,
+    pub reading: GpuReading,
     /// The age of the reading when the report was made; the age of the report comes on top.
     pub age: Duration,
     /// The conclusions of its node.
-    pub assessment: BoardAssessment,
+    pub assessment: GpuAssessment,
 }
 
-/// The conclusions that a node draws from the readings of a board.
+/// The conclusions that a node draws from the readings of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BoardAssessment {
+pub struct GpuAssessment {
     /// The thermal band.
     pub band: Band,
     /// Which work it may get.
@@ -83,8 +83,8 @@ pub struct ShardReport {
     pub numerics: NumericsClass,
     /// Its load.
     pub load: LoadReport,
-    /// The boards on which it runs.
-    pub boards: Vec<BoardId>,
+    /// The GPUs on which it runs.
+    pub gpus: Vec<GpuId>,
 }
 
 /// The state of a node at one moment.
@@ -104,8 +104,8 @@ pub struct NodeReport {
     pub age: Duration,
     /// The weights that its engine multiplies in a second at full clock, in bytes; 0 if it has not measured that.
     pub weight_rate: Bytes,
-    /// Its boards.
-    pub boards: Vec<BoardReport>,
+    /// Its GPUs.
+    pub gpus: Vec<GpuReport>,
     /// Its shards.
     pub replicas: Vec<ShardReport>,
 }

@@ -6,29 +6,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeviceFeature, DeviceKind, InvalidName};
 
-/// The traits by which boards differ.
+/// The traits by which GPUs differ.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BoardTraits {
+pub struct GpuTraits {
     /// The vendor.
     pub kind: DeviceKind,
     /// Its hardware features.
     pub features: BTreeSet<DeviceFeature>,
 }
 
-/// The requirements of a model for a board; the default has none.
+/// The requirements of a model for a GPU; the default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Requirements {
     /// The accepted vendors; any vendor when empty.
     pub vendors: BTreeSet<DeviceKind>,
-    /// The features that the board must have.
+    /// The features that the GPU must have.
     pub features: BTreeSet<DeviceFeature>,
 }
 
-/// Before the name of an engine, in the features of the boards that it can use.
+/// Before the name of an engine, in the features of the GPUs that it can use.
 const ENGINE: &str = "engine:";
 
-/// Returns the feature of boards on nodes that have this engine.
+/// Returns the feature of GPUs on nodes that have this engine.
 pub fn engine_feature(name: &str) -> Result<DeviceFeature, InvalidName> {
     DeviceFeature::new(format!("{ENGINE}{name}"))
 }
@@ -39,25 +39,25 @@ impl Requirements {
         self.features.iter().find_map(|feature| feature.as_str().strip_prefix(ENGINE))
     }
 
-    /// Whether every board is suitable.
+    /// Whether every GPU is suitable.
     pub fn is_empty(&self) -> bool {
         self.vendors.is_empty() && self.features.is_empty()
     }
 
-    /// Whether a board with these traits is suitable.
-    pub fn is_met_by(&self, board: &BoardTraits) -> bool {
-        (self.vendors.is_empty() || self.vendors.contains(&board.kind))
-            && self.features.is_subset(&board.features)
+    /// Whether a GPU with these traits is suitable.
+    pub fn is_met_by(&self, gpu: &GpuTraits) -> bool {
+        (self.vendors.is_empty() || self.vendors.contains(&gpu.kind))
+            && self.features.is_subset(&gpu.features)
     }
 
-    /// Whether one of these boards is suitable. Without requirements even a node that reports no boards is.
-    pub fn is_met_by_any(&self, boards: &BTreeSet<BoardTraits>) -> bool {
-        self.is_empty() || boards.iter().any(|board| self.is_met_by(board))
+    /// Whether one of these GPUs is suitable. Without requirements even a node that reports no GPUs is.
+    pub fn is_met_by_any(&self, gpus: &BTreeSet<GpuTraits>) -> bool {
+        self.is_empty() || gpus.iter().any(|gpu| self.is_met_by(gpu))
     }
 }
 
 impl fmt::Display for Requirements {
-    /// Reads well after "a board": `of nvidia or amd with fp8 and bf16`.
+    /// Reads well after "a GPU": `of nvidia or amd with fp8 and bf16`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let join = |names: Vec<String>, separator: &str| names.join(separator);
         let vendors = join(self.vendors.iter().map(ToString::to_string).collect(), " or ");
@@ -79,25 +79,25 @@ mod tests {
         names.iter().map(|name| DeviceFeature::new(*name).expect("a valid name")).collect()
     }
 
-    fn board(kind: DeviceKind, names: &[&str]) -> BoardTraits {
-        BoardTraits { kind, features: features(names) }
+    fn gpu(kind: DeviceKind, names: &[&str]) -> GpuTraits {
+        GpuTraits { kind, features: features(names) }
     }
 
     #[test]
-    fn a_suitable_board_has_an_accepted_vendor_and_every_feature() {
+    fn a_suitable_gpu_has_an_accepted_vendor_and_every_feature() {
         let requirements =
             Requirements { vendors: [DeviceKind::Nvidia].into(), features: features(&["fp8"]) };
-        assert!(requirements.is_met_by(&board(DeviceKind::Nvidia, &["bf16", "fp8"])));
-        assert!(!requirements.is_met_by(&board(DeviceKind::Nvidia, &["bf16"])));
-        assert!(!requirements.is_met_by(&board(DeviceKind::Amd, &["bf16", "fp8"])));
+        assert!(requirements.is_met_by(&gpu(DeviceKind::Nvidia, &["bf16", "fp8"])));
+        assert!(!requirements.is_met_by(&gpu(DeviceKind::Nvidia, &["bf16"])));
+        assert!(!requirements.is_met_by(&gpu(DeviceKind::Amd, &["bf16", "fp8"])));
         assert_eq!(requirements.to_string(), "of nvidia with fp8");
     }
 
     #[test]
-    fn one_board_must_meet_all_requirements() {
+    fn one_gpu_must_meet_all_requirements() {
         let requirements = Requirements { features: features(&["bf16", "fp8"]), ..Requirements::default() };
-        let boards = [board(DeviceKind::Nvidia, &["bf16"]), board(DeviceKind::Amd, &["fp8"])];
-        assert!(!requirements.is_met_by_any(&boards.into()));
+        let gpus = [gpu(DeviceKind::Nvidia, &["bf16"]), gpu(DeviceKind::Amd, &["fp8"])];
+        assert!(!requirements.is_met_by_any(&gpus.into()));
         assert!(!requirements.is_met_by_any(&BTreeSet::new()));
         assert!(Requirements::default().is_met_by_any(&BTreeSet::new()));
     }

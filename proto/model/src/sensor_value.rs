@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 /// The value of one sensor.
 ///
-/// Drivers report each reading as `Unsupported`, `Missing` or `Live`. `helixflow_control::BoardControl` corrects that by the
+/// Drivers report each reading as `Unsupported`, `Missing` or `Live`. `helixflow_control::GpuControl` corrects that by the
 /// earlier readings: a sensor that never worked is `Unsupported`, one that stopped is `Missing`, and one whose value no
-/// longer follows the board is `Frozen`.
+/// longer follows the GPU is `Frozen`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SensorValue<T> {
-    /// The board has no such sensor.
+    /// The GPU has no such sensor.
     #[default]
     Unsupported,
     /// The sensor returns an error.
     Missing,
-    /// The value has not changed although the board has.
+    /// The value has not changed although the GPU has.
     Frozen(T),
     /// The sensor works.
     Live(T),

@@ -1,9 +1,9 @@
-//! Readings of boards. An absent value means an unsupported sensor, unless the message lists the sensor as missing.
+//! Readings of GPUs. An absent value means an unsupported sensor, unless the message lists the sensor as missing.
 
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    BoardReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, MegaHertz,
+    GpuReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, MegaHertz,
     MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 
@@ -28,8 +28,8 @@ impl FaultySensors {
     }
 }
 
-impl From<BoardReading> for v1::BoardReading {
-    fn from(reading: BoardReading) -> Self {
+impl From<GpuReading> for v1::GpuReading {
+    fn from(reading: GpuReading) -> Self {
         let mut faults = FaultySensors::default();
         let mut wire = Self {
             core_millicelsius: faults.write(Sensor::Core, reading.core.map(|t| t.0)),
@@ -74,10 +74,10 @@ impl ListedSensors {
     }
 }
 
-impl TryFrom<v1::BoardReading> for BoardReading {
+impl TryFrom<v1::GpuReading> for GpuReading {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::BoardReading) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::GpuReading) -> Result<Self, InvalidMessage> {
         let listed = ListedSensors {
             missing: wire.missing.into_iter().collect(),
             frozen: wire.frozen.into_iter().collect(),

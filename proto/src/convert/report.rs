@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    BoardReport, Bytes, Epoch, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, ShardPhase,
+    GpuReport, Bytes, Epoch, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, ShardPhase,
     ShardReport, Zone,
 };
 
 use super::InvalidMessage;
-use super::board::{board_id, millis};
+use super::gpu::{gpu_id, millis};
 use crate::v1;
 
 impl From<NodeReport> for v1::NodeReport {
@@ -21,7 +21,7 @@ impl From<NodeReport> for v1::NodeReport {
             sequence: report.sequence,
             age_ms: millis(report.age),
             weight_bytes_per_second: report.weight_rate.0,
-            boards: report.boards.into_iter().map(Into::into).collect(),
+            gpus: report.gpus.into_iter().map(Into::into).collect(),
             replicas: report.replicas.into_iter().map(Into::into).collect(),
         }
     }
@@ -39,7 +39,7 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             sequence: wire.sequence,
             age: Duration::from_millis(wire.age_ms),
             weight_rate: Bytes(wire.weight_bytes_per_second),
-            boards: wire.boards.into_iter().map(BoardReport::try_from).collect::<Result<_, _>>()?,
+            gpus: wire.gpus.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
         })
     }
@@ -56,7 +56,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             detail: report.detail,
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
-            boards: report.boards.into_iter().map(Into::into).collect(),
+            gpus: report.gpus.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -75,7 +75,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             detail: wire.detail,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
-            boards: wire.boards.into_iter().map(board_id).collect::<Result<_, _>>()?,
+            gpus: wire.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -93,7 +93,7 @@ convert_structs! {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{BoardId, BoardReading, Fence, Generation, Permille, ReplicaId, SensorValue};
+    use helixflow_model::{GpuId, GpuReading, Fence, Generation, Permille, ReplicaId, SensorValue};
 
     use super::*;
 
@@ -106,7 +106,7 @@ mod tests {
             advertise: "127.0.0.1:7001".to_owned(),
             sequence: 9,
             age: Duration::from_millis(40),
-            boards: Vec::new(),
+            gpus: Vec::new(),
             replicas: vec![ShardReport {
                 fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
                 epoch: Epoch(7),
@@ -116,7 +116,7 @@ mod tests {
                 detail: String::new(),
                 numerics: NumericsClass("cpu-1".to_owned()),
                 load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..Default::default() },
-                boards: vec![BoardId::new("simulated-0").expect("a valid name")],
+                gpus: vec![GpuId::new("simulated-0").expect("a valid name")],
             }],
         }
     }
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn a_fan_speed_above_100_percent_does_not_invalidate_the_report() {
-        let wire = v1::BoardReading { fan_permille: Some(1040), ..v1::BoardReading::default() };
-        let reading = BoardReading::try_from(wire).expect("a reading");
+        let wire = v1::GpuReading { fan_permille: Some(1040), ..v1::GpuReading::default() };
+        let reading = GpuReading::try_from(wire).expect("a reading");
         assert_eq!(reading.fan, SensorValue::Live(Permille(1000)));
     }
 

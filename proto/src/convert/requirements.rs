@@ -1,22 +1,22 @@
-//! Requirements of models, and traits of boards.
+//! Requirements of models, and traits of GPUs.
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{BoardTraits, DeviceFeature, DeviceKind, Requirements};
+use helixflow_model::{GpuTraits, DeviceFeature, DeviceKind, Requirements};
 
 use super::InvalidMessage;
 use crate::v1;
 
-impl From<BoardTraits> for v1::BoardTraits {
-    fn from(BoardTraits { kind, features }: BoardTraits) -> Self {
+impl From<GpuTraits> for v1::GpuTraits {
+    fn from(GpuTraits { kind, features }: GpuTraits) -> Self {
         Self { kind: v1::DeviceKind::from(kind).into(), features: names(features) }
     }
 }
 
-impl TryFrom<v1::BoardTraits> for BoardTraits {
+impl TryFrom<v1::GpuTraits> for GpuTraits {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::BoardTraits) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::GpuTraits) -> Result<Self, InvalidMessage> {
         Ok(Self { kind: DeviceKind::try_from(wire.kind())?, features: features(wire.features)? })
     }
 }
@@ -53,10 +53,10 @@ mod tests {
     #[test]
     fn traits_are_converted_both_ways_and_an_invalid_name_is_refused() {
         let features = [DeviceFeature::new("bf16").expect("a valid name")].into();
-        let traits = BoardTraits { kind: DeviceKind::Simulated, features };
-        let mut wire = v1::BoardTraits::from(traits.clone());
-        assert_eq!(BoardTraits::try_from(wire.clone()), Ok(traits));
+        let traits = GpuTraits { kind: DeviceKind::Simulated, features };
+        let mut wire = v1::GpuTraits::from(traits.clone());
+        assert_eq!(GpuTraits::try_from(wire.clone()), Ok(traits));
         wire.features.push("no name".to_owned());
-        assert_eq!(BoardTraits::try_from(wire).map_err(|e| e.field), Err("features"));
+        assert_eq!(GpuTraits::try_from(wire).map_err(|e| e.field), Err("features"));
     }
 }

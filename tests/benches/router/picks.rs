@@ -54,7 +54,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         detail: String::new(),
         numerics: NumericsClass(String::new()),
         load: LoadReport::default(),
-        boards: Vec::new(),
+        gpus: Vec::new(),
     };
     let report = NodeReport {
         zone: None,
@@ -64,7 +64,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         advertise: format!("node-{id}:50051"),
         sequence: 1,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: vec![replica],
     };
     TimedReport { report: Arc::new(report), age: Duration::ZERO }

@@ -107,7 +107,7 @@ impl Fleet {
             let (mut client, advertise) = (client.clone(), address.clone());
             async move {
                 let request = JoinNodeRequest {
-                    boards: Vec::new(),
+                    gpus: Vec::new(),
                     uuid: format!("{:032x}", n + 1),
                     region: node_report::REGION.to_owned(),
                     advertise: advertise.clone(),

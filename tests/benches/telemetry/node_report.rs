@@ -1,8 +1,8 @@
-//! Generates the reports of a simulated node: one board with all sensors and one replica, with values that vary from report
+//! Generates the reports of a simulated node: one GPU with all sensors and one replica, with values that vary from report
 //! to report.
 
 use helixflow_proto::v1::{
-    Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, DeviceKind, Duty, EccErrors,
+    Band, GpuLimits, GpuReading, GpuReport, GpuStanding, ClockControl, DeviceKind, Duty, EccErrors,
     Fence, LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
 };
 
@@ -12,7 +12,7 @@ pub(crate) const REGION: &str = "eu-1";
 pub(crate) const MODEL: &str = "m";
 /// Its version.
 pub(crate) const VERSION: &str = "1";
-/// The maximum temperature margin of a board, in thousandths of a degree.
+/// The maximum temperature margin of a GPU, in thousandths of a degree.
 const MAX_MARGIN: u32 = 30_000;
 
 /// Returns a report of a node. The same arguments always give the same report.
@@ -26,16 +26,16 @@ pub(crate) fn report(node: u64, advertise: &str, sequence: u64, ready: Option<Fe
         sequence,
         age_ms: 0,
         weight_bytes_per_second: 0,
-        replicas: ready.map(|fence| replica(fence, board(node), &mut noise)).into_iter().collect(),
-        boards: vec![board_report(node, ready.is_some(), &mut noise)],
+        replicas: ready.map(|fence| replica(fence, gpu(node), &mut noise)).into_iter().collect(),
+        gpus: vec![gpu_report(node, ready.is_some(), &mut noise)],
     }
 }
 
-fn board(node: u64) -> String {
+fn gpu(node: u64) -> String {
     format!("GPU-{node:032x}")
 }
 
-fn replica(fence: Fence, board: String, noise: &mut Noise) -> ReplicaReport {
+fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     let active = noise.below(16);
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
@@ -57,13 +57,13 @@ fn replica(fence: Fence, board: String, noise: &mut Noise) -> ReplicaReport {
             millitokens_per_second: speed,
             busy_milli: active * 1000,
         }),
-        boards: vec![board],
+        gpus: vec![gpu],
     }
 }
 
-/// Returns the report of the node's board. A board without a replica is cool: a hot one would not be assigned a replica.
-fn board_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
-    // Some boards are always hotter than others; from report to report the margin varies by a fraction of a degree.
+/// Returns the report of the node's GPU. A GPU without a replica is cool: a hot one would not be assigned a replica.
+fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> GpuReport {
+    // Some GPUs are always hotter than others; from report to report the margin varies by a fraction of a degree.
     let base = if is_serving { Noise(node).below(MAX_MARGIN) } else { MAX_MARGIN };
     let margin = i32::try_from(base + noise.below(500)).unwrap_or_default();
     let band = match base {
@@ -71,11 +71,11 @@ fn board_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
         3000..9000 => Band::Warm,
         _ => Band::Cool,
     };
-    BoardReport {
-        board: board(node),
+    GpuReport {
+        gpu: gpu(node),
         name: "NVIDIA H100 80GB HBM3".to_owned(),
         kind: DeviceKind::Nvidia.into(),
-        limits: Some(BoardLimits {
+        limits: Some(GpuLimits {
             operating_millicelsius: Some(87_000),
             slowdown_millicelsius: Some(89_000),
             shutdown_millicelsius: Some(92_000),
@@ -87,7 +87,7 @@ fn board_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
         }),
         reading: Some(reading(margin, noise)),
         age_ms: 40,
-        standing: Some(BoardStanding {
+        standing: Some(GpuStanding {
             band: band.into(),
             duty: Duty::Full.into(),
             control: ClockControl::Governed.into(),
@@ -100,8 +100,8 @@ fn board_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
     }
 }
 
-fn reading(margin: i32, noise: &mut Noise) -> BoardReading {
-    BoardReading {
+fn reading(margin: i32, noise: &mut Noise) -> GpuReading {
+    GpuReading {
         core_millicelsius: Some(86_000 - margin),
         memory_millicelsius: Some(90_000 - margin),
         margin_millicelsius: Some(margin),
@@ -114,7 +114,7 @@ fn reading(margin: i32, noise: &mut Noise) -> BoardReading {
         ecc: Some(EccErrors::default()),
         remapping: Some(RowRemapping::default()),
         pcie: Some(PcieLink { generation: 5, width: 16, replays: 0 }),
-        ..BoardReading::default()
+        ..GpuReading::default()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Fault events. A board's `xids` are all events so far, in order; an event set delivers those that came after it was
+//! Fault events. A GPU's `xids` are all events so far, in order; an event set delivers those that came after it was
 //! created.
 
 use std::ffi::{c_uint, c_ulonglong};
@@ -12,9 +12,9 @@ use nvml_wrapper_sys::bindings::{
 };
 use serde_json::Value;
 
-use crate::script::{Script, record_event, record_failed_wait, sleep, stub_board_call, stub_call};
+use crate::script::{Script, record_event, record_failed_wait, sleep, stub_gpu_call, stub_call};
 
-/// An event set: the handle of its board as a number, and how many of the board's events it has delivered.
+/// An event set: the handle of its GPU as a number, and how many of the GPU's events it has delivered.
 #[derive(Default)]
 struct Set {
     device: usize,
@@ -41,8 +41,8 @@ extern "C" fn nvmlDeviceRegisterEvents(
     _types: c_ulonglong,
     set: nvmlEventSet_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceRegisterEvents", device, |board| {
-        let delivered = board.board["xids"].as_array().map_or(0, Vec::len);
+    stub_gpu_call("nvmlDeviceRegisterEvents", device, |gpu| {
+        let delivered = gpu.gpu["xids"].as_array().map_or(0, Vec::len);
         let mut sets = SETS.lock().unwrap_or_else(PoisonError::into_inner);
         match set.addr().checked_sub(1).and_then(|at| sets.get_mut(at)) {
             Some(set) => *set = Set { device: device.addr(), delivered },
@@ -92,7 +92,7 @@ extern "C" fn nvmlEventSetFree(_set: nvmlEventSet_t) -> nvmlReturn_t {
     stub_call("nvmlEventSetFree", |_| nvmlReturn_enum_NVML_SUCCESS)
 }
 
-/// Returns the next event of a set: the board's handle, and the latest code of the board.
+/// Returns the next event of a set: the GPU's handle, and the latest code of the GPU.
 fn next(set: nvmlEventSet_t) -> Result<Option<(nvmlDevice_t, c_ulonglong)>, nvmlReturn_t> {
     let mut sets = SETS.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(set) = set.addr().checked_sub(1).and_then(|at| sets.get_mut(at)) else {
@@ -100,7 +100,7 @@ fn next(set: nvmlEventSet_t) -> Result<Option<(nvmlDevice_t, c_ulonglong)>, nvml
     };
     let device: nvmlDevice_t = std::ptr::without_provenance_mut(set.device);
     let script = Script::read();
-    let xids = script.board(device).and_then(|board| board.board["xids"].as_array());
+    let xids = script.gpu(device).and_then(|gpu| gpu.gpu["xids"].as_array());
     let Some(xids) = xids.filter(|xids| xids.len() > set.delivered) else { return Ok(None) };
     set.delivered += 1;
     Ok(xids.last().and_then(Value::as_u64).map(|code| (device, code)))

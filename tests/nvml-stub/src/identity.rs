@@ -1,4 +1,4 @@
-//! Calls that list the driver, the boards, and their MIG instances.
+//! Calls that list the driver, the GPUs, and their MIG instances.
 
 use std::ffi::{CStr, c_char, c_uint};
 
@@ -8,7 +8,7 @@ use nvml_wrapper_sys::bindings::{
 };
 use serde_json::Value;
 
-use crate::script::{Script, handle, stub_board_call, stub_call};
+use crate::script::{Script, handle, stub_gpu_call, stub_call};
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlInit_v2() -> nvmlReturn_t {
@@ -32,7 +32,7 @@ unsafe extern "C" fn nvmlSystemGetDriverVersion(version: *mut c_char, length: c_
 unsafe extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> nvmlReturn_t {
     stub_call("nvmlDeviceGetCount_v2", |script| {
         // SAFETY: the caller passes a pointer to a number.
-        unsafe { count.write(script.boards().len() as c_uint) };
+        unsafe { count.write(script.gpus().len() as c_uint) };
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -40,7 +40,7 @@ unsafe extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> nvmlReturn_t {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, device: *mut nvmlDevice_t) -> nvmlReturn_t {
     let found = handle(index as usize, None);
-    stub_board_call("nvmlDeviceGetHandleByIndex_v2", found, |_| {
+    stub_gpu_call("nvmlDeviceGetHandleByIndex_v2", found, |_| {
         // SAFETY: the caller passes a pointer to a handle.
         unsafe { device.write(found) };
         nvmlReturn_enum_NVML_SUCCESS
@@ -55,11 +55,11 @@ unsafe extern "C" fn nvmlDeviceGetHandleByUUID(
     // SAFETY: the caller passes a string that ends in a zero byte.
     let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
     let script = Script::read();
-    let Some(index) = script.boards().iter().position(|board| board["uuid"] == uuid.as_ref()) else {
+    let Some(index) = script.gpus().iter().position(|gpu| gpu["uuid"] == uuid.as_ref()) else {
         return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
     };
     let found = handle(index, None);
-    stub_board_call("nvmlDeviceGetHandleByUUID", found, |_| {
+    stub_gpu_call("nvmlDeviceGetHandleByUUID", found, |_| {
         // SAFETY: the caller passes a pointer to a handle.
         unsafe { device.write(found) };
         nvmlReturn_enum_NVML_SUCCESS
@@ -72,9 +72,9 @@ unsafe extern "C" fn nvmlDeviceGetUUID(
     uuid: *mut c_char,
     length: c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetUUID", device, |board| {
+    stub_gpu_call("nvmlDeviceGetUUID", device, |gpu| {
         // SAFETY: the caller passes a buffer of this length.
-        unsafe { write_string(board.uuid(), uuid, length) }
+        unsafe { write_string(gpu.uuid(), uuid, length) }
     })
 }
 
@@ -84,9 +84,9 @@ unsafe extern "C" fn nvmlDeviceGetName(
     name: *mut c_char,
     length: c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetName", device, |board| {
+    stub_gpu_call("nvmlDeviceGetName", device, |gpu| {
         // SAFETY: the caller passes a buffer of this length.
-        unsafe { write_string(board.board["name"].as_str().unwrap_or("Stub H100"), name, length) }
+        unsafe { write_string(gpu.gpu["name"].as_str().unwrap_or("Stub H100"), name, length) }
     })
 }
 
@@ -96,8 +96,8 @@ unsafe extern "C" fn nvmlDeviceGetMigMode(
     current: *mut c_uint,
     pending: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetMigMode", device, |board| {
-        let is_divided = c_uint::from(board.board["mig"].is_array());
+    stub_gpu_call("nvmlDeviceGetMigMode", device, |gpu| {
+        let is_divided = c_uint::from(gpu.gpu["mig"].is_array());
         // SAFETY: the caller passes pointers to numbers.
         unsafe {
             current.write(is_divided);
@@ -112,8 +112,8 @@ unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
     device: nvmlDevice_t,
     count: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetMaxMigDeviceCount", device, |board| {
-        let Some(instances) = board.board["mig"].as_array() else {
+    stub_gpu_call("nvmlDeviceGetMaxMigDeviceCount", device, |gpu| {
+        let Some(instances) = gpu.gpu["mig"].as_array() else {
             return nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
         };
         // SAFETY: the caller passes a pointer to a number.
@@ -128,12 +128,12 @@ unsafe extern "C" fn nvmlDeviceGetMigDeviceHandleByIndex(
     index: c_uint,
     instance: *mut nvmlDevice_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetMigDeviceHandleByIndex", device, |board| {
-        if board.board["mig"][index as usize] == Value::Null {
+    stub_gpu_call("nvmlDeviceGetMigDeviceHandleByIndex", device, |gpu| {
+        if gpu.gpu["mig"][index as usize] == Value::Null {
             return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
         }
-        let uuid = &board.board["uuid"];
-        let Some(at) = Script::read().boards().iter().position(|board| board["uuid"] == *uuid) else {
+        let uuid = &gpu.gpu["uuid"];
+        let Some(at) = Script::read().gpus().iter().position(|gpu| gpu["uuid"] == *uuid) else {
             return nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
         };
         // SAFETY: the caller passes a pointer to a handle.

@@ -5,13 +5,13 @@
 //!   "driver": "570.86.15",
 //!   "errors": { "nvmlDeviceGetCount_v2": 999 },
 //!   "blocked": ["nvmlInit_v2"], "held": [], "crash": [],
-//!   "boards": [ { "uuid": "GPU-0", "temperature": 91, "errors": { "nvmlDeviceGetTemperature": 15 }, "mig": [null] } ]
+//!   "gpus": [ { "uuid": "GPU-0", "temperature": 91, "errors": { "nvmlDeviceGetTemperature": 15 }, "mig": [null] } ]
 //! }
 //! ```
 //!
 //! A call with an error returns it. A `blocked` one waits until it is no longer blocked. One that is `held` hangs for
-//! good, and so does every later call. One in `crash` aborts the process. All four keys also work for a single board.
-//! Values that a board lacks are those of a healthy board.
+//! good, and so does every later call. One in `crash` aborts the process. All four keys also work for a single GPU.
+//! Values that a GPU lacks are those of a healthy GPU.
 #![expect(
     clippy::disallowed_methods,
     reason = "the script is on the real disk, and a blocked call really waits"
@@ -30,7 +30,7 @@ use serde_json::Value;
 const SCRIPT: &str = "HELIXFLOW_NVML_STUB";
 /// How often a blocked call checks whether it still is.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The bits of a handle for the number of an instance; 0 is the board itself.
+/// The bits of a handle for the number of an instance; 0 is the GPU itself.
 const INSTANCE_BITS: usize = 8;
 
 /// Whether a call hangs for good, and with it every later one.
@@ -39,9 +39,9 @@ static IS_HUNG: AtomicBool = AtomicBool::new(false);
 /// The current script.
 pub(crate) struct Script(Value);
 
-/// A board, or a MIG instance of it.
-pub(crate) struct Board<'s> {
-    pub(crate) board: &'s Value,
+/// A GPU, or a MIG instance of it.
+pub(crate) struct Gpu<'s> {
+    pub(crate) gpu: &'s Value,
     pub(crate) instance: Option<&'s Value>,
 }
 
@@ -87,57 +87,57 @@ impl Script {
         self.0[key].as_str().unwrap_or(default)
     }
 
-    pub(crate) fn boards(&self) -> &[Value] {
-        self.0["boards"].as_array().map_or(&[], Vec::as_slice)
+    pub(crate) fn gpus(&self) -> &[Value] {
+        self.0["gpus"].as_array().map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the board or instance of a handle.
-    pub(crate) fn board(&self, handle: nvmlDevice_t) -> Option<Board<'_>> {
+    /// Returns the GPU or instance of a handle.
+    pub(crate) fn gpu(&self, handle: nvmlDevice_t) -> Option<Gpu<'_>> {
         let handle = handle.addr();
         let (index, instance) = (handle >> INSTANCE_BITS, handle & ((1 << INSTANCE_BITS) - 1));
-        let board = self.boards().get(index.checked_sub(1)?)?;
-        let instance = instance.checked_sub(1).map(|index| &board["mig"][index]);
-        Some(Board { board, instance })
+        let gpu = self.gpus().get(index.checked_sub(1)?)?;
+        let instance = instance.checked_sub(1).map(|index| &gpu["mig"][index]);
+        Some(Gpu { gpu, instance })
     }
 }
 
-/// Returns the handle of a board, or of an instance of it.
-pub(crate) fn handle(board: usize, instance: Option<usize>) -> nvmlDevice_t {
+/// Returns the handle of a GPU, or of an instance of it.
+pub(crate) fn handle(gpu: usize, instance: Option<usize>) -> nvmlDevice_t {
     let instance = instance.map_or(0, |index| index + 1);
-    std::ptr::without_provenance_mut(((board + 1) << INSTANCE_BITS) | instance)
+    std::ptr::without_provenance_mut(((gpu + 1) << INSTANCE_BITS) | instance)
 }
 
-impl Board<'_> {
-    /// Returns a value of the instance, or else of the board.
+impl Gpu<'_> {
+    /// Returns a value of the instance, or else of the GPU.
     pub(crate) fn number(&self, key: &str, default: i64) -> i64 {
         let own = self.instance.and_then(|instance| instance[key].as_i64());
-        own.or_else(|| self.board[key].as_i64()).unwrap_or(default)
+        own.or_else(|| self.gpu[key].as_i64()).unwrap_or(default)
     }
 
     pub(crate) fn uuid(&self) -> &str {
-        self.instance.unwrap_or(self.board)["uuid"].as_str().unwrap_or_default()
+        self.instance.unwrap_or(self.gpu)["uuid"].as_str().unwrap_or_default()
     }
 }
 
-/// Runs a call that concerns no board, as the script says.
+/// Runs a call that concerns no GPU, as the script says.
 pub(crate) fn stub_call(call: &str, answer: impl FnOnce(&Script) -> nvmlReturn_t) -> nvmlReturn_t {
     let script = Script::read();
     let error = injected_error(call, &script.0, || Script::read().0);
     error.unwrap_or_else(|| answer(&Script::read()))
 }
 
-/// Runs a call that concerns a board, as the script says.
-pub(crate) fn stub_board_call(
+/// Runs a call that concerns a GPU, as the script says.
+pub(crate) fn stub_gpu_call(
     call: &str,
     device: nvmlDevice_t,
-    answer: impl FnOnce(&Board<'_>) -> nvmlReturn_t,
+    answer: impl FnOnce(&Gpu<'_>) -> nvmlReturn_t,
 ) -> nvmlReturn_t {
-    let now = || Script::read().board(device).map(|board| board.board.clone()).unwrap_or_default();
+    let now = || Script::read().gpu(device).map(|gpu| gpu.gpu.clone()).unwrap_or_default();
     stub_call(call, |_| {
         let error = injected_error(call, &now(), now);
         error.unwrap_or_else(|| {
             let script = Script::read();
-            script.board(device).map_or(nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, |board| answer(&board))
+            script.gpu(device).map_or(nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, |gpu| answer(&gpu))
         })
     })
 }

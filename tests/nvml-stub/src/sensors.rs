@@ -1,4 +1,4 @@
-//! Calls that read a board.
+//! Calls that read a GPU.
 
 use std::ffi::{c_int, c_uint, c_ulonglong};
 
@@ -10,16 +10,16 @@ use nvml_wrapper_sys::bindings::{
     nvmlValueType_enum_NVML_VALUE_TYPE_SIGNED_INT, nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT,
 };
 
-use crate::script::{Board, error, stub_board_call};
+use crate::script::{Gpu, error, stub_gpu_call};
 
-/// Defines calls that return one number, each with the key of its value and the value of a healthy board.
+/// Defines calls that return one number, each with the key of its value and the value of a healthy GPU.
 macro_rules! numbers {
     ($($call:ident = $key:literal or $default:literal;)*) => {$(
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $call(device: nvmlDevice_t, value: *mut c_uint) -> nvmlReturn_t {
-            stub_board_call(stringify!($call), device, |board| {
+            stub_gpu_call(stringify!($call), device, |gpu| {
                 // SAFETY: the caller passes a pointer to a number.
-                unsafe { value.write(board.number($key, $default) as c_uint) };
+                unsafe { value.write(gpu.number($key, $default) as c_uint) };
                 nvmlReturn_enum_NVML_SUCCESS
             })
         }
@@ -41,10 +41,10 @@ macro_rules! numbers_of_a_kind {
     ($($call:ident = $key:literal or $default:expr;)*) => {$(
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $call(device: nvmlDevice_t, kind: c_uint, value: *mut c_uint) -> nvmlReturn_t {
-            stub_board_call(stringify!($call), device, |board| {
+            stub_gpu_call(stringify!($call), device, |gpu| {
                 let default = $default.get(kind as usize).copied().unwrap_or_default();
                 // SAFETY: the caller passes a pointer to a number.
-                unsafe { value.write(board.number(&format!("{}{kind}", $key), default) as c_uint) };
+                unsafe { value.write(gpu.number(&format!("{}{kind}", $key), default) as c_uint) };
                 nvmlReturn_enum_NVML_SUCCESS
             })
         }
@@ -66,13 +66,13 @@ unsafe extern "C" fn nvmlDeviceGetMarginTemperature(
     device: nvmlDevice_t,
     margin: *mut nvmlMarginTemperature_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetMarginTemperature", device, |board| {
+    stub_gpu_call("nvmlDeviceGetMarginTemperature", device, |gpu| {
         // SAFETY: the caller passes a pointer to a valid struct.
         let margin = unsafe { &mut *margin };
         if margin.version != 0x0100_0008 {
             return nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH;
         }
-        margin.marginTemperature = board.number("margin", 42) as c_int;
+        margin.marginTemperature = gpu.number("margin", 42) as c_int;
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -82,12 +82,12 @@ unsafe extern "C" fn nvmlDeviceGetUtilizationRates(
     device: nvmlDevice_t,
     rates: *mut nvmlUtilization_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetUtilizationRates", device, |board| {
-        if board.board["mig"].is_array() {
+    stub_gpu_call("nvmlDeviceGetUtilizationRates", device, |gpu| {
+        if gpu.gpu["mig"].is_array() {
             return nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
         }
         // SAFETY: the caller passes a pointer to a valid struct.
-        unsafe { rates.write(nvmlUtilization_t { gpu: board.number("busy", 37) as c_uint, memory: 20 }) };
+        unsafe { rates.write(nvmlUtilization_t { gpu: gpu.number("busy", 37) as c_uint, memory: 20 }) };
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -97,8 +97,8 @@ unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     device: nvmlDevice_t,
     memory: *mut nvmlMemory_v2_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetMemoryInfo_v2", device, |board| {
-        let (total, used) = (board.number("total", 80 << 30) as u64, board.number("used", 10 << 30) as u64);
+    stub_gpu_call("nvmlDeviceGetMemoryInfo_v2", device, |gpu| {
+        let (total, used) = (gpu.number("total", 80 << 30) as u64, gpu.number("used", 10 << 30) as u64);
         // SAFETY: the caller passes a pointer to a valid struct.
         let memory = unsafe { &mut *memory };
         (memory.total, memory.used, memory.free) = (total, used, total.saturating_sub(used));
@@ -111,9 +111,9 @@ unsafe extern "C" fn nvmlDeviceGetCurrentClocksThrottleReasons(
     device: nvmlDevice_t,
     reasons: *mut c_ulonglong,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetCurrentClocksThrottleReasons", device, |board| {
+    stub_gpu_call("nvmlDeviceGetCurrentClocksThrottleReasons", device, |gpu| {
         // SAFETY: the caller passes a pointer to a number.
-        unsafe { reasons.write(board.number("reasons", 4) as c_ulonglong) };
+        unsafe { reasons.write(gpu.number("reasons", 4) as c_ulonglong) };
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -125,10 +125,10 @@ unsafe extern "C" fn nvmlDeviceGetTotalEccErrors(
     _counter: c_uint,
     count: *mut c_ulonglong,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetTotalEccErrors", device, |board| {
+    stub_gpu_call("nvmlDeviceGetTotalEccErrors", device, |gpu| {
         let default = if kind == 0 { 3 } else { 0 };
         // SAFETY: the caller passes a pointer to a number.
-        unsafe { count.write(board.number(&format!("ecc{kind}"), default) as c_ulonglong) };
+        unsafe { count.write(gpu.number(&format!("ecc{kind}"), default) as c_ulonglong) };
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
@@ -141,13 +141,13 @@ unsafe extern "C" fn nvmlDeviceGetRemappedRows(
     pending: *mut c_uint,
     failed: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetRemappedRows", device, |board| {
+    stub_gpu_call("nvmlDeviceGetRemappedRows", device, |gpu| {
         // SAFETY: the caller passes pointers to numbers.
         unsafe {
-            corrected.write(board.number("rows_corrected", 1) as c_uint);
-            uncorrected.write(board.number("rows_uncorrected", 0) as c_uint);
-            pending.write(board.number("rows_pending", 0) as c_uint);
-            failed.write(board.number("rows_failed", 0) as c_uint);
+            corrected.write(gpu.number("rows_corrected", 1) as c_uint);
+            uncorrected.write(gpu.number("rows_uncorrected", 0) as c_uint);
+            pending.write(gpu.number("rows_pending", 0) as c_uint);
+            failed.write(gpu.number("rows_failed", 0) as c_uint);
         }
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -159,11 +159,11 @@ unsafe extern "C" fn nvmlDeviceGetCudaComputeCapability(
     major: *mut c_int,
     minor: *mut c_int,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetCudaComputeCapability", device, |board| {
+    stub_gpu_call("nvmlDeviceGetCudaComputeCapability", device, |gpu| {
         // SAFETY: the caller passes pointers to numbers.
         unsafe {
-            major.write(board.number("capability_major", 9) as c_int);
-            minor.write(board.number("capability_minor", 0) as c_int);
+            major.write(gpu.number("capability_major", 9) as c_int);
+            minor.write(gpu.number("capability_minor", 0) as c_int);
         }
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -175,11 +175,11 @@ unsafe extern "C" fn nvmlDeviceGetPowerManagementLimitConstraints(
     min: *mut c_uint,
     max: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetPowerManagementLimitConstraints", device, |board| {
+    stub_gpu_call("nvmlDeviceGetPowerManagementLimitConstraints", device, |gpu| {
         // SAFETY: the caller passes pointers to numbers.
         unsafe {
-            min.write(board.number("least_power", 200_000) as c_uint);
-            max.write(board.number("most_power", 700_000) as c_uint);
+            min.write(gpu.number("least_power", 200_000) as c_uint);
+            max.write(gpu.number("most_power", 700_000) as c_uint);
         }
         nvmlReturn_enum_NVML_SUCCESS
     })
@@ -191,7 +191,7 @@ unsafe extern "C" fn nvmlDeviceGetSupportedMemoryClocks(
     count: *mut c_uint,
     clocks: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetSupportedMemoryClocks", device, |_| {
+    stub_gpu_call("nvmlDeviceGetSupportedMemoryClocks", device, |_| {
         // SAFETY: the caller passes an array and its length.
         unsafe { write_list(&[2619, 1593], count, clocks) }
     })
@@ -204,7 +204,7 @@ unsafe extern "C" fn nvmlDeviceGetSupportedGraphicsClocks(
     count: *mut c_uint,
     clocks: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetSupportedGraphicsClocks", device, |_| {
+    stub_gpu_call("nvmlDeviceGetSupportedGraphicsClocks", device, |_| {
         // SAFETY: the caller passes an array and its length.
         unsafe { write_list(&[1980, 1500, 1005, 210], count, clocks) }
     })
@@ -232,17 +232,17 @@ unsafe extern "C" fn nvmlDeviceGetFieldValues(
     count: c_int,
     values: *mut nvmlFieldValue_t,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetFieldValues", device, |board| {
+    stub_gpu_call("nvmlDeviceGetFieldValues", device, |gpu| {
         let count = usize::try_from(count).unwrap_or_default();
         // SAFETY: the caller passes an array of this length.
         for value in unsafe { std::slice::from_raw_parts_mut(values, count) } {
-            fill(board, value);
+            fill(gpu, value);
         }
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
 
-fn fill(board: &Board<'_>, value: &mut nvmlFieldValue_t) {
+fn fill(gpu: &Gpu<'_>, value: &mut nvmlFieldValue_t) {
     let unsigned = nvmlValueType_enum_NVML_VALUE_TYPE_UNSIGNED_INT;
     let signed = nvmlValueType_enum_NVML_VALUE_TYPE_SIGNED_INT;
     let (key, default, kind) = match value.fieldId {
@@ -257,9 +257,9 @@ fn fill(board: &Board<'_>, value: &mut nvmlFieldValue_t) {
             return;
         }
     };
-    value.nvmlReturn = error(board.board, &format!("nvmlDeviceGetFieldValues:{}", value.fieldId))
+    value.nvmlReturn = error(gpu.gpu, &format!("nvmlDeviceGetFieldValues:{}", value.fieldId))
         .unwrap_or(nvmlReturn_enum_NVML_SUCCESS);
     value.valueType = kind;
     // A signed number has the same bits.
-    value.value = nvmlValue_t { uiVal: board.number(key, default) as c_uint };
+    value.value = nvmlValue_t { uiVal: gpu.number(key, default) as c_uint };
 }

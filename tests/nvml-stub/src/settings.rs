@@ -1,5 +1,5 @@
-//! Calls that change a board's settings. Each is written to the log. The power limit is read back from there, because a
-//! board keeps it when the process that set it ends.
+//! Calls that change a GPU's settings. Each is written to the log. The power limit is read back from there, because a
+//! GPU keeps it when the process that set it ends.
 #![expect(clippy::disallowed_methods, reason = "the log is on the real disk")]
 
 use std::ffi::c_uint;
@@ -10,28 +10,28 @@ use nvml_wrapper_sys::bindings::{
     nvmlDevice_t, nvmlReturn_enum_NVML_ERROR_UNKNOWN, nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_t,
 };
 
-use crate::script::{Board, log_path, stub_board_call};
+use crate::script::{Gpu, log_path, stub_gpu_call};
 
 /// The call in the log that sets a power limit.
 const SET_POWER: &str = "nvmlDeviceSetPowerManagementLimit";
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceSetGpuLockedClocks(device: nvmlDevice_t, min: c_uint, max: c_uint) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceSetGpuLockedClocks", device, |board| {
-        record(&format!("nvmlDeviceSetGpuLockedClocks {} {min} {max}", board.uuid()))
+    stub_gpu_call("nvmlDeviceSetGpuLockedClocks", device, |gpu| {
+        record(&format!("nvmlDeviceSetGpuLockedClocks {} {min} {max}", gpu.uuid()))
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceResetGpuLockedClocks(device: nvmlDevice_t) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceResetGpuLockedClocks", device, |board| {
-        record(&format!("nvmlDeviceResetGpuLockedClocks {}", board.uuid()))
+    stub_gpu_call("nvmlDeviceResetGpuLockedClocks", device, |gpu| {
+        record(&format!("nvmlDeviceResetGpuLockedClocks {}", gpu.uuid()))
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceSetPowerManagementLimit(device: nvmlDevice_t, limit: c_uint) -> nvmlReturn_t {
-    stub_board_call(SET_POWER, device, |board| record(&format!("{SET_POWER} {} {limit}", board.uuid())))
+    stub_gpu_call(SET_POWER, device, |gpu| record(&format!("{SET_POWER} {} {limit}", gpu.uuid())))
 }
 
 #[unsafe(no_mangle)]
@@ -39,17 +39,17 @@ unsafe extern "C" fn nvmlDeviceGetPowerManagementLimit(
     device: nvmlDevice_t,
     limit: *mut c_uint,
 ) -> nvmlReturn_t {
-    stub_board_call("nvmlDeviceGetPowerManagementLimit", device, |board| {
+    stub_gpu_call("nvmlDeviceGetPowerManagementLimit", device, |gpu| {
         // SAFETY: the caller passes a pointer to a number.
-        unsafe { limit.write(board.number("power_limit_now", power_limit(board)) as c_uint) };
+        unsafe { limit.write(gpu.number("power_limit_now", power_limit(gpu)) as c_uint) };
         nvmlReturn_enum_NVML_SUCCESS
     })
 }
 
 /// Returns the power limit that was set last, or else the default.
-fn power_limit(board: &Board<'_>) -> i64 {
+fn power_limit(gpu: &Gpu<'_>) -> i64 {
     let log = std::fs::read_to_string(log_path()).unwrap_or_default();
-    let prefix = format!("{SET_POWER} {} ", board.uuid());
+    let prefix = format!("{SET_POWER} {} ", gpu.uuid());
     let set = log.lines().rev().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
     set.unwrap_or(700_000)
 }

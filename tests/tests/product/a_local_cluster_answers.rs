@@ -162,7 +162,7 @@ fn a_prompt_may_come_through_a_pipe() -> Result<()> {
 }
 
 #[test]
-fn status_lists_all_processes_and_the_kind_of_their_boards() -> Result<()> {
+fn status_lists_all_processes_and_the_kind_of_their_gpus() -> Result<()> {
     let status = CLUSTER.get()?.status()?;
     let list = |key: &str| status[key].as_array().cloned().with_context(|| format!("{key}: {status}"));
     let (coordinators, nodes, models) = (list("coordinators")?, list("nodes")?, list("models")?);
@@ -171,8 +171,8 @@ fn status_lists_all_processes_and_the_kind_of_their_boards() -> Result<()> {
     assert!(status["leader"].as_u64() > Some(0));
     for node in &nodes {
         assert_eq!(node["health"], "live");
-        let board = &node["boards"][0];
-        assert_eq!(board["kind"], if has_gpu() { "nvidia" } else { "simulated" }, "{node}");
+        let gpu = &node["boards"][0];
+        assert_eq!(gpu["kind"], if has_gpu() { "nvidia" } else { "simulated" }, "{node}");
         let replica = &node["replicas"][0];
         assert_eq!((&replica["model"], &replica["phase"]), (&json!(MODEL), &json!("ready")), "{node}");
     }
@@ -233,7 +233,7 @@ fn node_inspect_shows_every_actor_and_its_activity() -> Result<()> {
         }
     }
     let table = stdout_of(cluster.run(&["node", "inspect"])?)?;
-    assert!(table.contains("├─ board") && table.contains("└─ shard"), "{table}");
+    assert!(table.contains("├─ GPU") && table.contains("└─ shard"), "{table}");
     Ok(())
 }
 

@@ -210,17 +210,17 @@ async fn an_answer_that_is_not_repeated_ends_or_goes_on_and_says_so() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_an_engine_offers_the_memory_of_its_boards() -> Result<()> {
+async fn a_node_with_an_engine_offers_the_memory_of_its_gpus() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let script = folder.path().join("nvml.json");
-    let board = |uuid| serde_json::json!({ "uuid": uuid, "total": 1_u64 << 42 });
-    std::fs::write(&script, serde_json::json!({ "boards": [board("GPU-0"), board("GPU-1")] }).to_string())?;
+    let gpu = |uuid| serde_json::json!({ "uuid": uuid, "total": 1_u64 << 42 });
+    std::fs::write(&script, serde_json::json!({ "gpus": [gpu("GPU-0"), gpu("GPU-1")] }).to_string())?;
     let [library, script] = [nvml_stub()?, script].map(|path| path.to_string_lossy().into_owned());
     let fleet =
         Fleet::start_with(&[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)]).await?;
     let client = fleet.client()?;
     let small = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
-    // More than one board has, and more than any test machine.
+    // More than one GPU has, and more than any test machine.
     client.add_model(ModelSpec { id: "large".to_owned(), memory_bytes: 7 << 40, ..small }).await?;
     let is_placed = |cluster: &TestCluster| {
         let status = cluster.status().unwrap_or_default();

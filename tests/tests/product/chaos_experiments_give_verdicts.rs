@@ -84,10 +84,10 @@ fn faults(cluster: &TestCluster) -> Result<[bool; 4]> {
         |id, file| anyhow::Ok(fs::read_to_string(format!("/proc/{}/{file}", cluster.process(id)?.pid))?);
     let limits = proc("coordinator-1", "limits")?;
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).context("a limit")?;
-    let (_, boards) = http::get(&cluster.process("node-2")?.http.context("an HTTP port")?, "/simulated")?;
+    let (_, gpus) = http::get(&cluster.process("node-2")?.http.context("an HTTP port")?, "/simulated")?;
     Ok([
         proc("node-1", "status")?.contains("(stopped)"),
-        serde_json::from_str::<Value>(&boards)?[0]["faults"][0] == "fan",
+        serde_json::from_str::<Value>(&gpus)?[0]["faults"][0] == "fan",
         cluster.data_dir().join("node-2/faults.json").exists(),
         files.trim_start().starts_with("0 "),
     ])

@@ -69,7 +69,7 @@ impl Node {
 
 #[test]
 fn the_clock_limits_of_a_killed_node_are_released_once() -> Result<()> {
-    let node = Node::new(r#"{"boards": [{"uuid": "GPU-0"}]}"#)?;
+    let node = Node::new(r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
     assert!(stdout_of(node.release()?)?.contains("no clock limits"));
     std::fs::write(node.path("clocks.json"), JOURNAL)?;
     assert!(stdout_of(node.release()?)?.contains("on one GPU is released"));
@@ -80,7 +80,7 @@ fn the_clock_limits_of_a_killed_node_are_released_once() -> Result<()> {
 
 #[test]
 fn the_error_for_a_driver_that_refuses_names_the_next_step() -> Result<()> {
-    let script = r#"{"boards": [{"uuid": "GPU-0", "errors": {"nvmlDeviceResetGpuLockedClocks": 4}}]}"#;
+    let script = r#"{"gpus": [{"uuid": "GPU-0", "errors": {"nvmlDeviceResetGpuLockedClocks": 4}}]}"#;
     let node = Node::new(script)?;
     std::fs::write(node.path("clocks.json"), JOURNAL)?;
     check_refusal(&node.release()?, 1, &["GPU-0 is still set", "nvidia-smi -rgc -i GPU-0", "only root"])
@@ -88,7 +88,7 @@ fn the_error_for_a_driver_that_refuses_names_the_next_step() -> Result<()> {
 
 #[test]
 fn the_clock_limits_of_a_running_node_are_not_released() -> Result<()> {
-    let node = Node::new(r#"{"boards": [{"uuid": "GPU-0"}]}"#)?;
+    let node = Node::new(r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
     std::fs::write(node.path("clocks.json"), JOURNAL)?;
     let _lock = RealDisk.lock(&node.path("lock"))?;
     check_refusal(&node.release()?, 1, &["is in use by another process"])?;
@@ -98,14 +98,14 @@ fn the_clock_limits_of_a_running_node_are_not_released() -> Result<()> {
 
 #[test]
 fn the_process_that_reads_devices_ends_with_its_input_even_if_the_driver_hangs() -> Result<()> {
-    for script in [r#"{"boards": [{"uuid": "GPU-0"}]}"#, r#"{"held": ["nvmlInit_v2"], "boards": []}"#] {
+    for script in [r#"{"gpus": [{"uuid": "GPU-0"}]}"#, r#"{"held": ["nvmlInit_v2"], "gpus": []}"#] {
         let node = Node::new(script)?;
         let mut command = node.command(&["node", "read-devices"])?;
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         if !script.contains("held") {
             let output = child.stdout.take().context("a pipe")?;
-            // Each driver reports its boards when it answers.
+            // Each driver reports its GPUs when it answers.
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             lines.find(|line| line.contains("GPU-0")).context("a line that names the GPU")?;
         }

@@ -1,7 +1,7 @@
-//! Whole models give the same answers on a GPU as on the CPU, so streams move between them; and a board's process may fail in any way.
+//! Whole models give the same answers on a GPU as on the CPU, so streams move between them; and a GPU's process may fail in any way.
 //! A node that cannot compute on its GPUs refuses to start.
 //!
-//! `make verify-gpu` uses longer answers and a K-quantized model, and a board in place of the emulated device if it is given one.
+//! `make verify-gpu` uses longer answers and a K-quantized model, and a GPU in place of the emulated device if it is given one.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -44,7 +44,7 @@ fn start_process(api: ComputeApi) -> Result<DeviceProcess> {
     Ok(DeviceProcess::start(command, api, Duration::from_secs(600))?)
 }
 
-/// Returns requests with prompts of these lengths. The first has log-probabilities, and the board chooses the tokens of the next two.
+/// Returns requests with prompts of these lengths. The first has log-probabilities, and the GPU chooses the tokens of the next two.
 fn requests(prompts: &[u32], max_tokens: u32) -> Vec<Request> {
     let usual = Sampling { temperature: 0.9, max_tokens, ignore_eos: true, ..Sampling::default() };
     let kinds = [
@@ -181,10 +181,10 @@ async fn start_node(script: &Value) -> Result<(String, bool)> {
 }
 
 #[tokio::test]
-async fn a_node_without_a_board_a_driver_or_kernels_refuses_to_start_and_names_the_next_step() -> Result<()> {
-    let failing = |call: &str, code: u32| json!({"boards": [{"uuid": "GPU-0"}], "errors": {call: code}});
+async fn a_node_without_a_gpu_a_driver_or_kernels_refuses_to_start_and_names_the_next_step() -> Result<()> {
+    let failing = |call: &str, code: u32| json!({"gpus": [{"uuid": "GPU-0"}], "errors": {call: code}});
     for (script, texts) in [
-        (json!({"boards": []}), ["no GPU was found", "install"]),
+        (json!({"gpus": []}), ["no GPU was found", "install"]),
         (failing("cuInit", 803), ["cuInit failed with error 803", "reboot if the driver was upgraded"]),
         (failing("cuModuleLoadData", 209), ["errors [209, 209, 209]", "Ampere or later"]),
     ] {
@@ -195,16 +195,16 @@ async fn a_node_without_a_board_a_driver_or_kernels_refuses_to_start_and_names_t
 }
 
 #[tokio::test]
-async fn a_node_offers_nine_tenths_of_its_boards_memory_also_if_the_first_is_faulty() -> Result<()> {
-    let boards = ["GPU-0", "GPU-1"].map(|uuid| json!({"uuid": uuid, "total": 40_000_000_000_u64}));
+async fn a_node_offers_nine_tenths_of_its_gpus_memory_also_if_the_first_is_faulty() -> Result<()> {
+    let gpus = ["GPU-0", "GPU-1"].map(|uuid| json!({"uuid": uuid, "total": 40_000_000_000_u64}));
     let (output, has_refused) =
-        start_node(&json!({"boards": boards, "errors": {"cuDevicePrimaryCtxRetain": 214}})).await?;
+        start_node(&json!({"gpus": gpus, "errors": {"cuDevicePrimaryCtxRetain": 214}})).await?;
     assert!(!has_refused && output.contains("error 214") && output.contains("72000000000"), "{output}");
     Ok(())
 }
 
-/// Returns the processes of the second node's boards.
-fn board_processes(cluster: &TestCluster) -> Result<Vec<u32>> {
+/// Returns the processes of the second node's GPUs.
+fn gpu_processes(cluster: &TestCluster) -> Result<Vec<u32>> {
     let parent = format!("PPid:\t{}\n", cluster.process("node-2")?.pid);
     let has = |pid: &u32, file: &str, text: &str| {
         fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|all| all.contains(text))
@@ -213,7 +213,7 @@ fn board_processes(cluster: &TestCluster) -> Result<Vec<u32>> {
     Ok(all.filter(|pid| has(pid, "status", &parent) && has(pid, "cmdline", "run-device")).collect())
 }
 
-/// Starts a node that computes on its CPU, and one with two emulated boards, neither of which has memory for the whole model.
+/// Starts a node that computes on its CPU, and one with two emulated GPUs, neither of which has memory for the whole model.
 fn start_mixed_cluster() -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let model = data_dir.path().join("tiny.gguf");
@@ -231,7 +231,7 @@ fn start_mixed_cluster() -> Result<TestCluster> {
         "2048",
         "--model",
     ];
-    // Real boards would take the place of the simulated ones.
+    // Real GPUs would take the place of the simulated ones.
     let hidden = [("HELIXFLOW_NVML_LIBRARY", "/nowhere/libnvidia-ml.so.1"), ("HELIXFLOW_SYSFS", "/nowhere")];
     let cluster =
         TestCluster::start_in(data_dir, &[&options[..], &[&model.to_string_lossy()]].concat(), &hidden)?;
@@ -246,9 +246,9 @@ fn start_mixed_cluster() -> Result<TestCluster> {
 }
 
 /// Waits until both replicas are ready, the second one with other processes than these. Returns its id.
-fn wait_for_boards(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
+fn wait_for_gpus(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
     let replica = |cluster: &TestCluster| {
-        board_processes(cluster)
+        gpu_processes(cluster)
             .ok()
             .filter(|now| now.len() == 2 && !earlier.iter().any(|pid| is_alive(*pid)))?;
         let status = cluster.status().ok()?;
@@ -256,14 +256,14 @@ fn wait_for_boards(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
         let on_two = replicas.iter().find(|replica| replica["boards"][1].is_string())?;
         on_two["id"].as_u64().filter(|_| replicas.iter().all(|replica| replica["phase"] == "ready"))
     };
-    cluster.wait_for("a replica on two boards", |cluster| replica(cluster).is_some())?;
+    cluster.wait_for("a replica on two GPUs", |cluster| replica(cluster).is_some())?;
     replica(cluster).context("the replica has just been ready")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_board_dies() -> Result<()> {
+async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_gpu_dies() -> Result<()> {
     let cluster = start_mixed_cluster()?;
-    let (on_boards, processes) = (wait_for_boards(&cluster, &[])?, board_processes(&cluster)?);
+    let (on_gpus, processes) = (wait_for_gpus(&cluster, &[])?, gpu_processes(&cluster)?);
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let request = v1::GenerateRequest {
         model: "tiny".to_owned(),
@@ -283,12 +283,12 @@ async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_board_dies() -> Resul
         let reading = Answer::read(&client, request.clone(), |answer, replica| {
             began = replica;
             is_killed = is_killed
-                || (replica == on_boards
+                || (replica == on_gpus
                     && answer.token_count() >= 10
                     && signal(processes[1], Signal::KILL).is_ok());
         });
         let answer = reading.await?;
-        if began == on_boards { &mut moved } else { &mut on_cpu }.get_or_insert(answer);
+        if began == on_gpus { &mut moved } else { &mut on_cpu }.get_or_insert(answer);
         if moved.is_some() && on_cpu.is_some() {
             break;
         }
@@ -296,8 +296,8 @@ async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_board_dies() -> Resul
     let ((moved, replayed), (on_cpu, _)) = moved.zip(on_cpu).context("an answer from each replica")?;
     assert!(moved == on_cpu && replayed >= 10, "{replayed} tokens were computed again");
 
-    wait_for_boards(&cluster, &processes)?;
-    let processes = board_processes(&cluster)?;
+    wait_for_gpus(&cluster, &processes)?;
+    let processes = gpu_processes(&cluster)?;
     cluster.kill("node-2")?;
     cluster.wait_for("the end of its processes", |_| !processes.iter().any(|pid| is_alive(*pid)))
 }

@@ -2,7 +2,7 @@
 
 mod a_cluster_stops_completely_and_restarts;
 mod a_coordinator_shows_its_cluster_by_http;
-mod a_critical_board_gets_no_requests;
+mod a_critical_gpu_gets_no_requests;
 mod a_cut_off_coordinator_serves_current_replicas;
 mod a_deaf_leader_gives_no_node_up;
 mod a_disconnected_client_frees_its_sequence;

@@ -5,7 +5,7 @@ use helixflow_model::{FaultEvent, RowRemapping, SensorValue};
 use super::*;
 
 /// The state that is required after these readings, a second apart.
-fn after(readings: impl IntoIterator<Item = BoardReading>) -> SchedulingState {
+fn after(readings: impl IntoIterator<Item = GpuReading>) -> SchedulingState {
     let mut faults = Faults::default();
     let mut required = SchedulingState::Active;
     for (reading, now) in readings.into_iter().zip((0..).map(Duration::from_secs)) {
@@ -15,21 +15,21 @@ fn after(readings: impl IntoIterator<Item = BoardReading>) -> SchedulingState {
     required
 }
 
-fn event(code: u32) -> BoardReading {
-    BoardReading { faults: vec![FaultEvent { code, count: 1 }], ..BoardReading::default() }
+fn event(code: u32) -> GpuReading {
+    GpuReading { faults: vec![FaultEvent { code, count: 1 }], ..GpuReading::default() }
 }
 
-fn ecc(corrected: u64, uncorrected: u64) -> BoardReading {
-    BoardReading { ecc: SensorValue::Live(EccErrors { corrected, uncorrected }), ..BoardReading::default() }
+fn ecc(corrected: u64, uncorrected: u64) -> GpuReading {
+    GpuReading { ecc: SensorValue::Live(EccErrors { corrected, uncorrected }), ..GpuReading::default() }
 }
 
-fn remapping(pending: bool, failed: bool) -> BoardReading {
+fn remapping(pending: bool, failed: bool) -> GpuReading {
     let remapping = RowRemapping { pending, failed, ..RowRemapping::default() };
-    BoardReading { remapping: SensorValue::Live(remapping), ..BoardReading::default() }
+    GpuReading { remapping: SensorValue::Live(remapping), ..GpuReading::default() }
 }
 
-fn recovery(recovery: RecoveryAction) -> BoardReading {
-    BoardReading { recovery, ..BoardReading::default() }
+fn recovery(recovery: RecoveryAction) -> GpuReading {
+    GpuReading { recovery, ..GpuReading::default() }
 }
 
 #[test]
@@ -79,10 +79,10 @@ fn a_recovery_action_counts_for_as_long_as_the_driver_asks_for_it() {
 }
 
 #[test]
-fn a_board_with_many_pcie_replays_gets_no_new_shards() {
-    let link = |replays| BoardReading {
+fn a_gpu_with_many_pcie_replays_gets_no_new_shards() {
+    let link = |replays| GpuReading {
         pcie: SensorValue::Live(PcieLink { generation: 5, width: 16, replays }),
-        ..BoardReading::default()
+        ..GpuReading::default()
     };
     assert_eq!(after([link(1000), link(1010)]), SchedulingState::Active);
     assert_eq!(after([link(1000), link(1100)]), SchedulingState::Cordoned);

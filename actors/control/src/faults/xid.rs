@@ -8,15 +8,15 @@
 pub enum Consequence {
     /// None: an application's fault, or the clean-up after one.
     Ignore,
-    /// It is counted; several in an hour drain the board.
+    /// It is counted; several in an hour drain the GPU.
     Count,
-    /// The board is drained: it works, and needs service soon.
+    /// The GPU is drained: it works, and needs service soon.
     Drain,
-    /// The board is quarantined, and returns through probation.
+    /// The GPU is quarantined, and returns through probation.
     Quarantine,
-    /// The board is quarantined until it or its machine is reset and the node restarted.
+    /// The GPU is quarantined until it or its machine is reset and the node restarted.
     Reset,
-    /// The board is quarantined, has to be inspected and most likely replaced.
+    /// The GPU is quarantined, has to be inspected and most likely replaced.
     Replace,
 }
 
@@ -46,10 +46,10 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (45, Ignore, "preemptive clean-up, after an earlier error or after an application was ended"),
     (46, Reset, "GPU stopped processing"),
     (48, Reset, "double bit ECC error"),
-    (54, Replace, "auxiliary power is not connected to the board"),
-    (58, Quarantine, "unstable video memory interface (boards before Ampere)"),
+    (54, Replace, "auxiliary power is not connected to the GPU"),
+    (58, Quarantine, "unstable video memory interface (GPUs before Ampere)"),
     (60, Count, "video processor exception"),
-    (61, Count, "internal micro-controller breakpoint (boards before Ampere)"),
+    (61, Count, "internal micro-controller breakpoint (GPUs before Ampere)"),
     (62, Reset, "internal micro-controller halt"),
     (
         63,
@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn an_applications_faults_have_no_consequence_for_the_board() {
+    fn an_applications_faults_have_no_consequence_for_the_gpu() {
         for code in [13, 31, 43, 45] {
             assert_eq!(xid(code).0, Ignore, "{code}");
         }
     }
 
     #[test]
-    fn faults_of_the_hardware_take_the_board_out_of_service() {
+    fn faults_of_the_hardware_take_the_gpu_out_of_service() {
         for code in [48, 64, 79, 95, 119, 120] {
             assert!(xid(code).0 >= Quarantine, "{code}");
         }

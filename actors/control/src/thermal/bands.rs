@@ -8,16 +8,16 @@ use helixflow_model::{Band, ClockReasons};
 use super::Thermal;
 use crate::condition_timer::ConditionTimer;
 
-/// Degrees from the throttling temperature (see [`super::limit`]) at which a board counts as warm, and as hot. The
-/// governor keeps a board three degrees below, which is warm; one that its firmware holds at the limit is hot.
+/// Degrees from the throttling temperature (see [`super::limit`]) at which a GPU counts as warm, and as hot. The
+/// governor keeps a GPU three degrees below, which is warm; one that its firmware holds at the limit is hot.
 const WARM_AT: f64 = -10.0;
 const HOT_AT: f64 = -1.0;
 
-/// A board leaves a band downwards this many degrees below where the band begins: more than a whole-degree sensor's
+/// A GPU leaves a band downwards this many degrees below where the band begins: more than a whole-degree sensor's
 /// flicker.
 const HYSTERESIS: f64 = 2.0;
 
-/// How long a board must be cool enough for the next lower band before it gets there: longer than the die needs to show
+/// How long a GPU must be cool enough for the next lower band before it gets there: longer than the die needs to show
 /// a change of its load.
 const DWELL_TIME: Duration = Duration::from_secs(15);
 
@@ -27,11 +27,11 @@ const OSCILLATION_WINDOW: Duration = Duration::from_secs(900);
 /// The most doublings: the longest dwell time is 15 s · 2⁵ = 8 min.
 const MAX_DOUBLINGS: u32 = 5;
 
-/// The thermal band of one board.
+/// The thermal band of one GPU.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bands {
     band: Band,
-    /// How long the board has been cool enough for the next lower band.
+    /// How long the GPU has been cool enough for the next lower band.
     cool_enough: ConditionTimer,
     /// When a band was last left downwards.
     last_fall: Option<Duration>,
@@ -75,7 +75,7 @@ impl Bands {
     }
 }
 
-/// Returns the mildest band that the board's state permits, were it `hotter` by this many degrees.
+/// Returns the mildest band that the GPU's state permits, were it `hotter` by this many degrees.
 fn mildest_band(thermal: &Thermal, hotter: f64) -> Band {
     let excess = thermal.excess().map_or(f64::NEG_INFINITY, |excess| excess + hotter);
     let is_critical = thermal.critical_excess().is_some_and(|excess| excess + hotter >= 0.0);

@@ -1,22 +1,22 @@
 //! The supported clocks of a GPU, as levels and as fractions of the maximum clock.
 
-use helixflow_model::{BoardLimits, BoardReading, MegaHertz};
+use helixflow_model::{GpuLimits, GpuReading, MegaHertz};
 
-/// Levels between the lowest and the highest clock: about as many as boards have themselves. One level changes the die
+/// Levels between the lowest and the highest clock: about as many as GPUs have themselves. One level changes the die
 /// by well under the degree that a sensor shows, so the clock settles on one.
 pub(crate) const LEVELS: u32 = 100;
 
-/// Clock limits are multiples of this, megahertz: NVIDIA's boards support every fifteenth.
+/// Clock limits are multiples of this, megahertz: NVIDIA's GPUs support every fifteenth.
 const STEP: u32 = 15;
 
-/// The lowest share of the highest clock that is set where the board does not report its lowest clock.
+/// The lowest share of the highest clock that is set where the GPU does not report its lowest clock.
 const DEFAULT_LEAST_SHARE: f64 = 0.25;
 
-/// The clocks of one board, megahertz.
+/// The clocks of one GPU, megahertz.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clocks {
     lowest: Option<u32>,
-    /// As the board reports it, else the highest that was read; 0 while no clock is known.
+    /// As the GPU reports it, else the highest that was read; 0 while no clock is known.
     highest: u32,
     is_highest_reported: bool,
     /// The present clock as a share of the highest.
@@ -24,7 +24,7 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn new(limits: BoardLimits) -> Self {
+    pub(super) fn new(limits: GpuLimits) -> Self {
         let highest = limits.max_clock.map_or(0, |clock| clock.0);
         let lowest = limits.min_clock.map(|clock| clock.0);
         Self { lowest, highest, is_highest_reported: highest > 0, share: 1.0 }
@@ -32,7 +32,7 @@ impl Clocks {
 
     /// Records a reading, and returns the present clock as a share of the highest. Without a clock sensor our own limit
     /// stands in.
-    pub(super) fn record(&mut self, reading: &BoardReading, limit: Option<MegaHertz>) -> f64 {
+    pub(super) fn record(&mut self, reading: &GpuReading, limit: Option<MegaHertz>) -> f64 {
         let clock = reading.core_clock.live();
         if let Some(clock) = clock.filter(|_| !self.is_highest_reported) {
             self.highest = self.highest.max(clock.0);
@@ -90,18 +90,18 @@ mod tests {
 
     use super::*;
 
-    /// A board with these clocks; it does not report one that is 0.
+    /// A GPU with these clocks; it does not report one that is 0.
     fn clocks(lowest: u32, highest: u32) -> Clocks {
         let reported = |clock| (clock > 0).then_some(MegaHertz(clock));
-        Clocks::new(BoardLimits {
+        Clocks::new(GpuLimits {
             min_clock: reported(lowest),
             max_clock: reported(highest),
-            ..BoardLimits::default()
+            ..GpuLimits::default()
         })
     }
 
     #[test]
-    fn clock_limits_are_clocks_that_boards_support() {
+    fn clock_limits_are_clocks_that_gpus_support() {
         assert_eq!(clocks(210, 1980).at(1.0), Some(MegaHertz(1980)));
         assert_eq!(clocks(210, 1980).at(0.9), Some(MegaHertz(1770)));
         assert_eq!(clocks(345, 1980).at(0.0), Some(MegaHertz(345)));

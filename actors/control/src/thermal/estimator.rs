@@ -1,6 +1,6 @@
 //! Online linear regression: a Kalman filter whose parameters drift slowly, so that old values are forgotten.
 //!
-//! Its uncertainty is capped at that of the prior. So a time without new information (an idle board) neither lets the
+//! Its uncertainty is capped at that of the prior. So a time without new information (an idle GPU) neither lets the
 //! gains grow nor makes the fit forget, and every gain stays bounded. Only `+ - * /` and `sqrt`: the same bits on every
 //! machine.
 

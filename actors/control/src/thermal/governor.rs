@@ -5,7 +5,7 @@
 //! reading never gives a higher clock. Where the clock may not be set it gives no orders, and only estimates the speed.
 //!
 //! It uses all of a GPU's thermal headroom, because a higher clock lowers the latency of each token. Lower clock caps
-//! would keep boards cooler and save energy. Operators who prefer that can set such caps, and the node leaves them
+//! would keep GPUs cooler and save energy. Operators who prefer that can set such caps, and the node leaves them
 //! alone.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::clocks::{LEVELS, share_of};
 use super::{Thermal, speed_at};
 
 /// The target is this many degrees below the throttling temperature: a rounded degree, and the ripple of the clock's
-/// steps. The scatter of the board's readings is added to it.
+/// steps. The scatter of the GPU's readings is added to it.
 const TARGET_MARGIN: f64 = 1.5;
 
 /// The clock is raised only where the forecast stays this much further below: without the gap it would go up and down
@@ -28,7 +28,7 @@ const RAISE_MARGIN: f64 = 0.6;
 const MAX_STEPS_DOWN: u32 = 25;
 const LOWER_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The limit is released at once where the board would stay this many degrees below the target for good at its highest
+/// The limit is released at once where the GPU would stay this many degrees below the target for good at its highest
 /// clock.
 const RELEASE_MARGIN: f64 = 8.0;
 
@@ -44,7 +44,7 @@ const MAX_STEPS_UP: u32 = 4;
 const RAISE_INTERVAL: Duration = Duration::from_secs(2);
 const RAISE_AFTER_LOWERING: Duration = Duration::from_secs(15);
 
-/// The highest level of a board that is critical or blind: there a board draws less than half its power, which every
+/// The highest level of a GPU that is critical or blind: there a GPU draws less than half its power, which every
 /// working cooler removes.
 const SAFE_LEVEL: u32 = LEVELS / 2;
 
@@ -55,7 +55,7 @@ const HELD_DOWN: ClockReasons = ClockReasons::SOFTWARE_THERMAL
     .union(ClockReasons::POWER_BRAKE)
     .union(ClockReasons::POWER_CAP);
 
-/// An order for a board's clock.
+/// An order for a GPU's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockOrder {
     /// Keep the clock at or below this.
@@ -87,7 +87,7 @@ pub(crate) struct GovernorInput {
     pub(crate) now: Duration,
 }
 
-/// The clock limit of one board.
+/// The clock limit of one GPU.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Governor {
     /// None where there is no limit.

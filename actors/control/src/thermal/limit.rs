@@ -1,26 +1,26 @@
 //! Thermal limits: the throttle temperature and the critical temperature of a GPU's thermal zone.
 //!
-//! Both come from the limits that the board reports, since they differ by product. Thermal throttling below these
-//! temperatures shows that the board throttles earlier than it reports.
+//! Both come from the limits that the GPU reports, since they differ by product. Thermal throttling below these
+//! temperatures shows that the GPU throttles earlier than it reports.
 
-use helixflow_model::BoardLimits;
+use helixflow_model::GpuLimits;
 
-/// The throttling temperature of a die whose driver reports none: NVIDIA's datacenter boards are specified from 83 °C
-/// upwards, so this costs others some speed, and no board its safety.
+/// The throttling temperature of a die whose driver reports none: NVIDIA's datacenter GPUs are specified from 83 °C
+/// upwards, so this costs others some speed, and no GPU its safety.
 pub(crate) const DEFAULT_CORE_LIMIT: f64 = 83.0;
 
 /// The same for memory: high-bandwidth memory doubles its refresh rate, and slows down, near 95 °C.
 pub(crate) const DEFAULT_MEMORY_LIMIT: f64 = 92.0;
 
 /// Degrees below the hardware's slowdown at which the firmware starts to lower the clock, where only the slowdown is
-/// reported; datacenter boards that report both have two to four.
+/// reported; datacenter GPUs that report both have two to four.
 const FIRMWARE_BEFORE_HARDWARE: f64 = 3.0;
 
 /// A zone this many degrees above its throttling temperature is critical. At that temperature itself it is only hot:
-/// where nobody may set the clock, the firmware may hold a busy board there all the time, and it should keep its work.
+/// where nobody may set the clock, the firmware may hold a busy GPU there all the time, and it should keep its work.
 const CRITICAL_ABOVE: f64 = 2.0;
 
-/// A zone is critical at the latest this many degrees below where the hardware halves the clock or shuts the board
+/// A zone is critical at the latest this many degrees below where the hardware halves the clock or shuts the GPU
 /// down.
 const CRITICAL_BEFORE_HARDWARE: f64 = 1.0;
 
@@ -41,7 +41,7 @@ const RECOVERY: f64 = 1.0 / 600.0;
 /// The limits of one zone, in degrees Celsius.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct ThermalLimit {
-    /// The throttling temperature that the board reports.
+    /// The throttling temperature that the GPU reports.
     reported: f64,
     /// The throttling temperature as far as is known now.
     throttling: f64,
@@ -50,7 +50,7 @@ pub(super) struct ThermalLimit {
 }
 
 impl ThermalLimit {
-    pub(super) fn core(limits: BoardLimits, default: f64) -> Self {
+    pub(super) fn core(limits: GpuLimits, default: f64) -> Self {
         let operating = limits.operating.map(super::degrees);
         let slowdown = limits.slowdown.map(super::degrees);
         let throttling = match (operating, slowdown) {
@@ -65,7 +65,7 @@ impl ThermalLimit {
         Self::new(throttling, critical_above.max(0.0))
     }
 
-    pub(super) fn memory(limits: BoardLimits, default: f64) -> Self {
+    pub(super) fn memory(limits: GpuLimits, default: f64) -> Self {
         Self::new(limits.memory.map_or(default, super::degrees), CRITICAL_ABOVE)
     }
 
@@ -100,21 +100,21 @@ mod tests {
 
     use super::*;
 
-    fn limits(operating: Option<i32>, slowdown: Option<i32>) -> BoardLimits {
+    fn limits(operating: Option<i32>, slowdown: Option<i32>) -> GpuLimits {
         let degrees = |value: i32| MilliCelsius(value * 1000);
-        BoardLimits {
+        GpuLimits {
             operating: operating.map(degrees),
             slowdown: slowdown.map(degrees),
-            ..BoardLimits::default()
+            ..GpuLimits::default()
         }
     }
 
-    fn core(limits: BoardLimits) -> ThermalLimit {
+    fn core(limits: GpuLimits) -> ThermalLimit {
         ThermalLimit::core(limits, DEFAULT_CORE_LIMIT)
     }
 
     #[test]
-    fn limits_are_those_that_the_board_reports_else_the_default() {
+    fn limits_are_those_that_the_gpu_reports_else_the_default() {
         let throttling = |operating, slowdown| core(limits(operating, slowdown)).throttling();
         assert_eq!(throttling(Some(87), Some(89)), 87.0);
         assert_eq!(throttling(None, Some(89)), 86.0);
@@ -126,13 +126,13 @@ mod tests {
     fn the_critical_temperature_is_below_the_hardwares_slowdown() {
         assert_eq!(core(limits(Some(87), Some(89))).critical(), 88.0);
         assert_eq!(core(limits(Some(85), Some(89))).critical(), 87.0);
-        let shuts_down = BoardLimits { shutdown: Some(MilliCelsius(101_000)), ..limits(Some(100), None) };
+        let shuts_down = GpuLimits { shutdown: Some(MilliCelsius(101_000)), ..limits(Some(100), None) };
         assert_eq!(core(shuts_down).critical(), 100.0);
     }
 
     #[test]
     fn a_zone_that_firmware_holds_at_its_limit_is_not_critical() {
-        let reported = BoardLimits { memory: Some(MilliCelsius(95_000)), ..BoardLimits::default() };
+        let reported = GpuLimits { memory: Some(MilliCelsius(95_000)), ..GpuLimits::default() };
         let memory = ThermalLimit::memory(reported, DEFAULT_MEMORY_LIMIT);
         assert_eq!((core(limits(Some(100), None)).critical(), memory.critical()), (102.0, 97.0));
     }

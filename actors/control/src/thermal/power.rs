@@ -1,14 +1,14 @@
 //! The power curve of a GPU: idle power, and dynamic power as a function of the clock.
 //!
 //! Switching draws power as clock times voltage squared, and voltage grows with the clock in the upper part of the
-//! range: so the power of work is fitted as a mix of the clock and its cube. Where the board reports no power, the same
+//! range: so the power of work is fitted as a mix of the clock and its cube. Where the GPU reports no power, the same
 //! curve over its nominal power stands in: the thermal fit only needs the shape.
 
-use helixflow_model::{BoardLimits, BoardReading};
+use helixflow_model::{GpuLimits, GpuReading};
 
 use super::estimator::{Fit, Prior, decay};
 
-/// The maximum power of a board whose driver does not report it, watts: an average datacenter board.
+/// The maximum power of a GPU whose driver does not report it, watts: an average datacenter GPU.
 const DEFAULT_MAX_POWER: f64 = 300.0;
 
 /// The highest power that is accepted, watts.
@@ -20,7 +20,7 @@ const IDLE_SHARE: f64 = 0.15;
 const LINEAR_SHARE: f64 = 0.35;
 const CUBIC_SHARE: f64 = 0.5;
 
-/// The standard deviations of these shares, and their bounds. A board that always works at one clock shows their sum
+/// The standard deviations of these shares, and their bounds. A GPU that always works at one clock shows their sum
 /// alone, and the fit could assign all of it to any of them. But the power that does not depend on the clock is the
 /// smaller part: if it were most, no clock would be low enough, and the governor would go down to the lowest.
 const IDLE_DEVIATION: f64 = 0.08;
@@ -43,10 +43,10 @@ const STEADY_CHANGE: f64 = 0.03;
 /// The highest activity that is accepted: a power virus on a curve learned from light work.
 const MAX_ACTIVITY: f64 = 4.0;
 
-/// The share of busy time from which a board is busy.
+/// The share of busy time from which a GPU is busy.
 const BUSY: f64 = 0.01;
 
-/// Where that share is not reported (an NVIDIA board with MIG instances), a board is busy from this share of the
+/// Where that share is not reported (an NVIDIA GPU with MIG instances), a GPU is busy from this share of the
 /// maximum power above idle.
 const BUSY_POWER_SHARE: f64 = 0.08;
 
@@ -56,7 +56,7 @@ const LEARNING_UTILIZATION: f64 = 0.3;
 /// The standard deviation of the power read, as a share of the maximum.
 const NOISE_SHARE: f64 = 0.05;
 
-/// The curve of one board, and how hard it works now.
+/// The curve of one GPU, and how hard it works now.
 #[derive(Clone, Debug)]
 pub(super) struct PowerCurve {
     maximum: f64,
@@ -68,21 +68,21 @@ pub(super) struct PowerCurve {
 /// The power and what belongs to it at one reading.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sample {
-    /// Where the board reports it.
+    /// Where the GPU reports it.
     watts: Option<f64>,
-    /// The share of busy time, where the board reports it.
+    /// The share of busy time, where the GPU reports it.
     utilization: Option<f64>,
     /// The clock that the power belongs to, as a share of the highest.
     share: f64,
     is_steady: bool,
     step: f64,
     is_busy: bool,
-    /// The board's power limit, watts.
+    /// The GPU's power limit, watts.
     limit: Option<f64>,
 }
 
 impl PowerCurve {
-    pub(super) fn new(limits: BoardLimits) -> Self {
+    pub(super) fn new(limits: GpuLimits) -> Self {
         let reported = limits.max_power.map(|power| f64::from(power.0) / 1000.0);
         let maximum = reported.filter(|watts| *watts >= 1.0).unwrap_or(DEFAULT_MAX_POWER).min(HIGHEST_POWER);
         let prior = |value: f64, deviation: f64, drift: f64, [least, most]: [f64; 2]| Prior {
@@ -100,14 +100,14 @@ impl PowerCurve {
         Self { maximum, fit: Fit::new(priors), activity: 0.0, last: Sample::default() }
     }
 
-    /// Returns the board's maximum power, watts.
+    /// Returns the GPU's maximum power, watts.
     pub(super) const fn maximum(&self) -> f64 {
         self.maximum
     }
 
     /// Records a reading at this share of the highest clock, and returns the power, in watts; an estimate where the
-    /// board does not report it.
-    pub(super) fn record(&mut self, reading: &BoardReading, share: f64, step: f64) -> f64 {
+    /// GPU does not report it.
+    pub(super) fn record(&mut self, reading: &GpuReading, share: f64, step: f64) -> f64 {
         let watts = reading.power.live().map(|power| (f64::from(power.0) / 1000.0).min(HIGHEST_POWER));
         let utilization = reading.utilization.live().map(|busy| (f64::from(busy.0) / 1000.0).min(1.0));
         let is_above_idle = watts.map(|watts| watts - self.idle() > BUSY_POWER_SHARE * self.maximum);
@@ -127,7 +127,7 @@ impl PowerCurve {
         watts.unwrap_or_else(|| self.idle() + activity * self.work(share))
     }
 
-    /// Returns whether the board works now.
+    /// Returns whether the GPU works now.
     pub(super) const fn is_busy(&self) -> bool {
         self.last.is_busy
     }

@@ -27,7 +27,7 @@ const SUSTAINED_HORIZON: f64 = 180.0;
 /// The base before the first reading, degrees Celsius.
 const BASE: Prior = Prior { value: 30.0, deviation: 15.0, drift: 0.05, least: -20.0, most: 80.0 };
 
-/// The expected rise over the base at full power in the steady state, in degrees: datacenter boards are cooled so that
+/// The expected rise over the base at full power in the steady state, in degrees: datacenter GPUs are cooled so that
 /// full power at a normal inlet stays a few degrees below the limit.
 const RISE: f64 = 45.0;
 
@@ -239,7 +239,7 @@ impl ThermalZone {
         self.band_temperature() - self.limit.critical()
     }
 
-    /// Returns the highest temperature within the horizons if the board draws `watts` from now on.
+    /// Returns the highest temperature within the horizons if the GPU draws `watts` from now on.
     pub(super) fn forecast(&self, watts: f64) -> Option<f64> {
         let (present, lagged) = self.present()?;
         let temperatures = self.horizons.iter().map(|horizon| {

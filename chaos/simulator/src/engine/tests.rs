@@ -202,7 +202,7 @@ fn a_slower_clock_stretches_all_times_equally() {
 }
 
 #[test]
-fn nothing_progresses_while_the_board_is_off() {
+fn nothing_progresses_while_the_gpu_is_off() {
     let (spec, mut completed) = (spec(), 0);
     let mut engine = SimulatedEngine::new(&spec, 0.0);
     engine.submit(&spec, SimulatedRequest { arrival: 0.0, prompt: 4, answer: 4, ..Default::default() });

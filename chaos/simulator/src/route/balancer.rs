@@ -123,7 +123,7 @@ impl Gateways {
             return;
         }
         let loads = replicas.iter_mut().map(|replica| replica.report(spec, now)).collect();
-        let own = self.gateways.iter().map(|gateway| gateway.counts.of_boards().to_vec()).collect();
+        let own = self.gateways.iter().map(|gateway| gateway.counts.of_gpus().to_vec()).collect();
         self.on_the_way.push_back(Reports { at: now, loads, own });
         let mut latest = None;
         while self.on_the_way.front().is_some_and(|reports| reports.at + self.report_age <= now) {
@@ -153,7 +153,7 @@ impl Gateways {
         let is_alone = self.gateways.len() == 1;
         let gateway = self.gateways.get_mut(gateway)?;
         gateway.picks += 1;
-        let counts = gateway.counts.of_boards();
+        let counts = gateway.counts.of_gpus();
         match self.balancer {
             Balancer::HelixFlow | Balancer::WithoutAffinity => {
                 let own = |replica: usize| {

@@ -97,7 +97,7 @@ impl Timeline {
         let panels = [
             ("latency, ms", &self.latency_ms, false),
             ("tokens a second", &self.tokens_per_second, true),
-            ("boards, °C", &self.celsius, true),
+            ("GPUs, °C", &self.celsius, true),
         ];
         for (panel, (title, series, is_line)) in area.split_evenly((3, 1)).into_iter().zip(panels) {
             self.draw(&panel, title, series, is_line)?;
@@ -187,7 +187,7 @@ fn facts(sample: &Sample) -> BTreeSet<String> {
     for (id, node) in &sample.nodes {
         facts.insert(format!("node-{id} is declared {}", if node.is_lost { "lost" } else { "live" }));
         facts.extend(
-            node.is_restricted.then(|| format!("a board of node-{id} gets less work because of its health")),
+            node.is_restricted.then(|| format!("a GPU of node-{id} gets less work because of its health")),
         );
     }
     facts.extend(sample.failed_regions.iter().map(|region| format!("region {region} is declared lost")));

@@ -9,7 +9,7 @@ use crate::heat::{Interval, Metric, PolicyResults, SecondaryMetrics, StageResult
 
 /// The method section.
 const METHOD: &str = "\
-Boards are simulated with the physical model of `helixflow-physics`, engines with a model of continuous batching. Governor
+GPUs are simulated with the physical model of `helixflow-physics`, engines with a model of continuous batching. Governor
 and routing are the production code. The compared policies are:
 
 - (a) round-robin
@@ -20,7 +20,7 @@ and routing are the production code. The compared policies are:
 - (f) HelixFlow
 - (l) HelixFlow where clocks may only be monitored, not set
 
-All policies see the same requests, boards and air under one seed, so differences are paired. The tables give their means with
+All policies see the same requests, GPUs and air under one seed, so differences are paired. The tables give their means with
 95 % confidence intervals (Student's t over the seeds). Where a stage has several hours, each seed uses another one.
 
 - **Goodput** counts requests whose time to first token and mean time per token meet the objective: what the product achieves
@@ -28,17 +28,17 @@ All policies see the same requests, boards and air under one seed, so difference
 - **p99 time to first token** (TTFT) covers completed requests; the tables show its mean over the seeds.
 - **Throttling** is software or hardware thermal slowdown (0x20, 0x40). Power capping, power brake and requested clock limits
   are listed separately.
-- **Clock reduction** is the mean reduction of busy boards, whatever its reason. Their speed falls by less, because part of the
+- **Clock reduction** is the mean reduction of busy GPUs, whatever its reason. Their speed falls by less, because part of the
   work waits for memory.
-- A stage is **relevant** if (b) throttles for more than 2 % of the board time at 70 to 90 % load.
+- A stage is **relevant** if (b) throttles for more than 2 % of the GPU time at 70 to 90 % load.
 
 Static caps are chosen from a small grid on the peak hour of the same scenario, with the smallest fleet and another seed, and
 used for every fleet size: of the caps within 0.01 % of the best goodput, the one with the least throttling, then the lowest p99
 TTFT.
 
 The simulation simplifies production: one gateway knows all requests, where several gateways know only their own at once;
-reports are at most a second old, never lost, and their age is ignored; boards are read at most twice a second instead of ten
-times; clock limits apply at once and are never refused; shards are not moved. Energy covers the boards, without fans and servers.
+reports are at most a second old, never lost, and their age is ignored; GPUs are read at most twice a second instead of ten
+times; clock limits apply at once and are never refused; shards are not moved. Energy covers the GPUs, without fans and servers.
 ";
 
 /// Renders the page, with links to these plots.
@@ -88,9 +88,9 @@ fn stage_tables(page: &mut String, stage: &StageResults) {
     line(
         page,
         format_args!(
-            "### {} boards, {}\n\nHours {}; {} requests per policy. The baseline (b) throttles for {:.2} % of the board \
+            "### {} GPUs, {}\n\nHours {}; {} requests per policy. The baseline (b) throttles for {:.2} % of the GPU \
              time at 70 to 90 % load.\n",
-            stage.boards,
+            stage.gpus,
             stage.description,
             hours.join(", "),
             stage.requests,

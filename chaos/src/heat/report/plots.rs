@@ -73,7 +73,7 @@ fn day(area: &Area<'_>, scenario: &ScenarioResults) -> Drawn {
     curves(area, format!("{}: inlet (°C) and load (%)", scenario.name), 0.0..24.0, 100.0, series)
 }
 
-/// Share of throttled boards by hour, with a line per policy.
+/// Share of throttled GPUs by hour, with a line per policy.
 fn throttling(area: &Area<'_>, name: &str, stage: &StageResults) -> Drawn {
     let from = stage.hours.iter().map(|(from, _)| *from).fold(24.0, f64::min).floor();
     let to = stage.hours.iter().map(|(_, to)| *to).fold(0.0, f64::max).ceil();
@@ -86,7 +86,7 @@ fn throttling(area: &Area<'_>, name: &str, stage: &StageResults) -> Drawn {
         let within = points.filter(|(hour, _)| (from..to).contains(hour));
         (format!("({}) {}", policy.letter, policy.policy), within.collect())
     });
-    let title = format!("{name}, {} boards, {}: throttled boards (%)", stage.boards, stage.description);
+    let title = format!("{name}, {} GPUs, {}: throttled GPUs (%)", stage.gpus, stage.description);
     curves(area, title, from..to, (highest * 105.0).max(1.0), series.collect())
 }
 
@@ -138,8 +138,8 @@ fn differences(area: &Area<'_>, name: &str, stage: &StageResults, metric: Metric
     let mut chart = ChartBuilder::on(area)
         .caption(
             format!(
-                "{name}, {} boards: {} relative to baseline (b), %{off_scale}",
-                stage.boards,
+                "{name}, {} GPUs: {} relative to baseline (b), %{off_scale}",
+                stage.gpus,
                 metric.name()
             ),
             TITLE,

@@ -114,7 +114,7 @@ fn misbehave(events: &ErrorEvents, number: usize, Case { secrets, text }: &Case)
     let chain = anyhow::Error::new(full).context(text.clone()).context(format!("cannot listen on {text}"));
     let chain: &(dyn Error + 'static) = chain.as_ref();
     tracing::info_span!("write", request_id = %secrets[0]).in_scope(|| {
-        tracing::info!(node = %secrets[1], board = %secrets[2], phase = ?secrets[3], message = text, "{text}");
+        tracing::info!(node = %secrets[1], gpu = %secrets[2], phase = ?secrets[3], message = text, "{text}");
     });
     tracing::warn!(reason = ?text, prompt = text, code = 79, "driver reports a fault: {text}");
     tracing::error!(replica = %ReplicaId(7), error = chain, address = %text, cause = %text, "shard failed");

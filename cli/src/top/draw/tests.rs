@@ -25,10 +25,10 @@ fn frame_text(wire: StatusResponse, size: (u16, u16)) -> String {
 }
 
 #[test]
-fn eighty_columns_show_all_important_facts_of_a_hot_board() {
+fn eighty_columns_show_all_important_facts_of_a_hot_gpu() {
     let text = frame_text(samples::fleet(), (80, 24));
     println!("{text}");
-    let row = text.lines().find(|line| line.starts_with("node-2  GPU-5a1c")).expect("the hot board");
+    let row = text.lines().find(|line| line.starts_with("node-2  GPU-5a1c")).expect("the hot GPU");
     for fact in ["hot", "86/94", "-1.0", "1500/1450", "governed", "640/700", "0.4s"] {
         assert!(row.contains(fact), "{fact} in {row:?}");
     }
@@ -59,7 +59,7 @@ fn a_wide_terminal_shows_more_columns() {
         "REQS",
         "3+2",
         "NVIDIA H100 80GB HBM3",
-        "BOARDS",
+        "GPUS",
     ] {
         assert!(text.contains(fact), "{fact} in\n{text}");
     }
@@ -103,14 +103,14 @@ fn a_lost_node_shows_its_health_and_not_its_last_band() {
     wire.nodes[1].health = "lost".to_owned();
     let text = frame_text(wire, (80, 24));
     assert!(text.contains("0 active   0 queued   0.0 tokens/s"), "nor does it count as work: {text}");
-    let row = text.lines().find(|line| line.starts_with("node-2  GPU-5a1c")).expect("its board");
+    let row = text.lines().find(|line| line.starts_with("node-2  GPU-5a1c")).expect("its GPU");
     assert!(row.contains("lost") && !row.contains("hot"), "{row}");
 }
 
 #[test]
 fn failed_and_frozen_sensors_are_marked_in_place_of_their_values() {
     let mut wire = samples::fleet();
-    let reading = wire.nodes[1].boards[0].reading.as_mut().expect("a reading");
+    let reading = wire.nodes[1].gpus[0].reading.as_mut().expect("a reading");
     reading.core_millicelsius = None;
     reading.missing = vec![helixflow_proto::v1::Sensor::Core.into()];
     reading.frozen = vec![helixflow_proto::v1::Sensor::Memory.into()];
@@ -131,8 +131,8 @@ fn problems_are_first_and_warnings_last() {
 #[test]
 fn a_large_fleet_scrolls_and_shows_the_position() {
     let now = Instant::now();
-    let boards = (0..60).map(|id| samples::cool_board(&format!("b{id:02}"), 40_000)).collect();
-    let nodes = vec![samples::node(1, "eu-1", boards, vec![])];
+    let gpus = (0..60).map(|id| samples::cool_gpu(&format!("b{id:02}"), 40_000)).collect();
+    let nodes = vec![samples::node(1, "eu-1", gpus, vec![])];
     let mut app = App::new(StatusResponse { nodes, ..samples::fleet() }.into(), now);
     let text = frame_lines(&mut app, (80, 24), now).join("\n");
     assert!(text.contains("1–20 of "), "{text}");

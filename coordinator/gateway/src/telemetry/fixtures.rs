@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, Bytes, ClockControl,
+    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
     DeviceKind, Epoch, Fence, Generation, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
     Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
 };
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::NodeReports;
 
-/// Returns the report of a node without boards and replicas.
+/// Returns the report of a node without GPUs and replicas.
 pub fn report(node: u64, sequence: u64) -> NodeReport {
     NodeReport {
         zone: None,
@@ -22,7 +22,7 @@ pub fn report(node: u64, sequence: u64) -> NodeReport {
         advertise: "127.0.0.1:7001".to_owned(),
         sequence,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: Vec::new(),
     }
 }
@@ -38,7 +38,7 @@ pub fn replica(phase: ShardPhase) -> ShardReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         load: LoadReport::default(),
-        boards: Vec::new(),
+        gpus: Vec::new(),
     }
 }
 
@@ -49,15 +49,15 @@ pub fn reports_of(report: NodeReport) -> NodeReports {
     reports
 }
 
-/// Returns the report of a simulated board.
-pub fn board(band: Band, scheduling: SchedulingState) -> BoardReport {
-    let info = BoardInfo {
-        board: BoardId::new("simulated-1").expect("a valid name"),
-        name: "a board".to_owned(),
+/// Returns the report of a simulated GPU.
+pub fn gpu(band: Band, scheduling: SchedulingState) -> GpuReport {
+    let info = GpuInfo {
+        gpu: GpuId::new("simulated-1").expect("a valid name"),
+        name: "a GPU".to_owned(),
         kind: DeviceKind::Simulated,
-        limits: BoardLimits::default(),
+        limits: GpuLimits::default(),
     };
-    let assessment = BoardAssessment {
+    let assessment = GpuAssessment {
         band,
         scheduling,
         control: ClockControl::Governed,
@@ -67,5 +67,5 @@ pub fn board(band: Band, scheduling: SchedulingState) -> BoardReport {
         speed: Permille(1000),
         weight: Permille(1000),
     };
-    BoardReport { info, reading: BoardReading::default(), age: Duration::ZERO, assessment }
+    GpuReport { info, reading: GpuReading::default(), age: Duration::ZERO, assessment }
 }

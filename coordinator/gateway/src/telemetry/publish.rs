@@ -11,7 +11,7 @@ use super::urgency::Urgency;
 
 /// With ten thousand nodes there is always a new report; one copy, and one routing table, in this time is enough.
 const ROUTINE_INTERVAL: Duration = Duration::from_millis(100);
-/// A change of band or scheduling state waits no longer than this, since many boards of a rack get hot together. It leaves
+/// A change of band or scheduling state waits no longer than this, since many GPUs of a rack get hot together. It leaves
 /// the change most of the quarter of a second in which requests are to go elsewhere.
 const IMMEDIATE_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -107,32 +107,32 @@ impl NodeReports {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{Band, BoardReport, Permille, SchedulingState, ShardPhase, ShardReport};
+    use helixflow_model::{Band, GpuReport, Permille, SchedulingState, ShardPhase, ShardReport};
 
-    use super::super::fixtures::{board, replica, report};
+    use super::super::fixtures::{gpu, replica, report};
     use super::*;
 
     #[tokio::test]
     async fn a_change_of_band_scheduling_state_or_phase_is_urgent_and_a_measurement_is_not() {
         let mut reports = NodeReports::default();
-        let mut urgency = |boards: Vec<BoardReport>, replicas: Vec<ShardReport>| {
-            let report = NodeReport { boards, replicas, ..report(1, 1) };
+        let mut urgency = |gpus: Vec<GpuReport>, replicas: Vec<ShardReport>| {
+            let report = NodeReport { gpus, replicas, ..report(1, 1) };
             reports.record_direct(report, 1, Instant::now()).expect("fewer nodes than the limit")
         };
-        let cool = || vec![board(Band::Cool, SchedulingState::Active)];
+        let cool = || vec![gpu(Band::Cool, SchedulingState::Active)];
         assert_eq!(urgency(cool(), vec![]), Some(Urgency::Immediate));
         let mut warmer = cool();
         warmer[0].assessment.speed = Permille(900);
         assert_eq!(urgency(warmer, vec![]), Some(Urgency::Routine));
         assert_eq!(
-            urgency(vec![board(Band::Warm, SchedulingState::Active)], vec![]),
+            urgency(vec![gpu(Band::Warm, SchedulingState::Active)], vec![]),
             Some(Urgency::Immediate)
         );
         assert_eq!(
-            urgency(vec![board(Band::Warm, SchedulingState::Draining)], vec![]),
+            urgency(vec![gpu(Band::Warm, SchedulingState::Draining)], vec![]),
             Some(Urgency::Immediate)
         );
-        let warm = || vec![board(Band::Warm, SchedulingState::Draining)];
+        let warm = || vec![gpu(Band::Warm, SchedulingState::Draining)];
         assert_eq!(urgency(warm(), vec![replica(ShardPhase::Ready)]), Some(Urgency::Immediate));
         let mut busy = replica(ShardPhase::Ready);
         busy.load.active = 7;

@@ -273,7 +273,7 @@ fn state(nodes: &[FakeNode]) -> ClusterState {
         uuid: NodeUuid(uuid),
         region: region(),
         advertise: node.address.clone(),
-        capacity: Capacity { boards: 1, memory: Bytes(1 << 30) },
+        capacity: Capacity { gpus: 1, memory: Bytes(1 << 30) },
     });
     let key = Command::AddStreamKey { secret: StreamSecret([7; 32]), after: Epoch(0) };
     let others = [Command::AddModel { spec: spec() }, key];
@@ -319,7 +319,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         load: LoadReport::default(),
-        boards: Vec::new(),
+        gpus: Vec::new(),
     };
     NodeReport {
         zone: None,
@@ -329,7 +329,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         advertise: address.to_owned(),
         sequence: 1,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: vec![replica],
     }
 }

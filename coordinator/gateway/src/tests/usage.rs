@@ -13,7 +13,7 @@ use tonic::Request;
 use super::node::Behavior;
 use super::resume::begin;
 use super::{TestGateway, collect, prompt, report};
-use crate::telemetry::fixtures::board;
+use crate::telemetry::fixtures::gpu;
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "b"]);
 
@@ -96,12 +96,12 @@ async fn only_the_same_request_with_the_same_key_is_the_same_record() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_energy_of_all_requests_is_that_of_their_board() {
+async fn the_energy_of_all_requests_is_that_of_their_gpu() {
     let gateway = TestGateway::start([Behavior::AnswerAtPace(&["a"; 40])]).await;
-    let (mut node, mut board) =
-        (report(1, &gateway.nodes[0].address, ShardPhase::Ready), board(Band::Cool, SchedulingState::Active));
-    board.reading.power = SensorValue::Live(MilliWatts(300_000));
-    (node.sequence, node.replicas[0].boards, node.boards) = (2, vec![board.info.board.clone()], vec![board]);
+    let (mut node, mut gpu) =
+        (report(1, &gateway.nodes[0].address, ShardPhase::Ready), gpu(Band::Cool, SchedulingState::Active));
+    gpu.reading.power = SensorValue::Live(MilliWatts(300_000));
+    (node.sequence, node.replicas[0].gpus, node.gpus) = (2, vec![gpu.info.gpu.clone()], vec![gpu]);
     gateway.telemetry.record_direct(node, 1, Instant::now()).expect("a known node");
     sleep(Duration::from_secs(1)).await;
     let began = Instant::now();

@@ -1,11 +1,11 @@
-//! Invariants of coordinators and nodes: ids, uuids, epochs, committed memory and boards.
+//! Invariants of coordinators and nodes: ids, uuids, epochs, committed memory and GPUs.
 
 use std::collections::BTreeMap;
 
 use helixflow_model::{Bytes, NodeId};
 
 use super::{Violation, invalid_epoch, over_limit, unallocated_id};
-use crate::state::{ClusterState, MAX_BOARD_KINDS, MAX_FEATURES, NodeUuid};
+use crate::state::{ClusterState, MAX_GPU_KINDS, MAX_FEATURES, NodeUuid};
 
 pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
     for id in state.coordinators.keys() {
@@ -39,8 +39,8 @@ fn check_nodes(state: &ClusterState, violations: &mut Vec<Violation>) {
         if node.heat.since > state.epoch {
             add(invalid_epoch(node.heat.since));
         }
-        let features = node.boards.iter().map(|board| board.features.len()).max().unwrap_or(0);
-        for (count, limit) in [(node.boards.len(), MAX_BOARD_KINDS), (features, MAX_FEATURES)] {
+        let features = node.gpus.iter().map(|gpu| gpu.features.len()).max().unwrap_or(0);
+        for (count, limit) in [(node.gpus.len(), MAX_GPU_KINDS), (features, MAX_FEATURES)] {
             if count > limit {
                 add(over_limit(count, limit));
             }

@@ -1,4 +1,4 @@
-//! Invariants of replicas: every layer once, each node once, existing models and nodes, supported boards, allocated
+//! Invariants of replicas: every layer once, each node once, existing models and nodes, supported GPUs, allocated
 //! ids.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
             identity(state, *id, replica),
             shards(state, replica),
             layers(state, replica),
-            boards(state, replica),
+            gpus(state, replica),
             regions(state, replica),
         ];
         violations.extend(problems.into_iter().flatten().map(|problem| Violation::of(id, problem)));
@@ -51,12 +51,12 @@ fn shards(state: &ClusterState, replica: &Replica) -> Option<String> {
 }
 
 /// Unknown nodes and models are reported by [`shards`] and [`layers`].
-fn boards(state: &ClusterState, replica: &Replica) -> Option<String> {
+fn gpus(state: &ClusterState, replica: &Replica) -> Option<String> {
     let spec = state.models.get(&replica.model)?;
     let is_unsupported =
         |shard: &&Shard| state.nodes.get(&shard.node).is_some_and(|node| !node.supports(spec));
     let Shard { node, .. } = replica.shards.iter().find(is_unsupported)?;
-    Some(format!("no board of {node} meets its model's requirements"))
+    Some(format!("no GPU of {node} meets its model's requirements"))
 }
 
 fn regions(state: &ClusterState, replica: &Replica) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Tests of `check`: violates each invariant once and asserts that `check` finds it.
 
 use helixflow_model::{
-    BoardTraits, Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, Incarnation, KeyId,
+    GpuTraits, Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, Incarnation, KeyId,
     LayerRange, ModelId, ModelSpec, NodeId, Region, ReplicaId, Requirements, TenantId,
 };
 
@@ -43,7 +43,7 @@ fn valid_state() -> ClusterState {
     apply(Command::Bootstrap { cluster, incarnation: Incarnation(1) });
     for uuid in [1, 2] {
         let region = Region::new("a").unwrap();
-        let capacity = Capacity { boards: 1, memory: Bytes(10) };
+        let capacity = Capacity { gpus: 1, memory: Bytes(10) };
         apply(Command::JoinNode { uuid: NodeUuid(uuid), region, advertise: "h:1".to_owned(), capacity });
     }
     let based_on = apply(Command::AddModel { spec: spec() });
@@ -113,19 +113,19 @@ fn an_epoch_above_the_applied_one_is_found() {
 }
 
 #[test]
-fn boards_with_too_many_features_or_an_unsupported_model_are_found() {
+fn gpus_with_too_many_features_or_an_unsupported_model_are_found() {
     let feature = |n: usize| DeviceFeature::new(format!("f{n}")).unwrap();
     let many = found(|state| {
         let features = (0..=MAX_FEATURES).map(feature).collect();
-        let board = BoardTraits { kind: DeviceKind::Amd, features };
-        state.nodes.get_mut(&NodeId(1)).unwrap().boards = [board].into();
+        let gpu = GpuTraits { kind: DeviceKind::Amd, features };
+        state.nodes.get_mut(&NodeId(1)).unwrap().gpus = [gpu].into();
     });
     assert_eq!(many, [format!("node-1: {} entries exceed the limit of {MAX_FEATURES}", MAX_FEATURES + 1)]);
     let unsupported = found(|state| {
         let requires = Requirements { vendors: [DeviceKind::Amd].into(), ..Requirements::default() };
         state.models.values_mut().for_each(|spec| spec.requires = requires.clone());
     });
-    assert_eq!(unsupported, ["replica-1: no board of node-1 meets its model's requirements"]);
+    assert_eq!(unsupported, ["replica-1: no GPU of node-1 meets its model's requirements"]);
 }
 
 #[test]

@@ -31,7 +31,7 @@ struct Rank {
     in_region: usize,
     /// Shards of the model in the node's zone.
     in_zone: usize,
-    /// The thermal band of its best board.
+    /// The thermal band of its best GPU.
     band: Band,
     /// Whether it would have to fetch the model's file.
     lacks_file: bool,
@@ -258,7 +258,7 @@ impl<'a> FreeCapacity<'a> {
         } else if self.failed.contains(&(key, id)) {
             Obstacle::Failed
         } else if !node.supports(spec) {
-            Obstacle::WrongBoards
+            Obstacle::WrongGpus
         } else if !heat.takes_shards() {
             Obstacle::Restricted(heat)
         } else if spec.memory > free {

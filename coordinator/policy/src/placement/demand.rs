@@ -16,15 +16,15 @@ pub(super) struct Demand<'a> {
     pub(super) healthy: BTreeMap<ReplicaId, &'a Replica>,
     /// The replicas on lost nodes and the failed ones, with the reason to move them.
     pub(super) unhealthy: BTreeMap<ReplicaId, (&'a Replica, MoveReason)>,
-    /// The replicas on draining or quarantined boards.
+    /// The replicas on draining or quarantined GPUs.
     pub(super) draining: BTreeMap<ReplicaId, DrainingReplica<'a>>,
 }
 
-/// A replica on draining or quarantined boards.
+/// A replica on draining or quarantined GPUs.
 #[derive(Clone, Copy)]
 pub(super) struct DrainingReplica<'a> {
     pub(super) replica: &'a Replica,
-    /// The node with these boards; the worst one if the replica is split over several.
+    /// The node with these GPUs; the worst one if the replica is split over several.
     pub(super) node: NodeId,
     pub(super) scheduling: SchedulingState,
 }
@@ -56,7 +56,7 @@ impl<'a> Demand<'a> {
         draining
     }
 
-    /// The number of missing replicas. Those on quarantined boards receive no requests and do not count.
+    /// The number of missing replicas. Those on quarantined GPUs receive no requests and do not count.
     pub(super) fn missing(&self) -> u32 {
         let idle = self
             .draining

@@ -1,8 +1,8 @@
-//! Replaces the replicas on draining and quarantined boards without interrupting service.
+//! Replaces the replicas on draining and quarantined GPUs without interrupting service.
 //!
-//! A replica on draining boards still serves. Its replacement is therefore placed first, on healthy boards, and the
+//! A replica on draining GPUs still serves. Its replacement is therefore placed first, on healthy GPUs, and the
 //! old one is removed once the new one is ready. If no better node exists, it stays. Only a few are replaced at a time,
-//! because each one loads gigabytes. Nothing moves back automatically, so boards that recover cause no second move.
+//! because each one loads gigabytes. Nothing moves back automatically, so GPUs that recover cause no second move.
 
 use std::cmp::Reverse;
 
@@ -42,11 +42,11 @@ impl<'a> Planner<'a> {
             self.replicas = self.replicas.saturating_sub(1);
             let fence = Fence { replica: id, generation: draining.replica.generation };
             self.moves
-                .push(Move::RemoveReplica { fence, reason: MoveReason::BoardsDrain { node: draining.node } });
+                .push(Move::RemoveReplica { fence, reason: MoveReason::GpusDrain { node: draining.node } });
         }
     }
 
-    /// Starts replacements for draining replicas, those on quarantined boards first. A lost or failed replica is
+    /// Starts replacements for draining replicas, those on quarantined GPUs first. A lost or failed replica is
     /// moved, otherwise a new one is placed.
     pub(super) fn replace_draining(&mut self, demands: &mut [Demand<'a>]) -> Freed {
         let mut freed = Freed::Nothing;
@@ -59,7 +59,7 @@ impl<'a> Planner<'a> {
                 if in_progress >= MAX_REPLACEMENTS || self.moves.len() >= MAX_MOVES {
                     return freed;
                 }
-                match self.serve(demand, MoveReason::BoardsDrain { node: draining.node }) {
+                match self.serve(demand, MoveReason::GpusDrain { node: draining.node }) {
                     Ok(Freed::Memory) => freed = Freed::Memory,
                     Ok(Freed::Nothing) => {}
                     Err(reason) => {

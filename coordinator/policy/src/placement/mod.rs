@@ -4,8 +4,8 @@
 //! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory, at most one on each node; `Rank` in
 //! `capacity` orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
 //! their activations travel from one to the next. A healthy one is never moved. A model with
-//! too few replicas is reported as a [`Shortfall`]. Boards count as well: a model's requirements limit their kinds, nodes whose boards
-//! are all hot receive no shards, and shards are moved away from draining boards.
+//! too few replicas is reported as a [`Shortfall`]. GPUs count as well: a model's requirements limit their kinds, nodes whose GPUs
+//! are all hot receive no shards, and shards are moved away from draining GPUs.
 
 mod capacity;
 mod demand;

@@ -21,9 +21,9 @@ pub enum Obstacle {
     Unreachable,
     /// The model failed there recently.
     Failed,
-    /// None of its boards meets the model's requirements.
-    WrongBoards,
-    /// Its boards are hot, or an operator or a fault restricts them.
+    /// None of its GPUs meets the model's requirements.
+    WrongGpus,
+    /// Its GPUs are hot, or an operator or a fault restricts them.
     Restricted(Heat),
     /// It has too little free memory.
     NotEnoughMemory {
@@ -41,7 +41,7 @@ impl Obstacle {
             Self::HasReplica => ShortfallReason::NoFurtherNode,
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
-            Self::WrongBoards => ShortfallReason::NoSuchBoard { requires: spec.requires.clone() },
+            Self::WrongGpus => ShortfallReason::NoSuchGpu { requires: spec.requires.clone() },
             Self::Restricted(_) => ShortfallReason::TooHot,
             Self::NotEnoughMemory { free } => ShortfallReason::NotEnoughMemory { needed: spec.memory, free },
         }
@@ -56,7 +56,7 @@ impl fmt::Display for Obstacle {
             Self::HasReplica => f.write_str("has a replica already"),
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),
-            Self::WrongBoards => f.write_str("has no board that meets the model's requirements"),
+            Self::WrongGpus => f.write_str("has no GPU that meets the model's requirements"),
             Self::Restricted(heat) if heat.scheduling.accepts_shards() => {
                 write!(f, "is {}", heat.band.as_str())
             }

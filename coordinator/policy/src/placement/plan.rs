@@ -23,12 +23,12 @@ pub struct PlacementInputs {
     pub failures: BTreeSet<ShardFailure>,
     /// The shards that are ready according to their nodes.
     pub ready: BTreeSet<(Fence, NodeId)>,
-    /// The weights that nodes multiply in a second at the clocks that their boards can sustain, in bytes.
+    /// The weights that nodes multiply in a second at the clocks that their GPUs can sustain, in bytes.
     pub speeds: BTreeMap<NodeId, u64>,
     /// The zones of the nodes that have told theirs.
     pub zones: BTreeMap<NodeId, Zone>,
-    /// The scheduling states of the boards that shards run on, as far as nodes report them.
-    pub boards: BTreeMap<(Fence, NodeId), SchedulingState>,
+    /// The scheduling states of the GPUs that shards run on, as far as nodes report them.
+    pub gpus: BTreeMap<(Fence, NodeId), SchedulingState>,
 }
 
 /// The moves to make, and the replicas that cannot be placed.
@@ -74,12 +74,12 @@ impl fmt::Display for Shortfall {
     }
 }
 
-/// A model of which a replica cannot be placed, or cannot leave draining boards.
+/// A model of which a replica cannot be placed, or cannot leave draining GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockedModel {
     /// Which model.
     pub model: ModelKey,
-    /// The number of missing replicas; 0 if all serve, but some on draining boards.
+    /// The number of missing replicas; 0 if all serve, but some on draining GPUs.
     pub missing: u32,
     /// Why no node can take one.
     pub reason: ShortfallReason,
@@ -90,7 +90,7 @@ pub struct BlockedModel {
 impl fmt::Display for BlockedModel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.missing {
-            0 => write!(f, "{} stays on draining boards: {}", self.model, self.reason),
+            0 => write!(f, "{} stays on draining GPUs: {}", self.model, self.reason),
             1 => write!(f, "{} lacks a replica: {}", self.model, self.reason),
             missing => write!(f, "{} lacks {missing} replicas: {}", self.model, self.reason),
         }
@@ -117,11 +117,11 @@ pub enum ShortfallReason {
     /// The model failed on all remaining nodes.
     #[error("it failed on every other live node: `helixflow status` shows the errors")]
     FailedEverywhere,
-    /// The remaining nodes have no supported board.
+    /// The remaining nodes have no supported GPU.
     #[error(
-        "it requires a board {requires}, and no other live node has one: add one, or lower the requirements"
+        "it requires a GPU {requires}, and no other live node has one: add one, or lower the requirements"
     )]
-    NoSuchBoard {
+    NoSuchGpu {
         /// The model's requirements.
         requires: Requirements,
     },

@@ -1,5 +1,5 @@
 //! The planner: removes surplus replicas, moves unhealthy ones, places missing ones, and replaces those on draining
-//! boards.
+//! GPUs.
 
 use std::{
     cmp::Reverse,
@@ -52,7 +52,7 @@ pub(super) struct Planner<'a> {
     failed: BTreeMap<Fence, BTreeSet<NodeId>>,
     live: &'a BTreeSet<NodeId>,
     ready: &'a BTreeSet<(Fence, NodeId)>,
-    boards: &'a BTreeMap<(Fence, NodeId), SchedulingState>,
+    gpus: &'a BTreeMap<(Fence, NodeId), SchedulingState>,
     pub(super) capacity: FreeCapacity<'a>,
     pub(super) moves: Vec<Move>,
     /// The number of replicas after the moves so far.
@@ -72,7 +72,7 @@ impl<'a> Planner<'a> {
             failed,
             live: &observed.live,
             ready: &observed.ready,
-            boards: &observed.boards,
+            gpus: &observed.gpus,
             capacity: FreeCapacity::of(state, observed),
             moves: Vec::new(),
             replicas: state.replicas().len(),
@@ -104,14 +104,14 @@ impl<'a> Planner<'a> {
         demands.into_values().collect()
     }
 
-    /// A replica on draining or quarantined boards, with the worst of them.
+    /// A replica on draining or quarantined GPUs, with the worst of them.
     fn draining(&self, id: ReplicaId, replica: &'a Replica) -> Option<DrainingReplica<'a>> {
         let fence = Fence { replica: id, generation: replica.generation };
         let scheduling = |shard: &Shard| {
             let node = self.state.nodes().get(&shard.node)?;
-            let of_boards = self.boards.get(&(fence, shard.node)).copied();
-            let of_boards = of_boards.unwrap_or(node.heat.heat.scheduling);
-            Some((of_boards.max(self.state.node_setting(shard.node)), shard.node))
+            let of_gpus = self.gpus.get(&(fence, shard.node)).copied();
+            let of_gpus = of_gpus.unwrap_or(node.heat.heat.scheduling);
+            Some((of_gpus.max(self.state.node_setting(shard.node)), shard.node))
         };
         let worst: Option<(SchedulingState, NodeId)> = replica.shards.iter().filter_map(scheduling).max();
         let (scheduling, node) = worst.filter(|(scheduling, _)| !scheduling.keeps_shards())?;

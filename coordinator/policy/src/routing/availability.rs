@@ -2,7 +2,7 @@
 //!
 //! A node that reports a later epoch than this state is right, so a gateway that lags behind the log or is cut off from it
 //! keeps working. Reports do not contain layers yet, so a replica that is known from a report alone is assumed to be whole.
-//! For a replica that is split over several nodes, load and boards of the first one count.
+//! For a replica that is split over several nodes, load and GPUs of the first one count.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use helixflow_model::{Epoch, Fence, NodeId, ReplicaId, ShardPhase, ShardReport};
 use super::{
     TimedReport,
     candidate::Rank,
-    heat::{boards, rank},
+    heat::{gpus, rank},
 };
 use crate::state::{ClusterState, Replica};
 
@@ -28,7 +28,7 @@ pub(super) enum ReplicaAvailability<'a> {
     Ready(Ready<'a>),
     Loading,
     Draining,
-    /// One of its boards is quarantined. It gets no requests, even if no other replica can answer.
+    /// One of its GPUs is quarantined. It gets no requests, even if no other replica can answer.
     Quarantined,
     /// It failed, for this reason.
     Failed(&'a str),
@@ -107,7 +107,7 @@ pub(super) fn reported_availability<'a>(
     replica: &'a ShardReport,
 ) -> ReplicaAvailability<'a> {
     match replica.phase {
-        ShardPhase::Ready => match rank(boards(&node.report, replica)) {
+        ShardPhase::Ready => match rank(gpus(&node.report, replica)) {
             Some(rank) => ReplicaAvailability::Ready(Ready { node, replica, rank }),
             None => ReplicaAvailability::Quarantined,
         },

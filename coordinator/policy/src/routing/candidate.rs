@@ -12,10 +12,10 @@ pub enum Rank {
     /// No restriction.
     #[default]
     Open,
-    /// One of its boards is draining.
+    /// One of its GPUs is draining.
     Spare,
-    /// One of its boards has reached its temperature limit. Any other replica is preferred, but a request without an
-    /// alternative is slow here instead of refused: the hardware protects itself, and a board that stays at its limit
+    /// One of its GPUs has reached its temperature limit. Any other replica is preferred, but a request without an
+    /// alternative is slow here instead of refused: the hardware protects itself, and a GPU that stays at its limit
     /// is quarantined.
     LastResort,
 }

@@ -3,8 +3,8 @@
 //! The reported speed depends on the demand as much as on the hardware: of two equal replicas, the one with fewer
 //! requests would look slow and get even fewer. By Little's law (L = λW, Little 1961), the number of requests divided
 //! by the tokens per second is the time per token of a request. The replicas share how this time depends on the
-//! batch. What exceeds the line is a replica's own slowness: a smaller board, or a lowered clock. With few replicas the
-//! line is little more than a guess, and only the clocks of their boards distinguish them.
+//! batch. What exceeds the line is a replica's own slowness: a smaller GPU, or a lowered clock. With few replicas the
+//! line is little more than a guess, and only the clocks of their GPUs distinguish them.
 
 use helixflow_model::LoadReport;
 
@@ -38,7 +38,7 @@ pub(super) struct Curve {
     base: u64,
     /// The addition for each request.
     per_request: u64,
-    /// The board speeds of the fitted replicas, in thousandths: their sum and their number.
+    /// The GPU speeds of the fitted replicas, in thousandths: their sum and their number.
     speeds: (u64, u64),
 }
 
@@ -49,7 +49,7 @@ struct Point {
     requests: u64,
     /// The time per token of each request, in nanoseconds.
     time: u64,
-    /// The speed of its boards, in thousandths.
+    /// The speed of its GPUs, in thousandths.
     speed: u64,
 }
 
@@ -64,7 +64,7 @@ impl Point {
 }
 
 impl Curve {
-    /// Fits the line to the replicas' loads, each with the speed of its boards.
+    /// Fits the line to the replicas' loads, each with the speed of its GPUs.
     pub(super) fn fit<'a>(replicas: impl Iterator<Item = (&'a LoadReport, u64)>) -> Self {
         let mut points: Vec<Point> = replicas.filter_map(|(load, speed)| Point::of(load, speed)).collect();
         let median = points.len() / 2;
@@ -95,10 +95,10 @@ impl Curve {
     }
 
     /// The slowness of a replica relative to the line, in thousandths, from its measured speed or from the speed of
-    /// its boards, whichever is worse.
+    /// its GPUs, whichever is worse.
     pub(super) fn slowness(&self, load: &LoadReport, speed: u64) -> u64 {
         let (sum, count) = self.speeds;
-        let by_boards = sum * PERMILLE / (count * speed);
+        let by_gpus = sum * PERMILLE / (count * speed);
         let measured = Point::of(load, speed)
             .map(|point| point.time * PERMILLE / self.time_per_token(point.requests).max(1));
         let without_noise = |slowness: u64| match slowness {
@@ -106,7 +106,7 @@ impl Curve {
             fast => (fast + TOLERANCE).min(PERMILLE),
         };
         let [min, max] = SLOWNESS_RANGE;
-        measured.map_or(by_boards, |measured| without_noise(measured).max(by_boards)).clamp(min, max)
+        measured.map_or(by_gpus, |measured| without_noise(measured).max(by_gpus)).clamp(min, max)
     }
 }
 

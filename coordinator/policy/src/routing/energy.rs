@@ -1,33 +1,33 @@
 //! Energy attribution: a request's share of the energy that its replica's GPUs report while the request runs.
 //!
-//! The requests that run at one moment share the power of that moment equally. What an idle board draws belongs to no request.
+//! The requests that run at one moment share the power of that moment equally. What an idle GPU draws belongs to no request.
 
 use std::time::Duration;
 
 use helixflow_model::{NodeReport, ReplicaId, ShardReport};
 
-use super::{PERMILLE, heat::boards};
+use super::{PERMILLE, heat::gpus};
 
 /// What a replica draws, and who else uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PowerDraw {
-    /// 0 if its boards report no power.
+    /// 0 if its GPUs report no power.
     pub milliwatts: u64,
     /// The requests of other gateways, in thousandths.
     pub others: u64,
 }
 
-/// Returns the milliwatts of a replica's shard on a node. Shards on the same board share it by their numbers of running requests.
+/// Returns the milliwatts of a replica's shard on a node. Shards on the same GPU share it by their numbers of running requests.
 pub(super) fn shard_power(report: &NodeReport, replica: ReplicaId) -> u64 {
     let is_own = |shard: &&ShardReport| shard.fence.replica == replica;
     let Some(own) = report.replicas.iter().find(is_own) else { return 0 };
     // The request that asks may not be in the report yet.
     let requests = u64::from(own.load.active.max(1));
-    let shares = boards(report, own).map(|board| {
-        let sharing = report.replicas.iter().filter(|shard| shard.boards.contains(&board.info.board));
+    let shares = gpus(report, own).map(|gpu| {
+        let sharing = report.replicas.iter().filter(|shard| shard.gpus.contains(&gpu.info.gpu));
         let others: u64 =
             sharing.filter(|shard| !is_own(shard)).map(|shard| u64::from(shard.load.active)).sum();
-        board.reading.power.live().map_or(0, |power| u64::from(power.0)) * requests / (requests + others)
+        gpu.reading.power.live().map_or(0, |power| u64::from(power.0)) * requests / (requests + others)
     });
     shares.sum()
 }

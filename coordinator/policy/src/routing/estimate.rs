@@ -25,7 +25,7 @@ const HALF_LIFE_MS: u64 = 2000;
 const COUNT_HALF_LIFE_MS: u64 = 300;
 /// The same for a replica's own slowness: other gateways prefer the fast ones too, and an old report does not show by how much.
 const SPEED_HALF_LIFE_MS: u64 = 300;
-/// From this age on, slowness ages so many times more slowly: a slow board stays slow.
+/// From this age on, slowness ages so many times more slowly: a slow GPU stays slow.
 const SETTLED_SPEED_MS: u64 = 1000;
 const SETTLED_SPEED_DIVISOR: u64 = 64;
 /// A report may be this much older than the newest one without a penalty: a few intervals, so that a hiccup moves no load.
@@ -85,7 +85,7 @@ impl Estimate {
     /// preferred.
     ///
     /// The heat penalty counts as additional requests and not as additional time: one more request hardly slows a large
-    /// batch, so a small addition of time would move most requests away from a board and overload all others.
+    /// batch, so a small addition of time would move most requests away from a GPU and overload all others.
     pub(super) fn completion(&self, own: InFlight) -> Duration {
         let time_per_token = self.time_per_token(own);
         let own_backlog = own.prompt_tokens.max(own.awaiting_first_token.saturating_mul(PROMPT_TOKENS));

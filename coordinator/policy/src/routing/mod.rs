@@ -4,7 +4,7 @@
 //! ```text
 //! table         joins state and reports; sorts the candidates by rank, then by region
 //! availability  whether one replica can answer
-//! heat          what its boards add: a rank, a speed, and a penalty for the heat to come
+//! heat          what its GPUs add: a rank, a speed, and a penalty for the heat to come
 //! curve         how batch size affects the time per token, fitted over all replicas of a version
 //! estimate      the expected completion time of a request, from all of these and the age of the reports
 //! pick          draws a few candidates of the best rank and picks the fastest
@@ -27,8 +27,8 @@
 //!
 //! # Heat
 //! Past and future effects of heat are counted separately, each by one number. A lowered clock shows in the measured speed
-//! and in the speed that the board expects to sustain. The first one lags and does not exist for an idle replica, so the
-//! slower of the two counts, never their product. More work makes a board hotter still and slows every sequence on it.
+//! and in the speed that the GPU expects to sustain. The first one lags and does not exist for an idle replica, so the
+//! slower of the two counts, never their product. More work makes a GPU hotter still and slows every sequence on it.
 //! Neither speed shows this, so low headroom has a penalty of its own. It grows smoothly, and load shifts before any clock
 //! is lowered.
 //!

@@ -31,8 +31,8 @@ pub enum NoReplica {
         /// The requested model.
         model: ModelId,
     },
-    /// Every replica has a quarantined board (`UNAVAILABLE`, `NO_REPLICA`).
-    #[error("every replica of model {model} is on a quarantined board: `helixflow status` shows the boards")]
+    /// Every replica has a quarantined GPU (`UNAVAILABLE`, `NO_REPLICA`).
+    #[error("every replica of model {model} is on a quarantined GPU: `helixflow status` shows the GPUs")]
     Quarantined {
         /// The requested model.
         model: ModelId,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use helixflow_model::{
-    BoardReport, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase,
+    GpuReport, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase,
 };
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
-    heat::{boards, penalty, speed, weighted_penalty},
+    heat::{gpus, penalty, speed, weighted_penalty},
     pool::RankPool,
 };
 use crate::state::{ClusterState, ModelKey, Traffic};
@@ -133,7 +133,7 @@ impl RoutingTable {
         self.draining.contains(&fence)
     }
 
-    /// What the boards of a candidate draw.
+    /// What the GPUs of a candidate draw.
     pub fn power(&self, candidate: &Candidate) -> PowerDraw {
         let replica = candidate.fence.replica;
         let further = self.further_power.get(&replica).copied().unwrap_or(0);
@@ -280,19 +280,19 @@ struct Fleet {
 
 impl Fleet {
     fn of(ready: &[Ready<'_>], others: &[u64]) -> Self {
-        let loads = ready.iter().map(|ready| (&ready.replica.load, speed(boards_of(ready))));
+        let loads = ready.iter().map(|ready| (&ready.replica.load, speed(gpus_of(ready))));
         let curve = Curve::fit(loads);
         let newest = ready.iter().map(|ready| ready.node.total_age()).min().unwrap_or_default();
         let count = ready.len().max(1) as u64;
-        let mean_penalty = ready.iter().map(|ready| penalty(boards_of(ready))).sum::<u64>() / count;
+        let mean_penalty = ready.iter().map(|ready| penalty(gpus_of(ready))).sum::<u64>() / count;
         let mean_others = others.iter().copied().fold(0, u64::saturating_add) / count;
         Self { curve, mean_others, mean_penalty, newest }
     }
 
     fn candidate(&self, ready: &Ready<'_>, others: u64) -> Candidate {
         let (age, load) = (ready.node.total_age(), &ready.replica.load);
-        let penalty = weighted_penalty(boards_of(ready), self.mean_penalty, age);
-        let slowness = self.curve.slowness(load, speed(boards_of(ready)));
+        let penalty = weighted_penalty(gpus_of(ready), self.mean_penalty, age);
+        let slowness = self.curve.slowness(load, speed(gpus_of(ready)));
         let others = aged_count(others, self.mean_others, age);
         let estimate =
             Estimate::new(load, age, others, self.curve, slowness).with(penalty, overdue(age, self.newest));
@@ -316,8 +316,8 @@ fn requests_of_others(ready: &Ready<'_>, own: &dyn Fn(ReplicaId, Duration) -> u3
     (u64::from(queued) + u64::from(active)).saturating_sub(u64::from(own)) * PERMILLE
 }
 
-fn boards_of<'a>(ready: &Ready<'a>) -> impl Iterator<Item = &'a BoardReport> {
-    boards(&ready.node.report, ready.replica)
+fn gpus_of<'a>(ready: &Ready<'a>) -> impl Iterator<Item = &'a GpuReport> {
+    gpus(&ready.node.report, ready.replica)
 }
 
 /// Orders versions from old to new: as they were added. Those of earlier releases come first, as numbers if both are numbers,

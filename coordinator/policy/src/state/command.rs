@@ -11,7 +11,7 @@ use std::{
 };
 
 use helixflow_model::{
-    Architecture, BoardTraits, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Identity, Incarnation, KeyId,
+    Architecture, GpuTraits, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Identity, Incarnation, KeyId,
     ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus, Requirements, SchedulingState, TenantId,
     UnixMillis,
 };
@@ -62,7 +62,7 @@ pub enum Command {
         /// Compare and set: the node's [`health_since`](super::Node::health_since) that the decision is based on.
         expected: Epoch,
     },
-    /// Adds a model that runs on any board. The same spec again changes nothing.
+    /// Adds a model that runs on any GPU. The same spec again changes nothing.
     AddModel {
         /// The model and its number of replicas. Its requirements are not written, and are ignored.
         #[serde(with = "UnconstrainedSpec")]
@@ -141,17 +141,18 @@ pub enum Command {
     },
     /// Opens a session. Its id is the log index of this entry.
     OpenSession,
-    /// Adds a model that has requirements on the boards that run it. The same spec again changes nothing.
+    /// Adds a model that has requirements on the GPUs that run it. The same spec again changes nothing.
     AddModelRequiring {
         /// The model and its number of replicas.
         spec: ModelSpec,
     },
-    /// Records the kinds of a node's boards.
-    DescribeBoards {
+    /// Records the kinds of a node's GPUs.
+    #[strum(serialize = "describe-boards")]
+    DescribeGpus {
         /// Which node.
         node: NodeId,
-        /// The kinds, at most [`MAX_BOARD_KINDS`](super::MAX_BOARD_KINDS).
-        boards: BTreeSet<BoardTraits>,
+        /// The kinds, at most [`MAX_GPU_KINDS`](super::MAX_GPU_KINDS).
+        gpus: BTreeSet<GpuTraits>,
     },
     /// Records changed thermal bands and scheduling states, as a regional reporter received them.
     RecordHeat {
@@ -389,8 +390,8 @@ pub enum MoveReason {
         /// The node.
         node: NodeId,
     },
-    /// The boards of a node are draining or quarantined.
-    BoardsDrain {
+    /// The GPUs of a node are draining or quarantined.
+    GpusDrain {
         /// The node.
         node: NodeId,
     },
@@ -403,7 +404,7 @@ impl fmt::Display for MoveReason {
             Self::AboveTarget { target } => write!(f, "more replicas than the desired {target}"),
             Self::NodeLost { node } => write!(f, "{node} is lost"),
             Self::ReplicaFailed { node } => write!(f, "it failed on {node}"),
-            Self::BoardsDrain { node } => write!(f, "the boards of {node} are draining"),
+            Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
         }
     }
 }

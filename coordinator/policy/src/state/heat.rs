@@ -1,19 +1,19 @@
-//! The boards in the replicated state: their kinds, which a node reports when it joins, and the heat of each node.
+//! The GPUs in the replicated state: their kinds, which a node reports when it joins, and the heat of each node.
 //!
 //! Sensor readings are not replicated. A regional reporter proposes only changed bands and scheduling states, for
-//! many nodes in one entry. A node with several boards is represented by its best one: the next shard runs on one that takes it.
+//! many nodes in one entry. A node with several GPUs is represented by its best one: the next shard runs on one that takes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Band, BoardTraits, Epoch, ModelSpec, NodeId, SchedulingState};
+use helixflow_model::{Band, GpuTraits, Epoch, ModelSpec, NodeId, SchedulingState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, MAX_BOARD_KINDS, MAX_FEATURES, MAX_HEAT_CHANGES, Node,
+    ClusterState, CommandOutcome, CommandRefusal, MAX_GPU_KINDS, MAX_FEATURES, MAX_HEAT_CHANGES, Node,
     outcome::{Field, Resource},
 };
 
-/// The thermal band and the scheduling state of a board, or of the best one of a node.
+/// The thermal band and the scheduling state of a GPU, or of the best one of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Heat {
     /// The scheduling state.
@@ -45,9 +45,9 @@ impl Heat {
 }
 
 impl Node {
-    /// Whether one of its boards meets the model's requirements.
+    /// Whether one of its GPUs meets the model's requirements.
     pub fn supports(&self, spec: &ModelSpec) -> bool {
-        spec.requires.is_met_by_any(&self.boards)
+        spec.requires.is_met_by_any(&self.gpus)
     }
 }
 
@@ -79,28 +79,28 @@ impl ClusterState {
         Ok(outcome)
     }
 
-    /// Records the kinds of a node's boards, and removes the replicas that none of them can run any more. New replicas
-    /// on unsupported boards are refused, so routing does not have to check requirements.
-    pub(super) fn describe_boards(
+    /// Records the kinds of a node's GPUs, and removes the replicas that none of them can run any more. New replicas
+    /// on unsupported GPUs are refused, so routing does not have to check requirements.
+    pub(super) fn describe_gpus(
         &mut self,
         id: NodeId,
-        boards: BTreeSet<BoardTraits>,
+        gpus: BTreeSet<GpuTraits>,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let has_valid_features = |board: &BoardTraits| board.features.len() <= MAX_FEATURES;
-        if boards.len() > MAX_BOARD_KINDS || !boards.iter().all(has_valid_features) {
-            return Err(CommandRefusal::InvalidField { field: Field::Boards });
+        let has_valid_features = |gpu: &GpuTraits| gpu.features.len() <= MAX_FEATURES;
+        if gpus.len() > MAX_GPU_KINDS || !gpus.iter().all(has_valid_features) {
+            return Err(CommandRefusal::InvalidField { field: Field::Gpus });
         }
         let node = self.nodes.get_mut(&id).ok_or(CommandRefusal::UnknownNode { node: id })?;
-        if node.boards == boards {
+        if node.gpus == gpus {
             return Ok(CommandOutcome::Unchanged);
         }
-        node.boards = boards;
+        node.gpus = gpus;
         self.remove_misplaced_replicas(id);
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
 
-    /// Removes the replicas that a node may not run any more, since its boards or its region changed.
+    /// Removes the replicas that a node may not run any more, since its GPUs or its region changed.
     pub(super) fn remove_misplaced_replicas(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
         let (models, settings) = (&self.models, &self.settings);

@@ -46,7 +46,7 @@ impl Command {
             | Self::SetLeaderRegions { .. }
             | Self::OpenSession
             | Self::AddModelRequiring { .. }
-            | Self::DescribeBoards { .. }
+            | Self::DescribeGpus { .. }
             | Self::RecordHeat { .. } => FIRST_RELEASE,
             Self::AddVersion { .. }
             | Self::SetTraffic { .. }

@@ -36,9 +36,9 @@ pub const MAX_TENANTS: usize = 4096;
 pub const MAX_DISPLAY_NAME_BYTES: usize = 256;
 /// Maximum number of API keys of all tenants: four for each tenant.
 pub const MAX_KEYS: usize = 16_384;
-/// Maximum number of board kinds in one node: machines are built with one or two.
-pub const MAX_BOARD_KINDS: usize = 16;
-/// Maximum number of features of a board, or in a model's requirements.
+/// Maximum number of GPU kinds in one node: machines are built with one or two.
+pub const MAX_GPU_KINDS: usize = 16;
+/// Maximum number of features of a GPU, or in a model's requirements.
 pub const MAX_FEATURES: usize = 32;
 /// Maximum number of nodes in one heat record: at some ten bytes each, an entry of a kilobyte. The next record, a
 /// second later, has the remaining ones.

@@ -73,7 +73,7 @@ impl ClusterState {
             joined: epoch,
             health: NodeHealth::Live,
             health_since: epoch,
-            boards: BTreeSet::new(),
+            gpus: BTreeSet::new(),
             heat: HeatRecord::default(),
         };
         self.nodes.insert(NodeId(number), node);

@@ -40,7 +40,7 @@ pub use heat::{Heat, HeatRecord};
 pub use level::FEATURE_LEVEL;
 use limits::MAX_HOLDERS;
 pub use limits::{
-    MAX_ADDRESS_BYTES, MAX_BOARD_KINDS, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES,
+    MAX_ADDRESS_BYTES, MAX_GPU_KINDS, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES,
     MAX_FEATURES, MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_REGIONS, MAX_MODELS,
     MAX_MOVES, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS, MAX_SOURCE_BYTES, MAX_SOURCES, MAX_TENANTS,
     MAX_USAGES, MAX_VERSION_BYTES,
@@ -170,7 +170,7 @@ impl ClusterState {
             Command::RemoveCoordinator { id } => self.remove_coordinator(id),
             Command::SetLeaderRegions { regions } => self.set_leader_regions(regions),
             Command::OpenSession => self.open_session(),
-            Command::DescribeBoards { node, boards } => self.describe_boards(node, boards),
+            Command::DescribeGpus { node, gpus } => self.describe_gpus(node, gpus),
             Command::RecordHeat { changes } => self.record_heat(&changes),
             Command::AddVersion { spec, settings } => self.add_version(spec, *settings),
             Command::SetTraffic { model, version, traffic } => {

@@ -141,7 +141,7 @@ impl<'a> Draft<'a> {
             return Err(CommandRefusal::NodeLost { node: shard.node });
         }
         if !node.supports(spec) {
-            return Err(CommandRefusal::UnsupportedBoards { node: shard.node });
+            return Err(CommandRefusal::UnsupportedGpus { node: shard.node });
         }
         if !self.state.version_settings(model).permits(&node.region) {
             return Err(CommandRefusal::OutsideRegions { node: shard.node });

@@ -215,9 +215,9 @@ pub enum CommandRefusal {
         /// The session's highest.
         newest: Sequence,
     },
-    /// No board of the node meets the model's requirements.
-    #[error("no board of {node} meets the model's requirements: place the replica elsewhere")]
-    UnsupportedBoards {
+    /// No GPU of the node meets the model's requirements.
+    #[error("no GPU of {node} meets the model's requirements: place the replica elsewhere")]
+    UnsupportedGpus {
         /// The node.
         node: NodeId,
     },
@@ -336,9 +336,9 @@ pub enum Field {
     DisplayName,
     /// The preferred regions of the leader.
     LeaderRegions,
-    /// The kinds of a node's boards.
-    Boards,
-    /// A model's requirements on boards.
+    /// The kinds of a node's GPUs.
+    Gpus,
+    /// A model's requirements on GPUs.
     Requirements,
     /// The regions of a model or a tenant.
     ModelRegions,
@@ -373,7 +373,7 @@ impl Field {
             Self::ReplicaCount => "at most 4096, one for each node",
             Self::DisplayName => "at most 256 bytes",
             Self::LeaderRegions => "at most 16 regions, each once",
-            Self::Boards => "at most 16 kinds of at most 32 features",
+            Self::Gpus => "at most 16 kinds of at most 32 features",
             Self::Requirements => "at most 32 features",
             Self::ModelRegions => "at most 64 regions",
             Self::Traffic => "0 to 100 percent",
@@ -400,7 +400,7 @@ impl std::fmt::Display for Field {
             Self::ReplicaCount => "number of replicas",
             Self::DisplayName => "display name",
             Self::LeaderRegions => "list of preferred regions",
-            Self::Boards => "list of boards",
+            Self::Gpus => "list of GPUs",
             Self::Requirements => "list of requirements",
             Self::ModelRegions => "list of the model's regions",
             Self::Traffic => "percentage of requests",

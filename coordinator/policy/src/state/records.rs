@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use helixflow_model::{
-    BoardTraits, Bytes, ClusterId, Epoch, FeatureLevel, Generation, Incarnation, LayerRange, ModelId,
+    GpuTraits, Bytes, ClusterId, Epoch, FeatureLevel, Generation, Incarnation, LayerRange, ModelId,
     ModelSpec, NodeId, Region,
 };
 use serde::{Deserialize, Serialize};
@@ -58,19 +58,19 @@ pub struct Node {
     pub health: NodeHealth,
     /// The log index that set its health.
     pub health_since: Epoch,
-    /// The kinds of its boards; empty if it reported none.
-    pub boards: BTreeSet<BoardTraits>,
-    /// The heat of its boards, as far as placement uses it.
+    /// The kinds of its GPUs; empty if it reported none.
+    pub gpus: BTreeSet<GpuTraits>,
+    /// The heat of its GPUs, as far as placement uses it.
     pub heat: HeatRecord,
 }
 
 /// The resources that a node offers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Always 1, since placement treats a node's boards as one pool of memory. It stays because log entries and
+    /// Always 1, since placement treats a node's GPUs as one pool of memory. It stays because log entries and
     /// snapshots contain it.
-    pub boards: u32,
-    /// Memory for replicas, summed over all boards.
+    pub gpus: u32,
+    /// Memory for replicas, summed over all GPUs.
     pub memory: Bytes,
 }
 

@@ -120,7 +120,7 @@ impl ClusterState {
         self.set_by_operator(id).max(region.unwrap_or_default())
     }
 
-    /// The heat of a node's boards, with the scheduling state that an operator has set if that one restricts it more.
+    /// The heat of a node's GPUs, with the scheduling state that an operator has set if that one restricts it more.
     pub fn effective_heat(&self, id: NodeId, node: &Node) -> Heat {
         node.heat.heat.worst(Heat { scheduling: self.node_setting(id), ..Heat::default() })
     }

@@ -35,7 +35,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
-        boards: Vec::new(),
+        gpus: Vec::new(),
     };
     let registered = &state.nodes()[&NodeId(node)];
     let report = NodeReport {
@@ -46,7 +46,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         advertise: registered.advertise.clone(),
         sequence: 1,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: vec![replica],
     };
     TimedReport { report: Arc::new(report), age: Duration::from_millis(250) }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::support::{any_heat, apply, cluster, region, register, set_heat};
 use helixflow_model::{
-    Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, Bytes, ClockControl,
+    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
     DeviceKind, Epoch, NodeId, NodeReport, Permille, SchedulingState,
 };
 use helixflow_policy::{
@@ -14,17 +14,17 @@ use helixflow_policy::{
 };
 use proptest::prelude::*;
 
-fn board(Heat { scheduling, band }: Heat) -> BoardReport {
-    BoardReport {
-        info: BoardInfo {
-            board: BoardId::new("simulated-0").unwrap(),
-            name: "a board".to_owned(),
+fn gpu(Heat { scheduling, band }: Heat) -> GpuReport {
+    GpuReport {
+        info: GpuInfo {
+            gpu: GpuId::new("simulated-0").unwrap(),
+            name: "a GPU".to_owned(),
             kind: DeviceKind::Simulated,
-            limits: BoardLimits::default(),
+            limits: GpuLimits::default(),
         },
-        reading: BoardReading::default(),
+        reading: GpuReading::default(),
         age: Duration::ZERO,
-        assessment: BoardAssessment {
+        assessment: GpuAssessment {
             band,
             scheduling,
             control: ClockControl::Governed,
@@ -37,7 +37,7 @@ fn board(Heat { scheduling, band }: Heat) -> BoardReport {
     }
 }
 
-pub(crate) fn report(node: u64, boards: &[Heat]) -> NodeReport {
+pub(crate) fn report(node: u64, gpus: &[Heat]) -> NodeReport {
     NodeReport {
         zone: None,
         weight_rate: Bytes(0),
@@ -46,7 +46,7 @@ pub(crate) fn report(node: u64, boards: &[Heat]) -> NodeReport {
         advertise: "h:1".to_owned(),
         sequence: 1,
         age: Duration::ZERO,
-        boards: boards.iter().map(|heat| board(*heat)).collect(),
+        gpus: gpus.iter().map(|heat| gpu(*heat)).collect(),
         replicas: Vec::new(),
     }
 }
@@ -71,7 +71,7 @@ fn recorded(command: Option<Command>) -> BTreeMap<NodeId, Heat> {
 }
 
 #[test]
-fn a_nodes_heat_is_that_of_the_board_which_gets_the_next_shard() {
+fn a_nodes_heat_is_that_of_the_gpu_which_gets_the_next_shard() {
     let hot = heat(SchedulingState::Active, Band::Hot);
     let draining = heat(SchedulingState::Draining, Band::Cool);
     let warm = heat(SchedulingState::Active, Band::Warm);
@@ -141,7 +141,7 @@ proptest! {
     #[test]
     fn the_state_reaches_the_reported_heat_and_then_nothing_more_is_proposed(heats in prop::collection::vec(prop::collection::vec(any_heat(), 0..3), 1..20)) {
         let mut state = cluster_of(heats.len());
-        let reports: Vec<_> = (1..).zip(&heats).map(|(node, boards)| report(node, boards)).collect();
+        let reports: Vec<_> = (1..).zip(&heats).map(|(node, gpus)| report(node, gpus)).collect();
         while let Some(command) = changes(&state, &reports) {
             prop_assert_eq!(apply(&mut state, command), CommandOutcome::Applied);
             prop_assert_eq!(check(&state), []);

@@ -306,7 +306,7 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
         advertise: "h:1".to_owned(),
         sequence: 1,
         age: Duration::ZERO,
-        boards: Vec::new(),
+        gpus: Vec::new(),
         replicas: vec![ShardReport {
             fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
             epoch: Epoch(1),
@@ -316,7 +316,7 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
             detail: String::new(),
             numerics: NumericsClass("cpu-1".to_owned()),
             load: LoadReport::default(),
-            boards: Vec::new(),
+            gpus: Vec::new(),
         }],
     };
     let mut log = FailureLog::default();
@@ -378,7 +378,7 @@ fn heat(state: &ClusterState, node: NodeId) -> Heat {
     state.effective_heat(node, &state.nodes()[&node])
 }
 
-/// Whether a replica runs on draining or quarantined boards.
+/// Whether a replica runs on draining or quarantined GPUs.
 pub(crate) fn is_draining(state: &ClusterState, id: ReplicaId) -> bool {
     let shards = &state.replicas()[&id].shards;
     shards.iter().any(|shard| !heat(state, shard.node).scheduling.keeps_shards())

@@ -45,7 +45,7 @@ fn plans_say_what_moves_and_why() {
     apply(&mut state, Command::AddModel { spec: spec("small", 2, 3) });
     tell(&mut state, "a model with three replicas", &mut text);
     set_heat(&mut state, 3, SchedulingState::Draining, Band::Critical);
-    tell(&mut state, "a critical board", &mut text);
+    tell(&mut state, "a critical GPU", &mut text);
     set_health(&mut state, 2, NodeHealth::Lost);
     tell(&mut state, "a lost node", &mut text);
     let few = Command::ScaleModel { model: spec("small", 2, 3).id, version: "1".to_owned(), replicas: 1 };

@@ -71,7 +71,7 @@ fn no_surplus_is_removed_before_every_node_with_a_replica_has_reported() {
 }
 
 #[test]
-fn only_the_shards_on_a_draining_board_leave_their_node() {
+fn only_the_shards_on_a_draining_gpu_leave_their_node() {
     let mut state = cluster(&[("a", 20), ("a", 10)]);
     register(&mut state, 1, "a");
     add(&mut state, "m", 1);
@@ -81,16 +81,16 @@ fn only_the_shards_on_a_draining_board_leave_their_node() {
     assert_eq!(heads(&state), [1].into());
     let (id, replica) = state.replicas().iter().find(|(_, one)| one.model.id.as_str() == "m").unwrap();
     let fence = Fence { replica: *id, generation: replica.generation };
-    // The node has another board, so its own heat is fine.
-    let boards = [((fence, NodeId(1)), SchedulingState::Draining)].into();
-    let now = PlacementInputs { boards, ..observed(&state, all) };
+    // The node has another GPU, so its own heat is fine.
+    let gpus = [((fence, NodeId(1)), SchedulingState::Draining)].into();
+    let now = PlacementInputs { gpus, ..observed(&state, all) };
     let moves = plan_and_apply(&mut state, &now);
     assert_eq!(moves.len(), 1, "{moves:?}");
     assert!(moves[0].starts_with("place m version 1"), "{moves:?}");
 }
 
 #[test]
-fn boards_that_are_hot_or_accept_no_shards_receive_none() {
+fn gpus_that_are_hot_or_accept_no_shards_receive_none() {
     for (scheduling, band) in [
         (SchedulingState::Probation, Band::Cool),
         (SchedulingState::Cordoned, Band::Cool),
@@ -111,7 +111,7 @@ fn boards_that_are_hot_or_accept_no_shards_receive_none() {
 }
 
 #[test]
-fn a_warm_board_receives_shards_and_a_hot_one_keeps_its_own() {
+fn a_warm_gpu_receives_shards_and_a_hot_one_keeps_its_own() {
     let mut state = with_one_model(2, 1);
     set_heat(&mut state, 1, SchedulingState::Cordoned, Band::Critical);
     set_heat(&mut state, 2, SchedulingState::Active, Band::Warm);
@@ -123,21 +123,21 @@ fn a_warm_board_receives_shards_and_a_hot_one_keeps_its_own() {
 }
 
 #[test]
-fn a_replica_on_draining_boards_is_removed_once_its_replacement_is_ready() {
+fn a_replica_on_draining_gpus_is_removed_once_its_replacement_is_ready() {
     for scheduling in [SchedulingState::Draining, SchedulingState::Quarantined] {
         let mut state = with_one_model(2, 1);
         set_heat(&mut state, 1, scheduling, Band::Hot);
         let begun = observed(&state, all);
         assert_eq!(
             plan_and_apply(&mut state, &begun),
-            ["place m version 1 on node-2: the boards of node-1 are draining"]
+            ["place m version 1 on node-2: the GPUs of node-1 are draining"]
         );
         let loading = observed(&state, |id| id == ReplicaId(1));
         assert!(plan_and_apply(&mut state, &loading).is_empty(), "the old one still serves");
         let ready = observed(&state, all);
         assert_eq!(
             plan_and_apply(&mut state, &ready),
-            ["remove replica-1: the boards of node-1 are draining"]
+            ["remove replica-1: the GPUs of node-1 are draining"]
         );
         assert_eq!(heads(&state), [2].into());
     }
@@ -154,16 +154,16 @@ fn a_ready_replica_stays_if_its_replacement_has_to_drain_too() {
     assert_eq!(
         plan_and_apply(&mut state, &loading),
         [
-            "remove replica-2: the boards of node-2 are draining",
-            "place m version 1 on node-3: the boards of node-1 are draining",
+            "remove replica-2: the GPUs of node-2 are draining",
+            "place m version 1 on node-3: the GPUs of node-1 are draining",
         ]
     );
     let ready = observed(&state, all);
-    assert_eq!(plan_and_apply(&mut state, &ready), ["remove replica-1: the boards of node-1 are draining"]);
+    assert_eq!(plan_and_apply(&mut state, &ready), ["remove replica-1: the GPUs of node-1 are draining"]);
 }
 
 #[test]
-fn recovered_boards_cause_no_moves() {
+fn recovered_gpus_cause_no_moves() {
     let mut state = with_one_model(2, 1);
     set_heat(&mut state, 1, SchedulingState::Draining, Band::Hot);
     for _ in 0..2 {
@@ -214,7 +214,7 @@ fn with_a_replacement() -> ClusterState {
     let now = observed(&state, all);
     assert_eq!(
         plan_and_apply(&mut state, &now),
-        ["place m version 1 on node-2: the boards of node-1 are draining"]
+        ["place m version 1 on node-2: the GPUs of node-1 are draining"]
     );
     state
 }
@@ -238,7 +238,7 @@ fn a_lost_or_failed_replacement_is_moved_to_another_node() {
     let now = observed(&state, |_| false);
     assert_eq!(plan_and_apply(&mut state, &now), ["move replica-2 to node-3: node-2 is lost"]);
     let now = observed(&state, all);
-    assert_eq!(plan_and_apply(&mut state, &now), ["remove replica-1: the boards of node-1 are draining"]);
+    assert_eq!(plan_and_apply(&mut state, &now), ["remove replica-1: the GPUs of node-1 are draining"]);
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn surplus_replicas_that_are_not_ready_are_removed_first() {
     let now = observed(&state, all);
     assert_eq!(
         plan_and_apply(&mut state, &now),
-        ["place m version 1 on node-2: the boards of node-1 are draining"]
+        ["place m version 1 on node-2: the GPUs of node-1 are draining"]
     );
     set_heat(&mut state, 1, SchedulingState::Active, Band::Cool);
     let loading = observed(&state, |id| id == ReplicaId(1));
@@ -344,7 +344,7 @@ fn few_replicas_are_replaced_at_a_time_and_quarantined_ones_first() {
 
 proptest! {
     #[test]
-    fn draining_boards_never_reduce_the_number_of_ready_replicas(
+    fn draining_gpus_never_reduce_the_number_of_ready_replicas(
         replicas in 1..4_u32,
         drained in prop::collection::vec(prop::option::of(0..10_u64), 6),
         quick in any::<u64>(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::{apply, apply_move, cluster, place, spec, whole};
-use helixflow_model::{BoardTraits, DeviceFeature, DeviceKind, ModelSpec, NodeId, Requirements};
+use helixflow_model::{GpuTraits, DeviceFeature, DeviceKind, ModelSpec, NodeId, Requirements};
 use helixflow_policy::{
     check::check,
     placement::{PlacementInputs, ShortfallReason, plan},
@@ -15,11 +15,11 @@ fn features(names: &[&str]) -> BTreeSet<DeviceFeature> {
 }
 
 fn describe(state: &mut ClusterState, node: u64, kind: DeviceKind, names: &[&str]) -> CommandOutcome {
-    let boards = [BoardTraits { kind, features: features(names) }].into();
-    apply(state, Command::DescribeBoards { node: NodeId(node), boards })
+    let gpus = [GpuTraits { kind, features: features(names) }].into();
+    apply(state, Command::DescribeGpus { node: NodeId(node), gpus })
 }
 
-/// A model that requires an NVIDIA board with fp8.
+/// A model that requires an NVIDIA GPU with fp8.
 fn demanding() -> ModelSpec {
     let requires = Requirements { vendors: [DeviceKind::Nvidia].into(), features: features(&["fp8"]) };
     ModelSpec { requires, ..spec("m", 6, 1) }
@@ -38,15 +38,15 @@ fn all_live(state: &ClusterState) -> PlacementInputs {
 }
 
 #[test]
-fn a_model_is_placed_only_on_supported_boards_and_the_shortfall_names_the_requirements() {
+fn a_model_is_placed_only_on_supported_gpus_and_the_shortfall_names_the_requirements() {
     let mut state = unsupported();
     assert_eq!(apply(&mut state, Command::add(demanding())), CommandOutcome::Applied);
     let planned = plan(&state, &all_live(&state));
     assert!(planned.is_empty());
-    assert_eq!(planned.shortfalls[0].reason, ShortfallReason::NoSuchBoard { requires: demanding().requires });
+    assert_eq!(planned.shortfalls[0].reason, ShortfallReason::NoSuchGpu { requires: demanding().requires });
     assert_eq!(
         planned.shortfalls[0].to_string(),
-        "m version 1 lacks 1 of 1 replicas: it requires a board of nvidia with fp8, and no other live node has one: \
+        "m version 1 lacks 1 of 1 replicas: it requires a GPU of nvidia with fp8, and no other live node has one: \
          add one, or lower the requirements"
     );
     describe(&mut state, 3, DeviceKind::Nvidia, &["bf16", "fp8"]);
@@ -57,15 +57,15 @@ fn a_model_is_placed_only_on_supported_boards_and_the_shortfall_names_the_requir
 }
 
 #[test]
-fn a_plan_that_places_a_model_on_unsupported_boards_is_refused() {
+fn a_plan_that_places_a_model_on_unsupported_gpus_is_refused() {
     let mut state = unsupported();
     apply(&mut state, Command::add(demanding()));
-    let refused = CommandOutcome::Refused { reason: CommandRefusal::UnsupportedBoards { node: NodeId(2) } };
+    let refused = CommandOutcome::Refused { reason: CommandRefusal::UnsupportedGpus { node: NodeId(2) } };
     assert_eq!(apply_move(&mut state, place("m", whole(2))), refused);
 }
 
 #[test]
-fn a_replica_is_removed_when_its_nodes_boards_no_longer_support_it() {
+fn a_replica_is_removed_when_its_nodes_gpus_no_longer_support_it() {
     let mut state = cluster(&[("a", 20)]);
     describe(&mut state, 1, DeviceKind::Nvidia, &["fp8"]);
     apply(&mut state, Command::add(demanding()));

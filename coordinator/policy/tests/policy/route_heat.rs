@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use helixflow_model::{
-    Band, BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, ClockControl,
+    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, ClockControl,
     DeviceKind, LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, ReplicaId,
     SchedulingState, SensorValue, ShardPhase,
 };
@@ -18,7 +18,7 @@ use crate::{
     support::{model, region},
 };
 
-const COOL: BoardAssessment = BoardAssessment {
+const COOL: GpuAssessment = GpuAssessment {
     band: Band::Cool,
     scheduling: SchedulingState::Active,
     control: ClockControl::Governed,
@@ -29,30 +29,30 @@ const COOL: BoardAssessment = BoardAssessment {
     weight: Permille(1000),
 };
 
-fn board(name: &str, assessment: BoardAssessment) -> BoardReport {
-    let info = BoardInfo {
-        board: BoardId::new(name).unwrap(),
-        name: "a board".to_owned(),
+fn gpu(name: &str, assessment: GpuAssessment) -> GpuReport {
+    let info = GpuInfo {
+        gpu: GpuId::new(name).unwrap(),
+        name: "a GPU".to_owned(),
         kind: DeviceKind::Nvidia,
-        limits: BoardLimits::default(),
+        limits: GpuLimits::default(),
     };
-    BoardReport { info, reading: BoardReading::default(), age: Duration::ZERO, assessment }
+    GpuReport { info, reading: GpuReading::default(), age: Duration::ZERO, assessment }
 }
 
 fn report_of(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64) -> &mut NodeReport {
     Arc::make_mut(&mut reports.get_mut(&NodeId(node)).unwrap().report)
 }
 
-/// Puts the replica of a node on boards with these assessments.
-fn runs_on(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64, assessments: &[BoardAssessment]) {
+/// Puts the replica of a node on GPUs with these assessments.
+fn runs_on(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64, assessments: &[GpuAssessment]) {
     let report = report_of(reports, node);
-    report.boards =
-        (0..).zip(assessments).map(|(n, assessment)| board(&format!("board-{n}"), *assessment)).collect();
-    report.replicas[0].boards = report.boards.iter().map(|board| board.info.board.clone()).collect();
+    report.gpus =
+        (0..).zip(assessments).map(|(n, assessment)| gpu(&format!("gpu-{n}"), *assessment)).collect();
+    report.replicas[0].gpus = report.gpus.iter().map(|gpu| gpu.info.gpu.clone()).collect();
 }
 
-/// The reports of ready replicas, the replica of node n on a board with the nth assessment.
-fn on_boards(state: &ClusterState, assessments: &[BoardAssessment]) -> BTreeMap<NodeId, TimedReport> {
+/// The reports of ready replicas, the replica of node n on a GPU with the nth assessment.
+fn on_gpus(state: &ClusterState, assessments: &[GpuAssessment]) -> BTreeMap<NodeId, TimedReport> {
     let mut reports = all_ready(state);
     reports.values_mut().for_each(|timed| timed.age = Duration::ZERO);
     for (node, assessment) in (1..).zip(assessments) {
@@ -62,7 +62,7 @@ fn on_boards(state: &ClusterState, assessments: &[BoardAssessment]) -> BTreeMap<
 }
 
 #[test]
-fn a_replica_draws_the_power_of_its_boards_and_shares_one_by_its_requests() {
+fn a_replica_draws_the_power_of_its_gpus_and_shares_one_by_its_requests() {
     let state = served(&["eu"]);
     let mut reports = all_ready(&state);
     runs_on(&mut reports, 1, &[COOL; 3]);
@@ -72,22 +72,22 @@ fn a_replica_draws_the_power_of_its_boards_and_shares_one_by_its_requests() {
         SensorValue::Live(MilliWatts(30)),
         SensorValue::Frozen(MilliWatts(7)),
     ];
-    report.boards.iter_mut().zip(powers).for_each(|(board, power)| board.reading.power = power);
+    report.gpus.iter_mut().zip(powers).for_each(|(gpu, power)| gpu.reading.power = power);
     report.replicas[0].load.active = 1;
     let mut other = report.replicas[0].clone();
     (other.fence.replica, other.model, other.load.active) = (ReplicaId(9), model("other"), 3);
-    other.boards.truncate(1);
+    other.gpus.truncate(1);
     report.replicas.push(other);
     let table = table(&state, &reports);
     assert_eq!(table.power(table.ready(&model("m")).next().unwrap()).milliwatts, 100 + 30);
 }
 
-fn with_headroom(millicelsius: i32) -> BoardAssessment {
-    BoardAssessment { headroom: Some(MilliCelsius(millicelsius)), ..COOL }
+fn with_headroom(millicelsius: i32) -> GpuAssessment {
+    GpuAssessment { headroom: Some(MilliCelsius(millicelsius)), ..COOL }
 }
 
-fn in_band(band: Band) -> BoardAssessment {
-    BoardAssessment { band, headroom: None, ..COOL }
+fn in_band(band: Band) -> GpuAssessment {
+    GpuAssessment { band, headroom: None, ..COOL }
 }
 
 fn expected(table: &RoutingTable, node: u64) -> Duration {
@@ -110,18 +110,18 @@ fn shares_of_a_rising_load(table: &RoutingTable, picks: usize) -> BTreeMap<Repli
 }
 
 #[test]
-fn boards_with_less_headroom_get_fewer_requests_but_all_get_some() {
+fn gpus_with_less_headroom_get_fewer_requests_but_all_get_some() {
     let state = served(&["a"; 5]);
-    let reports = on_boards(&state, &[14_000, 9000, 6000, 3000, 0].map(with_headroom));
+    let reports = on_gpus(&state, &[14_000, 9000, 6000, 3000, 0].map(with_headroom));
     let own = shares_of_a_rising_load(&table(&state, &reports), 2000);
     let falls = own.values().is_sorted_by(|cooler, hotter| cooler > hotter);
     assert!(own.len() == 5 && falls && own[&ReplicaId(5)] > 100, "{own:?}");
 }
 
 #[test]
-fn a_warm_board_gets_fewer_requests_before_it_slows_down() {
+fn a_warm_gpu_gets_fewer_requests_before_it_slows_down() {
     let state = served(&["a"; 3]);
-    let reports = on_boards(&state, &[with_headroom(30_000), with_headroom(13_000), with_headroom(9000)]);
+    let reports = on_gpus(&state, &[with_headroom(30_000), with_headroom(13_000), with_headroom(9000)]);
     let table = table(&state, &reports);
     assert_eq!(expected(&table, 1), expected(&table, 2));
     assert!(expected(&table, 3) > expected(&table, 2));
@@ -130,29 +130,29 @@ fn a_warm_board_gets_fewer_requests_before_it_slows_down() {
 #[test]
 fn the_heat_penalty_grows_without_a_jump() {
     let state = served(&["a", "a"]);
-    let at = |headroom: BoardAssessment| expected(&table(&state, &on_boards(&state, &[COOL, headroom])), 2);
+    let at = |headroom: GpuAssessment| expected(&table(&state, &on_gpus(&state, &[COOL, headroom])), 2);
     let mut before = at(with_headroom(20_000));
     for millicelsius in (-20_000..20_000).rev().step_by(100) {
         let now = at(with_headroom(millicelsius));
         assert!(now >= before && now < before.mul_f64(1.02), "{before:?}, then {now:?} at {millicelsius}");
         before = now;
     }
-    assert!(before > at(COOL), "far above the limit a board still costs more than a cool one");
+    assert!(before > at(COOL), "far above the limit a GPU still costs more than a cool one");
 }
 
 #[test]
 fn without_a_temperature_limit_the_band_counts() {
     let state = served(&["a"; 4]);
-    let reports = on_boards(&state, &[Band::Cool, Band::Warm, Band::Hot, Band::Critical].map(in_band));
+    let reports = on_gpus(&state, &[Band::Cool, Band::Warm, Band::Hot, Band::Critical].map(in_band));
     let table = table(&state, &reports);
     let times: Vec<_> = (1..=4).map(|node| expected(&table, node)).collect();
     assert!(times.is_sorted_by(|milder, worse| milder < worse), "{times:?}");
 }
 
 #[test]
-fn the_worst_board_of_a_replica_counts() {
+fn the_worst_gpu_of_a_replica_counts() {
     let state = served(&["a"; 3]);
-    let mut reports = on_boards(&state, &[COOL, with_headroom(2000), COOL]);
+    let mut reports = on_gpus(&state, &[COOL, with_headroom(2000), COOL]);
     runs_on(&mut reports, 3, &[COOL, with_headroom(2000), COOL]);
     let table = table(&state, &reports);
     assert_eq!(expected(&table, 2), expected(&table, 3));
@@ -160,29 +160,29 @@ fn the_worst_board_of_a_replica_counts() {
 }
 
 #[test]
-fn a_replica_without_boards_counts_as_cool() {
+fn a_replica_without_gpus_counts_as_cool() {
     let state = served(&["a"; 3]);
-    let mut reports = on_boards(&state, &[with_headroom(0), COOL]);
-    report_of(&mut reports, 3).boards = vec![board("of-another", with_headroom(0))];
+    let mut reports = on_gpus(&state, &[with_headroom(0), COOL]);
+    report_of(&mut reports, 3).gpus = vec![gpu("of-another", with_headroom(0))];
     let table = table(&state, &reports);
     assert_eq!(expected(&table, 2), expected(&table, 3));
 }
 
 #[test]
-fn an_idle_replica_counts_with_the_speed_of_its_board() {
+fn an_idle_replica_counts_with_the_speed_of_its_gpu() {
     let state = served(&["a"; 3]);
-    let slow = BoardAssessment { speed: Permille(500), ..COOL };
-    let mut reports = on_boards(&state, &[COOL, slow, COOL]);
+    let slow = GpuAssessment { speed: Permille(500), ..COOL };
+    let mut reports = on_gpus(&state, &[COOL, slow, COOL]);
     *load_of(&mut reports, 3) = LoadReport { active: 1, busy_milli: 1000, ..*load_of(&mut reports, 3) };
     let table = table(&state, &reports);
     assert_eq!(expected(&table, 2), expected(&table, 1) * 2);
 }
 
 #[test]
-fn every_other_replica_is_preferred_to_one_on_a_critical_board() {
+fn every_other_replica_is_preferred_to_one_on_a_critical_gpu() {
     let state = served(&["a", "a", "b"]);
-    let drained = BoardAssessment { scheduling: SchedulingState::Draining, ..COOL };
-    let mut reports = on_boards(&state, &[in_band(Band::Critical), COOL, COOL]);
+    let drained = GpuAssessment { scheduling: SchedulingState::Draining, ..COOL };
+    let mut reports = on_gpus(&state, &[in_band(Band::Critical), COOL, COOL]);
     load_of(&mut reports, 2).queued = 1000;
     assert!(!shares(&table(&state, &reports), "a").contains_key(&1));
     reports.remove(&NodeId(2));
@@ -194,7 +194,7 @@ fn every_other_replica_is_preferred_to_one_on_a_critical_board() {
 #[test]
 fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
     let state = served(&["a", "a"]);
-    let reports = on_boards(&state, &[in_band(Band::Critical), COOL]);
+    let reports = on_gpus(&state, &[in_band(Band::Critical), COOL]);
     let table = table(&state, &reports);
     let (here, tried) = (region("a"), [ReplicaId(2)]);
     let context = PickContext {
@@ -209,20 +209,20 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
 }
 
 #[test]
-fn a_draining_board_gets_requests_only_if_no_other_replica_can_answer() {
+fn a_draining_gpu_gets_requests_only_if_no_other_replica_can_answer() {
     let state = served(&["a", "b"]);
-    let drained = BoardAssessment { scheduling: SchedulingState::Draining, ..COOL };
-    let mut reports = on_boards(&state, &[drained, with_headroom(0)]);
+    let drained = GpuAssessment { scheduling: SchedulingState::Draining, ..COOL };
+    let mut reports = on_gpus(&state, &[drained, with_headroom(0)]);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
     reports.remove(&NodeId(2));
     assert_eq!(picked(&table(&state, &reports), "a", 0), Ok(1));
 }
 
 #[test]
-fn a_quarantined_board_gets_no_requests() {
+fn a_quarantined_gpu_gets_no_requests() {
     let state = served(&["a", "a"]);
-    let kept = BoardAssessment { scheduling: SchedulingState::Quarantined, ..COOL };
-    let mut reports = on_boards(&state, &[kept, in_band(Band::Critical)]);
+    let kept = GpuAssessment { scheduling: SchedulingState::Quarantined, ..COOL };
+    let mut reports = on_gpus(&state, &[kept, in_band(Band::Critical)]);
     assert_eq!(shares(&table(&state, &reports), "a").keys().collect::<Vec<_>>(), [&2]);
     reports.remove(&NodeId(2));
     reports.insert(NodeId(2), report_with_phase(&state, 2, ShardPhase::Failed));
@@ -231,24 +231,24 @@ fn a_quarantined_board_gets_no_requests() {
 }
 
 #[test]
-fn a_boards_heat_counts_less_with_age_on_any_hop() {
+fn a_gpus_heat_counts_less_with_age_on_any_hop() {
     let state = served(&["a"; 4]);
-    let hot = || on_boards(&state, &[with_headroom(0), COOL, COOL, COOL]);
+    let hot = || on_gpus(&state, &[with_headroom(0), COOL, COOL, COOL]);
     let price = |reports: &BTreeMap<NodeId, TimedReport>| {
         let table = table(&state, reports);
         expected(&table, 1).saturating_sub(expected(&table, 2))
     };
     let fresh = price(&hot());
     let late = Duration::from_secs(2);
-    let mut by_the_board = hot();
-    report_of(&mut by_the_board, 1).boards[0].age = late;
+    let mut by_the_gpu = hot();
+    report_of(&mut by_the_gpu, 1).gpus[0].age = late;
     let mut on_the_way = hot();
     report_of(&mut on_the_way, 1).age = late;
     let mut here = hot();
     here.get_mut(&NodeId(1)).unwrap().age += late;
     let mut by_its_weight = hot();
-    report_of(&mut by_its_weight, 1).boards[0].assessment.weight = Permille(500);
-    for reports in [by_the_board, on_the_way, here, by_its_weight] {
+    report_of(&mut by_its_weight, 1).gpus[0].assessment.weight = Permille(500);
+    for reports in [by_the_gpu, on_the_way, here, by_its_weight] {
         let aged = price(&reports);
         assert!(aged > Duration::ZERO && aged < fresh * 2 / 3, "{fresh:?}, then {aged:?}");
     }
@@ -277,10 +277,10 @@ fn any_band() -> impl Strategy<Value = Band> {
     prop_oneof![Just(Band::Cool), Just(Band::Warm), Just(Band::Hot), Just(Band::Critical)]
 }
 
-fn any_standing() -> impl Strategy<Value = BoardAssessment> {
+fn any_standing() -> impl Strategy<Value = GpuAssessment> {
     let headroom = prop::option::weighted(0.9, -30_000..40_000_i32);
     (any_band(), headroom, 0..=1000_u16, 0..=1000_u16).prop_map(|(band, headroom, speed, weight)| {
-        BoardAssessment {
+        GpuAssessment {
             band,
             headroom: headroom.map(MilliCelsius),
             speed: Permille(speed),
@@ -303,13 +303,13 @@ fn any_load() -> impl Strategy<Value = LoadReport> {
 }
 
 /// A fleet for `served(["a"; n])`: assessment, load, and the age of the report in milliseconds.
-fn any_fleet(nodes: usize) -> impl Strategy<Value = Vec<(BoardAssessment, LoadReport, u64)>> {
+fn any_fleet(nodes: usize) -> impl Strategy<Value = Vec<(GpuAssessment, LoadReport, u64)>> {
     prop::collection::vec((any_standing(), any_load(), 0..20_000_u64), nodes)
 }
 
 fn reports_of(
     state: &ClusterState,
-    fleet: &[(BoardAssessment, LoadReport, u64)],
+    fleet: &[(GpuAssessment, LoadReport, u64)],
 ) -> BTreeMap<NodeId, TimedReport> {
     let mut reports = all_ready(state);
     for (node, (assessment, load, age)) in (1..).zip(fleet) {
@@ -320,9 +320,9 @@ fn reports_of(
     reports
 }
 
-/// The same board, but hotter: less headroom, a worse band, a lower speed, or all of them.
-fn hotter(assessment: BoardAssessment, degrees: i32, band: Band, slower: u16) -> BoardAssessment {
-    BoardAssessment {
+/// The same GPU, but hotter: less headroom, a worse band, a lower speed, or all of them.
+fn hotter(assessment: GpuAssessment, degrees: i32, band: Band, slower: u16) -> GpuAssessment {
+    GpuAssessment {
         band: assessment.band.max(band),
         headroom: assessment.headroom.map(|headroom| MilliCelsius(headroom.0 - degrees)),
         speed: Permille(assessment.speed.0.saturating_sub(slower)),
@@ -332,7 +332,7 @@ fn hotter(assessment: BoardAssessment, degrees: i32, band: Band, slower: u16) ->
 
 proptest! {
     #[test]
-    fn a_hotter_board_never_has_a_shorter_expected_time(
+    fn a_hotter_gpu_never_has_a_shorter_expected_time(
         fleet in any_fleet(4),
         degrees in 0..20_000_i32,
         band in any_band(),
@@ -347,7 +347,7 @@ proptest! {
     }
 
     #[test]
-    fn of_two_equal_boards_the_hotter_one_is_never_expected_to_be_faster(
+    fn of_two_equal_gpus_the_hotter_one_is_never_expected_to_be_faster(
         fleet in any_fleet(3),
         degrees in 0..20_000_i32,
         band in any_band(),
@@ -377,7 +377,7 @@ proptest! {
     }
 
     #[test]
-    fn a_critical_board_gets_no_requests_while_another_replica_can_answer(
+    fn a_critical_gpu_gets_no_requests_while_another_replica_can_answer(
         fleet in any_fleet(5),
         in_a in any::<bool>(),
         exclude in prop::collection::vec(1..6_u64, 0..4),
@@ -388,7 +388,7 @@ proptest! {
         let here = region(if in_a { "a" } else { "elsewhere" });
         let exclude: Vec<ReplicaId> = exclude.into_iter().map(ReplicaId).collect();
         let context = PickContext { region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
-        let is_milder = |(node, (assessment, ..)): (u64, &(BoardAssessment, LoadReport, u64))| {
+        let is_milder = |(node, (assessment, ..)): (u64, &(GpuAssessment, LoadReport, u64))| {
             assessment.band < Band::Critical && !exclude.contains(&ReplicaId(node))
         };
         let another = (1..).zip(&fleet).any(is_milder);

@@ -74,8 +74,8 @@ fn a_draining_node_is_replaced_before_it_is_emptied() {
     assert_eq!(
         settle(&mut state),
         [
-            "place m version 1 on node-2: the boards of node-1 are draining",
-            "remove replica-1: the boards of node-1 are draining",
+            "place m version 1 on node-2: the GPUs of node-1 are draining",
+            "remove replica-1: the GPUs of node-1 are draining",
         ]
     );
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Architecture, Band, BoardTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
+    Architecture, Band, GpuTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
     Fence, Generation, Identity, Incarnation, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region,
     RegionStatus, ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
 };
@@ -55,7 +55,7 @@ pub(crate) fn join(uuid: u128, in_region: &str, memory: u64) -> Command {
         uuid: NodeUuid(uuid),
         region: region(in_region),
         advertise: format!("127.0.0.1:{}", 9000 + uuid),
-        capacity: Capacity { boards: 1, memory: Bytes(memory) },
+        capacity: Capacity { gpus: 1, memory: Bytes(memory) },
     }
 }
 
@@ -299,7 +299,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
                 uuid: NodeUuid(u128::from(uuid)),
                 region,
                 advertise,
-                capacity: Capacity { boards: 1, memory: Bytes(memory) },
+                capacity: Capacity { gpus: 1, memory: Bytes(memory) },
             }
         }),
         2 => (0..=FEW, any_health(), 0..60_u64).prop_map(|(node, health, expected)| Command::SetNodeHealth {
@@ -332,9 +332,9 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             let requires = Requirements { features, ..Requirements::default() };
             Command::AddModelRequiring { spec: ModelSpec { requires, ..spec(&name, memory, replicas) } }
         }),
-        1 => (1..=FEW, any_features()).prop_map(|(node, features)| Command::DescribeBoards {
+        1 => (1..=FEW, any_features()).prop_map(|(node, features)| Command::DescribeGpus {
             node: NodeId(node),
-            boards: [BoardTraits { kind: DeviceKind::Simulated, features }].into(),
+            gpus: [GpuTraits { kind: DeviceKind::Simulated, features }].into(),
         }),
         3 => (1..=FEW, any_heat()).prop_map(|(node, heat)| Command::RecordHeat {
             changes: [(NodeId(node), heat)].into(),

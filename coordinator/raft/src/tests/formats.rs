@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_env::Env;
 use helixflow_model::{
-    Architecture, Band, BoardTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
+    Architecture, Band, GpuTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
     FeatureLevel, Fence, Generation, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId,
     Region, RegionStatus, ReplicaId, Requirements, SchedulingState, Sequence, SessionId, TenantId,
     UnixMillis,
@@ -66,14 +66,14 @@ fn admit(id: u64, name: &str, voting: Voting) -> Command {
 }
 
 fn join(uuid: u128, name: &str) -> Command {
-    let capacity = Capacity { boards: 1, memory: Bytes(1000) };
+    let capacity = Capacity { gpus: 1, memory: Bytes(1000) };
     let advertise = "10.0.0.1:7000".to_owned();
     Command::JoinNode { uuid: NodeUuid(uuid), region: region(name), advertise, capacity }
 }
 
 fn describe(node: u64, kind: DeviceKind) -> Command {
-    let boards = [BoardTraits { kind, features: [fp8()].into() }].into();
-    Command::DescribeBoards { node: NodeId(node), boards }
+    let gpus = [GpuTraits { kind, features: [fp8()].into() }].into();
+    Command::DescribeGpus { node: NodeId(node), gpus }
 }
 
 fn put(name: &str, expected: Option<Epoch>) -> Command {
@@ -162,7 +162,7 @@ fn models_and_replicas(index: u64) -> Vec<Command> {
     let model = |name: &str| ModelId::new(name).expect("a valid name");
     let heat = |scheduling, band| Heat { scheduling, band };
     let lost = MoveReason::NodeLost { node: NodeId(3) };
-    let drained = MoveReason::BoardsDrain { node: NodeId(1) };
+    let drained = MoveReason::GpusDrain { node: NodeId(1) };
     vec![
         Command::add(spec("plain", Requirements::default())),
         Command::add(demanding()),

@@ -1,6 +1,6 @@
 //! Pacing: a delay after each step slows the engine down to the speed of a simulated GPU.
 //!
-//! The CPU computes for a simulated board, whose clock may be lower. The delays make up the difference, so that the
+//! The CPU computes for a simulated GPU, whose clock may be lower. The delays make up the difference, so that the
 //! clock affects every measurement. Commands are still executed during a delay; only the next step waits.
 
 use std::time::{Duration, Instant};

@@ -16,7 +16,7 @@ use crate::synthetic::{Numbers, SyntheticModel};
 
 const ONE_LAYER: LayerRange = LayerRange { first: 0, end: 1 };
 
-/// The board, or emulated devices of both vendors.
+/// The GPU, or emulated devices of both vendors.
 fn devices(seed: u64) -> Vec<ComputeApi> {
     let emulated = |is_amd| ComputeApi::Emulated(Emulation { is_amd, seed, omitted_barrier: None });
     std::env::var("HELIXFLOW_TEST_DEVICE")
@@ -204,7 +204,7 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
 }
 
 #[test]
-fn the_board_chooses_the_tokens_of_the_sampler() {
+fn the_gpu_chooses_the_tokens_of_the_sampler() {
     for api in devices(1) {
         assert!(chooses_as_the_cpu(api, &SyntheticModel { vocabulary: 70_003, ..small() }, 64), "{api:?}");
     }

@@ -27,7 +27,7 @@ impl Compute for FailingModel {
 }
 
 #[test]
-fn a_worker_fails_with_its_board_or_threads_but_not_with_an_invalid_batch() {
+fn a_worker_fails_with_its_gpu_or_threads_but_not_with_an_invalid_batch() {
     for (error, is_lost) in [
         (GpuError::Process("has ended".to_owned()).into(), true),
         (ComputeError::Lost, true),

@@ -1,16 +1,16 @@
 //! Tests of the thermal model: monotonic, bounded, energy-conserving, and independent of the step size.
 
-use helixflow_physics::{Airflow, BoardModel, H100_SXM, PRODUCTS, Work};
+use helixflow_physics::{Airflow, ThermalModel, H100_SXM, PRODUCTS, Work};
 use proptest::prelude::*;
 
-use crate::loads::{SETTLED, board, product, run, work};
+use crate::loads::{SETTLED, gpu, product, run, work};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn more_work_never_leaves_a_board_cooler(product in product(), work in work(), less in 0.0..=1.0f64, inlet in 10.0..35.0f64) {
-        let (mut hot, mut cool) = (board(product, inlet), board(product, inlet));
+    fn more_work_never_leaves_a_gpu_cooler(product in product(), work in work(), less in 0.0..=1.0f64, inlet in 10.0..35.0f64) {
+        let (mut hot, mut cool) = (gpu(product, inlet), gpu(product, inlet));
         run(&mut hot, SETTLED, work);
         run(&mut cool, SETTLED, Work { busy: work.busy * less, ..work });
         // Half a degree: both may be throttled at the same limit, each at its own clock.
@@ -18,8 +18,8 @@ proptest! {
     }
 
     #[test]
-    fn warmer_air_never_leaves_a_board_cooler(product in product(), work in work(), inlet in 10.0..35.0f64, more in 0.0..15.0f64) {
-        let (mut warm, mut cool) = (board(product, inlet + more), board(product, inlet));
+    fn warmer_air_never_leaves_a_gpu_cooler(product in product(), work in work(), inlet in 10.0..35.0f64, more in 0.0..15.0f64) {
+        let (mut warm, mut cool) = (gpu(product, inlet + more), gpu(product, inlet));
         run(&mut warm, SETTLED, work);
         run(&mut cool, SETTLED, work);
         prop_assert!(warm.die_temperature() >= cool.die_temperature() - 0.5, "{} {}", warm.die_temperature(), cool.die_temperature());
@@ -29,14 +29,14 @@ proptest! {
     fn temperatures_stay_between_the_air_and_what_the_power_allows(
         product in product(), loads in prop::collection::vec(work(), 1..40), inlet in 10.0..45.0f64, seconds in 0.01..5.0f64,
     ) {
-        let mut board = board(product, inlet);
+        let mut gpu = gpu(product, inlet);
         let power = &product.power;
         // Full work at the highest clock, with leakage at the shutdown temperature, through the whole path.
         let most = power.other + power.core + power.memory_idle + power.memory_busy + 3.0 * power.leakage;
         let path = product.thermal.die.resistance + product.thermal.sink.resistance / product.cooling.passive;
         for work in loads {
-            board.step(seconds, work);
-            let truth = board.true_state();
+            gpu.step(seconds, work);
+            let truth = gpu.true_state();
             // Idle memory lags behind a heat sink that the die warms, so it is only warmer than the air.
             prop_assert!(truth.sink >= inlet - 1e-9 && truth.die >= truth.sink - 1e-9 && truth.memory >= inlet - 1e-9, "{truth:?}");
             prop_assert!(truth.die <= inlet + most * path, "{truth:?}");
@@ -44,23 +44,23 @@ proptest! {
     }
 
     #[test]
-    fn in_equilibrium_a_board_emits_as_much_heat_as_it_draws_power(product in product(), work in work(), inlet in 10.0..30.0f64) {
-        let mut board = board(product, inlet);
-        run(&mut board, SETTLED, work);
+    fn in_equilibrium_a_gpu_emits_as_much_heat_as_it_draws_power(product in product(), work in work(), inlet in 10.0..30.0f64) {
+        let mut gpu = gpu(product, inlet);
+        run(&mut gpu, SETTLED, work);
         // At a limit the clock alternates between steps, so the power of one moment says little.
         let (mut emitted, mut drawn, cooling) = (0.0, 0.0, product.cooling);
         for _ in 0..300 {
-            drawn += board.step(1.0, work).joules;
-            let truth = board.true_state();
+            drawn += gpu.step(1.0, work).joules;
+            let truth = gpu.true_state();
             let air = (cooling.passive + (1.0 - cooling.passive) * truth.fan) / product.thermal.sink.resistance;
             emitted += air * (truth.sink - inlet);
         }
-        prop_assert!((emitted - drawn).abs() < 0.01 * drawn, "{emitted} J are emitted and {drawn} J drawn, {:?}", board.true_state());
+        prop_assert!((emitted - drawn).abs() < 0.01 * drawn, "{emitted} J are emitted and {drawn} J drawn, {:?}", gpu.true_state());
     }
 
     #[test]
     fn steps_of_a_tenth_of_a_second_and_of_a_second_give_the_same_result(product in product(), loads in prop::collection::vec(work(), 1..60), inlet in 15.0..45.0f64) {
-        let (mut fine, mut coarse) = (board(product, inlet), board(product, inlet));
+        let (mut fine, mut coarse) = (gpu(product, inlet), gpu(product, inlet));
         let (mut fine_work, mut coarse_work) = (0.0, 0.0);
         for work in loads {
             (0..10).for_each(|_| fine_work += fine.step(0.1, work).work);
@@ -74,7 +74,7 @@ proptest! {
     #[test]
     fn the_same_seed_gives_the_same_run(product in product(), seed: u64, loads in prop::collection::vec(work(), 1..40)) {
         let surroundings = Airflow::default();
-        let (mut one, mut other) = (BoardModel::new(product, surroundings, seed), BoardModel::new(product, surroundings, seed));
+        let (mut one, mut other) = (ThermalModel::new(product, surroundings, seed), ThermalModel::new(product, surroundings, seed));
         for work in loads {
             prop_assert_eq!(one.step(0.7, work), other.step(0.7, work));
             prop_assert_eq!(one.reading(), other.reading());
@@ -85,7 +85,7 @@ proptest! {
 #[test]
 fn a_long_step_equals_many_short_ones() {
     for product in PRODUCTS {
-        let (mut one, mut many) = (board(product, 25.0), board(product, 25.0));
+        let (mut one, mut many) = (gpu(product, 25.0), gpu(product, 25.0));
         let work = Work { busy: 0.9, memory_bound: 0.5 };
         let whole = one.step(600.0, work);
         let parts: f64 = (0..600).map(|_| many.step(1.0, work).joules).sum();
@@ -95,16 +95,16 @@ fn a_long_step_equals_many_short_ones() {
 }
 
 #[test]
-fn a_new_board_is_in_equilibrium() {
+fn a_new_gpu_is_in_equilibrium() {
     for product in PRODUCTS {
-        let mut board = board(product, 25.0);
-        let before = board.true_state();
-        run(&mut board, SETTLED, Work::IDLE);
+        let mut gpu = gpu(product, 25.0);
+        let before = gpu.true_state();
+        run(&mut gpu, SETTLED, Work::IDLE);
         assert!(
-            (board.die_temperature() - before.die).abs() < 0.1,
+            (gpu.die_temperature() - before.die).abs() < 0.1,
             "{}: {before:?}, then {:?}",
             product.key,
-            board.true_state()
+            gpu.true_state()
         );
     }
 }
@@ -112,30 +112,30 @@ fn a_new_board_is_in_equilibrium() {
 #[test]
 fn at_the_power_limit_in_cool_air_every_product_has_a_plausible_temperature() {
     for product in PRODUCTS {
-        let mut board = board(product, 25.0);
-        let totals = run(&mut board, SETTLED, Work { busy: 1.0, memory_bound: 0.0 });
-        assert!(totals.power_cap > 0.0, "{}: {:?}", product.key, board.true_state());
-        assert!((58.0..82.0).contains(&board.die_temperature()), "{}: {:?}", product.key, board.true_state());
-        println!("{:8} {:?} {}", product.key, board.true_state(), board.clock());
+        let mut gpu = gpu(product, 25.0);
+        let totals = run(&mut gpu, SETTLED, Work { busy: 1.0, memory_bound: 0.0 });
+        assert!(totals.power_cap > 0.0, "{}: {:?}", product.key, gpu.true_state());
+        assert!((58.0..82.0).contains(&gpu.die_temperature()), "{}: {:?}", product.key, gpu.true_state());
+        println!("{:8} {:?} {}", product.key, gpu.true_state(), gpu.clock());
     }
 }
 
 #[test]
 fn idle_power_matches_the_product() {
     for (product, watts) in PRODUCTS.into_iter().zip([70.0, 55.0, 13.0, 140.0]) {
-        let board = board(product, 25.0);
-        assert!((board.power() / watts - 1.0).abs() < 0.15, "{}: {} W", product.key, board.power());
+        let gpu = gpu(product, 25.0);
+        assert!((gpu.power() / watts - 1.0).abs() < 0.15, "{}: {} W", product.key, gpu.power());
     }
 }
 
 #[test]
-fn boards_of_one_product_differ_a_little_by_their_seed() {
+fn gpus_of_one_product_differ_a_little_by_their_seed() {
     let work = Work { busy: 1.0, memory_bound: 0.5 };
     let hottest: Vec<f64> = (0..64)
         .map(|seed| {
-            let mut board = board(H100_SXM.varied(seed), 25.0);
-            run(&mut board, 600, work);
-            board.die_temperature()
+            let mut gpu = gpu(H100_SXM.varied(seed), 25.0);
+            run(&mut gpu, 600, work);
+            gpu.die_temperature()
         })
         .collect();
     let spread =
@@ -145,14 +145,14 @@ fn boards_of_one_product_differ_a_little_by_their_seed() {
 
 #[test]
 fn values_that_are_not_finite_are_harmless() {
-    let mut board = board(H100_SXM, 25.0);
-    board.step(f64::NAN, Work { busy: f64::NAN, memory_bound: f64::INFINITY });
-    board.step(-1.0, Work { busy: 7.0, memory_bound: -3.0 });
-    board.set_airflow(Airflow { inlet: f64::NAN, fans: 1.0 });
-    board.step(10.0, Work { busy: f64::INFINITY, memory_bound: f64::NAN });
+    let mut gpu = gpu(H100_SXM, 25.0);
+    gpu.step(f64::NAN, Work { busy: f64::NAN, memory_bound: f64::INFINITY });
+    gpu.step(-1.0, Work { busy: 7.0, memory_bound: -3.0 });
+    gpu.set_airflow(Airflow { inlet: f64::NAN, fans: 1.0 });
+    gpu.step(10.0, Work { busy: f64::INFINITY, memory_bound: f64::NAN });
     assert!(
-        board.die_temperature().is_finite() && board.die_temperature() < 87.0,
+        gpu.die_temperature().is_finite() && gpu.die_temperature() < 87.0,
         "{:?}",
-        board.true_state()
+        gpu.true_state()
     );
 }

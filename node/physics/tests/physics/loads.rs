@@ -1,6 +1,6 @@
-//! Boards and loads for property tests.
+//! GPUs and loads for property tests.
 
-use helixflow_physics::{Airflow, BoardModel, PRODUCTS, Parameters, StepTotals, Work};
+use helixflow_physics::{Airflow, ThermalModel, PRODUCTS, Parameters, StepTotals, Work};
 use proptest::prelude::{Just, Strategy, prop_oneof};
 
 /// Seconds in which the slowest heat sink reaches its equilibrium without fans.
@@ -14,22 +14,22 @@ pub(crate) fn work() -> impl Strategy<Value = Work> {
     (0.0..=1.0, 0.0..=1.0).prop_map(|(busy, memory_bound)| Work { busy, memory_bound })
 }
 
-pub(crate) fn board(product: Parameters, inlet: f64) -> BoardModel {
-    BoardModel::new(product, Airflow { inlet, fans: 1.0 }, 7)
+pub(crate) fn gpu(product: Parameters, inlet: f64) -> ThermalModel {
+    ThermalModel::new(product, Airflow { inlet, fans: 1.0 }, 7)
 }
 
-/// Runs the board in steps of one second; returns the totals of the last.
-pub(crate) fn run(board: &mut BoardModel, seconds: u32, work: Work) -> StepTotals {
+/// Runs the GPU in steps of one second; returns the totals of the last.
+pub(crate) fn run(gpu: &mut ThermalModel, seconds: u32, work: Work) -> StepTotals {
     let mut last = StepTotals::default();
-    (0..seconds).for_each(|_| last = board.step(1.0, work));
+    (0..seconds).for_each(|_| last = gpu.step(1.0, work));
     last
 }
 
 /// Returns the highest temperature of the die in this many seconds.
-pub(crate) fn peak(board: &mut BoardModel, seconds: u32, work: Work) -> f64 {
-    (0..seconds).fold(board.die_temperature(), |peak, _| {
-        board.step(1.0, work);
-        peak.max(board.die_temperature())
+pub(crate) fn peak(gpu: &mut ThermalModel, seconds: u32, work: Work) -> f64 {
+    (0..seconds).fold(gpu.die_temperature(), |peak, _| {
+        gpu.step(1.0, work);
+        peak.max(gpu.die_temperature())
     })
 }
 

@@ -4,31 +4,31 @@ use helixflow_model::{MilliCelsius, SensorValue};
 use helixflow_physics::{H100_SXM, L4, PRODUCTS, Parameters, Work};
 use proptest::prelude::*;
 
-use crate::loads::{board, product, run, work};
+use crate::loads::{gpu, product, run, work};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
     fn a_reading_is_in_whole_degrees_and_close_to_the_true_temperature(product in product(), work in work(), inlet in 10.0..45.0f64) {
-        let mut board = board(product, inlet);
+        let mut gpu = gpu(product, inlet);
         for _ in 0..60 {
-            board.step(1.0, work);
-            let reading = board.reading().unwrap();
+            gpu.step(1.0, work);
+            let reading = gpu.reading().unwrap();
             let core = reading.core.live().unwrap();
             prop_assert_eq!(core.0 % 1000, 0);
-            prop_assert!((f64::from(core.0) / 1000.0 - board.die_temperature()).abs() < 1.0, "{} {}", core, board.die_temperature());
+            prop_assert!((f64::from(core.0) / 1000.0 - gpu.die_temperature()).abs() < 1.0, "{} {}", core, gpu.die_temperature());
             let power = f64::from(reading.power.live().unwrap().0) / 1000.0;
-            prop_assert!((power - board.power()).abs() <= 0.02 * board.power() + 0.1, "{} {}", power, board.power());
-            prop_assert_eq!(reading.core_clock.live(), Some(board.clock()));
-            prop_assert_eq!(reading.reasons.live(), Some(board.throttle_reasons()));
+            prop_assert!((power - gpu.power()).abs() <= 0.02 * gpu.power() + 0.1, "{} {}", power, gpu.power());
+            prop_assert_eq!(reading.core_clock.live(), Some(gpu.clock()));
+            prop_assert_eq!(reading.reasons.live(), Some(gpu.throttle_reasons()));
         }
     }
 }
 
 #[test]
-fn a_board_reports_the_sensors_of_its_product() {
-    let [h100, _, l4, mi300x] = PRODUCTS.map(|product| board(product, 25.0).reading().unwrap());
+fn a_gpu_reports_the_sensors_of_its_product() {
+    let [h100, _, l4, mi300x] = PRODUCTS.map(|product| gpu(product, 25.0).reading().unwrap());
     assert!(h100.memory.live().is_some() && h100.margin.live().is_some());
     assert_eq!((l4.memory, L4.limits().memory), (SensorValue::Unsupported, None));
     assert_eq!((mi300x.margin, mi300x.remapping), (SensorValue::Unsupported, SensorValue::Unsupported));
@@ -40,13 +40,13 @@ fn a_board_reports_the_sensors_of_its_product() {
 
 #[test]
 fn noise_changes_over_time_but_not_between_two_readings_at_once() {
-    let mut board = board(H100_SXM, 25.0);
-    run(&mut board, 1_800, Work { busy: 0.5, memory_bound: 0.5 });
-    assert_eq!(board.reading(), board.reading());
+    let mut gpu = gpu(H100_SXM, 25.0);
+    run(&mut gpu, 1_800, Work { busy: 0.5, memory_bound: 0.5 });
+    assert_eq!(gpu.reading(), gpu.reading());
     let powers: Vec<_> = (0..20)
         .map(|_| {
-            board.step(1.0, Work { busy: 0.5, memory_bound: 0.5 });
-            board.reading().unwrap().power
+            gpu.step(1.0, Work { busy: 0.5, memory_bound: 0.5 });
+            gpu.reading().unwrap().power
         })
         .collect();
     assert!(powers.windows(2).any(|pair| pair[0] != pair[1]), "{powers:?}");

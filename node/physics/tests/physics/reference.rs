@@ -2,9 +2,9 @@
 
 use helixflow_physics::{PRODUCTS, Parameters, Work};
 
-use crate::loads::board;
+use crate::loads::gpu;
 
-/// Explicit Euler over die, memory and sink. The power of each body is taken from the board at the same time, so only
+/// Explicit Euler over die, memory and sink. The power of each body is taken from the GPU at the same time, so only
 /// the heat transfer is compared.
 fn reference(
     product: &Parameters,
@@ -45,19 +45,19 @@ fn temperatures_follow_the_equations_whatever_the_step() {
     for product in PRODUCTS.map(without_feedback) {
         for step in [0.05, 0.1, 0.25, 1.0] {
             let inlet = 25.0;
-            let mut board = board(product, inlet);
+            let mut gpu = gpu(product, inlet);
             let air = 1.0 / product.thermal.sink.resistance;
-            let mut expected = [board.true_state().die, board.true_state().memory, board.true_state().sink];
+            let mut expected = [gpu.true_state().die, gpu.true_state().memory, gpu.true_state().sink];
             for busy in [1.0, 0.2, 0.8, 0.0, 1.0] {
                 let seconds = 8.0;
                 for _ in 0..(seconds / step + 0.5) as u32 {
-                    board.step(step, Work { busy, memory_bound: 0.0 });
+                    gpu.step(step, Work { busy, memory_bound: 0.0 });
                 }
                 let power = &product.power;
                 let memory = power.memory_idle + busy * 0.3 * power.memory_busy;
-                let die = board.power() - power.other - memory;
+                let die = gpu.power() - power.other - memory;
                 expected = reference(&product, expected, [die, memory, power.other], air, inlet, seconds);
-                let truth = board.true_state();
+                let truth = gpu.true_state();
                 for (found, wanted) in [truth.die, truth.memory, truth.sink].into_iter().zip(expected) {
                     assert!(
                         (found - wanted).abs() < 0.15,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use helixflow_env::Disk;
 use helixflow_env::disk::{DiskFile, RealDisk};
 use helixflow_model::{
-    BoardId, BoardInfo, BoardLimits, BoardReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading,
+    GpuId, GpuInfo, GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading,
     EccErrors, MegaHertz, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
 };
 use rustix::io::Errno;
@@ -27,7 +27,7 @@ use crate::device::driver::{Driver, DriverError, whole_watts, zip};
 const POWER_CAP: &str = "power1_cap";
 
 /// If the firmware reports a minimum power cap of 0, as that of MI300 does, the maximum divided by this is used. The
-/// firmware would accept any cap, but no board works below this one: an idle MI300X draws about 140 of its 750 W. An
+/// firmware would accept any cap, but no GPU works below this one: an idle MI300X draws about 140 of its 750 W. An
 /// estimate.
 const MIN_CAP_DIVISOR: u32 = 4;
 
@@ -35,7 +35,7 @@ const MIN_CAP_DIVISOR: u32 = 4;
 pub(super) struct Card {
     device: PathBuf,
     hwmon: Hwmon,
-    info: BoardInfo,
+    info: GpuInfo,
     /// The label of the die's temperature sensor: `junction`, the hottest spot, if the card has it.
     core_label: &'static str,
     residencies: Option<Residencies>,
@@ -47,8 +47,8 @@ impl Card {
     pub(super) fn open(device: &Path, root: &Path) -> Result<Self, String> {
         let hwmon = Hwmon::open(device).ok_or("it has no sensors")?;
         let core_label = if hwmon.has("junction") { "junction" } else { "edge" };
-        let info = BoardInfo {
-            board: BoardId::new(board_id(device)?).map_err(|error| error.to_string())?,
+        let info = GpuInfo {
+            gpu: GpuId::new(gpu_id(device)?).map_err(|error| error.to_string())?,
             name: name(device),
             kind: DeviceKind::Amd,
             limits: limits(device, &hwmon, core_label),
@@ -134,7 +134,7 @@ impl Card {
         let path = self.hwmon.file(POWER_CAP);
         // Opening a missing file would create it.
         if !RealDisk.exists(&path) {
-            return Err(DriverError::Unsupported("this board has no power limit".to_owned()));
+            return Err(DriverError::Unsupported("this GPU has no power limit".to_owned()));
         }
         RealDisk.open(&path).map_err(|error| open_error(&error))
     }
@@ -142,7 +142,7 @@ impl Card {
     /// Reads the memory of each partition, or of the whole card.
     fn devices(&mut self) -> Vec<DeviceReading> {
         let card = self.whole_card();
-        let partitions = self.partitions.read(&self.info.board, card.as_ref());
+        let partitions = self.partitions.read(&self.info.gpu, card.as_ref());
         partitions.unwrap_or_else(|| card.into_iter().collect())
     }
 
@@ -152,7 +152,7 @@ impl Card {
             Some(Bytes(u64::try_from(bytes).unwrap_or_default()))
         };
         Some(DeviceReading {
-            device: DeviceId::new(self.info.board.as_str()).ok()?,
+            device: DeviceId::new(self.info.gpu.as_str()).ok()?,
             partition: Partition::Whole,
             memory_total: bytes("mem_info_vram_total")?,
             memory_used: bytes("mem_info_vram_used")?,
@@ -161,13 +161,13 @@ impl Card {
 }
 
 impl Driver for Card {
-    fn info(&self) -> &BoardInfo {
+    fn info(&self) -> &GpuInfo {
         &self.info
     }
 
-    fn read(&mut self) -> BoardReading {
+    fn read(&mut self) -> GpuReading {
         let (reasons, devices) = (self.throttle_reasons(), self.devices());
-        BoardReading {
+        GpuReading {
             core: self.hwmon.read_labelled(self.core_label, "input").map(temperature),
             memory: self.hwmon.read_labelled("mem", "input").map(temperature),
             margin: SensorValue::Unsupported,
@@ -194,18 +194,18 @@ impl Driver for Card {
     }
 
     fn lock_clock(&mut self, _: MegaHertz) -> Result<(), DriverError> {
-        Err(DriverError::Unsupported("AMD boards have no clock lock".to_owned()))
+        Err(DriverError::Unsupported("AMD GPUs have no clock lock".to_owned()))
     }
 
     fn reset_clock(&mut self) -> Result<(), DriverError> {
-        Err(DriverError::Unsupported("AMD boards have no clock lock".to_owned()))
+        Err(DriverError::Unsupported("AMD GPUs have no clock lock".to_owned()))
     }
 
     fn power_limit(&mut self) -> Result<MilliWatts, DriverError> {
         match self.hwmon.read(POWER_CAP) {
             SensorValue::Live(limit) => Ok(milliwatts(limit)),
             SensorValue::Unsupported => {
-                Err(DriverError::Unsupported("this board has no power limit".to_owned()))
+                Err(DriverError::Unsupported("this GPU has no power limit".to_owned()))
             }
             _ => Err(DriverError::Failed("the driver did not return the power limit".to_owned())),
         }
@@ -232,8 +232,8 @@ fn open_error(error: &std::io::Error) -> DriverError {
     DriverError::Failed(format!("the power limit cannot be changed now: {error}"))
 }
 
-/// Returns the board's id: the chip's serial number, or its PCI address.
-fn board_id(device: &Path) -> Result<String, String> {
+/// Returns the GPU's id: the chip's serial number, or its PCI address.
+fn gpu_id(device: &Path) -> Result<String, String> {
     let unique = sysfs::read_text(&device.join("unique_id")).ok().filter(|id| !id.is_empty());
     let pci_address = || {
         let folder = device.canonicalize().map_err(|error| error.to_string())?;
@@ -250,7 +250,7 @@ fn name(device: &Path) -> String {
     })
 }
 
-fn limits(device: &Path, hwmon: &Hwmon, core_label: &str) -> BoardLimits {
+fn limits(device: &Path, hwmon: &Hwmon, core_label: &str) -> GpuLimits {
     let degrees =
         |label: &str, attribute: &str| hwmon.read_labelled(label, attribute).live().map(temperature);
     let power = |name: &str| hwmon.read(name).live().map(milliwatts);
@@ -262,9 +262,9 @@ fn limits(device: &Path, hwmon: &Hwmon, core_label: &str) -> BoardLimits {
     };
     let clocks = sysfs::read_sensor(&device.join("pp_dpm_sclk"), |text| Some(parse_clock_levels(text)));
     let clocks = clocks.live().unwrap_or_default();
-    // The firmware throttles from `crit` on and turns the board off at `emergency`
+    // The firmware throttles from `crit` on and turns the GPU off at `emergency`
     // (`smu_v13_0_6_get_thermal_temperature_range` of the kernel). The limit of a hardware slowdown is not available.
-    BoardLimits {
+    GpuLimits {
         operating: degrees(core_label, "crit"),
         slowdown: None,
         shutdown: degrees(core_label, "emergency"),

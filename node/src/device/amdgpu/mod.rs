@@ -41,7 +41,7 @@ pub(super) fn open(root: &Path) -> Enumeration {
         entries.into_iter().filter(is_amd_card).partition(is_integrated);
     let absent = (cards.is_empty() && !integrated.is_empty())
         .then(|| "integrated AMD GPUs are not used".to_owned());
-    Enumeration { boards: cards.iter().map(|card| probe(card, root.to_owned())).collect(), absent }
+    Enumeration { gpus: cards.iter().map(|card| probe(card, root.to_owned())).collect(), absent }
 }
 
 fn probe(entry: &Path, root: PathBuf) -> Probe<Box<dyn Driver>> {

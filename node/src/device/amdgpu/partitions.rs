@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::{BoardId, Bytes, DeviceId, DeviceReading, Partition};
+use helixflow_model::{GpuId, Bytes, DeviceId, DeviceReading, Partition};
 
 use super::sysfs;
 
@@ -43,16 +43,16 @@ impl Partitions {
         Self { topology: root.join(TOPOLOGY), address: name.and_then(PciAddress::parse), scan: None }
     }
 
-    /// Reads the memory of each partition; `None` if the board has no partitions. `card` is the memory of the whole
+    /// Reads the memory of each partition; `None` if the GPU has no partitions. `card` is the memory of the whole
     /// card.
     pub(super) fn read(
         &mut self,
-        board: &BoardId,
+        gpu: &GpuId,
         card: Option<&DeviceReading>,
     ) -> Option<Vec<DeviceReading>> {
         let nodes = self.nodes().filter(|nodes| nodes.len() > 1)?;
         let nodes = nodes.iter().enumerate();
-        Some(nodes.filter_map(|(number, node)| read_partition(node, number, board, card)).collect())
+        Some(nodes.filter_map(|(number, node)| read_partition(node, number, gpu, card)).collect())
     }
 
     /// Returns the card's nodes. The topology is scanned only after its generation has changed.
@@ -101,7 +101,7 @@ impl PciAddress {
 fn read_partition(
     node: &Path,
     number: usize,
-    board: &BoardId,
+    gpu: &GpuId,
     card: Option<&DeviceReading>,
 ) -> Option<DeviceReading> {
     let bank = node.join("mem_banks/0");
@@ -109,7 +109,7 @@ fn read_partition(
     let reported = sysfs::read_text(&bank.join("used_memory")).ok().and_then(|used| used.parse().ok());
     let used = reported.or_else(|| estimate_used(total, card?))?;
     Some(DeviceReading {
-        device: DeviceId::new(format!("{board}-{number}")).ok()?,
+        device: DeviceId::new(format!("{gpu}-{number}")).ok()?,
         partition: Partition::Amd,
         memory_total: Bytes(total),
         memory_used: Bytes(used),

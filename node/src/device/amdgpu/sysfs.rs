@@ -28,7 +28,7 @@ pub(super) fn read_number(path: &Path) -> SensorValue<i64> {
     read_sensor(path, |text| text.parse().ok())
 }
 
-/// Returns whether the board lacks the value: there is no file, or the driver does not support it.
+/// Returns whether the GPU lacks the value: there is no file, or the driver does not support it.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
 }

@@ -1,6 +1,6 @@
 //! GPU discovery: opens each driver and each GPU on its own thread, so that one that hangs delays no other.
 //!
-//! The thread that opens a board also serves its requests. A board that fails to open is retried with growing delays
+//! The thread that opens a GPU also serves its requests. A GPU that fails to open is retried with growing delays
 //! until it opens. The inventory is sent each time that it changes. There are no timeouts here: the node decides how
 //! long it waits.
 
@@ -11,37 +11,37 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use helixflow_control::Backoff;
-use helixflow_model::BoardInfo;
+use helixflow_model::GpuInfo;
 use parking_lot::Mutex;
 
-use super::requests::{RequestQueues, send, serve_board};
+use super::requests::{RequestQueues, send, serve_gpu};
 use crate::device::driver::{Driver, Enumeration, FaultSink, Probe, sleep};
 use crate::device::protocol::{Inventory, Message};
 
-/// The delays between attempts to open a driver or a board. A board that is being reset is back within seconds, and one
+/// The delays between attempts to open a driver or a GPU. A GPU that is being reset is back within seconds, and one
 /// that is broken costs a call a minute.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
-/// A driver's index, and the number of one of its boards, counted from 1; 0 is the driver itself. The inventory has
+/// A driver's index, and the number of one of its GPUs, counted from 1; 0 is the driver itself. The inventory has
 /// this order.
 type Key = (usize, usize);
 
-/// The state of a driver or a board.
+/// The state of a driver or a GPU.
 enum State {
     Opening(String),
-    Open(BoardInfo),
+    Open(GpuInfo),
     Absent(String),
     Error(String),
 }
 
-/// The drivers and boards of this machine.
+/// The drivers and GPUs of this machine.
 pub(super) struct Discovery {
     states: Mutex<BTreeMap<Key, State>>,
     queues: Arc<RequestQueues>,
 }
 
 impl Discovery {
-    /// Starts a thread for each driver, which opens it and then its boards.
+    /// Starts a thread for each driver, which opens it and then its GPUs.
     pub(super) fn start(drivers: Vec<Probe<Enumeration>>, queues: Arc<RequestQueues>) -> io::Result<()> {
         let opening = drivers
             .iter()
@@ -56,17 +56,17 @@ impl Discovery {
     }
 
     fn enumerate(self: &Arc<Self>, index: usize, driver: Probe<Enumeration>) {
-        let Enumeration { boards, absent } = self.open((index, 0), driver);
+        let Enumeration { gpus, absent } = self.open((index, 0), driver);
         self.update(|states| {
             states.remove(&(index, 0));
             states.extend(absent.map(|reason| ((index, 0), State::Absent(reason))));
-            let names = boards.iter().map(|board| board.name.clone());
+            let names = gpus.iter().map(|gpu| gpu.name.clone());
             states.extend((1..).map(|number| (index, number)).zip(names.map(State::Opening)));
         });
-        for (number, board) in (1..).zip(boards) {
-            let (name, shared) = (board.name.clone(), Arc::clone(self));
+        for (number, gpu) in (1..).zip(gpus) {
+            let (name, shared) = (gpu.name.clone(), Arc::clone(self));
             let thread =
-                Builder::new().name(name.clone()).spawn(move || shared.serve((index, number), board));
+                Builder::new().name(name.clone()).spawn(move || shared.serve((index, number), gpu));
             if let Err(error) = thread {
                 self.set(
                     (index, number),
@@ -76,26 +76,26 @@ impl Discovery {
         }
     }
 
-    /// Opens a board and serves its requests.
-    fn serve(&self, key: Key, board: Probe<Box<dyn Driver>>) {
-        let Probe { name, mut open } = board;
+    /// Opens a GPU and serves its requests.
+    fn serve(&self, key: Key, gpu: Probe<Box<dyn Driver>>) {
+        let Probe { name, mut open } = gpu;
         let queues = Arc::clone(&self.queues);
         let open_with_queue = move || {
             let driver = open()?;
-            let requests = queues.create(&driver.info().board).ok_or("has the id of another board")?;
+            let requests = queues.create(&driver.info().gpu).ok_or("has the id of another GPU")?;
             Ok((driver, requests))
         };
         let (mut driver, requests) = self.open(key, Probe { name, open: Box::new(open_with_queue) });
         let info = driver.info().clone();
-        let board = info.board.clone();
-        let faults: FaultSink = Arc::new(move |event| send(&Message::Fault(board.clone(), event)));
-        // Before the board is listed, so that no fault from then on is missed.
+        let gpu = info.gpu.clone();
+        let faults: FaultSink = Arc::new(move |event| send(&Message::Fault(gpu.clone(), event)));
+        // Before the GPU is listed, so that no fault from then on is missed.
         driver.subscribe_faults(&faults);
         self.set(key, State::Open(info));
-        serve_board(driver.as_mut(), &requests, &faults);
+        serve_gpu(driver.as_mut(), &requests, &faults);
     }
 
-    /// Opens a driver or a board, and retries until it succeeds.
+    /// Opens a driver or a GPU, and retries until it succeeds.
     fn open<T>(&self, key: Key, mut probe: Probe<T>) -> T {
         let mut failures = 0_u32;
         loop {
@@ -130,7 +130,7 @@ fn inventory(states: &BTreeMap<Key, State>) -> Inventory {
     for state in states.values() {
         match state {
             State::Opening(name) => inventory.opening.push(name.clone()),
-            State::Open(info) => inventory.boards.push(info.clone()),
+            State::Open(info) => inventory.gpus.push(info.clone()),
             State::Absent(reason) => inventory.absent.push(reason.clone()),
             State::Error(error) => inventory.errors.push(error.clone()),
         }

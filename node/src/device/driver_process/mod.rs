@@ -1,6 +1,6 @@
 //! The driver process: opens the GPU drivers, then serves requests until its input ends.
 //!
-//! Each board has a thread, so that a call that hangs delays no other board. When the input ends, the process kills
+//! Each GPU has a thread, so that a call that hangs delays no other GPU. When the input ends, the process kills
 //! itself without waiting for these threads.
 //!
 //! There is no async runtime here, because every driver call blocks.
@@ -90,8 +90,8 @@ fn serve(input: impl Read, queues: &RequestQueues) -> io::Result<()> {
         if input.by_ref().take(limit).read_until(b'\n', &mut line)? == 0 {
             return Ok(());
         }
-        let Request { id, board, operation } = serde_json::from_slice(&line).map_err(io::Error::other)?;
-        if let Err(reason) = queues.submit(&board, id, operation) {
+        let Request { id, gpu, operation } = serde_json::from_slice(&line).map_err(io::Error::other)?;
+        if let Err(reason) = queues.submit(&gpu, id, operation) {
             send(&Message::Rejected(id, reason));
         }
     }

@@ -1,34 +1,34 @@
-//! Passes requests to the boards' threads, and writes their responses to standard output.
+//! Passes requests to the GPUs' threads, and writes their responses to standard output.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use helixflow_model::BoardId;
+use helixflow_model::GpuId;
 use parking_lot::Mutex;
 
 use crate::device::driver::{Driver, DriverError, FaultSink};
 use crate::device::protocol::{Message, Operation, Response};
 
-/// Requests that may wait for a board. The node sends the next one only after a response; the second is for a node that
+/// Requests that may wait for a GPU. The node sends the next one only after a response; the second is for a node that
 /// has not read the response yet.
 const MAX_WAITING: usize = 2;
 
-/// The requests of one board, with their ids.
+/// The requests of one GPU, with their ids.
 pub(super) type Requests = Receiver<(u64, Operation)>;
 
-/// The request queue of each board.
+/// The request queue of each GPU.
 #[derive(Default)]
 pub(super) struct RequestQueues {
-    senders: Mutex<BTreeMap<BoardId, SyncSender<(u64, Operation)>>>,
+    senders: Mutex<BTreeMap<GpuId, SyncSender<(u64, Operation)>>>,
 }
 
 impl RequestQueues {
-    /// Creates the queue of a board; `None` if it has one already.
-    pub(super) fn create(&self, board: &BoardId) -> Option<Requests> {
+    /// Creates the queue of a GPU; `None` if it has one already.
+    pub(super) fn create(&self, gpu: &GpuId) -> Option<Requests> {
         let (sender, requests) = sync_channel(MAX_WAITING);
-        match self.senders.lock().entry(board.clone()) {
+        match self.senders.lock().entry(gpu.clone()) {
             Entry::Occupied(_) => None,
             Entry::Vacant(entry) => {
                 entry.insert(sender);
@@ -37,15 +37,15 @@ impl RequestQueues {
         }
     }
 
-    /// Queues a request for its board's thread, without blocking.
-    pub(super) fn submit(&self, board: &BoardId, id: u64, operation: Operation) -> Result<(), String> {
-        match self.senders.lock().get(board) {
+    /// Queues a request for its GPU's thread, without blocking.
+    pub(super) fn submit(&self, gpu: &GpuId, id: u64, operation: Operation) -> Result<(), String> {
+        match self.senders.lock().get(gpu) {
             None => Err(format!(
-                "no driver lists {board} now; opening it is retried, and `nvidia-smi` may say more"
+                "no driver lists {gpu} now; opening it is retried, and `nvidia-smi` may say more"
             )),
             Some(sender) => sender
                 .try_send((id, operation))
-                .map_err(|_| format!("{board} has not responded to the last request yet")),
+                .map_err(|_| format!("{gpu} has not responded to the last request yet")),
         }
     }
 }
@@ -61,8 +61,8 @@ pub(super) fn send(message: &Message) {
     }
 }
 
-/// Serves the requests of one board for as long as the process runs.
-pub(super) fn serve_board(driver: &mut dyn Driver, requests: &Requests, faults: &FaultSink) {
+/// Serves the requests of one GPU for as long as the process runs.
+pub(super) fn serve_gpu(driver: &mut dyn Driver, requests: &Requests, faults: &FaultSink) {
     while let Ok((id, operation)) = requests.recv() {
         send(&Message::Response(id, perform(driver, operation, faults)));
     }

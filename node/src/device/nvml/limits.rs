@@ -1,6 +1,6 @@
-//! The limits of a board, read from the driver because products differ.
+//! The limits of a GPU, read from the driver because products differ.
 
-use helixflow_model::{BoardLimits, MegaHertz, MilliCelsius, MilliWatts};
+use helixflow_model::{GpuLimits, MegaHertz, MilliCelsius, MilliWatts};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureSensor, TemperatureThreshold};
 use nvml_wrapper::sys_exports::field_id;
@@ -8,9 +8,9 @@ use nvml_wrapper::sys_exports::field_id;
 use super::{celsius, ffi};
 
 /// Reads the limits. One that the driver does not return is `None`.
-pub(super) fn read(device: &Device<'static>) -> BoardLimits {
+pub(super) fn read(device: &Device<'static>) -> GpuLimits {
     let power = device.power_management_limit_constraints().ok();
-    BoardLimits {
+    GpuLimits {
         operating: threshold(
             device,
             TemperatureThreshold::GpuMax,
@@ -26,7 +26,7 @@ pub(super) fn read(device: &Device<'static>) -> BoardLimits {
             TemperatureThreshold::Shutdown,
             field_id::NVML_FI_DEV_TEMPERATURE_SHUTDOWN_TLIMIT,
         ),
-        // Newer drivers have it only as a margin, which is the board's and says nothing of the memory's temperature. Then the
+        // Newer drivers have it only as a margin, which is the GPU's and says nothing of the memory's temperature. Then the
         // default for memory applies, and the limits above, whose margin includes the memory.
         memory: absolute(device, TemperatureThreshold::MemoryMax),
         min_power: power.as_ref().map(|limits| MilliWatts(limits.min_limit)),
@@ -36,7 +36,7 @@ pub(super) fn read(device: &Device<'static>) -> BoardLimits {
     }
 }
 
-/// Reads a temperature limit. Newer drivers return some limits only as a value of the margin, which falls as the board
+/// Reads a temperature limit. Newer drivers return some limits only as a value of the margin, which falls as the GPU
 /// warms up: the limit is the temperature at which the margin is `relative` (`NVML_FI_DEV_TEMPERATURE_*_TLIMIT` in
 /// nvml.h).
 fn threshold(device: &Device<'static>, kind: TemperatureThreshold, relative: u32) -> Option<MilliCelsius> {

@@ -3,19 +3,19 @@
 //! The library is opened only in the driver process and stays open until that process ends, because closing it could
 //! block like any other call. Each GPU is opened on its own, because the first call to one may hang alone.
 
-mod board;
+mod gpu;
 mod ffi;
 mod limits;
 mod xid_events;
 
 use std::path::Path;
 
-use helixflow_model::{BoardId, BoardInfo, DeviceKind, MilliCelsius, SensorValue};
+use helixflow_model::{GpuId, GpuInfo, DeviceKind, MilliCelsius, SensorValue};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 
 use super::driver::{Driver, Enumeration, Probe};
-use board::NvidiaBoard;
+use gpu::NvidiaGpu;
 
 /// Opens the library and lists the driver's GPUs. A machine without the library has no GPUs, which is no error.
 pub(super) fn open(library: &Path) -> Result<Enumeration, String> {
@@ -33,29 +33,29 @@ pub(super) fn open(library: &Path) -> Result<Enumeration, String> {
     let nvml: &'static Nvml = Box::leak(Box::new(nvml));
     let probe = |index| Probe {
         name: format!("NVIDIA GPU {index}"),
-        open: Box::new(move || open_board(nvml, index).map_err(|error| format!("does not answer: {error}"))),
+        open: Box::new(move || open_gpu(nvml, index).map_err(|error| format!("does not answer: {error}"))),
     };
-    Ok(Enumeration { boards: (0..count).map(probe).collect(), absent: None })
+    Ok(Enumeration { gpus: (0..count).map(probe).collect(), absent: None })
 }
 
-fn open_board(nvml: &'static Nvml, index: u32) -> Result<Box<dyn Driver>, String> {
+fn open_gpu(nvml: &'static Nvml, index: u32) -> Result<Box<dyn Driver>, String> {
     let device = nvml.device_by_index(index).map_err(|error| error.to_string())?;
-    Ok(Box::new(NvidiaBoard::new(nvml, board_info(&device)?, contains_errors(&device))))
+    Ok(Box::new(NvidiaGpu::new(nvml, gpu_info(&device)?, contains_errors(&device))))
 }
 
-/// Returns whether the board contains memory errors and avoids damaged rows: the chips GA100, GH100 and GB10x do, others of
+/// Returns whether the GPU contains memory errors and avoids damaged rows: the chips GA100, GH100 and GB10x do, others of
 /// their generations do not ("NVIDIA GPU Memory Error Management", chapter "Supported GPUs").
 fn contains_errors(device: &Device<'static>) -> bool {
     let capability = device.cuda_compute_capability().map(|version| (version.major, version.minor));
     matches!(capability, Ok((8, 0) | (9 | 10, _)))
 }
 
-fn board_info(device: &Device<'static>) -> Result<BoardInfo, String> {
+fn gpu_info(device: &Device<'static>) -> Result<GpuInfo, String> {
     let uuid = device.uuid().map_err(|error| error.to_string())?;
-    let board = BoardId::new(uuid).map_err(|error| error.to_string())?;
+    let gpu = GpuId::new(uuid).map_err(|error| error.to_string())?;
     // A name is not worth failing for.
     let name = device.name().unwrap_or_else(|_| "NVIDIA GPU".to_owned());
-    Ok(BoardInfo { board, name, kind: DeviceKind::Nvidia, limits: limits::read(device) })
+    Ok(GpuInfo { gpu, name, kind: DeviceKind::Nvidia, limits: limits::read(device) })
 }
 
 /// Converts the result of a call into a sensor value.
@@ -67,7 +67,7 @@ fn sensed<T>(result: Result<T, NvmlError>) -> SensorValue<T> {
     }
 }
 
-/// Returns whether the board or this version of the driver lacks the function.
+/// Returns whether the GPU or this version of the driver lacks the function.
 const fn is_unsupported(error: &NvmlError) -> bool {
     matches!(error, NvmlError::NotSupported | NvmlError::FunctionNotFound | NvmlError::FailedToLoadSymbol(_))
 }

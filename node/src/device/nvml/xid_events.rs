@@ -51,7 +51,7 @@ fn start_thread(nvml: &'static Nvml, device: &Device<'static>, sink: &FaultSink)
     Builder::new().name("xid events".to_owned()).spawn(move || listen(&events, &sink)).ok()
 }
 
-/// Passes events on until waiting fails for good. The next reading of the board then starts a new thread.
+/// Passes events on until waiting fails for good. The next reading of the GPU then starts a new thread.
 fn listen(events: &EventSet<'static>, sink: &FaultSink) {
     let mut failed_waits = 0;
     while failed_waits < MAX_FAILED_WAITS {

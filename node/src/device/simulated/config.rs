@@ -1,14 +1,14 @@
-//! The section `[simulated]` of the node's configuration: the boards that stand in for GPUs.
+//! The section `[simulated]` of the node's configuration: the GPUs that stand in for GPUs.
 
 use helixflow_physics::{H100_SXM, PRODUCTS, Parameters};
 use serde::{Deserialize, Serialize};
 
 /// The accepted air temperatures in degrees Celsius.
 pub(super) const INLET_RANGE: std::ops::RangeInclusive<f64> = -20.0..=100.0;
-/// The most boards of one node: as many as a machine has.
-const MAX_BOARDS: u16 = 16;
+/// The most GPUs of one node: as many as a machine has.
+const MAX_GPUS: u16 = 16;
 
-/// The simulated boards of a node without GPUs.
+/// The simulated GPUs of a node without GPUs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SimulatedConfig {
@@ -16,16 +16,17 @@ pub struct SimulatedConfig {
     pub product: String,
     /// The temperature of the air at the inlet, in degrees Celsius.
     pub inlet: f64,
-    /// The seed of the differences between boards of one product, and of their sensors' noise.
+    /// The seed of the differences between GPUs of one product, and of their sensors' noise.
     pub seed: u64,
-    /// The number of boards.
-    pub boards: u16,
+    /// The number of GPUs.
+    #[serde(rename = "boards")]
+    pub gpus: u16,
 }
 
 impl Default for SimulatedConfig {
     /// Returns one H100 in air so cool that it never throttles.
     fn default() -> Self {
-        Self { product: H100_SXM.key.to_owned(), inlet: 25.0, seed: 0, boards: 1 }
+        Self { product: H100_SXM.key.to_owned(), inlet: 25.0, seed: 0, gpus: 1 }
     }
 }
 
@@ -43,8 +44,8 @@ impl SimulatedConfig {
             let (min, max) = (INLET_RANGE.start(), INLET_RANGE.end());
             return Err(("simulated.inlet", format!("{} °C is not in the range {min} to {max}", self.inlet)));
         }
-        if !(1..=MAX_BOARDS).contains(&self.boards) {
-            return Err(("simulated.boards", format!("{} is not in the range 1 to {MAX_BOARDS}", self.boards)));
+        if !(1..=MAX_GPUS).contains(&self.gpus) {
+            return Err(("simulated.boards", format!("{} is not in the range 1 to {MAX_GPUS}", self.gpus)));
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
-//! Control of simulated boards over the node's HTTP port, for experiments.
+//! Control of simulated GPUs over the node's HTTP port, for experiments.
 //!
-//! `GET /simulated` returns the true state of each board as JSON, which no driver knows. `PUT /simulated/<board>` with
-//! `{"inlet_celsius": 48, "fans": 0.5, "faults": ["fan"]}` sets the air and the faults of one board, and turns it on
+//! `GET /simulated` returns the true state of each GPU as JSON, which no driver knows. `PUT /simulated/<GPU>` with
+//! `{"inlet_celsius": 48, "fans": 0.5, "faults": ["fan"]}` sets the air and the faults of one GPU, and turns it on
 //! again if it has turned itself off. A missing key gives the default: the configured air, all fans, no faults. Faults
 //! are `bus`, `ecc`, `stuck`, `lying:DEGREES`, `blocked`, `inlet`, `fan`, `memory` and `brake`. `locked_clock_mhz` locks the
-//! clock as another program would. The response is the board's true state, 400 with what is wrong, or 404 with the names of the boards.
+//! clock as another program would. The response is the GPU's true state, 400 with what is wrong, or 404 with the names of the GPUs.
 
 use std::sync::Arc;
 
@@ -12,21 +12,21 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, put};
 use axum::{Json, Router};
-use helixflow_actors::Board;
+use helixflow_actors::Gpu;
 use helixflow_model::MegaHertz;
-use helixflow_physics::{Airflow, BoardFault};
+use helixflow_physics::{Airflow, GpuFault};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::SimulatedBoard;
+use super::SimulatedGpu;
 use super::config::INLET_RANGE;
 
-type Boards = Arc<[Arc<SimulatedBoard>]>;
+type Gpus = Arc<[Arc<SimulatedGpu>]>;
 
 /// The body of a `PUT` request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct BoardUpdate {
+struct GpuUpdate {
     inlet_celsius: Option<f64>,
     fans: Option<f64>,
     locked_clock_mhz: Option<u32>,
@@ -34,10 +34,11 @@ struct BoardUpdate {
     faults: Vec<String>,
 }
 
-/// The true state of a board.
+/// The true state of a GPU.
 #[derive(Debug, Serialize)]
-struct BoardState {
-    board: String,
+struct GpuState {
+    #[serde(rename = "board")]
+    gpu: String,
     name: String,
     die_celsius: f64,
     memory_celsius: f64,
@@ -54,44 +55,44 @@ struct BoardState {
     faults: Vec<String>,
 }
 
-/// Returns the routes for these boards; none if there are no boards.
-pub(crate) fn router(boards: Vec<Arc<SimulatedBoard>>) -> Router {
-    if boards.is_empty() {
+/// Returns the routes for these GPUs; none if there are no GPUs.
+pub(crate) fn router(gpus: Vec<Arc<SimulatedGpu>>) -> Router {
+    if gpus.is_empty() {
         return Router::new();
     }
     Router::new()
         .route("/simulated", get(list))
-        .route("/simulated/{board}", put(update))
-        .with_state(Boards::from(boards))
+        .route("/simulated/{gpu}", put(update))
+        .with_state(Gpus::from(gpus))
 }
 
-async fn list(State(boards): State<Boards>) -> Json<Vec<BoardState>> {
+async fn list(State(gpus): State<Gpus>) -> Json<Vec<GpuState>> {
     let now = Instant::now();
-    Json(boards.iter().map(|board| board_state(board, now)).collect())
+    Json(gpus.iter().map(|gpu| gpu_state(gpu, now)).collect())
 }
 
 async fn update(
-    State(boards): State<Boards>,
+    State(gpus): State<Gpus>,
     Path(name): Path<String>,
     body: String,
-) -> Result<Json<BoardState>, (StatusCode, String)> {
-    let Some(board) = boards.iter().find(|board| board.info.board.as_str() == name) else {
-        let known: Vec<&str> = boards.iter().map(|board| board.info.board.as_str()).collect();
-        let message = format!("no simulated board is named {name:?}; use one of {}\n", known.join(", "));
+) -> Result<Json<GpuState>, (StatusCode, String)> {
+    let Some(gpu) = gpus.iter().find(|gpu| gpu.info.gpu.as_str() == name) else {
+        let known: Vec<&str> = gpus.iter().map(|gpu| gpu.info.gpu.as_str()).collect();
+        let message = format!("no simulated GPU is named {name:?}; use one of {}\n", known.join(", "));
         return Err((StatusCode::NOT_FOUND, message));
     };
-    let (air, faults, clock) = parse(&body, board.default_air)
+    let (air, faults, clock) = parse(&body, gpu.default_air)
         .map_err(|message| (StatusCode::BAD_REQUEST, format!("{message}\n")))?;
-    tracing::info!(board = name, ?air, ?faults, "simulated board updated");
+    tracing::info!(gpu = name, ?air, ?faults, "simulated GPU updated");
     let now = Instant::now();
-    board.update(air, &faults, now);
-    board.lock_clock(clock, now);
-    Ok(Json(board_state(board, now)))
+    gpu.update(air, &faults, now);
+    gpu.lock_clock(clock, now);
+    Ok(Json(gpu_state(gpu, now)))
 }
 
 /// Parses a body. `default` is the air for missing keys.
-fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>, Option<MegaHertz>), String> {
-    let update: BoardUpdate = serde_json::from_str(body).map_err(|error| {
+fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<GpuFault>, Option<MegaHertz>), String> {
+    let update: GpuUpdate = serde_json::from_str(body).map_err(|error| {
         format!("invalid body: {error}; send JSON like {{\"inlet_celsius\": 48, \"faults\": [\"fan\"]}}")
     })?;
     let inlet = update.inlet_celsius.unwrap_or(default.inlet);
@@ -106,7 +107,7 @@ fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>, Opti
     if !(0.0..=1.0).contains(&fans) {
         return Err(format!("fans: {fans} is not in the range 0 to 1"));
     }
-    let faults: Result<_, _> = update.faults.iter().map(|name| name.parse::<BoardFault>()).collect();
+    let faults: Result<_, _> = update.faults.iter().map(|name| name.parse::<GpuFault>()).collect();
     Ok((
         Airflow { inlet, fans },
         faults.map_err(|error| format!("faults: {error}"))?,
@@ -114,13 +115,13 @@ fn parse(body: &str, default: Airflow) -> Result<(Airflow, Vec<BoardFault>, Opti
     ))
 }
 
-fn board_state(board: &SimulatedBoard, now: Instant) -> BoardState {
-    let mut model = board.model.lock();
+fn gpu_state(gpu: &SimulatedGpu, now: Instant) -> GpuState {
+    let mut model = gpu.model.lock();
     let model = model.catch_up(now);
     let truth = model.true_state();
-    BoardState {
-        board: board.info().board.to_string(),
-        name: board.info().name.clone(),
+    GpuState {
+        gpu: gpu.info().gpu.to_string(),
+        name: gpu.info().name.clone(),
         die_celsius: truth.die,
         memory_celsius: truth.memory,
         sink_celsius: truth.sink,
@@ -148,7 +149,7 @@ mod tests {
         let (air, faults, _) = parse(r#"{"inlet_celsius": 48, "faults": ["fan", "lying:-20"]}"#, CONFIGURED)
             .expect("a valid body");
         assert_eq!(air, Airflow { inlet: 48.0, fans: 1.0 });
-        assert_eq!(faults, [BoardFault::FailedFan, BoardFault::SensorOffset(-20.0)]);
+        assert_eq!(faults, [GpuFault::FailedFan, GpuFault::SensorOffset(-20.0)]);
     }
 
     #[test]

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use helixflow_physics::{BoardModel, Work};
+use helixflow_physics::{ThermalModel, Work};
 use tokio::time::Instant;
 
-/// The most seconds of work that a board may still have to catch up on: one long step, and its longest delay. Two busy
-/// replicas on one board add two seconds of work a second, of which it can catch up on one; the excess counts as done
+/// The most seconds of work that a GPU may still have to catch up on: one long step, and its longest delay. Two busy
+/// replicas on one GPU add two seconds of work a second, of which it can catch up on one; the excess counts as done
 /// at the same time.
 const MAX_PENDING_WORK: f64 = 4.0;
 
-/// A board model, the time that it has reached, and the work that it has yet to catch up on.
-pub(super) struct RealTimeBoard {
-    model: BoardModel,
+/// A GPU model, the time that it has reached, and the work that it has yet to catch up on.
+pub(super) struct RealTimeGpu {
+    model: ThermalModel,
     reached: Instant,
     /// Seconds of pending work, delays included.
     pending: f64,
@@ -20,13 +20,13 @@ pub(super) struct RealTimeBoard {
     pending_memory_bound: f64,
 }
 
-impl RealTimeBoard {
-    pub(super) fn new(model: BoardModel) -> Self {
+impl RealTimeGpu {
+    pub(super) fn new(model: ThermalModel) -> Self {
         Self { model, reached: Instant::now(), pending: 0.0, pending_memory_bound: 0.0 }
     }
 
     /// Returns the model after it has caught up with `now`.
-    pub(super) fn catch_up(&mut self, now: Instant) -> &mut BoardModel {
+    pub(super) fn catch_up(&mut self, now: Instant) -> &mut ThermalModel {
         let elapsed = now.saturating_duration_since(self.reached).as_secs_f64();
         if elapsed > 0.0 {
             self.reached = now;
@@ -43,7 +43,7 @@ impl RealTimeBoard {
     }
 
     /// Adds the work of one step that took this long on the CPU. Returns how long the replica must wait to run at the
-    /// board's speed, at most `max_delay`.
+    /// GPU's speed, at most `max_delay`.
     pub(super) fn add_work(
         &mut self,
         duration: Duration,

@@ -1,33 +1,33 @@
 //! The supervisor's per-GPU state: pending calls, undelivered fault events, and how often this GPU caused the driver
 //! process to be replaced.
 //!
-//! A board has one call in flight and a few waiting. A call whose caller has given up is not sent. If it was sent
+//! A GPU has one call in flight and a few waiting. A call whose caller has given up is not sent. If it was sent
 //! before, its response is dropped, except for fault events: the next reading delivers those.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use helixflow_control::Backoff;
-use helixflow_model::{BoardId, BoardReading, FaultEvent};
+use helixflow_model::{GpuId, GpuReading, FaultEvent};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::CallError;
 use crate::device::protocol::{Operation, Request, Response};
 
-/// Calls that may wait for one board: its actor makes one at a time, and a command may make another.
+/// Calls that may wait for one GPU: its actor makes one at a time, and a command may make another.
 const MAX_WAITING: usize = 4;
-/// Fault codes that are kept for one board: NVIDIA defines about two hundred. Beyond that the earliest are kept, which
+/// Fault codes that are kept for one GPU: NVIDIA defines about two hundred. Beyond that the earliest are kept, which
 /// are closest to the cause.
 const MAX_FAULT_CODES: usize = 256;
-/// The maximum timeout of a board that still hangs after the process was replaced. A permanently broken board then
+/// The maximum timeout of a GPU that still hangs after the process was replaced. A permanently broken GPU then
 /// interrupts the others for some seconds per hour, and one that is repaired is used again within an hour.
-const MAX_BOARD_TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_GPU_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A call to a board.
+/// A call to a GPU.
 #[derive(Debug)]
 pub(super) struct Call {
-    pub(super) board: BoardId,
+    pub(super) gpu: GpuId,
     pub(super) operation: Operation,
     pub(super) reply: oneshot::Sender<Result<Response, CallError>>,
 }
@@ -62,19 +62,19 @@ struct Queue {
     waiting: VecDeque<Call>,
 }
 
-/// The calls of all boards that have no response yet.
+/// The calls of all GPUs that have no response yet.
 #[derive(Default)]
 pub(super) struct Calls {
-    queues: BTreeMap<BoardId, Queue>,
-    /// Separate from the queues, because a board that is never called may have faults too.
-    faults: BTreeMap<BoardId, UndeliveredFaults>,
+    queues: BTreeMap<GpuId, Queue>,
+    /// Separate from the queues, because a GPU that is never called may have faults too.
+    faults: BTreeMap<GpuId, UndeliveredFaults>,
     last_id: u64,
 }
 
 impl Calls {
-    /// Adds a call, or fails it if too many wait for the board.
+    /// Adds a call, or fails it if too many wait for the GPU.
     pub(super) fn add(&mut self, call: Call) {
-        let queue = self.queues.entry(call.board.clone()).or_default();
+        let queue = self.queues.entry(call.gpu.clone()).or_default();
         queue.waiting.retain(|waiting| !waiting.reply.is_closed());
         if queue.waiting.len() >= MAX_WAITING {
             call.fail(CallError::Busy);
@@ -83,14 +83,14 @@ impl Calls {
         }
     }
 
-    /// Returns the next request to send: to a board that accepts calls and has none in flight.
+    /// Returns the next request to send: to a GPU that accepts calls and has none in flight.
     pub(super) fn next_request(
         &mut self,
         now: Instant,
-        accepts_calls: impl Fn(&BoardId) -> bool,
+        accepts_calls: impl Fn(&GpuId) -> bool,
     ) -> Option<Request> {
         let idle =
-            |(board, queue): &(&BoardId, &mut Queue)| queue.in_flight.is_none() && accepts_calls(board);
+            |(gpu, queue): &(&GpuId, &mut Queue)| queue.in_flight.is_none() && accepts_calls(gpu);
         for (_, queue) in self.queues.iter_mut().filter(idle) {
             while let Some(call) = queue.waiting.pop_front() {
                 if call.reply.is_closed() {
@@ -98,7 +98,7 @@ impl Calls {
                 }
                 self.last_id += 1;
                 let id = self.last_id;
-                let request = Request { id, board: call.board.clone(), operation: call.operation };
+                let request = Request { id, gpu: call.gpu.clone(), operation: call.operation };
                 queue.in_flight = Some(InFlight { id, sent_at: now, call });
                 return Some(request);
             }
@@ -106,18 +106,18 @@ impl Calls {
         None
     }
 
-    /// Completes the call with this id, and returns its board; `None` if no such call is in flight.
-    pub(super) fn complete(&mut self, id: u64, response: Response) -> Option<BoardId> {
+    /// Completes the call with this id, and returns its GPU; `None` if no such call is in flight.
+    pub(super) fn complete(&mut self, id: u64, response: Response) -> Option<GpuId> {
         let has_id = |queue: &&mut Queue| queue.in_flight.as_ref().is_some_and(|sent| sent.id == id);
         let InFlight { call, .. } = self.queues.values_mut().find(has_id)?.in_flight.take()?;
-        let board = call.board.clone();
-        call.respond(response, self.faults.entry(board.clone()).or_default());
-        Some(board)
+        let gpu = call.gpu.clone();
+        call.respond(response, self.faults.entry(gpu.clone()).or_default());
+        Some(gpu)
     }
 
-    /// Keeps a fault event for the board's next reading, which another process may give.
-    pub(super) fn add_fault(&mut self, board: BoardId, event: FaultEvent) {
-        self.faults.entry(board).or_default().extend([event]);
+    /// Keeps a fault event for the GPU's next reading, which another process may give.
+    pub(super) fn add_fault(&mut self, gpu: GpuId, event: FaultEvent) {
+        self.faults.entry(gpu).or_default().extend([event]);
     }
 
     /// Fails the calls in flight, after the process that would have responded is gone.
@@ -135,29 +135,29 @@ impl Calls {
         }
     }
 
-    /// Returns whether the board was ever called. One that became available after the node's start never is.
-    pub(super) fn is_in_use(&self, board: &BoardId) -> bool {
-        self.queues.contains_key(board)
+    /// Returns whether the GPU was ever called. One that became available after the node's start never is.
+    pub(super) fn is_in_use(&self, gpu: &GpuId) -> bool {
+        self.queues.contains_key(gpu)
     }
 
-    /// Returns when the board's call in flight was sent.
-    pub(super) fn in_flight_since(&self, board: &BoardId) -> Option<Instant> {
-        self.queues.get(board)?.in_flight.as_ref().map(|sent| sent.sent_at)
+    /// Returns when the GPU's call in flight was sent.
+    pub(super) fn in_flight_since(&self, gpu: &GpuId) -> Option<Instant> {
+        self.queues.get(gpu)?.in_flight.as_ref().map(|sent| sent.sent_at)
     }
 
-    /// Returns since when none of these boards has responded: the time of the latest call, if every board in use has
+    /// Returns since when none of these GPUs has responded: the time of the latest call, if every GPU in use has
     /// one in flight.
     pub(super) fn all_in_flight_since<'b>(
         &self,
-        boards: impl Iterator<Item = &'b BoardId>,
+        gpus: impl Iterator<Item = &'b GpuId>,
     ) -> Option<Instant> {
-        let in_use = boards.filter(|board| self.is_in_use(board));
-        let sent: Option<Vec<Instant>> = in_use.map(|board| self.in_flight_since(board)).collect();
+        let in_use = gpus.filter(|gpu| self.is_in_use(gpu));
+        let sent: Option<Vec<Instant>> = in_use.map(|gpu| self.in_flight_since(gpu)).collect();
         sent?.into_iter().max()
     }
 }
 
-/// The fault events of one board since the last reading that reached a caller, with one entry for each code. The driver
+/// The fault events of one GPU since the last reading that reached a caller, with one entry for each code. The driver
 /// reports each event once, so they are kept until a reading delivers them, whichever process gives it.
 #[derive(Debug, Default)]
 struct UndeliveredFaults(Vec<FaultEvent>);
@@ -174,39 +174,39 @@ impl UndeliveredFaults {
     }
 
     /// Moves the events into a reading, before its own.
-    fn move_into(&mut self, reading: &mut BoardReading) {
+    fn move_into(&mut self, reading: &mut GpuReading) {
         self.extend(std::mem::take(&mut reading.faults));
         reading.faults = std::mem::take(&mut self.0);
     }
 }
 
-/// How often the process was replaced for each board while others responded, and how long such a board may take the
+/// How often the process was replaced for each GPU while others responded, and how long such a GPU may take the
 /// next time.
 ///
-/// A new process may end a hanging call, or find a board that works again, but it interrupts the other boards. So a
-/// board's timeout doubles with each replacement, until the board responds again.
+/// A new process may end a hanging call, or find a GPU that works again, but it interrupts the other GPUs. So a
+/// GPU's timeout doubles with each replacement, until the GPU responds again.
 #[derive(Default)]
-pub(super) struct Replacements(BTreeMap<BoardId, u32>);
+pub(super) struct Replacements(BTreeMap<GpuId, u32>);
 
 impl Replacements {
-    /// Returns the board's timeout, given that of a board without replacements.
-    pub(super) fn timeout(&self, board: &BoardId, initial: Duration) -> Duration {
-        let replacements = self.0.get(board).copied().unwrap_or_default();
-        let backoff = Backoff { first: initial, longest: MAX_BOARD_TIMEOUT.max(initial) };
+    /// Returns the GPU's timeout, given that of a GPU without replacements.
+    pub(super) fn timeout(&self, gpu: &GpuId, initial: Duration) -> Duration {
+        let replacements = self.0.get(gpu).copied().unwrap_or_default();
+        let backoff = Backoff { first: initial, longest: MAX_GPU_TIMEOUT.max(initial) };
         backoff.pause(replacements.saturating_add(1))
     }
 
-    /// Counts a replacement for this board.
-    pub(super) fn record(&mut self, board: BoardId) {
-        let replacements = self.0.entry(board).or_default();
+    /// Counts a replacement for this GPU.
+    pub(super) fn record(&mut self, gpu: GpuId) {
+        let replacements = self.0.entry(gpu).or_default();
         *replacements = replacements.saturating_add(1);
     }
 
-    /// Resets the timeout of a board that responded, if its process has run for at least that timeout. Otherwise a
-    /// board that responds once and hangs again would interrupt the others after each initial timeout.
-    pub(super) fn record_response(&mut self, board: &BoardId, uptime: Duration, initial: Duration) {
-        if uptime >= self.timeout(board, initial) {
-            self.0.remove(board);
+    /// Resets the timeout of a GPU that responded, if its process has run for at least that timeout. Otherwise a
+    /// GPU that responds once and hangs again would interrupt the others after each initial timeout.
+    pub(super) fn record_response(&mut self, gpu: &GpuId, uptime: Duration, initial: Duration) {
+        if uptime >= self.timeout(gpu, initial) {
+            self.0.remove(gpu);
         }
     }
 }
@@ -219,38 +219,38 @@ mod tests {
 
     const INITIAL: Duration = Duration::from_secs(120);
 
-    fn board(name: &str) -> BoardId {
-        BoardId::new(name).expect("a valid id")
+    fn gpu(name: &str) -> GpuId {
+        GpuId::new(name).expect("a valid id")
     }
 
-    fn any(_: &BoardId) -> bool {
+    fn any(_: &GpuId) -> bool {
         true
     }
 
     fn call(calls: &mut Calls, name: &str) -> PendingResponse {
         let (reply, response) = oneshot::channel();
-        calls.add(Call { board: board(name), operation: Operation::Read, reply });
+        calls.add(Call { gpu: gpu(name), operation: Operation::Read, reply });
         response
     }
 
-    fn reading(events: impl IntoIterator<Item = (u32, u32)>) -> BoardReading {
+    fn reading(events: impl IntoIterator<Item = (u32, u32)>) -> GpuReading {
         let faults = events.into_iter().map(|(code, count)| FaultEvent { code, count }).collect();
-        BoardReading { faults, ..BoardReading::default() }
+        GpuReading { faults, ..GpuReading::default() }
     }
 
     #[test]
-    fn a_board_has_one_call_in_flight_and_other_boards_do_not_wait_for_it() {
+    fn a_gpu_has_one_call_in_flight_and_other_gpus_do_not_wait_for_it() {
         let (mut calls, now) = (Calls::default(), Instant::now());
         let (_first, mut second, _other) =
             (call(&mut calls, "a"), call(&mut calls, "a"), call(&mut calls, "b"));
         let sent = [calls.next_request(now, any), calls.next_request(now, any)]
-            .map(|request| request.map(|request| (request.id, request.board)));
-        assert_eq!(sent, [Some((1, board("a"))), Some((2, board("b")))]);
+            .map(|request| request.map(|request| (request.id, request.gpu)));
+        assert_eq!(sent, [Some((1, gpu("a"))), Some((2, gpu("b")))]);
         assert_eq!(calls.next_request(now, any), None);
-        assert_eq!(calls.complete(1, Response::Done), Some(board("a")));
+        assert_eq!(calls.complete(1, Response::Done), Some(gpu("a")));
         assert_eq!(calls.complete(1, Response::Done), None, "a call has one response");
         assert_eq!(calls.next_request(now, any).map(|request| request.id), Some(3));
-        assert_eq!(calls.complete(3, Response::Done), Some(board("a")));
+        assert_eq!(calls.complete(3, Response::Done), Some(gpu("a")));
         assert!(matches!(second.try_recv(), Ok(Ok(Response::Done))));
     }
 
@@ -290,39 +290,39 @@ mod tests {
     }
 
     #[test]
-    fn a_board_that_does_not_accept_calls_yet_keeps_its_call() {
+    fn a_gpu_that_does_not_accept_calls_yet_keeps_its_call() {
         let (mut calls, now) = (Calls::default(), Instant::now());
         let _response = call(&mut calls, "a");
         assert_eq!(calls.next_request(now, |_| false), None);
-        assert_eq!(calls.next_request(now, |open| *open == board("a")).map(|request| request.id), Some(1));
+        assert_eq!(calls.next_request(now, |open| *open == gpu("a")).map(|request| request.id), Some(1));
     }
 
     #[test]
-    fn all_are_late_only_when_no_board_has_responded() {
+    fn all_are_late_only_when_no_gpu_has_responded() {
         let (mut calls, start) = (Calls::default(), Instant::now());
-        let boards = [board("a"), board("b")];
+        let gpus = [gpu("a"), gpu("b")];
         let second = Duration::from_secs(1);
         let (_a, _b) = (call(&mut calls, "a"), call(&mut calls, "b"));
         while let Some(request) = calls.next_request(start, any) {
-            if request.board == board("b") {
+            if request.gpu == gpu("b") {
                 calls.complete(request.id, Response::Done);
             }
         }
-        assert_eq!([&boards[0], &boards[1]].map(|board| calls.in_flight_since(board)), [Some(start), None]);
-        assert_eq!(calls.all_in_flight_since(boards.iter()), None);
+        assert_eq!([&gpus[0], &gpus[1]].map(|gpu| calls.in_flight_since(gpu)), [Some(start), None]);
+        assert_eq!(calls.all_in_flight_since(gpus.iter()), None);
         let _b = call(&mut calls, "b");
         calls.next_request(start + second, any);
-        assert_eq!(calls.all_in_flight_since(boards.iter()), Some(start + second));
+        assert_eq!(calls.all_in_flight_since(gpus.iter()), Some(start + second));
         assert_eq!(calls.all_in_flight_since([].iter()), None);
     }
 
     #[test]
-    fn a_board_that_is_never_called_does_not_keep_the_others_from_being_late() {
+    fn a_gpu_that_is_never_called_does_not_keep_the_others_from_being_late() {
         let (mut calls, start) = (Calls::default(), Instant::now());
         let _a = call(&mut calls, "a");
         calls.next_request(start, any);
-        calls.add_fault(board("new"), FaultEvent { code: 79, count: 1 });
-        assert_eq!(calls.all_in_flight_since([board("a"), board("new")].iter()), Some(start));
+        calls.add_fault(gpu("new"), FaultEvent { code: 79, count: 1 });
+        assert_eq!(calls.all_in_flight_since([gpu("a"), gpu("new")].iter()), Some(start));
     }
 
     #[test]
@@ -351,24 +351,24 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_of_a_board_doubles_with_each_replacement_up_to_an_hour() {
+    fn the_timeout_of_a_gpu_doubles_with_each_replacement_up_to_an_hour() {
         let mut replacements = Replacements::default();
         let mut timeouts = Vec::new();
         for _ in 0..7 {
-            timeouts.push(replacements.timeout(&board("a"), INITIAL).as_secs());
-            replacements.record(board("a"));
+            timeouts.push(replacements.timeout(&gpu("a"), INITIAL).as_secs());
+            replacements.record(gpu("a"));
         }
         assert_eq!(timeouts, [120, 240, 480, 960, 1920, 3600, 3600]);
-        assert_eq!(replacements.timeout(&board("b"), INITIAL), INITIAL, "other boards keep the initial one");
+        assert_eq!(replacements.timeout(&gpu("b"), INITIAL), INITIAL, "other GPUs keep the initial one");
     }
 
     #[test]
-    fn a_timeout_is_reset_once_the_board_responds_in_a_process_older_than_it() {
+    fn a_timeout_is_reset_once_the_gpu_responds_in_a_process_older_than_it() {
         let mut replacements = Replacements::default();
-        replacements.record(board("a"));
-        replacements.record_response(&board("a"), Duration::from_secs(239), INITIAL);
-        assert_eq!(replacements.timeout(&board("a"), INITIAL), 2 * INITIAL, "it may hang again at once");
-        replacements.record_response(&board("a"), Duration::from_secs(240), INITIAL);
-        assert_eq!(replacements.timeout(&board("a"), INITIAL), INITIAL);
+        replacements.record(gpu("a"));
+        replacements.record_response(&gpu("a"), Duration::from_secs(239), INITIAL);
+        assert_eq!(replacements.timeout(&gpu("a"), INITIAL), 2 * INITIAL, "it may hang again at once");
+        replacements.record_response(&gpu("a"), Duration::from_secs(240), INITIAL);
+        assert_eq!(replacements.timeout(&gpu("a"), INITIAL), INITIAL);
     }
 }

@@ -1,9 +1,9 @@
-//! The node's interface to the driver process: calls to boards, and the inventory of boards.
+//! The node's interface to the driver process: calls to GPUs, and the inventory of GPUs.
 
 use std::time::Duration;
 
 use helixflow_control::Backoff;
-use helixflow_model::BoardId;
+use helixflow_model::GpuId;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::DriverSupervisor;
@@ -11,7 +11,7 @@ use super::calls::Call;
 use super::process::Launcher;
 use crate::device::protocol::{Inventory, Operation, Response};
 
-/// The capacity of the channel to the supervisor. Each board has one call at a time, and no machine has as many boards.
+/// The capacity of the channel to the supervisor. Each GPU has one call at a time, and no machine has as many GPUs.
 const MAX_CALLS: usize = 64;
 
 /// How long the drivers may take, and how many hung driver processes may remain.
@@ -23,17 +23,17 @@ pub struct Timeouts {
     /// How long a driver process may take to open its drivers: many seconds for several GPUs without the persistence
     /// daemon.
     pub open: Duration,
-    /// How long the remaining boards may take to open once one is open; after that the node starts without them and adds
+    /// How long the remaining GPUs may take to open once one is open; after that the node starts without them and adds
     /// them later. Less than `startup`, so that one hanging GPU does not cost a node all of them, and more than eight
     /// GPUs take.
     pub open_remaining: Duration,
-    /// How long all boards may fail to respond before the process is replaced: the driver hangs, and a new process may
+    /// How long all GPUs may fail to respond before the process is replaced: the driver hangs, and a new process may
     /// help.
-    pub all_boards: Duration,
-    /// How long one board may fail to respond while others do. A replacement interrupts the others, and calls are known
+    pub all_gpus: Duration,
+    /// How long one GPU may fail to respond while others do. A replacement interrupts the others, and calls are known
     /// to have returned after 45 s, so this is far longer. It doubles each time that a new process did not help the
-    /// board.
-    pub one_board: Duration,
+    /// GPU.
+    pub one_gpu: Duration,
     /// The delays between processes.
     pub backoff: Backoff,
     /// How many killed processes may remain before no new one is started. Each holds a few megabytes and whatever the
@@ -49,8 +49,8 @@ impl Timeouts {
         startup: Duration::from_secs(30),
         open: Duration::from_secs(60),
         open_remaining: Duration::from_secs(25),
-        all_boards: Duration::from_secs(10),
-        one_board: Duration::from_secs(120),
+        all_gpus: Duration::from_secs(10),
+        one_gpu: Duration::from_secs(120),
         backoff: Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(60) },
         max_abandoned: 4,
         release: Duration::from_secs(5),
@@ -77,14 +77,14 @@ pub(in crate::device) enum CallError {
     )]
     TooManyHung(usize),
     /// Too many calls wait.
-    #[error("too many calls are queued for this board")]
+    #[error("too many calls are queued for this GPU")]
     Busy,
     /// The supervisor has stopped.
     #[error("GPUs are no longer read: the node is stopping, or the drivers found no GPU")]
     Stopped,
 }
 
-/// Sends calls to boards. Clones share one driver process, which ends with the last of them.
+/// Sends calls to GPUs. Clones share one driver process, which ends with the last of them.
 #[derive(Clone, Debug)]
 pub(in crate::device) struct DriverClient {
     calls: mpsc::Sender<Call>,
@@ -100,7 +100,7 @@ impl DriverClient {
         Self { calls, inventory }
     }
 
-    /// Waits for an inventory that satisfies `is_sufficient`. The first one is published once all boards are open or
+    /// Waits for an inventory that satisfies `is_sufficient`. The first one is published once all GPUs are open or
     /// have timed out; `None` if the supervisor has stopped.
     pub(in crate::device) async fn wait_for_inventory(
         &self,
@@ -111,21 +111,21 @@ impl DriverClient {
         inventory.ok().and_then(|inventory| inventory.clone())
     }
 
-    /// Returns a receiver that changes when another process has opened the boards, or when a late board is open.
+    /// Returns a receiver that changes when another process has opened the GPUs, or when a late GPU is open.
     pub(in crate::device) fn new_processes(&self) -> watch::Receiver<Option<Inventory>> {
         let mut inventory = self.inventory.clone();
         inventory.mark_unchanged();
         inventory
     }
 
-    /// Calls a board. Has no timeout of its own: the caller sets one.
+    /// Calls a GPU. Has no timeout of its own: the caller sets one.
     pub(in crate::device) async fn call(
         &self,
-        board: &BoardId,
+        gpu: &GpuId,
         operation: Operation,
     ) -> Result<Response, CallError> {
         let (reply, response) = oneshot::channel();
-        let call = Call { board: board.clone(), operation, reply };
+        let call = Call { gpu: gpu.clone(), operation, reply };
         self.calls.send(call).await.map_err(|_| CallError::Stopped)?;
         response.await.unwrap_or(Err(CallError::Stopped))
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
-use helixflow_model::BoardId;
+use helixflow_model::GpuId;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -41,7 +41,7 @@ enum State {
     /// A process runs.
     Running(Box<DriverProcess>),
     /// The machine has no GPUs, so there is nothing to supervise.
-    NoBoards,
+    NoGpus,
 }
 
 enum Event {
@@ -58,17 +58,17 @@ struct DriverSupervisor {
     inventory: watch::Sender<Option<Inventory>>,
     calls: Calls,
     state: State,
-    /// Every board that any process has found.
-    known_boards: BTreeSet<BoardId>,
-    /// Processes that exited or were replaced since a board last responded.
+    /// Every GPU that any process has found.
+    known_gpus: BTreeSet<GpuId>,
+    /// Processes that exited or were replaced since a GPU last responded.
     failures: u32,
     replacements: Replacements,
     /// Processes that were killed and have not exited yet.
     abandoned: Vec<Box<dyn ProcessHandle>>,
 }
 
-/// When to replace the process unless it responds, and for which board if others do respond.
-type Deadline = (Instant, Option<BoardId>);
+/// When to replace the process unless it responds, and for which GPU if others do respond.
+type Deadline = (Instant, Option<GpuId>);
 
 impl DriverSupervisor {
     fn new(
@@ -84,16 +84,16 @@ impl DriverSupervisor {
             inventory,
             calls: Calls::default(),
             state: State::BackingOff { until: Instant::now() },
-            known_boards: BTreeSet::new(),
+            known_gpus: BTreeSet::new(),
             failures: 0,
             replacements: Replacements::default(),
             abandoned: Vec::new(),
         }
     }
 
-    /// Runs until every client is dropped, or there are no boards.
+    /// Runs until every client is dropped, or there are no GPUs.
     async fn run(mut self) {
-        while !matches!(self.state, State::NoBoards) {
+        while !matches!(self.state, State::NoGpus) {
             match self.next_event().await {
                 Event::Call(Some(call)) => self.calls.add(call),
                 Event::Call(None) => break,
@@ -116,7 +116,7 @@ impl DriverSupervisor {
         let line = async {
             match state {
                 State::Running(process) => process.messages.next().await,
-                State::BackingOff { .. } | State::NoBoards => std::future::pending().await,
+                State::BackingOff { .. } | State::NoGpus => std::future::pending().await,
             }
         };
         let timer = async {
@@ -141,41 +141,41 @@ impl DriverSupervisor {
                 let final_at = if is_final { None } else { process.final_at(&self.timeouts) };
                 self.deadline(process).map(|(at, _)| at).into_iter().chain(final_at).min()
             }
-            State::NoBoards => None,
+            State::NoGpus => None,
         };
         let exit_check = (!self.abandoned.is_empty()).then(|| now + EXIT_CHECK_INTERVAL);
         next.into_iter().chain(exit_check).min()
     }
 
-    /// Returns when the process is to be replaced: the drivers do not open, no board responds, or one takes too long.
+    /// Returns when the process is to be replaced: the drivers do not open, no GPU responds, or one takes too long.
     fn deadline(&self, process: &DriverProcess) -> Option<Deadline> {
         if process.final_inventory().is_none() {
             return Some((process.started_at + self.timeouts.open, None));
         }
         let late_from = process.late_from(&self.timeouts);
-        let all_sent = self.calls.all_in_flight_since(process.boards());
-        let all = all_sent.map(|sent| (sent.max(late_from) + self.timeouts.all_boards, None));
-        all.into_iter().chain(self.deadline_for_one_board(process, late_from)).min()
+        let all_sent = self.calls.all_in_flight_since(process.gpus());
+        let all = all_sent.map(|sent| (sent.max(late_from) + self.timeouts.all_gpus, None));
+        all.into_iter().chain(self.deadline_for_one_gpu(process, late_from)).min()
     }
 
-    /// Returns the deadline of the first single board: its call hangs, or an earlier process had it and this one does
+    /// Returns the deadline of the first single GPU: its call hangs, or an earlier process had it and this one does
     /// not.
     ///
     /// There is none while a killed process has not exited: whatever blocks that one would block the next as well, and
-    /// each counts towards the limit at which no board is read any more.
-    fn deadline_for_one_board(&self, process: &DriverProcess, late_from: Instant) -> Option<Deadline> {
+    /// each counts towards the limit at which no GPU is read any more.
+    fn deadline_for_one_gpu(&self, process: &DriverProcess, late_from: Instant) -> Option<Deadline> {
         if !self.abandoned.is_empty() {
             return None;
         }
-        let in_use = self.known_boards.iter().filter(|board| self.calls.is_in_use(board));
-        let deadlines = in_use.filter_map(|board| {
-            let since = if process.has_board(board) {
-                self.calls.in_flight_since(board)?.max(late_from)
+        let in_use = self.known_gpus.iter().filter(|gpu| self.calls.is_in_use(gpu));
+        let deadlines = in_use.filter_map(|gpu| {
+            let since = if process.has_gpu(gpu) {
+                self.calls.in_flight_since(gpu)?.max(late_from)
             } else {
                 process.started_at
             };
-            let timeout = self.replacements.timeout(board, self.timeouts.one_board);
-            Some((since + timeout, Some(board.clone())))
+            let timeout = self.replacements.timeout(gpu, self.timeouts.one_gpu);
+            Some((since + timeout, Some(gpu.clone())))
         });
         deadlines.min()
     }
@@ -187,7 +187,7 @@ impl DriverSupervisor {
             Ok(Message::Rejected(id, reason)) => {
                 self.calls.complete(id, Response::Error(DriverError::Failed(reason)));
             }
-            Ok(Message::Fault(board, event)) => self.calls.add_fault(board, event),
+            Ok(Message::Fault(gpu, event)) => self.calls.add_fault(gpu, event),
             Ok(Message::Inventory(inventory)) => self.handle_inventory(inventory),
             // The drivers' libraries may print to standard output.
             Err(_) => tracing::debug!(line, "ignored unknown output of the driver process"),
@@ -195,17 +195,17 @@ impl DriverSupervisor {
     }
 
     fn handle_response(&mut self, id: u64, response: Response) {
-        let board = self.calls.complete(id, response);
-        if let (Some(board), State::Running(process)) = (board, &self.state) {
+        let gpu = self.calls.complete(id, response);
+        if let (Some(gpu), State::Running(process)) = (gpu, &self.state) {
             self.failures = 0;
             let uptime = process.started_at.elapsed();
-            self.replacements.record_response(&board, uptime, self.timeouts.one_board);
+            self.replacements.record_response(&gpu, uptime, self.timeouts.one_gpu);
         }
     }
 
     fn handle_inventory(&mut self, inventory: Inventory) {
         let State::Running(process) = &mut self.state else { return };
-        self.known_boards.extend(inventory.boards.iter().map(|info| info.board.clone()));
+        self.known_gpus.extend(inventory.gpus.iter().map(|info| info.gpu.clone()));
         process.update(inventory, Instant::now());
         if let Some(inventory) = process.final_inventory() {
             self.inventory.send_replace(Some(inventory.clone()));
@@ -217,13 +217,13 @@ impl DriverSupervisor {
         let State::Running(process) = &mut self.state else { return };
         let is_new = process.finalize_if_due(&self.timeouts, Instant::now());
         let Some(inventory) = process.final_inventory().filter(|_| is_new) else { return };
-        let (has_boards, has_errors) = (!inventory.boards.is_empty(), !inventory.errors.is_empty());
+        let (has_gpus, has_errors) = (!inventory.gpus.is_empty(), !inventory.errors.is_empty());
         self.inventory.send_replace(Some(inventory.clone()));
-        if !has_boards {
+        if !has_gpus {
             self.abandon_process(&CallError::Exited);
-            // Boards that were there before may come back: a driver that is being reloaded lists none for a while.
-            if !has_errors && self.known_boards.is_empty() {
-                self.state = State::NoBoards;
+            // GPUs that were there before may come back: a driver that is being reloaded lists none for a while.
+            if !has_errors && self.known_gpus.is_empty() {
+                self.state = State::NoGpus;
             }
         }
     }
@@ -253,12 +253,12 @@ impl DriverSupervisor {
     fn replace_if_due(&mut self) {
         let now = Instant::now();
         let State::Running(process) = &self.state else { return };
-        let Some((_, board)) = self.deadline(process).filter(|(at, _)| now >= *at) else { return };
-        match board {
+        let Some((_, gpu)) = self.deadline(process).filter(|(at, _)| now >= *at) else { return };
+        match gpu {
             None => tracing::warn!("GPU driver does not respond; replacing the driver process"),
-            Some(board) => {
-                tracing::warn!(%board, "GPU does not respond; replacing the driver process");
-                self.replacements.record(board);
+            Some(gpu) => {
+                tracing::warn!(%gpu, "GPU does not respond; replacing the driver process");
+                self.replacements.record(gpu);
             }
         }
         self.abandon_process(&CallError::Replaced);
@@ -284,7 +284,7 @@ impl DriverSupervisor {
     async fn send_requests(&mut self) {
         let State::Running(process) = &mut self.state else { return };
         while let Some(request) =
-            self.calls.next_request(Instant::now(), |board| process.accepts_calls(board))
+            self.calls.next_request(Instant::now(), |gpu| process.accepts_calls(gpu))
         {
             let written = timeout(WRITE_TIMEOUT, write(&mut process.requests, &request)).await;
             if !matches!(written, Ok(Ok(()))) {

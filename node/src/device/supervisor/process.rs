@@ -1,6 +1,6 @@
-//! A running driver process: how it is started and killed, its pipes, and which boards it has opened.
+//! A running driver process: how it is started and killed, its pipes, and which GPUs it has opened.
 //!
-//! A process reports each board once it is open, so that a hanging board does not delay the others. Its inventory is
+//! A process reports each GPU once it is open, so that a hanging GPU does not delay the others. Its inventory is
 //! final once nothing is opening any more, or what still is has timed out; the node uses only a final inventory.
 
 use std::ffi::OsString;
@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use helixflow_model::{BoardId, BoardInfo};
+use helixflow_model::{GpuId, GpuInfo};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
@@ -131,15 +131,15 @@ impl DriverProcess {
         }
     }
 
-    /// Takes a new inventory, and logs new errors and boards that opened late.
+    /// Takes a new inventory, and logs new errors and GPUs that opened late.
     pub(super) fn update(&mut self, inventory: Inventory, now: Instant) {
         let previous = self.inventory.take().unwrap_or_default();
         for error in inventory.errors.iter().filter(|error| !previous.errors.contains(error)) {
             tracing::warn!(error, "GPU or driver cannot be read");
         }
-        let is_late = |info: &&BoardInfo| self.is_final && !previous.boards.contains(info);
-        for BoardInfo { board, name, .. } in inventory.boards.iter().filter(is_late) {
-            tracing::info!(%board, name, "GPU opened late; a node that started without it must be restarted to use it");
+        let is_late = |info: &&GpuInfo| self.is_final && !previous.gpus.contains(info);
+        for GpuInfo { gpu, name, .. } in inventory.gpus.iter().filter(is_late) {
+            tracing::info!(%gpu, name, "GPU opened late; a node that started without it must be restarted to use it");
         }
         if inventory.opening.is_empty() {
             self.all_open_at.get_or_insert(now);
@@ -164,32 +164,32 @@ impl DriverProcess {
         is_due
     }
 
-    /// Returns when the inventory becomes final; `None` while no board is open, since then a slow one is worth waiting
+    /// Returns when the inventory becomes final; `None` while no GPU is open, since then a slow one is worth waiting
     /// for.
     pub(super) fn final_at(&self, timeouts: &Timeouts) -> Option<Instant> {
-        let has_board = self.inventory.as_ref().is_some_and(|inventory| !inventory.boards.is_empty());
-        self.all_open_at.or_else(|| has_board.then(|| self.started_at + timeouts.open_remaining))
+        let has_gpu = self.inventory.as_ref().is_some_and(|inventory| !inventory.gpus.is_empty());
+        self.all_open_at.or_else(|| has_gpu.then(|| self.started_at + timeouts.open_remaining))
     }
 
-    /// Returns from when on unanswered calls count as late. While a driver opens one board it may delay the calls of
-    /// others; without this, a driver that opens all boards slowly would be replaced again and again.
+    /// Returns from when on unanswered calls count as late. While a driver opens one GPU it may delay the calls of
+    /// others; without this, a driver that opens all GPUs slowly would be replaced again and again.
     pub(super) fn late_from(&self, timeouts: &Timeouts) -> Instant {
         self.all_open_at.unwrap_or(self.started_at + timeouts.open)
     }
 
-    /// Returns the boards that are open.
-    pub(super) fn boards(&self) -> impl Iterator<Item = &BoardId> {
-        self.inventory.iter().flat_map(|inventory| &inventory.boards).map(|info| &info.board)
+    /// Returns the GPUs that are open.
+    pub(super) fn gpus(&self) -> impl Iterator<Item = &GpuId> {
+        self.inventory.iter().flat_map(|inventory| &inventory.gpus).map(|info| &info.gpu)
     }
 
-    /// Returns whether the board is open.
-    pub(super) fn has_board(&self, board: &BoardId) -> bool {
-        self.boards().any(|open| open == board)
+    /// Returns whether the GPU is open.
+    pub(super) fn has_gpu(&self, gpu: &GpuId) -> bool {
+        self.gpus().any(|open| open == gpu)
     }
 
-    /// Returns whether calls to the board are sent now. Calls to a board that may still open wait; once the inventory
-    /// is final, the process itself rejects calls to boards that it lacks.
-    pub(super) fn accepts_calls(&self, board: &BoardId) -> bool {
-        self.is_final || self.has_board(board)
+    /// Returns whether calls to the GPU are sent now. Calls to a GPU that may still open wait; once the inventory
+    /// is final, the process itself rejects calls to GPUs that it lacks.
+    pub(super) fn accepts_calls(&self, gpu: &GpuId) -> bool {
+        self.is_final || self.has_gpu(gpu)
     }
 }

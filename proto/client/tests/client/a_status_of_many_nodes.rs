@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_env::net::grpc;
-use helixflow_proto::v1::{BoardReport, NodeStatus, StatusRequest, StatusResponse};
+use helixflow_proto::v1::{GpuReport, NodeStatus, StatusRequest, StatusResponse};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{Grpc, NamedService};
@@ -15,8 +15,8 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 const NODES: usize = 10_000;
-/// About the size of a board's report.
-const BOARD_BYTES: usize = 500;
+/// About the size of a GPU's report.
+const GPU_BYTES: usize = 500;
 
 /// Answers every call with a large status.
 #[derive(Clone)]
@@ -37,8 +37,8 @@ impl Service<http::Request<Body>> for LargeCluster {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let answer = tower::service_fn(async |_: Request<StatusRequest>| {
-            let board = BoardReport { name: "x".repeat(BOARD_BYTES), ..BoardReport::default() };
-            let node = NodeStatus { boards: vec![board; 2], ..NodeStatus::default() };
+            let gpu = GpuReport { name: "x".repeat(GPU_BYTES), ..GpuReport::default() };
+            let node = NodeStatus { gpus: vec![gpu; 2], ..NodeStatus::default() };
             Ok::<_, Status>(Response::new(StatusResponse {
                 nodes: vec![node; NODES],
                 ..StatusResponse::default()

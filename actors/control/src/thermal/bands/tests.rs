@@ -1,6 +1,6 @@
 //! Tests of thermal bands: immediate rise, fall after a dwell time, and a bound on the rate of changes.
 
-use helixflow_model::{BoardLimits, BoardReading, MilliCelsius, SensorValue};
+use helixflow_model::{GpuLimits, GpuReading, MilliCelsius, SensorValue};
 use proptest::prelude::*;
 
 use super::*;
@@ -10,7 +10,7 @@ use super::*;
 /// take 24 minutes. That is 15 falls and 5 more, the 8 rises between them, and one before.
 const MAX_CHANGES_AN_HOUR: usize = 30;
 
-const LIMITS: BoardLimits = BoardLimits {
+const LIMITS: GpuLimits = GpuLimits {
     operating: Some(MilliCelsius(87_000)),
     slowdown: Some(MilliCelsius(89_000)),
     shutdown: None,
@@ -21,19 +21,19 @@ const LIMITS: BoardLimits = BoardLimits {
     max_clock: None,
 };
 
-/// A board's thermal model, its band and the time.
-struct Board {
+/// A GPU's thermal model, its band and the time.
+struct Gpu {
     thermal: Thermal,
     bands: Bands,
     now: Duration,
 }
 
-impl Board {
+impl Gpu {
     fn new() -> Self {
         Self { thermal: Thermal::new(LIMITS), bands: Bands::default(), now: Duration::ZERO }
     }
 
-    fn read(&mut self, reading: &BoardReading, pause: Duration) -> Band {
+    fn read(&mut self, reading: &GpuReading, pause: Duration) -> Band {
         self.now += pause;
         self.thermal.record(reading, None, self.now);
         let band = self.bands.update(&self.thermal, self.now);
@@ -43,7 +43,7 @@ impl Board {
 
     fn at(&mut self, degrees: i32, pause: Duration) -> Band {
         let core = SensorValue::Live(MilliCelsius(degrees * 1000));
-        self.read(&BoardReading { core, ..BoardReading::default() }, pause)
+        self.read(&GpuReading { core, ..GpuReading::default() }, pause)
     }
 }
 
@@ -51,29 +51,29 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_jump_of_the_temperature_changes_the_band_with_the_first_reading() {
-    let mut board = Board::new();
-    assert_eq!(board.at(50, SECOND), Band::Cool);
+    let mut gpu = Gpu::new();
+    assert_eq!(gpu.at(50, SECOND), Band::Cool);
     for (degrees, band) in [(80, Band::Warm), (88, Band::Hot), (92, Band::Critical)] {
-        assert_eq!(board.at(degrees, Duration::from_millis(100)), band);
+        assert_eq!(gpu.at(degrees, Duration::from_millis(100)), band);
     }
 }
 
 #[test]
 fn the_flicker_of_a_sensor_at_the_firmwares_limit_is_hot_and_not_critical() {
-    let mut board = Board::new();
-    board.at(84, SECOND);
-    let bands = (0..600).map(|n| board.at(if n % 3 == 0 { 88 } else { 87 }, Duration::from_millis(100)));
+    let mut gpu = Gpu::new();
+    gpu.at(84, SECOND);
+    let bands = (0..600).map(|n| gpu.at(if n % 3 == 0 { 88 } else { 87 }, Duration::from_millis(100)));
     assert!(bands.skip(1).all(|band| band == Band::Hot));
 }
 
 #[test]
 fn a_band_is_left_one_at_a_time_and_only_after_its_dwell_time() {
-    let mut board = Board::new();
-    board.at(95, SECOND);
+    let mut gpu = Gpu::new();
+    gpu.at(95, SECOND);
     let mut bands = vec![Band::Critical];
     let mut at = vec![];
     for second in 0..120 {
-        let band = board.at(40, SECOND);
+        let band = gpu.at(40, SECOND);
         if bands.last() != Some(&band) {
             bands.push(band);
             at.push(second);
@@ -84,55 +84,55 @@ fn a_band_is_left_one_at_a_time_and_only_after_its_dwell_time() {
 }
 
 #[test]
-fn throttling_by_software_makes_a_board_hot_and_by_hardware_critical() {
-    let held = |reasons| BoardReading { reasons: SensorValue::Live(reasons), ..BoardReading::default() };
-    assert_eq!(Board::new().read(&held(ClockReasons::SOFTWARE_THERMAL), SECOND), Band::Hot);
-    assert_eq!(Board::new().read(&held(ClockReasons::HARDWARE_THERMAL), SECOND), Band::Critical);
-    assert_eq!(Board::new().read(&held(ClockReasons::POWER_CAP), SECOND), Band::Cool);
+fn throttling_by_software_makes_a_gpu_hot_and_by_hardware_critical() {
+    let held = |reasons| GpuReading { reasons: SensorValue::Live(reasons), ..GpuReading::default() };
+    assert_eq!(Gpu::new().read(&held(ClockReasons::SOFTWARE_THERMAL), SECOND), Band::Hot);
+    assert_eq!(Gpu::new().read(&held(ClockReasons::HARDWARE_THERMAL), SECOND), Band::Critical);
+    assert_eq!(Gpu::new().read(&held(ClockReasons::POWER_CAP), SECOND), Band::Cool);
 }
 
 #[test]
 fn a_temperature_that_is_no_longer_known_counts_as_hot() {
-    let lost = |core| BoardReading { core, ..BoardReading::default() };
-    assert_eq!(Board::new().read(&lost(SensorValue::Missing), SECOND), Band::Hot);
-    assert_eq!(Board::new().read(&lost(SensorValue::Frozen(MilliCelsius(30_000))), SECOND), Band::Hot);
-    assert_eq!(Board::new().read(&lost(SensorValue::Unsupported), SECOND), Band::Cool);
+    let lost = |core| GpuReading { core, ..GpuReading::default() };
+    assert_eq!(Gpu::new().read(&lost(SensorValue::Missing), SECOND), Band::Hot);
+    assert_eq!(Gpu::new().read(&lost(SensorValue::Frozen(MilliCelsius(30_000))), SECOND), Band::Hot);
+    assert_eq!(Gpu::new().read(&lost(SensorValue::Unsupported), SECOND), Band::Cool);
 }
 
 #[test]
 fn a_band_does_not_fall_while_a_sensor_is_missing() {
-    let mut board = Board::new();
-    board.at(92, SECOND);
+    let mut gpu = Gpu::new();
+    gpu.at(92, SECOND);
     let cool = SensorValue::Live(MilliCelsius(40_000));
     for blind in [
-        BoardReading { core: SensorValue::Missing, ..BoardReading::default() },
-        BoardReading { core: cool, memory: SensorValue::Missing, ..BoardReading::default() },
+        GpuReading { core: SensorValue::Missing, ..GpuReading::default() },
+        GpuReading { core: cool, memory: SensorValue::Missing, ..GpuReading::default() },
     ] {
         for _ in 0..600 {
-            assert_eq!(board.read(&blind, SECOND), Band::Critical);
+            assert_eq!(gpu.read(&blind, SECOND), Band::Critical);
         }
     }
-    let bands = (0..=15).map(|_| board.at(40, SECOND)).collect::<Vec<_>>();
+    let bands = (0..=15).map(|_| gpu.at(40, SECOND)).collect::<Vec<_>>();
     assert_eq!(bands.iter().filter(|band| **band == Band::Critical).count(), 15, "{bands:?}");
 }
 
 #[test]
 fn a_gap_between_two_readings_does_not_count_as_dwell_time() {
-    let mut board = Board::new();
-    board.at(95, SECOND);
-    board.at(40, SECOND);
-    assert_eq!(board.at(40, SECOND * 600), Band::Critical);
+    let mut gpu = Gpu::new();
+    gpu.at(95, SECOND);
+    gpu.at(40, SECOND);
+    assert_eq!(gpu.at(40, SECOND * 600), Band::Critical);
 }
 
 #[test]
 fn the_worst_oscillation_stays_within_the_bound_on_changes() {
-    // As hot as possible once the board is cool, and cold otherwise: nothing changes the band more often.
-    let mut board = Board::new();
+    // As hot as possible once the GPU is cool, and cold otherwise: nothing changes the band more often.
+    let mut gpu = Gpu::new();
     let mut changes = 0;
     let mut band = Band::Cool;
     for _ in 0..3600 {
         let before = band;
-        band = board.at(if band == Band::Cool { 100 } else { 20 }, SECOND);
+        band = gpu.at(if band == Band::Cool { 100 } else { 20 }, SECOND);
         changes += usize::from(band != before);
     }
     assert!((15..=MAX_CHANGES_AN_HOUR).contains(&changes), "{changes}");
@@ -145,14 +145,14 @@ proptest! {
     fn no_hour_has_more_changes_than_the_bound(
         stretches in prop::collection::vec((20i32..100, 1u64..400), 1..200),
     ) {
-        let mut board = Board::new();
+        let mut gpu = Gpu::new();
         let mut changes: Vec<Duration> = Vec::new();
         let mut band = Band::Cool;
         for (degrees, seconds) in stretches {
             for _ in 0..seconds {
-                let next = board.at(degrees, SECOND);
+                let next = gpu.at(degrees, SECOND);
                 if next != band {
-                    changes.push(board.now);
+                    changes.push(gpu.now);
                 }
                 band = next;
             }

@@ -6,18 +6,18 @@ use proptest::prelude::*;
 use super::*;
 
 fn curve() -> PowerCurve {
-    PowerCurve::new(BoardLimits { max_power: Some(MilliWatts(700_000)), ..BoardLimits::default() })
+    PowerCurve::new(GpuLimits { max_power: Some(MilliWatts(700_000)), ..GpuLimits::default() })
 }
 
-fn reading(watts: f64, busy: u16) -> BoardReading {
-    BoardReading {
+fn reading(watts: f64, busy: u16) -> GpuReading {
+    GpuReading {
         power: SensorValue::Live(MilliWatts((watts * 1000.0) as u32)),
         utilization: SensorValue::Live(Permille(busy)),
-        ..BoardReading::default()
+        ..GpuReading::default()
     }
 }
 
-/// A board that draws 90 W idle, and 560 W more at work and the highest clock.
+/// A GPU that draws 90 W idle, and 560 W more at work and the highest clock.
 fn drawn(share: f64) -> f64 {
     90.0 + 560.0 * (0.2 * share + 0.8 * share * share * share)
 }
@@ -69,7 +69,7 @@ fn power_that_lags_behind_a_lowered_clock_is_not_taken_for_more_work() {
 #[test]
 fn without_a_power_sensor_the_utilization_stands_in() {
     let mut curve = curve();
-    let unpowered = |busy| BoardReading { power: SensorValue::Unsupported, ..reading(0.0, busy) };
+    let unpowered = |busy| GpuReading { power: SensorValue::Unsupported, ..reading(0.0, busy) };
     let idle = curve.record(&unpowered(0), 1.0, 1.0);
     let half = curve.record(&unpowered(500), 1.0, 1.0);
     let full = curve.record(&unpowered(1000), 1.0, 1.0);

@@ -7,14 +7,14 @@ use super::*;
 const LIMIT: f64 = 87.0;
 
 fn zone() -> ThermalZone {
-    let limits = helixflow_model::BoardLimits {
+    let limits = helixflow_model::GpuLimits {
         operating: Some(helixflow_model::MilliCelsius(87_000)),
-        ..helixflow_model::BoardLimits::default()
+        ..helixflow_model::GpuLimits::default()
     };
     ThermalZone::core(ThermalLimit::core(limits, LIMIT), 700.0)
 }
 
-/// A board of two bodies, die and heat sink, with their rises in kelvin a watt and time constants in seconds.
+/// A GPU of two bodies, die and heat sink, with their rises in kelvin a watt and time constants in seconds.
 struct Bodies {
     inlet: f64,
     die: f64,

@@ -1,13 +1,13 @@
-// Turns a status, as /v1/status gives it, into elements: totals, problems, regions with their boards, and models.
+// Turns a status, as /v1/status gives it, into elements: totals, problems, regions with their GPUs, and models.
 
 import { element } from "./dom.js";
 
 /** Reports arrive at least once a second. The load in older ones may no longer be true. */
 const OLD_MS = 5000;
-/** So many temperatures of a board are drawn: those of the last three minutes. */
+/** So many temperatures of a GPU are drawn: those of the last three minutes. */
 const TREND = 90;
-/** So many boards of a region are shown, the hottest ones. */
-const MOST_BOARDS = 200;
+/** So many GPUs of a region are shown, the hottest ones. */
+const MOST_GPUS = 200;
 const SEVERITY = { cool: 0, warm: 1, hot: 2, critical: 3 };
 
 const trends = new Map();
@@ -15,27 +15,27 @@ let alarming = new Map();
 
 const round = (value, digits = 0) => value.toFixed(digits);
 const sum = (list, of) => list.reduce((total, one) => total + of(one), 0);
-const severity = (board) => SEVERITY[board.band] ?? SEVERITY.hot;
+const severity = (gpu) => SEVERITY[gpu.band] ?? SEVERITY.hot;
 const isLive = (node) => node.health === "live";
-const boardsOf = (nodes) => nodes.flatMap((node) => node.boards.map((board) => ({ node, board })));
-const idOf = ({ node, board }) => `node-${node.id} ${board.id}`;
+const gpusOf = (nodes) => nodes.flatMap((node) => node.boards.map((gpu) => ({ node, gpu })));
+const idOf = ({ node, gpu }) => `node-${node.id} ${gpu.id}`;
 const plural = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
 
 /** Adds the temperatures of a status to the trends. */
 export function remember(status) {
-  const shown = boardsOf(status.nodes);
+  const shown = gpusOf(status.nodes);
   const ids = new Set(shown.map(idOf));
   for (const id of trends.keys()) if (!ids.has(id)) trends.delete(id);
   for (const one of shown) {
     const trend = trends.get(idOf(one)) ?? [];
-    if (one.board.temperature_celsius !== null) trend.push(one.board.temperature_celsius);
+    if (one.gpu.temperature_celsius !== null) trend.push(one.gpu.temperature_celsius);
     trends.set(idOf(one), trend.slice(-TREND));
   }
 }
 
-/** Says which boards have become hot or critical, or are so no more. */
+/** Says which GPUs have become hot or critical, or are so no more. */
 export function alarms(status) {
-  const now = new Map(boardsOf(status.nodes).filter(({ board }) => severity(board) > 1).map((one) => [idOf(one), one.board.band]));
+  const now = new Map(gpusOf(status.nodes).filter(({ gpu }) => severity(gpu) > 1).map((one) => [idOf(one), one.gpu.band]));
   const news = [...now].filter(([id, band]) => alarming.get(id) !== band).map(([id, band]) => `${id} is ${band}`);
   const ended = [...alarming.keys()].filter((id) => !now.has(id)).map((id) => `${id} is no longer hot`);
   alarming = now;
@@ -59,11 +59,11 @@ const figure = (name, value, alarm) => element("div", { class: alarm && "alarm" 
 function totals(status) {
   const { active, queued, speed } = loadOf(status.nodes);
   const live = status.nodes.filter(isLive).length;
-  const boards = boardsOf(status.nodes);
-  const hot = boards.filter(({ board }) => severity(board) > 1).length;
+  const gpus = gpusOf(status.nodes);
+  const hot = gpus.filter(({ gpu }) => severity(gpu) > 1).length;
   return element("dl", { class: "figures" },
     figure("Nodes live", `${live} of ${status.nodes.length}`, live < status.nodes.length),
-    figure("Boards hot", `${hot} of ${boards.length}`, hot > 0),
+    figure("GPUs hot", `${hot} of ${gpus.length}`, hot > 0),
     figure("Active", `${active}`),
     figure("Queued", `${queued}`, queued > 0),
     figure("Tokens/s", round(speed, 1)));
@@ -86,7 +86,7 @@ function problems(status) {
   return found.length > 0 && element("ul", { class: "problems" }, found.map((text) => element("li", {}, text)));
 }
 
-/** Draws a board's trend from 20 °C to a little above its limit, which is a dashed line. */
+/** Draws a GPU's trend from 20 °C to a little above its limit, which is a dashed line. */
 function trend(one, limit) {
   const points = trends.get(idOf(one)) ?? [];
   const top = (limit ?? 90) + 5;
@@ -98,49 +98,49 @@ function trend(one, limit) {
     element("polyline", { points: line }));
 }
 
-/** What is unusual about a board. */
-function notes(board) {
+/** What is unusual about a GPU. */
+function notes(gpu) {
   const list = (what, names) => names.length > 0 && `${what}${names.join(", ")}`;
   return [
-    board.duty !== "full" && board.duty,
-    list("clock limited: ", (board.reasons ?? []).filter((reason) => reason !== "idle")),
-    list("sensor missing: ", board.missing),
-    list("sensor frozen: ", board.frozen),
-    ...board.faults.map(({ code, count }) => `${board.kind === "nvidia" ? "XID" : "fault"} ${code} ×${count}`),
-    board.ecc?.uncorrected > 0 && `${board.ecc.uncorrected} uncorrected memory errors`,
-    board.remapping?.failed && "memory row remapping failed",
-    board.reading_age_ms > OLD_MS && `reading ${round(board.reading_age_ms / 1000)} s old`,
+    gpu.duty !== "full" && gpu.duty,
+    list("clock limited: ", (gpu.reasons ?? []).filter((reason) => reason !== "idle")),
+    list("sensor missing: ", gpu.missing),
+    list("sensor frozen: ", gpu.frozen),
+    ...gpu.faults.map(({ code, count }) => `${gpu.kind === "nvidia" ? "XID" : "fault"} ${code} ×${count}`),
+    gpu.ecc?.uncorrected > 0 && `${gpu.ecc.uncorrected} uncorrected memory errors`,
+    gpu.remapping?.failed && "memory row remapping failed",
+    gpu.reading_age_ms > OLD_MS && `reading ${round(gpu.reading_age_ms / 1000)} s old`,
   ].filter(Boolean);
 }
 
 const limited = (value, limit, unit) =>
   value === null ? "–" : `${round(value)}${limit === null ? "" : ` of ${round(limit)}`} ${unit}`;
 
-const title = (node, band, board) => element("div", { class: "row" },
-  element("h4", { title: board?.name }, `node-${node.id}`, element("span", {}, board ? ` ${board.id}` : "")),
+const title = (node, band, gpu) => element("div", { class: "row" },
+  element("h4", { title: gpu?.name }, `node-${node.id}`, element("span", {}, gpu ? ` ${gpu.id}` : "")),
   element("strong", { class: "band" }, band));
 
-/** A board, or a node that reports none. */
+/** A GPU, or a node that reports none. */
 function card(one) {
-  const { node, board } = one;
-  if (!board) {
-    return element("li", { class: "board", "data-band": node.health }, title(node, node.health),
-      element("p", { class: "heat" }, "no boards reported"));
+  const { node, gpu } = one;
+  if (!gpu) {
+    return element("li", { class: "gpu", "data-band": node.health }, title(node, node.health),
+      element("p", { class: "heat" }, "no GPUs reported"));
   }
-  const band = isLive(node) ? board.band : node.health;
-  const celsius = board.temperature_celsius;
-  const limit = board.limits.slowdown_celsius ?? (board.headroom_celsius === null ? undefined : board.forecast_celsius + board.headroom_celsius);
-  const here = load(node.replicas.filter((replica) => replica.boards.includes(board.id)));
-  const unusual = notes(board);
-  return element("li", { class: "board", "data-band": band },
-    title(node, band, board),
+  const band = isLive(node) ? gpu.band : node.health;
+  const celsius = gpu.temperature_celsius;
+  const limit = gpu.limits.slowdown_celsius ?? (gpu.headroom_celsius === null ? undefined : gpu.forecast_celsius + gpu.headroom_celsius);
+  const here = load(node.replicas.filter((replica) => replica.boards.includes(gpu.id)));
+  const unusual = notes(gpu);
+  return element("li", { class: "gpu", "data-band": band },
+    title(node, band, gpu),
     element("p", { class: "heat" },
       element("b", {}, celsius === null ? "–" : round(celsius)),
       limit === undefined ? " °C" : ` of ${round(limit)} °C`),
     trend(one, limit),
     element("dl", {},
-      figure("Clock", limited(board.core_clock_mhz, board.target_clock_mhz, "MHz")),
-      figure("Power", limited(board.power_watts, board.power_limit_watts, "W")),
+      figure("Clock", limited(gpu.core_clock_mhz, gpu.target_clock_mhz, "MHz")),
+      figure("Power", limited(gpu.power_watts, gpu.power_limit_watts, "W")),
       figure("Requests", `${here.active} active, ${here.queued} queued`)),
     unusual.length > 0 && element("p", { class: "notes" }, unusual.join(" · ")));
 }
@@ -151,10 +151,10 @@ function region(status, name) {
   const coordinators = status.coordinators.filter((one) => one.region === name);
   const { active, queued, speed } = loadOf(nodes);
   const live = nodes.filter(isLive).length;
-  const heat = ({ board }) => severity(board) * 1000 - (board.headroom_celsius ?? 500);
+  const heat = ({ gpu }) => severity(gpu) * 1000 - (gpu.headroom_celsius ?? 500);
   const bare = nodes.filter((node) => node.boards.length === 0).map((node) => ({ node }));
-  const boards = [...bare, ...boardsOf(nodes).sort((one, other) => heat(other) - heat(one))];
-  const rest = boards.length - MOST_BOARDS;
+  const gpus = [...bare, ...gpusOf(nodes).sort((one, other) => heat(other) - heat(one))];
+  const rest = gpus.length - MOST_GPUS;
   return element("section", { class: "region" },
     element("h3", {}, `Region ${name}`, state !== "healthy" && element("strong", { class: "alarm" }, ` ${state}`)),
     element("p", { class: "soft" }, [
@@ -163,8 +163,8 @@ function region(status, name) {
       `${active} active, ${queued} queued`,
       `${round(speed, 1)} tokens/s`,
     ].join(" · ")),
-    element("ul", { class: "boards" }, boards.slice(0, MOST_BOARDS).map(card)),
-    rest > 0 && element("p", { class: "soft" }, `${plural(rest, "cooler board")} not shown`));
+    element("ul", { class: "gpus" }, gpus.slice(0, MOST_GPUS).map(card)),
+    rest > 0 && element("p", { class: "soft" }, `${plural(rest, "cooler GPU")} not shown`));
 }
 
 function replica(status, placed) {

@@ -27,7 +27,7 @@ use crate::gguf::GgufFile;
 
 /// The most graphs that are kept; the oldest is replaced.
 const MAX_GRAPHS: usize = 128;
-/// Each batch reads all weights, so a second one pays only with enough rows to keep the board computing.
+/// Each batch reads all weights, so a second one pays only with enough rows to keep the GPU computing.
 const OVERLAP_ROWS: usize = 64;
 /// The size of a float, of a token and of a count.
 const WORD: usize = 4;
@@ -46,7 +46,7 @@ pub struct GpuModel {
 enum Results {
     /// The activations of these rows.
     Hidden(Vec<usize>),
-    /// For each row with logits, whether the board chooses its token. A word for each comes first, then the logits of the others.
+    /// For each row with logits, whether the GPU chooses its token. A word for each comes first, then the logits of the others.
     Tokens(Vec<bool>),
 }
 

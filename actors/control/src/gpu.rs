@@ -1,0 +1,166 @@
+//! The per-GPU controller: assesses sensor health, thermal band, clock limit and scheduling state.
+//!
+//! [`GpuControl::update`] is the entry point: the GPU actor calls it with real readings, the simulated fleet with
+//! those of a model. Thermal decisions use the model as fitted before the reading, and the fit is updated afterwards.
+//! So of two readings that differ in temperature alone, the hotter one never gets the higher clock, the cooler band or
+//! the milder scheduling state. The caller reads the GPU, sets its clock and reports the assessment.
+
+use std::time::Duration;
+
+use helixflow_model::{
+    Band, GpuAssessment, GpuLimits, GpuReading, ClockControl, Permille, SchedulingState,
+};
+
+use crate::faults::Faults;
+use crate::thermal::{Bands, ClockOrder, Governor, GovernorInput, Thermal};
+
+mod clock_ownership;
+mod device_health;
+mod read_history;
+mod read_interval;
+mod sensor_health;
+
+pub use clock_ownership::ClockLimitMethod;
+use clock_ownership::ClockOwnership;
+use device_health::{DeviceHealth, HealthSignals};
+use read_history::ReadHistory;
+pub use read_history::{DriverState, READING_DEADLINE};
+pub use read_interval::ACTIVE_READ_INTERVAL;
+use read_interval::ReadInterval;
+use sensor_health::SensorHealth;
+
+/// What follows from one attempt to read the GPU.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadingOutcome {
+    /// The reading, with the health of each sensor as earlier readings show it. The last one, where none came.
+    pub reading: GpuReading,
+    /// The assessment of the GPU.
+    pub assessment: GpuAssessment,
+    /// What to do with the clock, where that changes.
+    pub clock_order: Option<ClockOrder>,
+    /// How long to wait before the next attempt.
+    pub next_read: Duration,
+}
+
+/// Assesses one GPU, and keeps what its readings have shown so far.
+#[derive(Clone, Debug)]
+pub struct GpuControl {
+    sensors: SensorHealth,
+    history: ReadHistory,
+    thermal: Thermal,
+    bands: Bands,
+    governor: Governor,
+    ownership: ClockOwnership,
+    faults: Faults,
+    health: DeviceHealth,
+    interval: ReadInterval,
+    /// The last reading, with the health of its sensors.
+    last: GpuReading,
+}
+
+impl GpuControl {
+    /// Returns the control of a GPU that was never read; `control` says whether its clock may be set.
+    pub fn new(limits: GpuLimits, control: ClockControl) -> Self {
+        Self {
+            sensors: SensorHealth::new(limits),
+            history: ReadHistory::default(),
+            thermal: Thermal::new(limits),
+            bands: Bands::default(),
+            governor: Governor::default(),
+            ownership: ClockOwnership::new(control),
+            faults: Faults::default(),
+            health: DeviceHealth::default(),
+            interval: ReadInterval::default(),
+            last: GpuReading::default(),
+        }
+    }
+
+    /// Assesses the GPU after an attempt to read it at `now`, the time since its actor started. `raw` has the values
+    /// as the device returned them; it is none after an error, or where nothing came within [`READING_DEADLINE`].
+    pub fn update(
+        &mut self,
+        raw: Option<GpuReading>,
+        driver: DriverState,
+        now: Duration,
+    ) -> ReadingOutcome {
+        self.history.record(raw.is_some(), driver, now);
+        match raw {
+            Some(raw) => self.record_reading(raw, now),
+            None => self.record_missing_reading(driver, now),
+        }
+        let band = self.bands.update(&self.thermal, now);
+        let control = self.clock_control(now);
+        let input = GovernorInput {
+            band,
+            may_set_clock: control == ClockControl::Governed,
+            is_paused: self.ownership.is_disputed(now),
+            now,
+        };
+        let order = self.governor.decide(&self.thermal, &input);
+        if order.is_some() {
+            self.ownership.record_order(now);
+        }
+        let scheduling = self.scheduling(band, now);
+        let assessment = self.assess(band, scheduling, control);
+        self.thermal.learn();
+        let next_read = self.interval.next(&self.last, self.thermal.is_busy(), &assessment, now);
+        ReadingOutcome { reading: self.last.clone(), assessment, clock_order: order, next_read }
+    }
+
+    /// Records that an order is not carried out yet at `now`, or has failed and will be retried: a clock that differs
+    /// from it is not another program's doing.
+    pub const fn record_pending_order(&mut self, now: Duration) {
+        self.ownership.record_order(now);
+    }
+
+    /// Records by which means the last order was carried out.
+    pub const fn record_applied_order(&mut self, by: ClockLimitMethod) {
+        self.ownership.method = by;
+    }
+
+    /// Records that the driver permits no orders: from now on the GPU is only monitored.
+    pub const fn record_refused_order(&mut self) {
+        self.ownership.control = ClockControl::MonitorOnly;
+    }
+
+    fn record_reading(&mut self, raw: GpuReading, now: Duration) {
+        self.last = self.sensors.check(raw, now);
+        self.faults.record(&self.last, now);
+        self.thermal.record(&self.last, self.governor.limit(&self.thermal), now);
+    }
+
+    /// The last reading stays valid, but its fault events are reported once.
+    fn record_missing_reading(&mut self, driver: DriverState, now: Duration) {
+        self.last.faults.clear();
+        self.thermal.record_missing(self.last.is_blind() || self.history.is_blind(driver, now));
+    }
+
+    /// Returns who controls the clock; without a new reading that does not change.
+    fn clock_control(&mut self, now: Duration) -> ClockControl {
+        if self.thermal.is_fresh {
+            self.ownership.record_reading(&self.last, self.governor.limit(&self.thermal), now);
+        }
+        self.ownership.control
+    }
+
+    fn scheduling(&mut self, band: Band, now: Duration) -> SchedulingState {
+        let faults = self.faults.required_state(now);
+        let is_fenced = self.history.is_fenced();
+        let (is_blind, is_fresh) = (self.thermal.is_blind, self.thermal.is_fresh);
+        self.health.update(&HealthSignals { band, is_blind, is_fresh, faults, is_fenced, now })
+    }
+
+    fn assess(&self, band: Band, scheduling: SchedulingState, control: ClockControl) -> GpuAssessment {
+        let share = self.governor.clock_share(&self.thermal);
+        GpuAssessment {
+            band,
+            scheduling,
+            control,
+            target_clock: self.governor.limit(&self.thermal),
+            forecast: self.thermal.forecast(share),
+            headroom: self.thermal.headroom(share),
+            speed: self.governor.speed(&self.thermal),
+            weight: Permille(self.history.weight()),
+        }
+    }
+}

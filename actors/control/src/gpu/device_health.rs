@@ -1,0 +1,180 @@
+//! The GPU health state machine: active, cordoned, draining, quarantined, probation, and back to active.
+//!
+//! A GPU degrades immediately to the required state, and recovers one state at a time after a quiet period. It leaves
+//! quarantine through probation alone, and each quarantine is longer than the one before until a day passes without
+//! one. Missing readings prove nothing: they neither count as quiet nor end a quiet period. A GPU that has permanently
+//! lost a sensor stays drained or quarantined until its node restarts: the new process treats it as a GPU without that
+//! sensor.
+
+use std::time::Duration;
+
+use helixflow_model::{Band, SchedulingState};
+
+use crate::condition_timer::ConditionTimer;
+
+/// Hot for this long: the governor has done what it can, and another shard would add heat.
+const HOT_CORDONS: Duration = Duration::from_secs(30);
+
+/// Blind for this long: the sensor will not recover by itself.
+const BLIND_DRAINS: Duration = Duration::from_secs(300);
+
+/// Critical for this long although no new work comes: the running shards must leave too.
+const CRITICAL_DRAINS: Duration = Duration::from_secs(30);
+
+/// Critical for this long although the GPU drains: the cooling has failed.
+const CRITICAL_QUARANTINES: Duration = Duration::from_secs(120);
+
+/// A cordoned or draining GPU gets better after this time without a reason for its state.
+const QUIET_TIME: Duration = Duration::from_secs(60);
+
+/// The first quarantine, counted without trouble; each further one is twice as long, up to the longest.
+const QUARANTINE: Duration = Duration::from_secs(60);
+const LONGEST_QUARANTINE: Duration = Duration::from_secs(6 * 3600);
+
+/// After this time without a quarantine the next one is a first one again: a day has every regular load and heat.
+const FORGIVEN_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// Probation, counted without trouble. Heat under load is no trouble: the GPU gets no further shard meanwhile anyway.
+const PROBATION: Duration = Duration::from_secs(300);
+
+/// The required state from which a GPU stays in quarantine, or returns there from probation.
+const TROUBLE: SchedulingState = SchedulingState::Draining;
+
+/// What the health of a GPU depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HealthSignals {
+    /// The thermal band.
+    pub(super) band: Band,
+    /// Whether the temperature is unknown although it was known before.
+    pub(super) is_blind: bool,
+    /// Whether the last attempt brought a reading.
+    pub(super) is_fresh: bool,
+    /// The state that the faults require.
+    pub(super) faults: SchedulingState,
+    /// Whether too many readings are missing.
+    pub(super) is_fenced: bool,
+    /// The time since the process started.
+    pub(super) now: Duration,
+}
+
+/// The scheduling state of one GPU, and what changes it.
+#[derive(Clone, Debug)]
+pub(super) struct DeviceHealth {
+    state: SchedulingState,
+    hot_since: Option<Duration>,
+    critical_since: Option<Duration>,
+    blind_since: Option<Duration>,
+    /// How long nothing has required the present state.
+    quiet: ConditionTimer,
+    next_quarantine: Duration,
+    /// When the last probation was over.
+    last_probation: Duration,
+}
+
+impl Default for DeviceHealth {
+    fn default() -> Self {
+        Self {
+            state: SchedulingState::Active,
+            hot_since: None,
+            critical_since: None,
+            blind_since: None,
+            quiet: ConditionTimer::default(),
+            next_quarantine: QUARANTINE,
+            last_probation: Duration::ZERO,
+        }
+    }
+}
+
+impl DeviceHealth {
+    /// Returns the scheduling state after a reading.
+    pub(super) fn update(&mut self, signals: &HealthSignals) -> SchedulingState {
+        let required = self.required_state(signals);
+        let is_cool = signals.band <= Band::Warm;
+        match self.state {
+            SchedulingState::Quarantined => {
+                if self.quiet_time(required < TROUBLE && is_cool, signals) >= self.next_quarantine {
+                    self.next_quarantine = (self.next_quarantine * 2).min(LONGEST_QUARANTINE);
+                    self.enter(SchedulingState::Probation);
+                }
+            }
+            SchedulingState::Probation => {
+                self.last_probation = signals.now;
+                if required >= TROUBLE || signals.band == Band::Critical {
+                    self.enter(SchedulingState::Quarantined);
+                } else if self.quiet_time(true, signals) >= PROBATION {
+                    self.enter(required);
+                }
+            }
+            SchedulingState::Active | SchedulingState::Cordoned | SchedulingState::Draining
+                if required > self.state =>
+            {
+                if signals.now.saturating_sub(self.last_probation) >= FORGIVEN_AFTER {
+                    self.next_quarantine = QUARANTINE;
+                }
+                self.enter(required);
+            }
+            SchedulingState::Active => {}
+            SchedulingState::Cordoned | SchedulingState::Draining => {
+                if self.quiet_time(required < self.state && is_cool, signals) >= QUIET_TIME {
+                    let milder = if self.state == SchedulingState::Draining {
+                        SchedulingState::Cordoned
+                    } else {
+                        SchedulingState::Active
+                    };
+                    self.enter(milder.max(required));
+                }
+            }
+        }
+        self.quiet.end_reading(signals.now);
+        self.state
+    }
+
+    fn required_state(&mut self, signals: &HealthSignals) -> SchedulingState {
+        let now = signals.now;
+        let hot = held_for(&mut self.hot_since, signals.band >= Band::Hot, now);
+        let critical = held_for(&mut self.critical_since, signals.band == Band::Critical, now);
+        let blind = held_for(&mut self.blind_since, signals.is_blind, now);
+        let after = |held_for: Option<Duration>, least: Duration, state: SchedulingState| match held_for {
+            Some(time) if time >= least => state,
+            _ => SchedulingState::Active,
+        };
+        [
+            signals.faults,
+            if signals.is_fenced { SchedulingState::Quarantined } else { SchedulingState::Active },
+            after(critical, CRITICAL_QUARANTINES, SchedulingState::Quarantined),
+            after(critical, CRITICAL_DRAINS, SchedulingState::Draining),
+            after(critical, Duration::ZERO, SchedulingState::Cordoned),
+            after(blind, BLIND_DRAINS, SchedulingState::Draining),
+            after(hot, HOT_CORDONS, SchedulingState::Cordoned),
+        ]
+        .into_iter()
+        .fold(SchedulingState::Active, SchedulingState::max)
+    }
+
+    const fn enter(&mut self, state: SchedulingState) {
+        self.state = state;
+        self.quiet.reset();
+    }
+
+    /// Returns how long the GPU has been quiet, given whether this reading `is_quiet`.
+    fn quiet_time(&mut self, is_quiet: bool, signals: &HealthSignals) -> Duration {
+        if !is_quiet {
+            self.quiet.reset();
+        } else if signals.is_fresh {
+            return self.quiet.hold(signals.now);
+        }
+        self.quiet.elapsed()
+    }
+}
+
+/// Returns for how long a condition has held, and none where it does not hold now; `since` keeps when it began.
+fn held_for(since: &mut Option<Duration>, holds: bool, now: Duration) -> Option<Duration> {
+    if !holds {
+        *since = None;
+        return None;
+    }
+    Some(now.saturating_sub(*since.get_or_insert(now)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,275 @@
+//! The GPU actor: polls one GPU, runs its controller, and publishes the assessment.
+//!
+//! Only this actor waits for its blocking driver calls, so other GPUs, reports and shards are not delayed. When a GPU
+//! can no longer be read, all others are read at once, to find out whether the GPU or its driver has failed.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_control::{
+    ACTIVE_READ_INTERVAL, GpuControl, ClockLimitMethod, Consequence, DriverState, READING_DEADLINE,
+    ReadingOutcome, xid,
+};
+use helixflow_model::{GpuAssessment, GpuReading, ClockControl};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::clock::{Clock, ClockLimitGuard, Releases};
+use super::progress::{Progress, next_request};
+use super::readings::{AssessedReading, Readings, reads_no_gpu};
+use super::{Gpu, GpuAccessError, ClockError};
+use crate::host::RunningShard;
+use crate::mailbox::{Envelope, Mailbox};
+use crate::shard_table::ShardTable;
+use crate::telemetry::TelemetryMessage;
+use crate::tree::{ActorState, ActorStatus};
+
+/// Changes when a GPU can no longer be read.
+pub(crate) type Alarm = watch::Sender<()>;
+
+/// Reads one GPU, on which shards of type `R` run.
+pub(crate) struct GpuActor<R>(pub(crate) PhantomData<fn() -> R>);
+
+pub(crate) enum GpuMessage {
+    /// Read the GPU now.
+    Read,
+    /// The driver has carried out an order to the clock, or failed to.
+    ClockSet(Result<ClockLimitMethod, ClockError>),
+}
+
+/// What a GPU's actor starts with.
+pub(crate) struct GpuPlan<R> {
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) releases: Releases,
+    pub(crate) readings: watch::Sender<Readings>,
+    pub(crate) shards: watch::Receiver<ShardTable<R>>,
+    pub(crate) alarm: Alarm,
+    /// Gets urgent changes; none while the telemetry actor restarts.
+    pub(crate) telemetry: watch::Receiver<Option<Mailbox<TelemetryMessage>>>,
+    pub(crate) status: ActorStatus,
+}
+
+pub(crate) struct GpuState<R> {
+    gpu: Arc<dyn Gpu>,
+    control: GpuControl,
+    clock: ClockLimitGuard,
+    plan: GpuPlan<R>,
+    /// Receives the alarms of other GPUs.
+    alarms: watch::Receiver<()>,
+    progress: Progress,
+    started: Instant,
+    /// When the last reading came.
+    last_reading: Instant,
+    /// Why the last attempt to read the GPU failed.
+    failure: Option<ReadFailure>,
+    /// Whether the driver can read none of its GPUs.
+    is_driver_suspect: bool,
+}
+
+/// Why an attempt brought no reading.
+#[derive(Debug, thiserror::Error)]
+enum ReadFailure {
+    #[error("it did not answer within {READING_DEADLINE:?}")]
+    Late,
+    #[error("{0}")]
+    Error(GpuAccessError),
+}
+
+impl<R: RunningShard> Actor for GpuActor<R> {
+    type Msg = Envelope<GpuMessage>;
+    type State = GpuState<R>;
+    type Arguments = GpuPlan<R>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Self::Msg>,
+        plan: GpuPlan<R>,
+    ) -> Result<GpuState<R>, ActorProcessingErr> {
+        myself.cast(plan.status.mailbox.envelope(GpuMessage::Read))?;
+        Ok(GpuState::new(plan))
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<Self::Msg>,
+        envelope: Self::Msg,
+        state: &mut GpuState<R>,
+    ) -> Result<(), ActorProcessingErr> {
+        match envelope.open() {
+            GpuMessage::Read => state.read_and_assess(&myself).await,
+            GpuMessage::ClockSet(outcome) => {
+                if state.clock.finish(&outcome) {
+                    state.control.record_refused_order();
+                } else if let Ok(by) = outcome {
+                    state.control.record_applied_order(by);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases the clock limit. After a panic or a kill, [`ClockLimitGuard`] does it.
+    async fn post_stop(
+        &self,
+        _: ActorRef<Self::Msg>,
+        state: &mut GpuState<R>,
+    ) -> Result<(), ActorProcessingErr> {
+        state.plan.status.set(ActorState::Draining, "releasing the clock limit");
+        state.clock.release().await;
+        Ok(())
+    }
+}
+
+impl<R: RunningShard> GpuState<R> {
+    fn new(plan: GpuPlan<R>) -> Self {
+        let gpu = Arc::clone(&plan.clock.gpu);
+        let now = Instant::now();
+        Self {
+            control: GpuControl::new(gpu.info().limits, ClockControl::Governed),
+            gpu,
+            clock: ClockLimitGuard::new(Arc::clone(&plan.clock), plan.releases.clone()),
+            alarms: plan.alarm.subscribe(),
+            plan,
+            progress: Progress::default(),
+            started: now,
+            last_reading: now,
+            failure: None,
+            is_driver_suspect: false,
+        }
+    }
+
+    async fn read_and_assess(&mut self, myself: &ActorRef<Envelope<GpuMessage>>) {
+        let started = Instant::now();
+        // Listens from here on, so that a request during the reading counts.
+        let request = next_request(self.plan.shards.clone(), self.gpu.info().gpu.clone());
+        let reading = self.read().await;
+        let driver = self.driver_state();
+        let now = self.started.elapsed();
+        self.clock.repeat_if_forgotten();
+        if self.clock.is_pending() {
+            self.control.record_pending_order(now);
+        }
+        let outcome = self.control.update(reading, driver, now);
+        self.publish_status(&outcome);
+        self.log_faults(&outcome.reading);
+        let ReadingOutcome { reading, assessment, clock_order: order, next_read } = outcome;
+        if assessment.control == ClockControl::Foreign {
+            self.clock.yield_clock();
+        }
+        let (info, is_missing) = (self.gpu.info().clone(), self.failure.is_some());
+        self.publish(AssessedReading { info, reading, assessment, at: self.last_reading, is_missing });
+        let (actor, mailbox) = (myself.clone(), self.plan.status.mailbox.clone());
+        self.clock.step(order, move |outcome| {
+            // An actor that has ended needs no answer.
+            let _ = actor.cast(mailbox.envelope(GpuMessage::ClockSet(outcome)));
+        });
+        // A driver that did not answer in time gets the whole pause.
+        let is_late = matches!(self.failure, Some(ReadFailure::Late));
+        let spent = if is_late { Duration::ZERO } else { started.elapsed() };
+        self.schedule_read(next_read.saturating_sub(spent), request, myself);
+    }
+
+    async fn read(&mut self) -> Option<GpuReading> {
+        let failure = match tokio::time::timeout(READING_DEADLINE, self.gpu.read()).await {
+            Ok(Ok(reading)) => {
+                (self.last_reading, self.failure) = (Instant::now(), None);
+                return Some(reading);
+            }
+            Ok(Err(error)) => ReadFailure::Error(error),
+            Err(_) => ReadFailure::Late,
+        };
+        let last = self.failure.as_ref().map(std::mem::discriminant);
+        if last != Some(std::mem::discriminant(&failure)) {
+            tracing::warn!(gpu = %self.gpu.info().gpu, error = %failure, "GPU cannot be read");
+        }
+        self.failure = Some(failure);
+        if last.is_none() {
+            self.plan.alarm.send_replace(());
+            // Its own alarm does not concern this GPU.
+            self.alarms.mark_unchanged();
+        }
+        None
+    }
+
+    /// Returns the state of the driver after this GPU's last attempt.
+    fn driver_state(&mut self) -> DriverState {
+        let info = self.gpu.info();
+        let gpu = &info.gpu;
+        let progressing = self.progress.update(&self.plan.shards.borrow(), gpu);
+        let is_busy = self.clock.delays_readings();
+        let is_suspect =
+            self.failure.is_some() && !is_busy && reads_no_gpu(&self.plan.readings.borrow(), info);
+        if is_suspect && !self.is_driver_suspect {
+            tracing::warn!(%gpu, progressing, "driver cannot read any of its GPUs");
+        }
+        self.is_driver_suspect = is_suspect;
+        match (is_suspect, is_busy) {
+            (true, _) => DriverState::Suspect { progressing },
+            (false, true) => DriverState::Busy,
+            (false, false) => DriverState::Healthy,
+        }
+    }
+
+    /// Schedules the next reading after `pause`, or as soon as another GPU can no longer be read, or a request comes.
+    fn schedule_read(
+        &mut self,
+        pause: Duration,
+        request: impl Future<Output = ()> + Send + 'static,
+        myself: &ActorRef<Envelope<GpuMessage>>,
+    ) {
+        let (actor, mailbox) = (myself.clone(), self.plan.status.mailbox.clone());
+        // The clone still has an alarm that came during the reading.
+        let mut alarms = self.alarms.clone();
+        self.alarms.mark_unchanged();
+        tokio::spawn(async move {
+            // Joined, so that a request within the least pause counts too.
+            let requested = async { tokio::join!(tokio::time::sleep(ACTIVE_READ_INTERVAL), request) };
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                _ = requested => {}
+                _ = alarms.changed() => {}
+            }
+            let _ = actor.cast(mailbox.envelope(GpuMessage::Read));
+        });
+    }
+
+    fn publish_status(&self, outcome: &ReadingOutcome) {
+        let ReadingOutcome { assessment, next_read, .. } = outcome;
+        let failure = match &self.failure {
+            Some(ReadFailure::Late) if self.is_driver_suspect => "; its driver cannot read any GPU".to_owned(),
+            Some(failure) => format!("; it cannot be read: {failure}"),
+            None => String::new(),
+        };
+        let GpuAssessment { band, scheduling, .. } = assessment;
+        self.plan.status.set_running(format!("{band}, {scheduling}; read every {next_read:?}{failure}"));
+    }
+
+    fn log_faults(&self, reading: &GpuReading) {
+        let gpu = &self.gpu.info().gpu;
+        for fault in &reading.faults {
+            let ((consequence, name), code, count) = (xid(fault.code), fault.code, fault.count);
+            if consequence == Consequence::Ignore {
+                tracing::info!(%gpu, code, count, "driver reports a fault: {name}");
+            } else {
+                tracing::warn!(%gpu, code, count, "driver reports a fault: {name}");
+            }
+        }
+    }
+
+    /// Publishes the reading. A change of band or scheduling state is reported at once. So is a fault, since the next
+    /// reading no longer has it.
+    fn publish(&self, reading: AssessedReading) {
+        let gpu = reading.info.gpu.clone();
+        let mut is_urgent = !reading.reading.faults.is_empty();
+        self.plan.readings.send_modify(|readings| {
+            let state = (reading.assessment.band, reading.assessment.scheduling);
+            let last = readings.insert(gpu, reading);
+            is_urgent |= last.is_none_or(|last| (last.assessment.band, last.assessment.scheduling) != state);
+        });
+        if is_urgent && let Some(telemetry) = &*self.plan.telemetry.borrow() {
+            telemetry.send(TelemetryMessage::Changed);
+        }
+    }
+}
