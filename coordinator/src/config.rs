@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use helixflow_cache::AnswerCacheConfig;
+use helixflow_cache::SemanticCacheConfig;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
@@ -55,7 +55,7 @@ pub struct CoordinatorConfig {
     pub backups: Option<BackupConfig>,
     /// Answers questions with the answers to earlier ones that mean the same; off without it.
     #[serde(default)]
-    pub answer_cache: Option<AnswerCacheConfig>,
+    pub answer_cache: Option<SemanticCacheConfig>,
     /// Heartbeats, elections and leases.
     #[serde(default)]
     pub timings: Timings,
@@ -112,7 +112,7 @@ impl CoordinatorConfig {
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;
         self.backups.iter().try_for_each(BackupConfig::check)?;
-        self.answer_cache.iter().try_for_each(AnswerCacheConfig::check)?;
+        self.answer_cache.iter().try_for_each(SemanticCacheConfig::check)?;
         self.timings.check()
     }
 

@@ -36,7 +36,7 @@ pub use certificates::hosts;
 pub use config::CoordinatorConfig;
 pub use coordinator::{CoordinatorServer, run};
 pub use error::CoordinatorError;
-pub use helixflow_cache::AnswerCacheConfig;
+pub use helixflow_cache::SemanticCacheConfig;
 pub use helixflow_gateway::RoutingView;
 pub use helixflow_gateway::quotas::{OnRedisFailure, RedisConfig, RedisError, RedisMode};
 pub use helixflow_raft::{self as raft, OfflineDataDir};

@@ -9,7 +9,7 @@ use serde::Deserialize;
 /// Whose answers are cached, and for how long.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AnswerCacheConfig {
+pub struct SemanticCacheConfig {
     /// The model of the cluster that computes the embeddings of questions.
     pub embedding_model: ModelId,
     /// Only the answers of these models; all by default.
@@ -68,7 +68,7 @@ fn default_collection() -> String {
     "helixflow".to_owned()
 }
 
-impl AnswerCacheConfig {
+impl SemanticCacheConfig {
     /// Checks what can be checked without files and connections.
     pub fn check(&self) -> Result<(), ConfigError> {
         let value = |key, problem: &str| Err(ConfigError::Value { key, problem: problem.to_owned() });

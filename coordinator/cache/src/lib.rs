@@ -19,7 +19,7 @@ use helixflow_model::TenantId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use config::{AnswerCacheConfig, QdrantConfig};
+pub use config::{SemanticCacheConfig, QdrantConfig};
 use index::VectorIndex;
 use memory::MemoryStore;
 #[cfg(feature = "qdrant")]
@@ -77,7 +77,7 @@ pub enum CacheError {
 }
 
 /// The answers, wherever they are kept. Calls may block their thread for a millisecond.
-pub struct AnswerCache {
+pub struct SemanticCache {
     threshold: f32,
     store: Store,
 }
@@ -88,9 +88,9 @@ enum Store {
     Qdrant(Box<QdrantStore>),
 }
 
-impl AnswerCache {
+impl SemanticCache {
     /// Opens it. Qdrant is not called before the first question.
-    pub fn open(config: &AnswerCacheConfig, disk: &dyn Disk) -> Result<Self, CacheError> {
+    pub fn open(config: &SemanticCacheConfig, disk: &dyn Disk) -> Result<Self, CacheError> {
         let store = match &config.qdrant {
             #[cfg(feature = "qdrant")]
             Some(qdrant) => Store::Qdrant(Box::new(QdrantStore::open(qdrant, config.quantization, disk)?)),

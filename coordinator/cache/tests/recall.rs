@@ -7,7 +7,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use helixflow_cache::{AnswerCache, AnswerCacheConfig, CachedAnswer, Question};
+use helixflow_cache::{SemanticCache, SemanticCacheConfig, CachedAnswer, Question};
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::TenantId;
 
@@ -56,10 +56,10 @@ fn question(embedding: &[f32]) -> Question {
 }
 
 /// Returns a cache whose answers are the numbers of the entries, with the memory that the process has gained.
-async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(AnswerCache, usize)> {
+async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(SemanticCache, usize)> {
     let config = serde_json::json!({ "embedding_model": "e", "threshold": 0.01, "max_mib": 4096, "quantization": quantization });
-    let config: AnswerCacheConfig = serde_json::from_value(config)?;
-    let (cache, before) = (AnswerCache::open(&config, Env::simulated(1).disk.as_ref())?, resident_bytes()?);
+    let config: SemanticCacheConfig = serde_json::from_value(config)?;
+    let (cache, before) = (SemanticCache::open(&config, Env::simulated(1).disk.as_ref())?, resident_bytes()?);
     for (number, entry) in entries.iter().enumerate() {
         let answer = CachedAnswer { text: number.to_string(), expires_unix_ms: 1, ..CachedAnswer::default() };
         cache.insert(question(entry), answer, 0).await?;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_cache::{AnswerCache, AnswerCacheConfig, CacheError, CachedAnswer, Question};
+use helixflow_cache::{SemanticCache, SemanticCacheConfig, CacheError, CachedAnswer, Question};
 use helixflow_env::Env;
 use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::routing::{GatewayPosition, admit};
@@ -41,9 +41,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The cache as the gateway uses it.
 pub struct GatewayCache {
-    config: AnswerCacheConfig,
+    config: SemanticCacheConfig,
     /// The cached answers.
-    pub answers: AnswerCache,
+    pub answers: SemanticCache,
     env: Env,
     /// Where the cache works, away from the tokens.
     runtime: Runtime,
@@ -79,9 +79,9 @@ pub(super) struct PendingAnswer {
 
 impl GatewayCache {
     /// Opens the store that the configuration names.
-    pub fn open(config: AnswerCacheConfig, env: Env) -> Result<Arc<Self>, CacheError> {
+    pub fn open(config: SemanticCacheConfig, env: Env) -> Result<Arc<Self>, CacheError> {
         Ok(Arc::new(Self {
-            answers: AnswerCache::open(&config, env.disk.as_ref())?,
+            answers: SemanticCache::open(&config, env.disk.as_ref())?,
             config,
             env,
             runtime: Runtime::current(),
