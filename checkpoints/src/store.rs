@@ -247,7 +247,7 @@ impl Store {
         .await
     }
 
-    /// Closes the folder to other users, if it is one of this machine. A bucket has rights of its own.
+    /// Closes the folder to other users, if it is one of this machine. A bucket has permissions of its own.
     pub(crate) fn make_private(&self) -> Result<(), StoreError> {
         if !self.address.starts_with("file:") {
             return Ok(());

@@ -5,7 +5,7 @@
 
 mod layer;
 mod metadata;
-mod rights;
+mod permissions;
 mod span;
 mod trace;
 

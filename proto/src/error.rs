@@ -77,7 +77,7 @@ pub enum Reason {
     NotServed,
     /// The caller has shown no valid certificate or key.
     Unauthenticated,
-    /// The caller has no right to this call.
+    /// The caller has no permission for this call.
     NotAllowed,
     /// A bug or an internal fault of the service.
     Internal,

@@ -148,7 +148,7 @@ class Machine:
 
 
 class Cloud(ThreadingHTTPServer):
-    """The machines, and the services that they call, with the rights that the modules grant."""
+    """The machines, and the services that they call, with the permissions that the modules grant."""
 
     def __init__(self, name: str, planned: dict[str, Any], folder: Path) -> None:
         super().__init__(("127.0.0.1", 0), Request)

@@ -203,9 +203,9 @@ def test_a_pod_has_a_native_sidecar_or_trusts_local_callers_but_never_both(name:
         assert (metadata["annotations"].get("sidecar.istio.io/nativeSidecar") == "true") == in_mesh
 
 
-def rights() -> dict[str, set[str]]:
+def permissions() -> dict[str, set[str]]:
     """Returns who may call each method in a closed cluster."""
-    source = (ROOT / "proto/src/context/rights.rs").read_text()
+    source = (ROOT / "proto/src/context/permissions.rs").read_text()
     groups = dict(re.findall(r"const (\w+): &\[Caller\] = (&\[.*\]);", source))
     rows = re.findall(r'row\("([\w.]+)", (\w+|&\[.*?\]), &\[(.*?)\]\)', source, re.DOTALL)
     assert f"[Row; {len(rows)}]" in source
@@ -233,7 +233,7 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
     policy = named(resources, "AuthorizationPolicy", "helixflow-coordinator")
     principals = {"Client": CLIENT, "Operator": OPERATOR, "Stranger": "cluster.local/ns/llm/sa/default"}
     principals |= {role: f"cluster.local/ns/llm/sa/helixflow-{role.lower()}" for role in ["Coordinator", "Node"]}
-    for path, callers in rights().items():
+    for path, callers in permissions().items():
         port = 7200 if "RaftService" in path else 7100
         allowed = {caller for caller, principal in principals.items() if is_allowed(policy, principal, port, path)}
         assert allowed <= callers, path

@@ -148,7 +148,7 @@ resource "azurerm_subnet_nat_gateway_association" "region" {
   subnet_id      = azurerm_subnet.region[each.key].id
 }
 
-# Join tokens: a vault for each, so that rights differ although Terraform makes no secret, whose value it would keep in its state
+# Join tokens: a vault for each, so that permissions differ although Terraform makes no secret, whose value it would keep in its state
 
 resource "azurerm_key_vault" "token" {
   for_each = local.tokens

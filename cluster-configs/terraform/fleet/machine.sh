@@ -9,7 +9,7 @@ source /etc/helixflow/machine.env
 # Defines get_secret ROLE, put_secret ROLE, and two filters of get_secret's answer: TOKEN_OF_ANSWER and IS_NEVER_WRITTEN.
 source /etc/helixflow/store.sh
 
-# Half an hour of pauses for each step: time for the founder to boot, and for new rights to reach the store.
+# Half an hour of pauses for each step: time for the founder to boot, and for new permissions to reach the store.
 : "${ATTEMPTS:=120}" "${PAUSE_SECONDS:=15}"
 CALL_SECONDS=30
 CONNECT_SECONDS=5
@@ -111,7 +111,7 @@ join_or_found() {
     token=$(jq --raw-output "$TOKEN_OF_ANSWER" <<<"$answer")
     join_cluster "$token" --region "$REGION" --advertise "$ADDRESS"
   elif [[ $(jq "$IS_NEVER_WRITTEN" <<<"$answer") != true ]]; then
-    fail "the secret store cannot be read: check this machine's rights and its way to the internet"
+    fail "the secret store cannot be read: check this machine's permissions and its way to the internet"
   elif [[ $IS_FOUNDER == true ]]; then
     found
   else

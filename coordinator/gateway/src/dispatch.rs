@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::answer_cache::{GatewayCache, Lookup};
+use super::semantic_cache::{GatewayCache, Lookup};
 use super::channels::MAX_MESSAGE;
 use super::client_request::{ClientRequest, Received, Target};
 use super::meter::{Meter, operation};

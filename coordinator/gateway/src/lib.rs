@@ -7,7 +7,7 @@
 //! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
 //!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
-//! answer_cache                answers a request with the answer to an earlier one that means the same
+//! semantic_cache              answers a request with the cached answer to a similar one
 //! embeddings                  has texts embedded by a replica
 //! quotas                      admits a request within the rate limits of its tenant
 //! telemetry                   the latest report of each node
@@ -36,7 +36,7 @@
 //! The entry points return boxed futures. An `async fn` is compiled in the crate that awaits it, with that crate's optimisation level.
 
 mod answer;
-mod answer_cache;
+mod semantic_cache;
 mod channels;
 mod client_request;
 mod dispatch;
@@ -102,7 +102,7 @@ use tower::util::MapResponseLayer;
 
 use crate::quotas::Quotas;
 use crate::telemetry::NodeReports;
-pub use answer_cache::GatewayCache;
+pub use semantic_cache::GatewayCache;
 use channels::Channels;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;

@@ -21,7 +21,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
-use super::answer_cache::PendingAnswer;
+use super::semantic_cache::PendingAnswer;
 use super::client_request::{ClientRequest, Received};
 use super::dispatch::{Dispatch, Permits};
 use super::meter::Meter;

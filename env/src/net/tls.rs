@@ -56,7 +56,7 @@ pub struct TlsConfig {
     /// Its private key; by default it is in the same file.
     #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
     pub public_key: Option<PathBuf>,
-    /// Whether programs on this machine may call without TLS. Those of the same user have the rights of an operator, others those of a
+    /// Whether programs on this machine may call without TLS. Those of the same user have the permissions of an operator, others those of a
     /// client.
     #[serde(default)]
     pub local_plaintext: bool,

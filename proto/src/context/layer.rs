@@ -15,7 +15,7 @@ use tower::{Layer, Service};
 
 use super::CallContext;
 use super::metadata::read;
-use super::rights;
+use super::permissions;
 use super::span::InSpan;
 use super::trace::set_parent_from;
 use crate::error::{Reason, status};
@@ -151,7 +151,7 @@ pub struct ContextService<S> {
 }
 
 impl<S> ContextService<S> {
-    /// Checks the caller's rights and makes the call in its span.
+    /// Checks the caller's permissions and makes the call in its span.
     fn serve<B, R>(
         &mut self,
         mut request: Request<B>,
@@ -171,7 +171,7 @@ impl<S> ContextService<S> {
             if let Some(client) = client {
                 (context.tenant, context.user, context.key) = (client.tenant, client.user, client.key);
             }
-            rights::check(path, &context.peer, has_key)
+            permissions::check(path, &context.peer, has_key)
         });
         let span = tracing::info_span!(
             "call",
@@ -232,7 +232,7 @@ where
             }
             Ok(Some(Credential::Of(client))) => Ok(Some(client)),
             // Without mTLS the client would be treated as anonymous; with mTLS its key would be reported as invalid.
-            Ok(Some(Credential::TooEarly)) if rights::is_for_clients(request.uri().path()) => Err(status(
+            Ok(Some(Credential::TooEarly)) if permissions::is_for_clients(request.uri().path()) => Err(status(
                 Reason::WrongCoordinator,
                 "this coordinator cannot check keys before it has joined: try another one, or again in a moment",
             )),

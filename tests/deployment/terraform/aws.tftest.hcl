@@ -48,8 +48,8 @@ run "networks_are_private_and_rights_are_least" {
     error_message = "A security group admits too much or too little."
   }
   assert {
-    condition = { for role, rights in aws_iam_role_policy.machine : role => flatten([
-      for statement in jsondecode(rights.policy).Statement : [for arn in statement.Resource : "${join(",", statement.Action)} ${arn}"]
+    condition = { for role, permissions in aws_iam_role_policy.machine : role => flatten([
+      for statement in jsondecode(permissions.policy).Statement : [for arn in statement.Resource : "${join(",", statement.Action)} ${arn}"]
       if strcontains(join(",", statement.Action), "secretsmanager")
       ]) } == {
       node = ["secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:node"]
@@ -60,7 +60,7 @@ run "networks_are_private_and_rights_are_least" {
         "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:operator",
       ]
     }
-    error_message = "A role has other rights to the tokens than it needs."
+    error_message = "A role has other permissions to the tokens than it needs."
   }
   assert {
     condition = alltrue([for name, machine in aws_instance.machine :

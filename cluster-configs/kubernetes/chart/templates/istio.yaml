@@ -1,6 +1,6 @@
 {{- /*
 Istio's certificates name service accounts, and the processes never see them. So the cluster is an open one, and these policies do what
-proto/src/context/rights.rs does in a closed one.
+proto/src/context/permissions.rs does in a cluster with its own mTLS.
 */ -}}
 {{- if eq .Values.identity.provider "istio" }}
 {{- $istio := .Values.identity.istio }}
