@@ -12,8 +12,15 @@ use std::path::Path;
 use std::{env, fs, io};
 
 /// The code that runs in a daemon.
-const SOURCES: [&str; 7] =
-    ["../actors", "../coordinator", "../env", "../node", "../proto", "src/telemetry.rs", "src/traces.rs"];
+const SOURCES: [&str; 7] = [
+    "../actors",
+    "../coordinator",
+    "../env",
+    "../node",
+    "../proto",
+    "src/daemon/telemetry.rs",
+    "src/daemon/traces.rs",
+];
 /// Folders and files with made-up prompts and addresses.
 const SKIPPED: [&str; 4] = ["benches", "examples", "simulation", "tests"];
 

@@ -4,85 +4,34 @@
 //! 141 standard output was closed.
 #![expect(clippy::print_stderr, reason = "a command prints to its terminal")]
 
-mod authority;
-mod bench;
-mod certificate;
-mod chaos;
-mod chat;
-mod check;
-mod cluster;
-mod completion;
-#[cfg(feature = "compliance")]
-mod compliance;
-mod config_error;
-mod coordinator;
-mod credentials;
-mod data_dir;
-#[cfg(feature = "postgres")]
-mod database;
-mod endpoint;
-#[cfg_attr(not(feature = "sentry"), path = "error_events_disabled.rs")]
-mod error_events;
-mod explain;
-mod generate;
-mod init;
-mod install;
-mod interrupt;
-mod join;
-mod key;
-mod machine;
-mod model;
-mod node;
-mod operator;
-mod plan;
-mod progress;
-mod records;
-mod region;
-mod run;
-mod status;
-mod telemetry;
-mod tenant;
-mod terminal;
-mod time;
-mod token;
-mod top;
-mod traces;
-mod up;
+mod commands;
+mod context;
+mod daemon;
+mod output;
+#[cfg(test)]
+#[cfg(all(
+    feature = "cloud-storage",
+    feature = "compliance",
+    feature = "postgres",
+    feature = "qdrant",
+    feature = "redis",
+    feature = "sentry",
+    feature = "simulation"
+))]
+mod reference;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use helixflow_coordinator::CoordinatorError;
 
-use terminal::OutputClosed;
-
-/// Declares the module of a command whose Cargo feature this build may lack. The command then says so, whatever its arguments are.
-macro_rules! unless_feature {
-    ($feature:literal, $command:ident) => {
-        #[cfg(not(feature = $feature))]
-        mod $command {
-            #[derive(Debug, clap::Subcommand)]
-            pub(crate) enum Command {
-                #[command(external_subcommand)]
-                Any(Vec<std::ffi::OsString>),
-            }
-
-            pub(crate) fn run(Command::Any(_arguments): Command) -> anyhow::Result<std::process::ExitCode> {
-                anyhow::bail!(helixflow_env::config::missing_feature($feature))
-            }
-        }
-    };
-}
-
-unless_feature!("compliance", compliance);
-unless_feature!("postgres", database);
-
-/// Exit code of a coordinator that its cluster has removed. Process supervisors must not restart it.
-const REMOVED: u8 = 3;
-/// Exit code after an interrupt: 128 plus the signal's number.
-const INTERRUPTED: u8 = 130;
-/// Exit code after standard output was closed, as for SIGPIPE.
-const OUTPUT_CLOSED: u8 = 141;
+use commands::{
+    bench, certificate, chaos, chat, check, cluster, completion, compliance, coordinator, database, explain,
+    generate, init, install, join, key, model, node, plan, records, region, status, tenant, token, top, up,
+};
+use daemon::telemetry;
+use output::exit_code::{OUTPUT_CLOSED, REMOVED};
+use output::terminal::OutputClosed;
 
 /// A request allocates dozens of times in the gateway. With the allocator of glibc, that took an eighth of its processor time.
 #[global_allocator]
@@ -262,6 +211,6 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Region { command } => region::run(command),
         Command::Bench(args) => bench::run(&args),
         Command::Chaos { command } => chaos::run(command),
-        Command::Completion(args) => completion::run(&args),
+        Command::Completion(args) => completion::run(&args, Cli::command()),
     }
 }

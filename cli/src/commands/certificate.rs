@@ -1,0 +1,73 @@
+//! `helixflow certificate`: revokes mTLS certificates, and prints or rotates the CA.
+
+use std::process::ExitCode;
+
+use helixflow_model::Role;
+use helixflow_proto::convert::role;
+
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// Subcommands of `certificate`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Revoke the certificates of a machine or an admin, and close their connections
+    #[command(
+        after_help = "A node or an admin can join again with a new token. To remove a coordinator, use `helixflow \
+            coordinator remove` instead."
+    )]
+    Revoke {
+        /// Role of the certificate holder: `coordinator`, `node` or `operator` (admin)
+        #[arg(value_parser = role)]
+        role: Role,
+        /// Id of the coordinator or node, or name of the admin
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Print the cluster's CA certificates, which clients with API keys need
+    Authorities {
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Rotate the certificate authority (CA) without downtime
+    #[command(
+        after_help = "The new CA starts issuing once every machine has renewed its certificate; the old CA is removed when \
+            no certificate depends on it.\nClients with API keys need the new output of `helixflow certificate \
+            authorities` within one certificate lifetime."
+    )]
+    Rotate {
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Revoke { role, name, target } => {
+            let session = target.open()?;
+            session.wait(session.client.revoke_certificates(role, &name))?;
+            terminal::line(format_args!("the certificates of {role} {name} are revoked"))?;
+            if role == Role::Operator {
+                terminal::line(
+                    "join tokens and API keys created by this admin stay valid: see `helixflow token list` and `helixflow \
+                     key list`",
+                )?;
+            }
+        }
+        Command::Authorities { target } => {
+            let session = target.open()?;
+            terminal::write(session.wait(session.client.authorities())?)?;
+        }
+        Command::Rotate { target } => {
+            let session = target.open()?;
+            session.wait(session.client.add_authority(String::new(), String::new(), 0))?;
+            terminal::line(
+                "CA rotation has started: the new CA replaces the old CA step by step.\n\
+                 Give clients with API keys the new output of `helixflow certificate authorities` within one certificate \
+                 lifetime",
+            )?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

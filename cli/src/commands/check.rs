@@ -1,0 +1,139 @@
+//! `helixflow check`: validates a configuration before a process is started with it.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::ValueHint;
+use helixflow_coordinator::CoordinatorConfig;
+use helixflow_env::Env;
+use helixflow_env::config::{decode, expand_path};
+use helixflow_env::consul::ConsulConfig;
+use helixflow_env::net::grpc::ExpectedServer;
+use helixflow_env::net::{Tls, TlsConfig};
+use helixflow_model::{ClusterId, Role};
+use helixflow_node::NodeConfig;
+use helixflow_records::postgres::check_files;
+use tokio::time::timeout;
+
+use crate::context::endpoint::runtime;
+use crate::daemon::config_error::hide_keys;
+use crate::daemon::error_events;
+use crate::output::terminal::{self, shell_word};
+
+/// How long a coordinator may take to answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The permissions of others than the owner and the group, which may be that of the service.
+const OTHERS: u32 = 0o007;
+
+/// The configuration to check.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Configuration of a coordinator or a node
+    #[arg(value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    file: PathBuf,
+}
+
+/// What both kinds of configurations have.
+struct Checked {
+    cluster: ClusterId,
+    tls: Option<TlsConfig>,
+    data_dir: PathBuf,
+    /// The coordinators that the process calls first.
+    coordinators: Vec<String>,
+    consul: Option<ConsulConfig>,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let checked = read(&env, &args.file)?;
+    let mut problems = Vec::new();
+    let tls = match Tls::of_process(checked.tls.as_ref(), &checked.data_dir, &env.disk) {
+        Ok(tls) => tls,
+        Err(error) => {
+            problems.push(format!("{:#}", anyhow::Error::new(error)));
+            None
+        }
+    };
+    if let Some(tls) = &tls {
+        if tls.cluster() != checked.cluster {
+            problems.push(format!(
+                "the certificate is for cluster {}, not for {}",
+                tls.cluster(),
+                checked.cluster
+            ));
+        }
+        if tls.has_ended(env.wall_clock.now_unix_ms()) {
+            problems.push(match tls.identity().role {
+                Role::Coordinator => {
+                    "the certificate has expired: the coordinator renews it when it starts".to_owned()
+                }
+                _ => "the certificate has expired: join again with a new token".to_owned(),
+            });
+        }
+    }
+    let keys = |tls: &TlsConfig| {
+        let public = tls.public_key.clone().or(tls.public_certificate.clone());
+        [Some(tls.key.clone().unwrap_or(tls.certificate.clone())), public]
+    };
+    problems.extend(checked.tls.iter().flat_map(keys).flatten().filter_map(|file| exposed(&file)));
+    let env = env.with_consul(checked.consul.as_ref());
+    let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
+    problems.extend(runtime()?.block_on(unreachable(&env, &checked.coordinators)));
+    if problems.is_empty() {
+        terminal::line(format_args!("{} is good", args.file.display()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    problems.iter().try_for_each(terminal::line)?;
+    Ok(ExitCode::FAILURE)
+}
+
+/// Reads either kind of configuration: only a coordinator's has an id.
+fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
+    let text = env.disk.read(file).and_then(decode).with_context(|| format!("reading {}", file.display()))?;
+    let is_coordinator = text.parse::<toml::Table>().is_ok_and(|keys| keys.contains_key("id"));
+    if is_coordinator {
+        let CoordinatorConfig { cluster, tls, data_dir, join, region, sentry, consul, records, .. } =
+            CoordinatorConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+        // Keys in the environment are those of the service, which this command does not have.
+        let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
+        with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
+        sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
+        return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul });
+    }
+    let NodeConfig { cluster, tls, data_dir, coordinators, region, sentry, consul, .. } =
+        NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+    sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
+    Ok(Checked { cluster, tls, data_dir, coordinators, consul })
+}
+
+/// Returns a complaint about a file with a private key that others may read.
+fn exposed(file: &Path) -> Option<String> {
+    let mode = rustix::fs::stat(file).ok()?.st_mode & OTHERS;
+    (mode != 0).then(|| {
+        format!(
+            "others can read the private key in {}: run `chmod o= {}`",
+            file.display(),
+            shell_word(&file.display().to_string())
+        )
+    })
+}
+
+/// Returns a complaint about each coordinator that cannot be called.
+async fn unreachable(env: &Env, coordinators: &[String]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for address in coordinators {
+        let connected = async {
+            let connection = env.network.connect(address.clone()).await?;
+            env.network.encrypt(connection, address, &ExpectedServer::Role(Role::Coordinator)).await
+        };
+        let problem = match timeout(CONNECT_TIMEOUT, connected).await {
+            Ok(Ok(_)) => continue,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it does not answer".to_owned(),
+        };
+        problems.push(format!("coordinator {address} cannot be called: {problem}"));
+    }
+    problems
+}

@@ -1,0 +1,137 @@
+//! `helixflow cluster`: bootstrap, backup, restore, and migration to mTLS.
+
+mod backups;
+mod found;
+mod secure;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::ValueHint;
+use helixflow_coordinator::CoordinatorConfig;
+use helixflow_coordinator::raft::DisasterRecovery;
+use helixflow_env::config::expand_path;
+use helixflow_proto::v1::CoordinatorMember;
+
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// Subcommands of `cluster`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Form a new cluster from running coordinators
+    #[command(
+        after_help = "Run this once per cluster. First start each coordinator with `helixflow coordinator run`, with its own id and\nan empty data_dir. Then list all of them here, and name one with --endpoint. A coordinator that already has a\nlog is refused. Add more coordinators later with `helixflow coordinator add`."
+    )]
+    Bootstrap {
+        /// Raft addresses of the coordinators; ids, regions and gRPC addresses are queried from them
+        #[arg(value_name = "HOST:PORT", required = true, value_parser = crate::context::endpoint::parse_host_port)]
+        raft: Vec<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Create a cluster before its first coordinator starts, unless the cluster already exists
+    #[command(
+        after_help = "For schedulers such as Kubernetes, which may run it before every start of every coordinator. It does \
+            nothing if the\nconfiguration has `join`, or if data_dir has a log. The cluster gets no built-in CA."
+    )]
+    Found {
+        /// Configuration of the coordinator
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+        /// gRPC addresses of the other coordinators; each must confirm that it is not in a cluster
+        #[arg(value_name = "HOST:PORT", value_parser = crate::context::endpoint::parse_host_port)]
+        others: Vec<String>,
+        /// How long to wait for the other coordinators to start
+        #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+        wait: u32,
+    },
+    /// Enable mTLS and authentication on a running cluster
+    #[command(
+        after_help = "There is no downtime. The command lists the processes that need a rolling restart; run it again \
+            afterwards."
+    )]
+    Secure {
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Back up the cluster state to a file or an object store: members, nodes, models, placements, tenants, keys
+    #[command(
+        after_help = "A majority of the coordinators confirms the state before it is read. Model files are not included.\nThe table `backups` in the coordinators' configuration takes backups on a schedule."
+    )]
+    Backup {
+        /// Backup file, or an object store such as s3://BUCKET/FOLDER; an existing file is replaced once the backup is
+        /// complete
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// List the backups of a cluster in an object store
+    Backups {
+        /// The object store, such as s3://BUCKET/FOLDER
+        store: String,
+        /// Configuration of a coordinator, which names the cluster
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Restore a cluster from a backup into an empty data directory
+    #[command(
+        after_help = "Afterwards start the coordinator with `helixflow coordinator run`, and add more with `helixflow coordinator add`.\nThe restored cluster is a new incarnation: nodes follow it, coordinators of the old incarnation cannot join."
+    )]
+    Restore {
+        /// Backup file, or an object store such as s3://BUCKET/FOLDER
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+        /// Restore the object store's last backup up to this time: a UTC date or time, or an age such as 2h [default: the
+        /// newest]
+        #[arg(long, value_name = "TIME", value_parser = crate::output::time::parse)]
+        at: Option<i64>,
+        /// Configuration of the first coordinator; its data_dir must not contain a log
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+        config: PathBuf,
+    },
+}
+
+pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Bootstrap { raft, target } => bootstrap(raft, &target)?,
+        Command::Found { config, others, wait } => {
+            found::run(&config, &others, Duration::from_secs(wait.into()))?;
+        }
+        Command::Secure { target } => return secure::run(&target),
+        Command::Backup { file, target } => backups::take(&file, &target)?,
+        Command::Backups { store, config, json } => backups::list(&store, &config, json)?,
+        Command::Restore { file, at, config } => backups::restore(&file, at, &config)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn bootstrap(raft: Vec<String>, target: &Target) -> anyhow::Result<()> {
+    let session = target.open()?;
+    for CoordinatorMember { id, region, grpc, raft } in session.wait(session.client.bootstrap(raft))? {
+        terminal::line(format_args!("coordinator-{id} in {region}: Raft {raft}, gRPC {grpc}"))?;
+    }
+    terminal::line(format_args!(
+        "are one cluster now. See its leader with `helixflow coordinator list`, and add nodes with `helixflow node run`."
+    ))
+}
+
+/// Prints the next steps after a restore or a recovery.
+pub(crate) fn print_next_steps(
+    config: &CoordinatorConfig,
+    recovery: &DisasterRecovery,
+) -> anyhow::Result<()> {
+    terminal::line(format_args!(
+        "{} in {} is the only coordinator of incarnation {}.\n\
+         Start it with `helixflow coordinator run`. Then let others join, with ids from {} and empty data directories.",
+        config.id,
+        config.data_dir.display(),
+        recovery.incarnation.0,
+        recovery.next_coordinator.0
+    ))
+}

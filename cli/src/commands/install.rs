@@ -1,0 +1,218 @@
+//! `helixflow install` and `helixflow uninstall`: manage the binary and the systemd units on this machine.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, bail};
+use clap::ValueHint;
+use helixflow_env::Env;
+use helixflow_env::config::{decode, expand_path};
+
+use crate::output::terminal::{self, shell_word};
+
+/// Where the binary is installed.
+const BINARY: &str = "/usr/local/bin/helixflow";
+const UNITS: &str = "/etc/systemd/system";
+/// A unit that only the package installs.
+const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/helixflow-coordinator.service";
+
+/// What runs on this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Service {
+    /// A coordinator
+    Coordinator,
+    /// A GPU node
+    Node,
+}
+
+/// Options of `install` and `uninstall`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Service that runs on this machine
+    service: Service,
+    /// Print what would be done, and do nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Alternative root directory, such as a system image; only files are changed, and no commands are run
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
+    root: Option<PathBuf>,
+}
+
+impl Service {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Coordinator => "coordinator",
+            Self::Node => "node",
+        }
+    }
+
+    const fn other(self) -> Self {
+        match self {
+            Self::Coordinator => Self::Node,
+            Self::Node => Self::Coordinator,
+        }
+    }
+
+    fn unit(self) -> String {
+        format!("{UNITS}/helixflow-{}.service", self.name())
+    }
+
+    /// The files of this service alone.
+    fn own_files(self) -> Vec<(String, &'static str)> {
+        match self {
+            Self::Coordinator => vec![
+                (self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-coordinator.service")),
+                (
+                    format!("{UNITS}/helixflow-coordinator.socket"),
+                    include_str!("../../../cluster-configs/systemd/helixflow-coordinator.socket"),
+                ),
+            ],
+            Self::Node => {
+                vec![(self.unit(), include_str!("../../../cluster-configs/systemd/helixflow-node.service"))]
+            }
+        }
+    }
+}
+
+/// The files that both services need.
+fn shared_files() -> Vec<(String, &'static str)> {
+    vec![
+        (
+            format!("{UNITS}/helixflow.target"),
+            include_str!("../../../cluster-configs/systemd/helixflow.target"),
+        ),
+        (
+            "/etc/sysusers.d/helixflow.conf".to_owned(),
+            include_str!("../../../cluster-configs/systemd/sysusers.conf"),
+        ),
+        (
+            "/etc/tmpfiles.d/helixflow.conf".to_owned(),
+            include_str!("../../../cluster-configs/systemd/tmpfiles.conf"),
+        ),
+    ]
+}
+
+impl Args {
+    /// Returns a path on the system that is changed.
+    fn path(&self, path: &str) -> PathBuf {
+        match &self.root {
+            Some(root) => root.join(path.trim_start_matches('/')),
+            None => PathBuf::from(path),
+        }
+    }
+
+    /// Runs a program of systemd, unless the files are those of another system.
+    fn call(&self, program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        let command = format!("{program} {}", arguments.join(" "));
+        if self.root.is_some() {
+            return Ok(());
+        }
+        if self.dry_run {
+            return terminal::line(format_args!("run    {command}"));
+        }
+        let status = Command::new(program).args(arguments).status();
+        let status =
+            status.with_context(|| format!("running `{command}`: is this a system with systemd?"))?;
+        if status.success() { Ok(()) } else { bail!("`{command}` ended with {status}") }
+    }
+
+    /// Returns the configuration of the service.
+    fn config(&self) -> PathBuf {
+        self.path(&format!("/etc/helixflow/{}.toml", self.service.name()))
+    }
+
+    /// Refuses a coordinator of an earlier release whose data is where the service must not write.
+    fn check_data_dir(&self, env: &Env) -> anyhow::Result<()> {
+        let (file, wanted) = (self.config(), "/var/lib/helixflow/coordinator");
+        let known = env.disk.read(&file).and_then(decode).ok();
+        let known = known.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
+        match known.get("data_dir").and_then(toml::Value::as_str) {
+            Some(dir) if self.service == Service::Coordinator && Path::new(dir) != Path::new(wanted) => {
+                bail!(
+                    "{0} keeps its data in {dir}, and the service may write only to {wanted}: stop the coordinator, run `mv {1} {wanted}`, \
+                 correct data_dir in {0}, and repeat this command",
+                    file.display(),
+                    shell_word(dir)
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write(&self, env: &Env, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
+        let path = self.path(path);
+        if self.dry_run {
+            return terminal::line(format_args!("write  {}", path.display()));
+        }
+        let failed = || format!("writing {}: are you root?", path.display());
+        env.disk.create_dir_all(path.parent().unwrap_or(Path::new("/"))).with_context(failed)?;
+        env.disk.write_durably(&path, bytes).with_context(failed)?;
+        rustix::fs::chmod(&path, mode.into()).with_context(failed)
+    }
+}
+
+pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let program = std::env::current_exe().context("finding the path of this program")?;
+    // A package has put it elsewhere, with units of its own.
+    if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
+        bail!("the package has installed the units already: go on with `helixflow init` or `helixflow join`");
+    }
+    args.check_data_dir(&env)?;
+    if program != args.path(BINARY) {
+        let bytes = env.disk.read(&program).with_context(|| format!("reading {}", program.display()))?;
+        args.write(&env, BINARY, &bytes, 0o755)?;
+    }
+    for (path, text) in args.service.own_files().into_iter().chain(shared_files()) {
+        let text = text.replace("=helixflow ", &format!("={BINARY} "));
+        args.write(&env, &path, text.as_bytes(), 0o644)?;
+    }
+    args.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
+    args.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
+    args.call("systemctl", &["daemon-reload"])?;
+    let name = args.service.name();
+    if env.disk.exists(&args.config()) {
+        terminal::line(format_args!("\nNext:\n  systemctl restart helixflow-{name}"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let first = if args.service == Service::Coordinator {
+        "  helixflow init --region NAME --advertise HOST      on the first machine, or\n"
+    } else {
+        ""
+    };
+    terminal::line(format_args!(
+        "\nNext:\n{first}  helixflow join HOST:PORT --token TOKEN --region NAME\n  systemctl enable --now helixflow-{name}"
+    ))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn uninstall(args: &Args) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let (name, unit) = (args.service.name(), args.path(&args.service.unit()));
+    if !env.disk.exists(&unit) {
+        bail!("{} does not exist: there is nothing to remove", unit.display());
+    }
+    if args.service == Service::Coordinator {
+        // It would start the service again.
+        args.call("systemctl", &["disable", "--now", "helixflow-coordinator.socket"])?;
+    }
+    args.call("systemctl", &["disable", "--now", &format!("helixflow-{name}")])?;
+    let mut files = args.service.own_files();
+    if !env.disk.exists(&args.path(&args.service.other().unit())) {
+        files.extend(shared_files());
+        files.push((BINARY.to_owned(), ""));
+    }
+    for (path, _) in files {
+        let path = args.path(&path);
+        if args.dry_run {
+            terminal::line(format_args!("remove {}", path.display()))?;
+        } else if env.disk.exists(&path) {
+            env.disk.remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
+        }
+    }
+    args.call("systemctl", &["daemon-reload"])?;
+    terminal::line(format_args!(
+        "configuration and data stay: /etc/helixflow/{name}.toml and /var/lib/helixflow/{name}"
+    ))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,195 @@
+//! `helixflow join`: joins this machine or user to a cluster, by exchanging a join token for an mTLS certificate.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use helixflow_client::{Client, ClientOptions};
+use helixflow_env::Env;
+use helixflow_env::certificates::CertificateRequest;
+use helixflow_env::net::ClientTls;
+use helixflow_model::{ClusterId, CoordinatorId, Identity, Region, Role};
+use helixflow_node::{NodeConfig, machine_uuid, named_uuid};
+use helixflow_proto::convert::role;
+use helixflow_proto::v1::{JoinRequest, JoinResponse};
+
+use crate::context::ca;
+use crate::context::endpoint::{parse_endpoint, runtime};
+use crate::context::machine::{MachineFiles, MachineOptions, Member};
+use crate::context::operator::OperatorFolder;
+use crate::daemon::config_error::hide_keys;
+use crate::output::terminal;
+
+/// What joins which cluster.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "`helixflow token create` on a machine that is in the cluster prints the token. The token sets the role \
+        (coordinator, node or admin) and pins the cluster's CA certificate."
+)]
+pub(crate) struct Args {
+    /// gRPC address of a coordinator, or srv://NAME or consul://SERVICE
+    #[arg(value_name = "HOST:PORT", value_parser = parse_endpoint)]
+    coordinator: String,
+    /// Join token
+    #[arg(long, env = "HELIXFLOW_JOIN_TOKEN", hide_env_values = true)]
+    token: String,
+    /// Region of this machine [default: the token's region]
+    #[arg(long, value_name = "NAME")]
+    region: Option<Region>,
+    /// Join as an observer, a coordinator that never votes: for a distant region that must not slow down writes
+    #[arg(long)]
+    observer: bool,
+    /// Name of the admin who joins [default: the user's name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    #[command(flatten)]
+    machine: MachineOptions,
+}
+
+/// The length of the secret and of each fingerprint in a token.
+const PART_DIGITS: usize = 32;
+
+/// A token: the role, the secret, and the fingerprints of the cluster's certificate authorities.
+struct Token {
+    role: Role,
+    secret: String,
+    authorities: Vec<String>,
+}
+
+impl Token {
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        // A terminal may have broken the line.
+        let text: String = text.split_whitespace().collect();
+        let mut parts = text.split('.').map(str::to_owned);
+        let (kind, secret, authorities) = (parts.next(), parts.next(), parts.collect::<Vec<_>>());
+        let is_whole =
+            |part: &String| part.len() == PART_DIGITS && part.bytes().all(|b| b.is_ascii_hexdigit());
+        match (kind.and_then(|kind| role(&kind).ok()), secret) {
+            (Some(role), Some(secret))
+                if !authorities.is_empty() && is_whole(&secret) && authorities.iter().all(is_whole) =>
+            {
+                Ok(Self { role, secret, authorities })
+            }
+            _ => bail!("the token is incomplete: copy the whole line that `helixflow token create` printed"),
+        }
+    }
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let token = Token::parse(&args.token)?;
+    let is_operator = token.role == Role::Operator;
+    if is_operator && (args.machine.is_given() || args.region.is_some()) {
+        bail!("the token is for an admin: omit --dir, --advertise, --port and --region");
+    }
+    if !is_operator && args.name.is_some() {
+        bail!("the token is for a new {}: omit --name", token.role);
+    }
+    if args.observer && token.role != Role::Coordinator {
+        bail!("the token is for a new {}: omit --observer", token.role);
+    }
+    match token.role {
+        Role::Operator => join_operator(&env, args, token)?,
+        Role::Coordinator => join_machine(&env, args, token, "coordinator")?,
+        Role::Node => join_machine(&env, args, token, "node")?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Exchanges the token for a certificate. Returns the private key with it, and what the cluster says.
+fn exchange(
+    env: &Env,
+    coordinator: &str,
+    token: Token,
+    request: JoinRequest,
+) -> anyhow::Result<(String, JoinResponse)> {
+    let CertificateRequest { key, request: public } = CertificateRequest::new()?;
+    let request = JoinRequest { secret: token.secret, request: public, ..request };
+    let env = env.clone().with_client_tls(ClientTls::by_fingerprints(token.authorities)?);
+    let joined = runtime()?.block_on(async {
+        Client::new(&env, &[coordinator.to_owned()], ClientOptions::default())?.join(request).await
+    })?;
+    let issued = joined.certificate.clone().unwrap_or_default();
+    Ok((format!("{key}{}{}", issued.certificate, issued.authorities), joined))
+}
+
+fn join_operator(env: &Env, args: &Args, token: Token) -> anyhow::Result<()> {
+    let user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
+    let name = args.name.clone().or_else(user).context("give your name with --name")?;
+    let folder = OperatorFolder::find()?;
+    let request = JoinRequest { name, ..Default::default() };
+    let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
+    ca::write(env, &folder.certificate(&joined.cluster), &certificate)?;
+    let saved = folder.save(env, &joined.cluster, &joined.coordinators)?;
+    terminal::line(format_args!(
+        "you are now an admin of cluster {}: see `helixflow status`\n{saved}",
+        joined.cluster
+    ))
+}
+
+fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> anyhow::Result<()> {
+    let files = args.machine.files(process);
+    let is_node = token.role == Role::Node;
+    let mut request = JoinRequest { region: text(args.region.as_ref()), ..Default::default() };
+    // A node that was off for longer than its certificate was valid gets another one, and keeps everything else.
+    let returns = is_node && env.disk.exists(&files.config);
+    let mut named = None;
+    if returns {
+        let known = NodeConfig::load(env.disk.as_ref(), &files.config).map_err(hide_keys)?;
+        if args.region.as_ref().is_some_and(|region| *region != known.region) {
+            bail!(
+                "{} names region {}: omit --region, or change it there",
+                files.config.display(),
+                known.region
+            );
+        }
+        args.machine.check_kept(&files.config, &known.grpc)?;
+        (request.cluster, request.region) = (known.cluster.to_string(), known.region.to_string());
+        named = known.machine_name.map(|name| (known.region, name));
+    } else {
+        files.check_unused(env)?;
+    }
+    files.check_writable(env)?;
+    let found = runtime()?.block_on(env.network.connect(args.coordinator.clone()));
+    let found = found.with_context(|| format!("no coordinator answers at {}", args.coordinator))?;
+    let host = args.machine.host(found.local_address())?;
+    if is_node {
+        request.name = match &named {
+            Some((region, name)) => named_uuid(env, &files.data_dir, region, Some(name))?,
+            None => machine_uuid(env, &files.data_dir)?,
+        };
+    } else {
+        request.hosts = helixflow_coordinator::hosts(&format!("{host}:1"));
+    }
+    let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
+    ca::write(env, &files.certificate(), &certificate)?;
+    if !returns {
+        files.write(env, &config(args, &files, &host, &joined)?)?;
+    }
+    terminal::line(format_args!(
+        "this machine is in cluster {}. Start it:\n  {}",
+        joined.cluster,
+        files.start_command()
+    ))
+}
+
+fn text(region: Option<&Region>) -> String {
+    region.map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns the configuration of a machine that has joined.
+fn config(
+    Args { machine, observer, .. }: &Args,
+    files: &MachineFiles,
+    host: &str,
+    joined: &JoinResponse,
+) -> anyhow::Result<String> {
+    let identity: Identity = joined.identity.clone().unwrap_or_default().try_into()?;
+    let cluster = ClusterId::new(joined.cluster.as_str())?;
+    let region = identity.region.context("the coordinator named no region: upgrade it")?;
+    let (coordinators, observer) = (joined.coordinators.as_slice(), *observer);
+    let member = Member { cluster: &cluster, region: &region, host, coordinators, observer };
+    match identity.role {
+        Role::Node => machine.node(files, &member),
+        _ => Ok(machine.coordinator(files, CoordinatorId(identity.name.parse()?), &member)?.0),
+    }
+}

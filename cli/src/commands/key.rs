@@ -1,0 +1,113 @@
+//! `helixflow key`: creates, lists and revokes the API keys of clients.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use helixflow_client::{Client, ClientError, Session};
+use helixflow_env::Env;
+use helixflow_model::TenantId;
+use helixflow_proto::v1::ApiKey;
+use serde_json::json;
+
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// Subcommands of `key`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Create a key and print it; it is shown only once
+    #[command(
+        after_help = "Clients send the key as metadata: `authorization: Bearer KEY`. It permits only inference requests."
+    )]
+    Create {
+        /// Tenant that owns the key; created if it does not exist
+        #[arg(value_name = "TENANT")]
+        tenant: TenantId,
+        /// Key lifetime in days [default: no expiry]
+        #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u64).range(1..=36_500))]
+        days: Option<u64>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// List the keys
+    List {
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Revoke a key
+    Revoke {
+        /// Id of the key, as shown by `helixflow key list`
+        id: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Create { tenant, days, target } => create(&tenant, days, &target)?,
+        Command::List { json, target } => {
+            let session = target.open()?;
+            list(session.wait(session.client.keys())?, json)?;
+        }
+        Command::Revoke { id, target } => {
+            let session = target.open()?;
+            let keys = session.wait(session.client.keys())?;
+            // The argument may be the key itself, which belongs in no message.
+            ensure!(
+                keys.iter().any(|key| key.id == id),
+                "there is no key with this id: `helixflow key list` shows the ids of all keys"
+            );
+            let removed = session.wait(async { session.client.open_session().await?.remove_key(&id).await });
+            removed.context("revoking the key")?;
+            terminal::line(format_args!("key {id} is revoked"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn create(tenant: &TenantId, days: Option<u64>, target: &Target) -> anyhow::Result<()> {
+    let env = Env::real();
+    let [id, high, low] = [(); 3].map(|()| env.random.next_u64());
+    let (id, secret) = (format!("{id:016x}"), format!("hfk_{high:016x}{low:016x}"));
+    let now = u64::try_from(env.wall_clock.now_unix_ms()).unwrap_or(0);
+    let life = |days| Duration::from_secs(days * 24 * 60 * 60).as_millis() as u64;
+    let expires = days.map(|days| now.saturating_add(life(days)));
+    let session = target.open()?;
+    session.wait(async {
+        let client = &session.client;
+        let mut writes = client.open_session().await?;
+        create_tenant(client, &mut writes, tenant).await?;
+        writes.put_key(&id, tenant.as_str(), &secret, expires).await
+    })?;
+    terminal::message(format_args!("key {id} of tenant {tenant}; it is shown only now:"));
+    terminal::line(secret)
+}
+
+/// Creates a tenant unless it exists.
+pub(crate) async fn create_tenant(
+    client: &Client,
+    writes: &mut Session,
+    tenant: &TenantId,
+) -> Result<(), ClientError> {
+    if client.tenant(tenant.as_str()).await?.is_none() {
+        writes.put_tenant(tenant.as_str(), tenant.as_str(), None).await?;
+    }
+    Ok(())
+}
+
+fn list(keys: Vec<ApiKey>, as_json: bool) -> anyhow::Result<()> {
+    if as_json {
+        let row = |ApiKey { id, tenant, expires_unix_ms }| json!({ "id": id, "tenant": tenant, "expires_unix_ms": expires_unix_ms });
+        return terminal::line(serde_json::to_string_pretty(&keys.into_iter().map(row).collect::<Vec<_>>())?);
+    }
+    let mut table = terminal::table(&["key", "tenant", "valid until"]);
+    for ApiKey { id, tenant, expires_unix_ms } in keys {
+        table.add_row([id, tenant, expires_unix_ms.map_or_else(|| "no end".to_owned(), terminal::date)]);
+    }
+    terminal::line(table)
+}

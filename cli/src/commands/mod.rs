@@ -1,0 +1,58 @@
+//! The subcommands of `helixflow`, each in the module of its name. `records` has `usage` and `audit`.
+//!
+//! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
+//! - Inference: `generate`, `chat`, `model`.
+//! - Monitoring: `status`, `top`, `plan`, `explain`, `records`.
+//! - Operations: `cluster`, `coordinator`, `node`, `region`, `database`.
+//! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
+//! - Testing: `bench`, `chaos`.
+
+pub(crate) mod bench;
+pub(crate) mod certificate;
+pub(crate) mod chaos;
+pub(crate) mod chat;
+pub(crate) mod check;
+pub(crate) mod cluster;
+pub(crate) mod completion;
+#[cfg(feature = "compliance")]
+pub(crate) mod compliance;
+pub(crate) mod coordinator;
+#[cfg(feature = "postgres")]
+pub(crate) mod database;
+pub(crate) mod explain;
+pub(crate) mod generate;
+pub(crate) mod init;
+pub(crate) mod install;
+pub(crate) mod join;
+pub(crate) mod key;
+pub(crate) mod model;
+pub(crate) mod node;
+pub(crate) mod plan;
+pub(crate) mod records;
+pub(crate) mod region;
+pub(crate) mod status;
+pub(crate) mod tenant;
+pub(crate) mod token;
+pub(crate) mod top;
+pub(crate) mod up;
+
+/// Declares the module of a command whose Cargo feature this build may lack. The command then says so, whatever its arguments are.
+macro_rules! unless_feature {
+    ($feature:literal, $command:ident) => {
+        #[cfg(not(feature = $feature))]
+        pub(crate) mod $command {
+            #[derive(Debug, clap::Subcommand)]
+            pub(crate) enum Command {
+                #[command(external_subcommand)]
+                Any(Vec<std::ffi::OsString>),
+            }
+
+            pub(crate) fn run(Command::Any(_arguments): Command) -> anyhow::Result<std::process::ExitCode> {
+                anyhow::bail!(helixflow_env::config::missing_feature($feature))
+            }
+        }
+    };
+}
+
+unless_feature!("compliance", compliance);
+unless_feature!("postgres", database);

@@ -1,0 +1,63 @@
+//! `helixflow model list`: the models that the cluster serves, and those of the catalogue.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use comfy_table::Table;
+use helixflow_model::ModelSpec;
+use helixflow_node::weights::{self, Catalogue};
+use helixflow_proto::shown::ShownStatus;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::commands::status::models_table;
+use crate::context::endpoint::Target;
+use crate::output::terminal::{self, table};
+
+/// Time limit for a cluster whose models are only shown beside the catalogue.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Result<()> {
+    let catalogue = Catalogue::embedded()?;
+    if only_served {
+        let session = target.open()?;
+        let status = ShownStatus::from(session.wait(session.client.status())?);
+        return if json { print_json(&status.models) } else { terminal::line(models_table(&status)) };
+    }
+    if json {
+        return print_json(catalogue.models());
+    }
+    // Without a cluster, there is only the catalogue.
+    if let Ok(session) = target.open() {
+        match session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.status()).await }) {
+            Ok(Ok(status)) => {
+                terminal::line(format_args!("served by the cluster\n{}\n", models_table(&status.into())))?;
+            }
+            _ => terminal::message("the cluster does not answer, so only the catalogue is listed\n"),
+        }
+    }
+    terminal::line(format_args!("catalogue\n{}", catalogue_table(catalogue.models())))
+}
+
+fn print_json<T: Serialize>(models: &[T]) -> anyhow::Result<()> {
+    terminal::line(serde_json::to_string_pretty(models).context("encoding the models")?)
+}
+
+fn catalogue_table(models: &[ModelSpec]) -> Table {
+    let mut table =
+        table(&["model", "version", "architecture", "layers", "context", "file", "memory", "sources"]);
+    for model in models {
+        let sources: Vec<String> = model.sources.iter().map(weights::format_source).collect();
+        table.add_row([
+            model.id.to_string(),
+            model.version.clone(),
+            model.architecture.to_string(),
+            model.layers.to_string(),
+            model.context.to_string(),
+            model.size.to_string(),
+            model.memory.to_string(),
+            sources.join("\n"),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,105 @@
+//! `helixflow node`: runs a node, inspects its actors, takes nodes out of service, and releases clock limits that a dead node
+//! left behind.
+
+mod inspect;
+mod maintenance;
+mod tree;
+
+pub(crate) use maintenance::wait_until_empty;
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::ValueHint;
+use helixflow_env::Env;
+use helixflow_env::config::expand_path;
+use helixflow_node::device::{DriverPaths, run_driver_process};
+use helixflow_node::{NodeConfig, run_engine_guard, serve_device};
+use helixflow_proto::v1::Duty;
+
+use crate::context::endpoint;
+use crate::daemon::config_error::hide_keys;
+use crate::daemon::run::{self, DaemonArgs};
+use crate::output::terminal;
+
+/// Subcommands of `node`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Run a GPU node
+    Run(DaemonArgs),
+    /// Show the actors of running nodes with their state, mailboxes and restarts
+    #[command(
+        after_help = "The node answers on its HTTP port without calling an actor, so this works even while an actor hangs.\n\n  helixflow node inspect                                  all nodes of the local cluster\n  helixflow node inspect --endpoint 10.0.0.7:9101 --json  one node, for a script"
+    )]
+    Inspect(inspect::Args),
+    /// Mark nodes as unschedulable; their existing replicas keep running
+    Cordon(maintenance::Args),
+    /// Move all replicas away from nodes, without interrupting service, and wait until they are gone
+    Drain(maintenance::Args),
+    /// Mark nodes as schedulable again
+    Uncordon(maintenance::Args),
+    /// Release the GPU clock limits that a dead node has left on this machine
+    ReleaseClocks(ReleaseArgs),
+    /// Read devices for the parent node
+    #[command(hide = true)]
+    ReadDevices,
+    /// Compute on a GPU for the parent node
+    #[command(hide = true)]
+    RunDevice,
+    /// Run an inference engine for the parent node, and terminate the processes that the engine leaves behind
+    #[command(hide = true)]
+    RunEngine {
+        /// The program and its arguments
+        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        command: Vec<OsString>,
+    },
+}
+
+pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Run(args) => run::node(&args, verbose),
+        Command::Inspect(args) => inspect::run(&args),
+        Command::Cordon(args) => maintenance::run(&args, Duty::NoNewShards),
+        Command::Drain(args) => maintenance::run(&args, Duty::Drain),
+        Command::Uncordon(args) => maintenance::run(&args, Duty::Full),
+        Command::ReleaseClocks(args) => release_clocks(&args),
+        Command::ReadDevices => {
+            run_driver_process(DriverPaths::from_environment())?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
+        Command::RunEngine { command } => run_engine(command),
+    }
+}
+
+/// Ends with the engine's exit code, or 128 plus the number of the signal that killed it.
+fn run_engine(command: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let program = command.first().map(|program| program.display().to_string()).unwrap_or_default();
+    let status = run_engine_guard(command.into_iter()).with_context(|| format!("starting {program}"))?;
+    let code = status.code().or_else(|| Some(128 + status.signal()?));
+    Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)))
+}
+
+/// Options of `node release-clocks`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ReleaseArgs {
+    /// Configuration of the node
+    #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    config: PathBuf,
+}
+
+fn release_clocks(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    let release = helixflow_node::release_clocks(&config, &env, run::device_reader()?);
+    let released = endpoint::runtime()?.block_on(release)?;
+    terminal::line(match released {
+        0 => "no clock limits to release on this machine's GPUs".to_owned(),
+        1 => "the clock limit on one GPU is released".to_owned(),
+        count => format!("the clock limits on {count} GPUs are released"),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,54 @@
+//! `helixflow status`: shows the cluster's status as tables or JSON.
+
+#[cfg(test)]
+pub(crate) mod samples;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use table::models as models_table;
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use helixflow_env::Env;
+use helixflow_proto::shown::ShownStatus;
+
+use crate::context::endpoint::Target;
+use crate::context::operator::OperatorFolder;
+use crate::output::terminal;
+
+/// Options of `status`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Print JSON; its keys are stable
+    #[arg(long)]
+    json: bool,
+    /// Linearizable read, confirmed by a majority of coordinators; without it, one coordinator answers from its local state
+    #[arg(long)]
+    confirmed: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let session = args.target.open()?;
+    let answer = if args.confirmed {
+        session.wait(session.client.confirmed_status())?
+    } else {
+        session.wait(session.client.status())?
+    };
+    let coordinators = answer.coordinators.iter().filter_map(|known| known.member.as_ref());
+    let coordinators: Vec<String> = coordinators.map(|member| member.grpc.clone()).collect();
+    // The answer matters more than a file that cannot be written.
+    if let Ok(folder) = OperatorFolder::find() {
+        let _ = folder.update_endpoints(&Env::real(), &answer.cluster, &coordinators);
+    }
+    let status = ShownStatus::from(answer);
+    if args.json {
+        terminal::line(serde_json::to_string_pretty(&status).context("encoding the status")?)?;
+    } else {
+        terminal::write(table::render(&status))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,147 @@
+//! Sample responses for tests: a fleet with a cool, a hot and a lost node.
+
+use helixflow_model::ClockReasons;
+use helixflow_proto::v1::{
+    Band, ClockControl, CoordinatorMember, CoordinatorStatus, DeviceKind, DeviceReading, Duty, FaultEvent,
+    Fence, GpuLimits, GpuReading, GpuReport, GpuStanding, LoadReport, NodeStatus, Partition, ReplicaPhase,
+    ReplicaReport, Sensor, StatusResponse,
+};
+
+/// A hot H100 with a clock limit, a failed sensor, a frozen one and an XID.
+pub(crate) fn hot_gpu() -> GpuReport {
+    let reading = GpuReading {
+        core_millicelsius: Some(86_500),
+        memory_millicelsius: Some(94_000),
+        margin_millicelsius: Some(3_500),
+        power_milliwatts: Some(640_000),
+        power_limit_milliwatts: Some(700_000),
+        core_clock_mhz: Some(1500),
+        memory_clock_mhz: Some(2619),
+        utilization_permille: Some(970),
+        reasons: Some(ClockReasons::SOFTWARE_THERMAL.union(ClockReasons::REQUESTED).0),
+        faults: vec![FaultEvent { code: 63, count: 1 }],
+        devices: vec![DeviceReading {
+            device: "GPU-5a1c".to_owned(),
+            partition: Partition::Whole.into(),
+            memory_total_bytes: 80_000_000_000,
+            memory_used_bytes: 20_000_000_000,
+        }],
+        missing: vec![Sensor::Fan.into()],
+        frozen: vec![Sensor::Margin.into()],
+        ..Default::default()
+    };
+    GpuReport {
+        gpu: "GPU-5a1c".to_owned(),
+        name: "NVIDIA H100 80GB HBM3".to_owned(),
+        kind: DeviceKind::Nvidia.into(),
+        limits: Some(GpuLimits {
+            operating_millicelsius: Some(87_000),
+            slowdown_millicelsius: Some(90_000),
+            clock_most_mhz: Some(1980),
+            ..Default::default()
+        }),
+        reading: Some(reading),
+        age_ms: 120,
+        standing: Some(GpuStanding {
+            band: Band::Hot.into(),
+            duty: Duty::NoNewShards.into(),
+            control: ClockControl::Governed.into(),
+            target_clock_mhz: Some(1450),
+            forecast_millicelsius: Some(88_000),
+            headroom_millicelsius: Some(-1_000),
+            speed_permille: 820,
+            weight_permille: 1000,
+        }),
+    }
+}
+
+/// A simulated GPU at this temperature, whose clock is only monitored.
+pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> GpuReport {
+    GpuReport {
+        gpu: gpu.to_owned(),
+        name: "simulated GPU".to_owned(),
+        kind: DeviceKind::Simulated.into(),
+        reading: Some(GpuReading {
+            core_millicelsius: Some(millicelsius),
+            reasons: Some(ClockReasons::IDLE.0),
+            ..Default::default()
+        }),
+        age_ms: 80,
+        standing: Some(GpuStanding {
+            band: Band::Cool.into(),
+            duty: Duty::Full.into(),
+            control: ClockControl::MonitorOnly.into(),
+            speed_permille: 1000,
+            weight_permille: 1000,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// A ready replica on a GPU with this load.
+pub(crate) fn replica(id: u64, gpu: &str, active: u32, queued: u32) -> ReplicaReport {
+    ReplicaReport {
+        fence: Some(Fence { replica: id, generation: 1 }),
+        model: "smollm2-135m-instruct".to_owned(),
+        version: "1".to_owned(),
+        phase: ReplicaPhase::Ready.into(),
+        load: Some(LoadReport {
+            active,
+            queued,
+            kv_pages_free: 60,
+            kv_pages_total: 64,
+            millitokens_per_second: 41_500,
+            busy_milli: 1000 * (active + queued),
+            ..Default::default()
+        }),
+        gpus: vec![gpu.to_owned()],
+        ..Default::default()
+    }
+}
+
+/// A node with these GPUs and replicas that reported 250 ms ago.
+pub(crate) fn node(id: u64, region: &str, gpus: Vec<GpuReport>, replicas: Vec<ReplicaReport>) -> NodeStatus {
+    NodeStatus {
+        zone: None,
+        heat: None,
+        node: id,
+        region: region.to_owned(),
+        advertise: format!("127.0.0.1:{}", 21_000 + id),
+        health: "live".to_owned(),
+        report_age_ms: Some(250),
+        gpus,
+        replicas,
+        report_own_age_ms: 0,
+        set_duty: Duty::Full.into(),
+    }
+}
+
+/// Two regions with a busy node with a hot GPU, an idle node and a lost one.
+pub(crate) fn fleet() -> StatusResponse {
+    let coordinator = |id: u64, region: &str, role: &str| CoordinatorStatus {
+        member: Some(CoordinatorMember { id, region: region.to_owned(), ..Default::default() }),
+        role: role.to_owned(),
+    };
+    let lost =
+        NodeStatus { health: "lost".to_owned(), report_age_ms: None, ..node(3, "us-1", vec![], vec![]) };
+    StatusResponse {
+        cluster: "demo".to_owned(),
+        coordinator: 2,
+        leader: 1,
+        term: 3,
+        applied_index: 42,
+        quorum_age_ms: Some(40),
+        coordinators: vec![
+            coordinator(1, "eu-1", "leader"),
+            coordinator(2, "eu-1", "follower"),
+            coordinator(3, "us-1", "follower"),
+        ],
+        nodes: vec![
+            node(1, "eu-1", vec![cool_gpu("simulated-0", 40_000)], vec![replica(1, "simulated-0", 0, 0)]),
+            node(2, "eu-1", vec![hot_gpu()], vec![replica(2, "GPU-5a1c", 3, 2)]),
+            lost,
+        ],
+        ..Default::default()
+    }
+}

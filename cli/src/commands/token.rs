@@ -1,0 +1,121 @@
+//! `helixflow token`: creates, lists and revokes join tokens, and issues access tokens to clients.
+
+use std::process::ExitCode;
+
+use helixflow_model::{Region, Role, TenantId};
+use helixflow_proto::convert::role;
+use helixflow_proto::v1::JoinToken;
+use serde_json::json;
+
+use crate::commands::key::create_tenant;
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// Subcommands of `token`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Create a join token and print it; it is shown only once
+    Create {
+        /// Role that the token grants: `coordinator`, `node` or `operator` (admin)
+        #[arg(long, value_parser = role)]
+        role: Role,
+        /// Restrict the token to this region
+        #[arg(long, value_name = "NAME")]
+        region: Option<Region>,
+        /// Maximum number of uses
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        uses: u32,
+        /// Token lifetime in minutes
+        #[arg(long, value_name = "MINUTES", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43_200))]
+        minutes: u64,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// List the join tokens that are still valid
+    List {
+        /// Print JSON; its keys are stable
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Issue an access token (JWT) to a client and print it; it is shown only once
+    #[command(after_help = "Clients send it like an API key: `authorization: Bearer TOKEN`.")]
+    Issue {
+        /// Tenant that owns the token; created if it does not exist
+        #[arg(value_name = "TENANT")]
+        tenant: TenantId,
+        /// User that the token identifies (the `sub` claim)
+        #[arg(long, value_name = "NAME", default_value = "")]
+        user: String,
+        /// Token lifetime in hours
+        #[arg(long, value_name = "HOURS", default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=720))]
+        hours: u64,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Revoke a token
+    Revoke {
+        /// Id of the token, as shown by `helixflow token list`; with --access the token itself or its id
+        id: String,
+        /// Revoke an access token, including one from an external issuer
+        #[arg(long)]
+        access: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Create { role, region, uses, minutes, target } => {
+            let session = target.open()?;
+            let region = region.map(|region| region.to_string());
+            let token = session.client.create_join_token(role, region, uses, minutes * 60);
+            terminal::line(session.wait(token)?)?;
+        }
+        Command::List { json, target } => {
+            let session = target.open()?;
+            list(session.wait(session.client.join_tokens())?, json)?;
+        }
+        Command::Issue { tenant, user, hours, target } => {
+            let session = target.open()?;
+            let (token, id) = session.wait(async {
+                let client = &session.client;
+                create_tenant(client, &mut client.open_session().await?, &tenant).await?;
+                client.issue_access_token(tenant.as_str(), &user, hours * 3600).await
+            })?;
+            terminal::message(format_args!("access token {id} of tenant {tenant}; it is shown only now:"));
+            terminal::line(token)?;
+        }
+        Command::Revoke { id, access, target } => {
+            let session = target.open()?;
+            if access {
+                session.wait(session.client.revoke_access_token(id))?;
+                terminal::line("the access token is revoked")?;
+            } else {
+                session.wait(session.client.revoke_join_token(id.clone()))?;
+                terminal::line(format_args!("token {id} is revoked"))?;
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(tokens: Vec<JoinToken>, as_json: bool) -> anyhow::Result<()> {
+    if as_json {
+        let row = |token: JoinToken| {
+            let JoinToken { id, role, region, uses, expires_unix_ms } = token;
+            json!({ "id": id, "role": role, "region": region, "uses": uses, "expires_unix_ms": expires_unix_ms })
+        };
+        return terminal::line(serde_json::to_string_pretty(
+            &tokens.into_iter().map(row).collect::<Vec<_>>(),
+        )?);
+    }
+    let mut table = terminal::table(&["token", "for a new", "region", "uses left", "valid until"]);
+    for JoinToken { id, role, region, uses, expires_unix_ms } in tokens {
+        let region = if region.is_empty() { "any".to_owned() } else { region };
+        table.add_row([id, role, region, uses.to_string(), terminal::date(expires_unix_ms)]);
+    }
+    terminal::line(table)
+}

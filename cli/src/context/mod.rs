@@ -1,0 +1,15 @@
+//! The context that a command runs in: its cluster, its credentials, and the files and signals of this machine.
+//!
+//! - `endpoint` finds the cluster, and `credentials` authenticates to it.
+//! - `data_dir`, `machine` and `operator` have the files of a local cluster, of a daemon and of an admin.
+//! - `ca` issues bootstrap certificates.
+//! - `environment` reads environment variables, and `interrupt` receives shutdown signals.
+
+pub(crate) mod ca;
+pub(crate) mod credentials;
+pub(crate) mod data_dir;
+pub(crate) mod endpoint;
+pub(crate) mod environment;
+pub(crate) mod interrupt;
+pub(crate) mod machine;
+pub(crate) mod operator;

@@ -1,0 +1,127 @@
+//! Runs the daemons: `helixflow coordinator run` and `helixflow node run`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use clap::ValueHint;
+use helixflow_chaos::injection::{FAULT_FILE, follow_file};
+use helixflow_coordinator::CoordinatorConfig;
+use helixflow_env::Env;
+use helixflow_env::config::expand_path;
+use helixflow_env::runtime::DedicatedRuntime;
+use helixflow_node::NodeConfig;
+use helixflow_node::device::DriverProgram;
+use metrics_exporter_prometheus::PrometheusHandle;
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+
+use crate::context::interrupt::Interrupt;
+use crate::daemon::config_error::hide_keys;
+use crate::daemon::service::{Daemon, Origin, Service};
+use crate::daemon::telemetry;
+
+/// Completes when the daemon is asked to stop.
+type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Options of the daemons.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DaemonArgs {
+    /// Configuration file; cluster-configs/coordinator.toml and node.toml document every key
+    #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    config: PathBuf,
+    /// Exit when the parent process with this id exits
+    #[arg(long, hide = true, value_name = "PID")]
+    parent: Option<i32>,
+    /// Allow chaos experiments to inject network, disk and clock faults
+    #[arg(long, hide = true)]
+    allow_faults: bool,
+}
+
+impl DaemonArgs {
+    /// Returns the daemon's environment, with the thread that follows its faults if it may have any.
+    fn env(&self) -> anyhow::Result<(Env, Option<DedicatedRuntime>)> {
+        if !self.allow_faults {
+            return Ok((Env::real(), None));
+        }
+        let (env, thread) = follow_file(self.config.with_file_name(FAULT_FILE))?;
+        Ok((env, Some(thread)))
+    }
+}
+
+pub(crate) fn coordinator(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
+    exit_with_parent(args.parent)?;
+    let (env, _faults) = args.env()?;
+    let config = CoordinatorConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    let (instance, daemon) = (config.id.to_string(), Daemon::Coordinator(config.id));
+    let service = Service {
+        name: "helixflow-coordinator",
+        instance,
+        otlp_endpoint: config.otlp_endpoint.clone(),
+        origin: Origin { cluster: config.cluster.clone(), region: config.region.clone(), daemon },
+        sentry: config.sentry.clone(),
+    };
+    run_daemon(&service, verbose, |metrics, shutdown| {
+        helixflow_coordinator::run(config, env, metrics, shutdown)
+    })
+}
+
+pub(crate) fn node(args: &DaemonArgs, verbose: u8) -> anyhow::Result<ExitCode> {
+    exit_with_parent(args.parent)?;
+    let (env, _faults) = args.env()?;
+    let config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    // The cluster assigns the node's id later; until then its address identifies it.
+    let instance = config.grpc.advertise.clone().unwrap_or_else(|| config.grpc.listen.to_string());
+    let daemon = Daemon::Node { data_dir: config.data_dir.clone() };
+    let service = Service {
+        name: "helixflow-node",
+        instance,
+        otlp_endpoint: config.otlp_endpoint.clone(),
+        origin: Origin { cluster: config.cluster.clone(), region: config.region.clone(), daemon },
+        sentry: config.sentry.clone(),
+    };
+    let device_reader = device_reader()?;
+    run_daemon(&service, verbose, |metrics, shutdown| {
+        helixflow_node::run(config, env, Some(device_reader), metrics, shutdown)
+    })
+}
+
+/// The command of the device reader process: this binary with a hidden subcommand.
+pub(crate) fn device_reader() -> anyhow::Result<DriverProgram> {
+    DriverProgram::this_binary(&["node", "read-devices"]).context("finding the path of this program")
+}
+
+/// Runs a service until it is asked to stop.
+fn run_daemon<S, E>(
+    service: &Service,
+    verbose: u8,
+    run: impl FnOnce(PrometheusHandle, ShutdownSignal) -> S,
+) -> anyhow::Result<ExitCode>
+where
+    S: Future<Output = Result<(), E>>,
+    E: std::error::Error + Send + Sync + 'static,
+{
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.context("starting the asynchronous runtime")?;
+    let _guard = runtime.enter();
+    let mut interrupt = Interrupt::listen()?;
+    let shutdown = Box::pin(async move { interrupt.requested().await });
+    let telemetry = telemetry::init_daemon(service, verbose)?;
+    let outcome = runtime.block_on(run(telemetry.metrics.clone(), shutdown));
+    if let (Err(error), Some(errors)) = (&outcome, &telemetry.errors) {
+        errors.report_exit(error);
+    }
+    outcome?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Makes the system kill this process when its parent exits, even if the parent is killed, so that no process is left
+/// behind. No data is lost by that: it is durable at any moment.
+pub(crate) fn exit_with_parent(parent: Option<i32>) -> anyhow::Result<()> {
+    let Some(parent) = parent else { return Ok(()) };
+    set_parent_process_death_signal(Some(Signal::KILL)).context("setting the parent-death signal")?;
+    // The parent may have exited before that.
+    if getppid() != Pid::from_raw(parent) {
+        bail!("the parent process {parent} has already exited");
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! The output of commands.
+//!
+//! - `terminal` prints text and tables, and `progress` draws progress bars.
+//! - `time` parses and formats times.
+//! - `exit_code` has the exit codes.
+
+pub(crate) mod exit_code;
+pub(crate) mod progress;
+pub(crate) mod terminal;
+pub(crate) mod time;
