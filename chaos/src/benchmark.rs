@@ -2,6 +2,7 @@
 //! cluster's speed.
 //!
 //! ```text
+//! measurement   the options, and the outcome of each request
 //! load          sends the requests and measures each one
 //! energy        reads the power of the GPUs meanwhile
 //! report        the results, with confidence intervals, as JSON
@@ -11,8 +12,10 @@
 mod comparison;
 mod energy;
 mod load;
+mod measurement;
 mod report;
 
 pub use comparison::{Difference, Verdict, compare};
-pub use load::{BenchmarkOptions, run_benchmark};
+pub use load::run_benchmark;
+pub use measurement::BenchmarkOptions;
 pub use report::{BenchmarkReport, Figure, FigureKind};

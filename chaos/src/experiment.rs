@@ -6,6 +6,7 @@
 //! runner              begins and ends the faults on a testbed, while the `recorder` calls the cluster
 //! recording           what clients and coordinators have seen
 //! checks, measures    pure: what must never happen, and the figures that have bounds
+//! timeline            the time series and events of one run, and their plot
 //! results             the runs of each experiment, their statistics and the verdict
 //! report              the same as HTML, Markdown and JUnit XML
 //! ```
@@ -23,6 +24,7 @@ mod runner;
 mod selection;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 pub use catalogue::{shipped, shipped_baseline};
 pub use definition::{BlastRadius, Bound, ClusterDefinition, Experiment, LoadDefinition, SteadyState};

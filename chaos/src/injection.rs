@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn disk_and_clock_have_their_faults() {
+    async fn injects_disk_and_clock_faults() {
         let faults = watch::Sender::new(InjectedFaults::default());
         let env = inject(Env::simulated(1), faults.subscribe());
         let (mut file, before) = (env.disk.open(Path::new("/log")).unwrap(), env.wall_clock.now_unix_ms());

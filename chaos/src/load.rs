@@ -18,8 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 pub use prompts::{Prompt, prompts};
-pub use record::{RequestOutcome, RequestRecord, StreamRecord};
-pub use request::CompleteAnswer;
+pub use record::{CompleteAnswer, RequestOutcome, RequestRecord, StreamRecord};
 pub(crate) use request::{RequestResult, send};
 
 /// Delay after a failure, so that a cluster that refuses at once is not called in a busy loop.

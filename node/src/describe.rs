@@ -79,12 +79,12 @@ pub async fn describe(
 fn parameters(gguf: &GgufFile) -> Result<ModelParameters, LoadError> {
     let (architecture, layers, context, memory) = if EncoderParameters::fit(gguf)? {
         let encoder = Encoder::check(gguf)?;
-        (Architecture::Bert, encoder.layers, encoder.context, encoder.working_memory())
+        (Architecture::Bert, encoder.num_hidden_layers, encoder.context, encoder.working_memory())
     } else {
         let hyper = CpuModel::check(gguf)?;
         let pages = hyper.pages_per_sequence().max(MIN_KV_POSITIONS / PAGE_POSITIONS);
         let memory = pages.saturating_mul(hyper.page_bytes(hyper.all_layers()));
-        (hyper.architecture, hyper.layers, hyper.context, memory)
+        (hyper.architecture, hyper.num_hidden_layers, hyper.context, memory)
     };
     let context = u32::try_from(context).unwrap_or(u32::MAX);
     Ok(ModelParameters { architecture, layers, context, memory: Bytes(memory as u64), replicas: 1 })

@@ -19,7 +19,7 @@ use helixflow_env::net::grpc::ANY_NODE;
 use helixflow_env::net::{Listener, Tls};
 use helixflow_env::{Env, service};
 use helixflow_gpu::GpuError;
-use helixflow_model::{GpuInfo, GpuTraits, Bytes, Identity, Requirements, Role, engine_feature};
+use helixflow_model::{Bytes, GpuInfo, GpuTraits, Identity, Requirements, Role, engine_feature};
 use helixflow_proto::hello::Hello;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -72,7 +72,7 @@ async fn run_until(
     }
     let uuid = identity::named_uuid(&env, &config.data_dir, &config.region, config.machine_name.as_deref())?;
     let tls = open_certificate(&config, &env, &uuid)?;
-    let first = (holder(&config, &uuid), Tls::first_certificate(&config.data_dir));
+    let (own, first_certificate) = (holder(&config, &uuid), Tls::first_certificate(&config.data_dir));
     let env =
         tls.iter().fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
     let _lock = lock(&config, &env)?;
@@ -93,10 +93,10 @@ async fn run_until(
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
     let mut actors = NodeActors::start(node_plan(&config, &env, identity, &gpus)).await?;
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
-    let registered = register(&config, &env, (&grpc, &http), actors.draining(), leaving.clone());
+    let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let mut servers = JoinSet::from_iter(registered);
     let shown = HttpState::new(metrics, Exposition::new(&env, tls.clone(), HELP), &actors);
-    let _certificate = keep_certificate(tls, (&env, &actors), first);
+    let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
     let weights = config.weights_dir();
@@ -139,7 +139,8 @@ async fn wait_until_closed(mut servers: JoinSet<ServerEnd>) {
 fn register(
     config: &NodeConfig,
     env: &Env,
-    (grpc, http): (&Listener, &Listener),
+    grpc: &Listener,
+    http: &Listener,
     draining: watch::Receiver<bool>,
     leaving: CancellationToken,
 ) -> Option<BoxFuture<'static, ServerEnd>> {
@@ -188,8 +189,10 @@ fn holder(config: &NodeConfig, uuid: &str) -> Identity {
 /// Renews the certificate until the task is dropped, or gets the first one when an open cluster becomes a closed one.
 fn keep_certificate(
     tls: Option<Arc<Tls>>,
-    (env, actors): (&Env, &NodeActors<ShardLoader>),
-    first: (Identity, PathBuf),
+    env: &Env,
+    actors: &NodeActors<ShardLoader>,
+    identity: Identity,
+    first_certificate: PathBuf,
 ) -> AbortOnDropHandle<()> {
     let (env, coordinators) = (env.clone(), actors.coordinators());
     AbortOnDropHandle::new(tokio::spawn(async move {
@@ -198,7 +201,7 @@ fn keep_certificate(
                 let keeper = CertificateKeeper { env, tls: Arc::clone(&tls), coordinators };
                 tokio::join!(keeper.run(), tls.keep_current());
             }
-            None => match store_first_certificate(&env, coordinators, &first.0, &first.1).await {},
+            None => match store_first_certificate(&env, coordinators, &identity, &first_certificate).await {},
         }
     }))
 }

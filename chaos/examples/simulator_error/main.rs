@@ -75,7 +75,7 @@ fn main() -> Outcome<()> {
     );
     let spec = EngineSpec {
         sequences: SEQUENCES,
-        rows: limits.rows,
+        rows: limits.max_batched_tokens,
         prefill_rows: PREFILL_ROWS,
         queue: usize::MAX,
         pages: u32::try_from(limits.pages)?,

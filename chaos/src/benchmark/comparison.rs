@@ -49,7 +49,7 @@ pub fn compare(before: &BenchmarkReport, after: &BenchmarkReport) -> Vec<Differe
 
 #[cfg(test)]
 mod tests {
-    use super::super::load::PARTS;
+    use super::super::measurement::PARTS;
     use super::super::report::tests::{options, outcomes};
     use super::*;
 

@@ -6,7 +6,7 @@ use helixflow_client::Client;
 use helixflow_proto::v1::StatusResponse;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::load::PARTS;
+use super::measurement::PARTS;
 
 /// Readings in each part of the measured time.
 const READINGS: u32 = 4;

@@ -11,12 +11,12 @@ use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateRequest, Sampling};
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::BenchmarkReport;
 use super::energy::measure_power;
+use super::measurement::{BenchmarkOptions, MeasuredAnswer, Outcome, PARTS};
 use crate::ExperimentProgress;
 
 /// The words of the prompts.
@@ -27,47 +27,6 @@ const WORDS: [&str; 32] = [
 ];
 /// More requests than this are never open at the same time: the others count as failed.
 const MAX_OPEN: usize = 10_000;
-/// Rates are measured in so many parts of the time.
-pub(super) const PARTS: usize = 10;
-
-/// What to send, and what counts as a good answer.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct BenchmarkOptions {
-    /// The model.
-    pub model: String,
-    /// Requests per second.
-    pub rate: f64,
-    /// The seconds in which measured requests arrive.
-    pub duration: u32,
-    /// The seconds before that, whose requests are not measured.
-    pub warm_up: u32,
-    /// The number of words in each prompt.
-    pub prompt_words: u32,
-    /// The number of tokens in each answer.
-    pub answer_tokens: u32,
-    /// A good answer begins within so many milliseconds.
-    pub first_token_limit: u32,
-    /// A good answer takes at most so many milliseconds for each further token, on average.
-    pub token_limit: u32,
-    /// A request without a complete answer after so many seconds has failed.
-    pub timeout: u32,
-    /// The seed of the arrival times and the prompts.
-    pub seed: u64,
-}
-
-/// How long an answer took, in milliseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct MeasuredAnswer {
-    pub(super) first_token: f64,
-    /// The mean time between two tokens.
-    pub(super) per_token: f64,
-    pub(super) total: f64,
-    pub(super) tokens: u32,
-    pub(super) prompt_tokens: u32,
-}
-
-/// The outcome of a measured request: its answer, or why there is none.
-pub(super) type Outcome = Result<MeasuredAnswer, String>;
 
 /// What all requests share.
 struct Shared {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::BenchmarkOptions;
-use super::load::{MeasuredAnswer, Outcome, PARTS};
+use super::measurement::{MeasuredAnswer, Outcome, PARTS};
 use crate::heat::Interval;
 
 /// The factor of a two-sided 95 % interval of a normal distribution.

@@ -1,7 +1,6 @@
 //! Report files: HTML and Markdown for people, JUnit XML and JSON for other systems.
 
 mod document;
-mod timeline;
 
 use strum::{EnumMessage, VariantArray};
 
@@ -11,7 +10,6 @@ use super::{ExperimentResult, Measure};
 use crate::ChaosError;
 use crate::benchmark::Verdict;
 use document::{Block, escape};
-pub(crate) use timeline::Timeline;
 
 /// Returns the name and the content of each file of a report.
 ///

@@ -8,7 +8,7 @@ use strum::VariantArray;
 
 use super::checks::INVARIANTS;
 use super::recording::Recording;
-use super::report::Timeline;
+use super::timeline::Timeline;
 use super::{Bound, Experiment, Measure};
 use crate::benchmark::Verdict;
 

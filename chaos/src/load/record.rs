@@ -4,7 +4,14 @@ use std::time::Duration;
 
 use helixflow_model::Fence;
 
-use super::CompleteAnswer;
+/// A complete answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CompleteAnswer {
+    /// The token ids.
+    pub tokens: Vec<u32>,
+    /// Their text.
+    pub text: String,
+}
 
 /// One request of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]

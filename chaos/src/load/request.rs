@@ -9,19 +9,10 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{Fence, GenerateRequest, StreamStart};
 use tokio::time::{Instant, timeout};
 
-use super::{Prompt, RequestOutcome, StreamRecord};
+use super::{CompleteAnswer, Prompt, RequestOutcome, StreamRecord};
 
 /// Slack after the deadline, for a machine whose cores are all busy.
 const GRACE: Duration = Duration::from_secs(5);
-
-/// A complete answer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CompleteAnswer {
-    /// The token ids.
-    pub tokens: Vec<u32>,
-    /// Their text.
-    pub text: String,
-}
 
 /// The outcome of a request, and the longest time between two of its tokens.
 #[derive(Debug)]

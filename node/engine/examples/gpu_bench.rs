@@ -28,7 +28,7 @@ use helixflow_gpu::{ComputeApi, DeviceProcess, DriverDevice, serve_device};
 use helixflow_model::{Sampling, TokenId};
 
 /// The batches of a node on a GPU, and pages for 64 sequences of 256 positions.
-const LIMITS: Limits = Limits { rows: 256, logit_rows: 128, pages: 256 };
+const LIMITS: Limits = Limits { max_batched_tokens: 256, logit_rows: 128, pages: 256 };
 /// A device that does not answer for so long has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,10 +49,13 @@ fn serve(api: ComputeApi, file: &GgufFile) -> Outcome<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("run-device");
     let device = Box::new(DeviceProcess::start(command, api, TIMEOUT)?);
-    let layers = (Hyperparameters::read(file)?.all_layers(), OutputLayer::WithLastLayer);
-    let model = GpuModel::load(device, file, layers, LIMITS, &mut |_, _| {})?;
-    let options =
-        EngineOptions { sequences: LIMITS.logit_rows, prefill_rows: LIMITS.rows, ..Default::default() };
+    let layers = Hyperparameters::read(file)?.all_layers();
+    let model = GpuModel::load(device, file, layers, OutputLayer::WithLastLayer, LIMITS, &mut |_, _| {})?;
+    let options = EngineOptions {
+        sequences: LIMITS.logit_rows,
+        prefill_rows: LIMITS.max_batched_tokens,
+        ..Default::default()
+    };
     let engine = Engine::start(Box::new(model), &options)?;
     let is_read = |name: &str| name != "token_embd.weight" || file.find_tensor("output.weight").is_none();
     let bytes: usize =
@@ -60,9 +63,12 @@ fn serve(api: ComputeApi, file: &GgufFile) -> Outcome<()> {
     println!("{{\"device\":{description:?},\"bytes\":{bytes}}}");
     for (number, line) in (0..).zip(stdin().lines()) {
         let sizes: Vec<u32> = line?.split(' ').map(str::parse).collect::<Result<_, _>>()?;
-        let sizes = sizes.try_into().map_err(|_| "give sequences, prompt and tokens")?;
+        let [sequences, prompt, max_tokens] = sizes[..] else {
+            return Err("give sequences, prompt and tokens".into());
+        };
         // With a salt of its own, no prompt is found in the cache.
-        println!("{{\"seconds\":{}}}", measure(&engine, sizes, CacheSalt(number))?.as_secs_f64());
+        let took = measure(&engine, sequences, prompt, max_tokens, CacheSalt(number))?;
+        println!("{{\"seconds\":{}}}", took.as_secs_f64());
     }
     Ok(())
 }
@@ -81,7 +87,13 @@ impl Sink for EndSink {
     }
 }
 
-fn measure(engine: &Engine, [sequences, prompt, max_tokens]: [u32; 3], salt: CacheSalt) -> Outcome<Duration> {
+fn measure(
+    engine: &Engine,
+    sequences: u32,
+    prompt: u32,
+    max_tokens: u32,
+    salt: CacheSalt,
+) -> Outcome<Duration> {
     let ((sender, ends), began) = (channel(), Instant::now());
     let submit = |sequence: u32| {
         let request = Request {

@@ -23,9 +23,9 @@ use crate::shard::{
 };
 
 /// Texts that an engine embeds in one call: an answer of any model stays within its limit.
-const TEXTS_A_CALL: usize = 64;
+const MAX_TEXTS_PER_CALL: usize = 64;
 /// Tokens of one call, unless its only text is longer. Only the end of a call shows that the engine makes progress.
-const TOKENS_A_CALL: usize = 4096;
+const MAX_TOKENS_PER_CALL: usize = 4096;
 /// How often the engine's metrics are read.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -83,8 +83,8 @@ impl Backend for AttachedEngine {
             return Err(generates_nothing());
         }
         self.check_process()?;
-        let vocabulary = self.calls.partial.vocabulary as usize;
-        let limits = RequestLimits { context: self.context, vocabulary, pages: usize::MAX };
+        let vocab_size = self.calls.partial.vocab_size as usize;
+        let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
         limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
         if let Some(field) = self.calls.dialect.unsupported(&request.sampling) {
             return Err(invalid_argument(
@@ -110,8 +110,8 @@ impl Backend for AttachedEngine {
         is_check: bool,
     ) -> Result<RunningRequest, Status> {
         self.check_process()?;
-        let vocabulary = self.calls.partial.vocabulary as usize;
-        check_texts(&texts, self.context, vocabulary).map_err(|refusal| text_status(&refusal))?;
+        let vocab_size = self.calls.partial.vocab_size as usize;
+        check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
         let (place, calls) = (self.enter(1, is_check)?, self.calls.clone());
         let task = tokio::spawn(async move {
             let _place = place;
@@ -345,9 +345,9 @@ fn calls(mut texts: &[Vec<TokenId>]) -> impl Iterator<Item = &[Vec<TokenId>]> {
         let mut tokens = 0;
         let fits = |text: &&Vec<TokenId>| {
             tokens += text.len();
-            tokens <= TOKENS_A_CALL
+            tokens <= MAX_TOKENS_PER_CALL
         };
-        let count = texts.iter().take(TEXTS_A_CALL).take_while(fits).count().max(1);
+        let count = texts.iter().take(MAX_TEXTS_PER_CALL).take_while(fits).count().max(1);
         let (call, rest) = texts.split_at_checked(count)?;
         texts = rest;
         Some(call)

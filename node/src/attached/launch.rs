@@ -130,7 +130,7 @@ impl AttachedEngines {
         };
         let first = shard.text.tokenizer.bos().unwrap_or_default();
         let only_embeds =
-            wait_until_ready(config, &mut calls, process.as_ref(), (first, spec.architecture), notes).await?;
+            wait_until_ready(config, &mut calls, process.as_ref(), first, spec.architecture, notes).await?;
         let numerics = numerics(config, &calls, shard.gpu).await;
         let context = usize::try_from(spec.context).unwrap_or(usize::MAX);
         let metrics = calls.read_metrics();
@@ -185,7 +185,8 @@ async fn wait_until_ready(
     config: &EngineConfig,
     calls: &mut Calls,
     process: Option<&EngineProcess>,
-    model: (TokenId, Architecture),
+    first: TokenId,
+    architecture: Architecture,
     notes: &ShardStatusText,
 ) -> Result<bool, LaunchError> {
     let began = Instant::now();
@@ -198,7 +199,7 @@ async fn wait_until_ready(
         if let Some(model) = served_model(calls).await {
             calls.model = model;
         }
-        match tokio::time::timeout(FIRST_TOKEN_TIMEOUT, try_out(calls, model)).await {
+        match tokio::time::timeout(FIRST_TOKEN_TIMEOUT, try_out(calls, first, architecture)).await {
             Ok(Ok(only_embeds)) => return Ok(only_embeds),
             Ok(Err(error @ EngineError::Refused(_))) => {
                 return Err(LaunchError::Unfit { name: config.name.clone(), source: error });
@@ -217,7 +218,7 @@ async fn wait_until_ready(
 }
 
 /// Lets the engine compute a little. Returns whether its model only computes embeddings: it refuses to generate then, if it gives a reason.
-async fn try_out(calls: &Calls, (first, architecture): (TokenId, Architecture)) -> Result<bool, EngineError> {
+async fn try_out(calls: &Calls, first: TokenId, architecture: Architecture) -> Result<bool, EngineError> {
     let text = [vec![first]];
     if architecture == Architecture::Bert {
         return calls.embed_some(&text).await.map(|_| true);

@@ -11,15 +11,15 @@ pub(super) struct PartialTokens {
     bytes: BTreeMap<TokenId, Vec<u8>>,
     by_bytes: BTreeMap<Vec<u8>, TokenId>,
     /// The number of tokens in the vocabulary.
-    pub(super) vocabulary: u32,
+    pub(super) vocab_size: u32,
 }
 
 impl PartialTokens {
     pub(super) fn new(tokenizer: &Tokenizer) -> Self {
         let mut tokens = Self::default();
-        while let Ok(bytes) = tokenizer.token_bytes(TokenId(tokens.vocabulary)) {
-            tokens.add(TokenId(tokens.vocabulary), bytes);
-            tokens.vocabulary += 1;
+        while let Ok(bytes) = tokenizer.token_bytes(TokenId(tokens.vocab_size)) {
+            tokens.add(TokenId(tokens.vocab_size), bytes);
+            tokens.vocab_size += 1;
         }
         tokens
     }

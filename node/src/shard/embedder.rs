@@ -14,7 +14,7 @@ use super::backend::{
     AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, generates_nothing,
     submit_status,
 };
-use super::loader::ModelLoadError;
+use super::load_error::ModelLoadError;
 use super::text::ModelText;
 use crate::weights::ShardFiles;
 
@@ -30,7 +30,7 @@ pub(super) fn load(
     let mut progress =
         |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)));
     let encoder = Encoder::load(&file, threads, KernelSet::best(), &mut progress)?;
-    let (actual, expected) = (encoder.parameters().layers, spec.layers);
+    let (actual, expected) = (encoder.parameters().num_hidden_layers, spec.layers);
     if actual != expected {
         return Err(ModelLoadError::LayerCount { actual, expected });
     }

@@ -21,7 +21,7 @@ use super::text::ModelText;
 const MAX_TEXTS: usize = 2048;
 const MAX_TOKENS: usize = 300_000;
 /// The most embeddings of a message: a megabyte with the longest known ones.
-const EMBEDDINGS_A_MESSAGE: usize = 64;
+const MAX_EMBEDDINGS_PER_MESSAGE: usize = 64;
 
 /// Messages with embeddings.
 pub(crate) type EmbeddingStream = BoxStream<'static, Result<v1::ShardEmbedResponse, Status>>;
@@ -42,7 +42,10 @@ impl Texts {
             return Err(invalid_argument("input", "the input is empty: send at least one text"));
         }
         if !texts.is_empty() && !tokens.is_empty() {
-            return Err(invalid_argument("input", "the input has both texts and token ids: send one or the other"));
+            return Err(invalid_argument(
+                "input",
+                "the input has both texts and token ids: send one or the other",
+            ));
         }
         if count > MAX_TEXTS {
             let text = format!("the input has {count} texts: send at most {MAX_TEXTS} per request");
@@ -77,7 +80,8 @@ impl Texts {
         };
         let count = count_tokens(&tokens);
         if count > MAX_TOKENS {
-            let text = format!("the texts have {count} tokens in total: send at most {MAX_TOKENS} per request");
+            let text =
+                format!("the texts have {count} tokens in total: send at most {MAX_TOKENS} per request");
             return Err(invalid_argument("input", text));
         }
         Ok(tokens)
@@ -127,7 +131,7 @@ impl Rest {
         let heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         let until = self.deadline.map_or(heartbeat, |deadline| deadline.min(heartbeat));
         let mut arrived = Vec::new();
-        match timeout_at(until, self.embeddings.recv_many(&mut arrived, EMBEDDINGS_A_MESSAGE)).await {
+        match timeout_at(until, self.embeddings.recv_many(&mut arrived, MAX_EMBEDDINGS_PER_MESSAGE)).await {
             Ok(0) => {
                 return Err(status(
                     Reason::NoReplica,

@@ -19,15 +19,15 @@ const PROCESS_ARGUMENTS: [&str; 2] = ["node", "run-device"];
 /// How much a device gets to do at a time.
 #[derive(Clone, Copy)]
 struct Sizes {
-    rows: usize,
+    max_batched_tokens: usize,
     sequences: usize,
     measured_rows: usize,
 }
 
 /// The measured matrix has 272 MiB, more than a GPU's caches.
-const ON_A_GPU: Sizes = Sizes { rows: 256, sequences: 128, measured_rows: 65_536 };
+const ON_A_GPU: Sizes = Sizes { max_batched_tokens: 256, sequences: 128, measured_rows: 65_536 };
 /// Emulation is so slow that larger batches of the default model would count as a stall.
-const EMULATED: Sizes = Sizes { rows: 16, sequences: 8, measured_rows: 64 };
+const EMULATED: Sizes = Sizes { max_batched_tokens: 16, sequences: 8, measured_rows: 64 };
 
 /// The devices of one shard.
 #[derive(Clone)]
@@ -75,7 +75,8 @@ impl ShardDevices {
     }
 
     pub(super) fn engine_options(&self) -> EngineOptions {
-        let (Sizes { rows, sequences, .. }, usual) = (self.sizes, EngineOptions::default());
+        let (Sizes { max_batched_tokens: rows, sequences, .. }, usual) =
+            (self.sizes, EngineOptions::default());
         EngineOptions { sequences, prefill_rows: rows, queue: usual.queue.max(2 * sequences), ..usual }
     }
 
@@ -83,24 +84,23 @@ impl ShardDevices {
     pub(super) fn load(
         &self,
         file: &GgufFile,
-        (layers, output): (LayerRange, OutputLayer),
+        layers: LayerRange,
+        output: OutputLayer,
         mut limits: Limits,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Box<dyn LocalLayers>, LoadError> {
         if output == OutputLayer::WithLastLayer {
-            (limits.rows, limits.logit_rows) = (self.sizes.rows, self.sizes.sequences);
+            (limits.max_batched_tokens, limits.logit_rows) =
+                (self.sizes.max_batched_tokens, self.sizes.sequences);
         }
         let gpus = layers.count().min(self.visible.len() as u32);
         let cut = |gpu: u32| layers.first + layers.count() * gpu / gpus;
         let mut ranges: Vec<Box<dyn LocalLayers>> = Vec::new();
         for gpu in 0..gpus {
-            let output =
-                if gpu > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
-            let (device, own) = (
-                Box::new(self.start(gpu as usize)?),
-                LayerRange { first: cut(gpu), end: cut(gpu + 1) },
-            );
-            ranges.push(Box::new(GpuModel::load(device, file, (own, output), limits, progress)?));
+            let output = if gpu > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
+            let (device, own) =
+                (Box::new(self.start(gpu as usize)?), LayerRange { first: cut(gpu), end: cut(gpu + 1) });
+            ranges.push(Box::new(GpuModel::load(device, file, own, output, limits, progress)?));
         }
         Pipeline::join(ranges).ok_or(LoadError::Option {
             option: "layers",
@@ -121,11 +121,7 @@ mod tests {
 
     fn on_gpus(kind: DeviceKind, ids: &[&str]) -> Result<Option<ShardDevices>, GpuError> {
         let gpu = |id: &&str| {
-            (
-                GpuId::new(*id).expect("a valid name"),
-                GpuTraits { kind, features: Default::default() },
-                None,
-            )
+            (GpuId::new(*id).expect("a valid name"), GpuTraits { kind, features: Default::default() }, None)
         };
         let allocator = DeviceAllocator::new(ids.iter().map(gpu));
         let gpus = allocator.allocate(&Requirements::default(), ids.len(), Bytes(1), |_| true);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
-use helixflow_engine::compute::{Compute, Hyperparameters, LoadError, LocalLayers, OutputLayer};
+use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError};
 use helixflow_model::{Architecture, Bytes, LayerRange};
 use tokio::sync::watch;
@@ -14,13 +14,14 @@ use super::embedder;
 use super::engine_shard::EngineShard;
 use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
+use super::load_error::ModelLoadError;
 use super::node_shard::NodeShard;
-use super::text::{ModelText, TextError};
+use super::text::ModelText;
 use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
-use crate::weights::{FetchError, FetchProgress, FetchStage, ShardFiles, WeightCache};
+use crate::weights::{FetchProgress, FetchStage, ShardFiles, WeightCache};
 
 /// Loads shards with the resources that this machine gives them.
 pub(crate) struct ShardLoader {
@@ -35,42 +36,6 @@ pub(crate) struct ShardLoader {
     pub(crate) engines: AttachedEngines,
     /// Assigns shards to GPUs.
     pub(crate) gpus: DeviceAllocator,
-}
-
-/// The model could not be loaded.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ModelLoadError {
-    #[error("the model's file cannot be used")]
-    File(#[from] FetchError),
-    #[error(
-        "the model is a folder, which the built-in engine does not read; add it with --engine, or use its GGUF file"
-    )]
-    Folder,
-    #[error("the model cannot be loaded")]
-    Load(#[from] LoadError),
-    #[error("the model's tokenizer cannot be used")]
-    Text(#[from] TextError),
-    #[error(
-        "the file has {actual} layers, but the model's description says {expected}; correct it and add the model again"
-    )]
-    LayerCount { actual: u32, expected: u32 },
-    #[error("the engine cannot start")]
-    Start(#[from] EngineStartError),
-    #[error("loading the model panicked; report this with the model's name")]
-    Panicked,
-}
-
-impl From<ModelLoadError> for ShardError {
-    fn from(error: ModelLoadError) -> Self {
-        match error {
-            // Memory and threads may be available later; a defective file stays defective.
-            ModelLoadError::Load(LoadError::Resources { .. } | LoadError::Gpu(_))
-            | ModelLoadError::File(FetchError::File { .. })
-            | ModelLoadError::Start(_)
-            | ModelLoadError::Panicked => Self::transient(error),
-            _ => Self::permanent(error),
-        }
-    }
 }
 
 impl ShardHost for ShardLoader {
@@ -105,9 +70,7 @@ impl ShardHost for ShardLoader {
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
         let (count, memory) = self.gpu_demand(assignment, engine);
-        let gpu = self
-            .gpus
-            .allocate(&assignment.spec.requires, count, memory, |gpu| gpus.takes_shards(gpu));
+        let gpu = self.gpus.allocate(&assignment.spec.requires, count, memory, |gpu| gpus.takes_shards(gpu));
         if let Some(config) = engine {
             return self.attach(config, assignment, weights, gpu, notes).await;
         }
@@ -236,8 +199,8 @@ fn load(
     }
     let file = files.open()?;
     let hyper = Hyperparameters::read(&file)?;
-    if hyper.layers != spec.layers {
-        return Err(ModelLoadError::LayerCount { actual: hyper.layers, expected: spec.layers });
+    if hyper.num_hidden_layers != spec.layers {
+        return Err(ModelLoadError::LayerCount { actual: hyper.num_hidden_layers, expected: spec.layers });
     }
     let is_first = layers.first == 0;
     let text = is_first.then(|| ModelText::read(file.metadata())).transpose()?;
@@ -254,7 +217,7 @@ fn load(
     let mut progress =
         |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)));
     let model = match devices {
-        Some(devices) => devices.load(&file, (layers, output), options.limits(), &mut progress)?,
+        Some(devices) => devices.load(&file, layers, output, options.limits(), &mut progress)?,
         None => Box::new(CpuModel::load_with(&file, layers, output, &options, &mut progress)?),
     };
     Ok((model, text))

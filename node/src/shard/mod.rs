@@ -1,19 +1,20 @@
 //! The adapter between the actors, which manage shards, and the engine, which runs them.
 //!
 //! ```text
-//! loader        fetches weights, loads them and probes the engine
-//! engine_shard  a loaded model: engine, tokenizer, health check
-//! backend       the built-in engine, or an attached one
-//! gpu           puts the built-in engine's layers on GPUs
-//! embedder      the built-in engine for models that compute embeddings
-//! embedding     a request for embeddings
-//! prompt        turns a request's prompt into token ids
-//! schema        structured output: allows only tokens that match a JSON schema
-//! slow_work     threads for CPU-heavy work that would delay other requests
-//! sink          runs on the engine's thread: turns tokens into chunks and queues them in a bounded channel
-//! split_model   pipeline parallelism: connects the first stage to the stages on other nodes
-//! layer_shard   a later pipeline stage
-//! stream        runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
+//! loader             fetches weights, loads them and probes the engine
+//! load_error         why a model could not be loaded
+//! engine_shard       a loaded model: engine, tokenizer, health check
+//! backend            the built-in engine, or an attached one
+//! gpu                puts the built-in engine's layers on GPUs
+//! embedder           the built-in engine for models that compute embeddings
+//! embedding          a request for embeddings
+//! prompt             turns a request's prompt into token ids
+//! schema             structured output: allows only tokens that match a JSON schema
+//! slow_work          threads for CPU-heavy work that would delay other requests
+//! sink               runs on the engine's thread: turns tokens into chunks and queues them in a bounded channel
+//! pipeline_parallel  pipeline parallelism: connects the first stage to the stages on other nodes
+//! layer_shard        a later pipeline stage
+//! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 
 mod backend;
@@ -25,14 +26,15 @@ mod gpu;
 mod health_check;
 mod layer_batch;
 mod layer_shard;
+mod load_error;
 mod loader;
 mod node_shard;
+mod pipeline_parallel;
 mod prompt;
 mod replica_metrics;
 mod schema;
 mod sink;
 mod slow_work;
-mod split_model;
 mod stream;
 mod text;
 
@@ -47,10 +49,10 @@ pub(crate) use health_check::PROBE_PRIORITY;
 pub(crate) use layer_shard::LayerStream;
 pub(crate) use loader::ShardLoader;
 pub(crate) use node_shard::NodeShard;
+pub(crate) use pipeline_parallel::MAX_BATCH_BYTES;
 pub(crate) use prompt::Prompt;
 #[cfg(test)]
 pub(crate) use replica_metrics::record_everything;
 pub(crate) use schema::read_schema;
-pub(crate) use split_model::MAX_BATCH_BYTES;
 pub(crate) use stream::ResponseStream;
 pub(crate) use text::ModelText;

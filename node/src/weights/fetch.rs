@@ -18,7 +18,7 @@ use super::catalogue::is_sha256;
 use super::error::FetchError;
 use super::files::{self, WeightPaths};
 use super::holders::fetch_from;
-use super::hub::HubFile;
+use super::http_response::HubFile;
 use super::local::{FIRST_PART, model_id};
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
@@ -87,7 +87,7 @@ pub async fn fetch_hub_file(
         return Err(FetchError::NotAModel { url: source.to_owned() });
     };
     if file.is_empty() {
-        return fetch_repository((repo, revision), dir, settings, progress).await;
+        return fetch_repository(repo, revision, dir, settings, progress).await;
     }
     if file.contains(FIRST_PART) {
         return Err(FetchError::SeveralFiles { url: source.to_owned() });
@@ -102,7 +102,8 @@ pub async fn fetch_hub_file(
 }
 
 async fn fetch_repository(
-    (name, revision): (String, String),
+    name: String,
+    revision: String,
     dir: &Path,
     settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,

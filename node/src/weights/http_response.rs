@@ -6,7 +6,6 @@ use http::header::{CONTENT_LENGTH, CONTENT_RANGE, DATE, HeaderMap, HeaderName, L
 use http::{StatusCode, Uri};
 
 use super::catalogue::is_sha256;
-use super::hub::HubFile;
 
 /// What to do after a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +71,14 @@ pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
         parameters.find_map(|parameter| parameter.trim().strip_prefix("t=")?.parse().ok())
     };
     seconds.map(Duration::from_secs).or_else(until_date).or_else(|| until_reset().map(Duration::from_secs))
+}
+
+/// A file on the hub.
+pub(super) struct HubFile {
+    pub(super) size: u64,
+    pub(super) sha256: String,
+    /// The commit that its revision stands for.
+    pub(super) commit: String,
 }
 
 /// Returns what the hub tells about a large file: in headers of its own where it redirects to another server, else in the usual ones.

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::error::{FetchError, InterruptionCause};
 use super::files;
-use super::http_response::{ResponseAction, hub_file, is_secure, next_action, resolve, retry_after};
+use super::http_response::{HubFile, ResponseAction, hub_file, is_secure, next_action, resolve, retry_after};
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::FetchStage;
 use super::retries::Retries;
@@ -42,14 +42,6 @@ pub(super) async fn fetch_url(
         files::remove(partial)?;
     }
     result
-}
-
-/// A file on the hub.
-pub(super) struct HubFile {
-    pub(super) size: u64,
-    pub(super) sha256: String,
-    /// The commit that its revision stands for.
-    pub(super) commit: String,
 }
 
 /// Asks the hub for the size and the SHA-256 of a file, without downloading it.

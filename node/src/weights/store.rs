@@ -68,7 +68,8 @@ fn copy_from(file: &File, before_end: u64, block: &Block) -> Option<Bytes> {
 
 /// Uploads what a store lacks of a model's file. With `verify` it also replaces what is damaged there.
 pub async fn push(
-    (model, file): (&ModelDescription, &Path),
+    model: &ModelDescription,
+    file: &Path,
     store: &Store,
     verify: bool,
     progress: &watch::Sender<FetchProgress>,

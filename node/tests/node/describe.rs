@@ -42,7 +42,7 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
         (changed(|w| w.tensor("output.weight", F32, &[1], &[0; 4])), ["output.weight", "dimensions"]),
         (
             changed(|w| {
-                w.tensor("output.weight", F32, &[model::WIDTH, model::VOCABULARY], &NAN.repeat(16_576))
+                w.tensor("output.weight", F32, &[model::HIDDEN_SIZE, model::VOCABULARY], &NAN.repeat(16_576))
             }),
             ["output.weight", "fetch it again"],
         ),

@@ -10,7 +10,7 @@ use tokenizers::utils::SysRegex;
 use tokenizers::{Model, Token};
 
 use crate::byte_alphabet::ByteAlphabet;
-use crate::tokenizer::{EncodeError, Output};
+use crate::encoding::{EncodeError, Output};
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
 /// Splits off each character that Unicode classifies as a number.

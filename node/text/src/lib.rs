@@ -10,6 +10,7 @@ mod byte_alphabet;
 mod byte_level;
 mod chat;
 mod detokenize;
+mod encoding;
 mod hugging_face;
 mod sentence_piece;
 mod specials;
@@ -22,7 +23,8 @@ pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message, RenderTime,
 };
 pub use detokenize::{Detokenizer, TextDelta};
+pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};
 pub use hugging_face::HuggingFaceError;
 pub use token_bytes::UnknownToken;
-pub use tokenizer::{EncodeError, EncodeOptions, MAX_TEXT_BYTES, Proceed, Tokenizer};
+pub use tokenizer::{EncodeOptions, Tokenizer};
 pub use vocabulary::{MAX_TOKEN_BYTES, MAX_TOKENS, TokenType, UnknownTokenType, Vocabulary, VocabularyError};

@@ -16,7 +16,7 @@ use std::collections::BinaryHeap;
 use ahash::{AHashMap, AHashSet};
 use helixflow_model::TokenId;
 
-use crate::tokenizer::{EncodeError, Output};
+use crate::encoding::{EncodeError, Output};
 use crate::vocabulary::{TokenType, Vocabulary};
 
 /// SentencePiece's character for a space.

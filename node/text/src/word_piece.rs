@@ -11,7 +11,7 @@ use helixflow_model::TokenId;
 use unicode_general_category::{GeneralCategory, get_general_category};
 use unicode_normalization_alignments::char::decompose_canonical;
 
-use crate::tokenizer::{EncodeError, Output};
+use crate::encoding::{EncodeError, Output};
 use crate::vocabulary::Vocabulary;
 
 /// `tokenizer.ggml.model` of these vocabularies.

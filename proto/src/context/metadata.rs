@@ -9,13 +9,12 @@ use http::header::CACHE_CONTROL;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-use super::trace::inject_current_span;
+use super::trace::{TRACEPARENT, inject_current_span};
 use super::{CallContext, MAX_DEADLINE, Priority};
 
 const REQUEST_ID: &str = "x-request-id";
 const TENANT: &str = "helixflow-tenant";
 const PRIORITY: &str = "helixflow-priority";
-pub(super) const TRACEPARENT: &str = "traceparent";
 const TIMEOUT: &str = "grpc-timeout";
 /// The key by which a client says that it continues a stream elsewhere when its coordinator ends.
 pub const RESUMES: &str = "helixflow-resumes";

@@ -6,7 +6,8 @@ use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use super::CallContext;
-use super::metadata::TRACEPARENT;
+
+pub(super) const TRACEPARENT: &str = "traceparent";
 
 /// Makes the span of another process the parent of `span`.
 pub fn set_parent(span: &Span, traceparent: Option<&str>) {

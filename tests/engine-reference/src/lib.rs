@@ -92,7 +92,7 @@ impl Pass<'_> {
             let scale = (residual.width() as f32).sqrt();
             residual.values_mut().iter_mut().for_each(|x| *x *= scale);
         }
-        for layer in 0..self.shape.layers {
+        for layer in 0..self.shape.num_hidden_layers {
             self.attention(layer, &mut residual)?;
             self.feed_forward(layer, &mut residual)?;
         }
@@ -121,7 +121,7 @@ impl Pass<'_> {
             self.add_bias(rows, &format!("blk.{layer}.{tensor}.bias"))?;
             self.normalize_heads(rows, &name(&format!("{tensor}_norm")))?;
         }
-        self.shape.rotate(layer, &mut queries, 1.0 / (self.shape.head_size as f32).sqrt());
+        self.shape.rotate(layer, &mut queries, 1.0 / (self.shape.head_dim as f32).sqrt());
         self.shape.rotate(layer, &mut keys, 1.0);
         self.arithmetic.round_for_cache(&mut keys);
         self.arithmetic.round_for_cache(&mut values);
@@ -149,7 +149,7 @@ impl Pass<'_> {
     /// Normalizes each head by itself, if the architecture does that.
     fn normalize_heads(&self, rows: &mut Rows, tensor: &str) -> Result<()> {
         if self.file.find_tensor(tensor).is_some() {
-            let heads = Rows::new(self.shape.head_size, rows.values().to_vec());
+            let heads = Rows::new(self.shape.head_dim, rows.values().to_vec());
             rows.values_mut().copy_from_slice(self.normalize(&heads, tensor)?.values());
         }
         Ok(())
@@ -167,14 +167,14 @@ impl Pass<'_> {
 
     /// Computes the attention of each position's query heads over the positions up to their own.
     fn attend(&self, queries: &Rows, keys: &Rows, values: &Rows, window: usize) -> Rows {
-        let Shape { head_size, heads, kv_heads, .. } = self.shape;
+        let Shape { head_dim, num_attention_heads, num_key_value_heads, .. } = self.shape;
         let mut attended = Rows::zeros(queries.count(), queries.width());
         for (position, out) in attended.iter_mut().enumerate() {
             let visible = (position + 1).saturating_sub(window)..position + 1;
-            let head_queries = queries.row(position).chunks_exact(head_size);
-            for (head, (query, out)) in head_queries.zip(out.chunks_exact_mut(head_size)).enumerate() {
-                let kv_head = head / (heads / kv_heads) * head_size;
-                let kv_head = kv_head..kv_head + head_size;
+            let head_queries = queries.row(position).chunks_exact(head_dim);
+            for (head, (query, out)) in head_queries.zip(out.chunks_exact_mut(head_dim)).enumerate() {
+                let kv_head = head / (num_attention_heads / num_key_value_heads) * head_dim;
+                let kv_head = kv_head..kv_head + head_dim;
                 let keys: Vec<_> = visible.clone().map(|at| &keys.row(at)[kv_head.clone()]).collect();
                 let values: Vec<_> = visible.clone().map(|at| &values.row(at)[kv_head.clone()]).collect();
                 out.copy_from_slice(&self.arithmetic.attend(query, &keys, &values, visible.start));

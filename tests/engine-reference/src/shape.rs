@@ -12,10 +12,10 @@ use crate::rows::Rows;
 pub(super) struct Shape {
     /// `general.architecture`.
     pub(super) architecture: String,
-    pub(super) layers: usize,
-    pub(super) heads: usize,
-    pub(super) kv_heads: usize,
-    pub(super) head_size: usize,
+    pub(super) num_hidden_layers: usize,
+    pub(super) num_attention_heads: usize,
+    pub(super) num_key_value_heads: usize,
+    pub(super) head_dim: usize,
     pub(super) epsilon: f32,
     /// The number of positions that a row attends to, its own included.
     window: usize,
@@ -30,16 +30,16 @@ impl Shape {
         let key = |name: &str| format!("{architecture}.{name}");
         let size = |name: &str| -> Result<usize> { Ok(usize::try_from(metadata.unsigned(&key(name))?)?) };
         let or = |name: &str, default| if metadata.contains(&key(name)) { size(name) } else { Ok(default) };
-        let heads = size("attention.head_count")?;
-        let head_size = or("attention.key_length", size("embedding_length")? / heads)?;
+        let num_attention_heads = size("attention.head_count")?;
+        let head_dim = or("attention.key_length", size("embedding_length")? / num_attention_heads)?;
         Ok(Self {
-            layers: size("block_count")?,
-            heads,
-            kv_heads: or("attention.head_count_kv", heads)?,
-            head_size,
+            num_hidden_layers: size("block_count")?,
+            num_attention_heads,
+            num_key_value_heads: or("attention.head_count_kv", num_attention_heads)?,
+            head_dim,
             window: or("attention.sliding_window", usize::MAX)?,
             epsilon: metadata.float(&key("attention.layer_norm_rms_epsilon"))?,
-            frequencies: frequencies(file, &architecture, or("rope.dimension_count", head_size)?)?,
+            frequencies: frequencies(file, &architecture, or("rope.dimension_count", head_dim)?)?,
             architecture,
         })
     }
@@ -61,7 +61,7 @@ impl Shape {
         let local = (0..pairs).map(|pair| libm::pow(10_000.0, -(pair as f64) / pairs as f64));
         let frequencies = if self.is_local(layer) { local.collect() } else { self.frequencies.clone() };
         for (position, row) in rows.iter_mut().enumerate() {
-            for head in row.chunks_exact_mut(self.head_size) {
+            for head in row.chunks_exact_mut(self.head_dim) {
                 for (pair, frequency) in frequencies.iter().enumerate() {
                     let (a, b) = if self.architecture == "llama" {
                         (2 * pair, 2 * pair + 1)

@@ -9,16 +9,16 @@ use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::Architecture;
 
 /// A multiple of 256, as the K types need.
-const WIDTH: usize = 256;
-const FEED_FORWARD: usize = 512;
+const HIDDEN_SIZE: usize = 256;
+const INTERMEDIATE_SIZE: usize = 512;
 const LAYERS: u32 = 2;
 /// Gemma 3 needs six layers to have a global one.
 const GEMMA_LAYERS: u32 = 6;
 /// The sliding window of Gemma 3, shorter than the sequences of the tests.
 const GEMMA_WINDOW: u32 = 32;
-const HEADS: usize = 4;
-const KV_HEADS: usize = 2;
-const HEAD_SIZE: usize = 64;
+const NUM_ATTENTION_HEADS: usize = 4;
+const NUM_KEY_VALUE_HEADS: usize = 2;
+const HEAD_DIM: usize = 64;
 const CONTEXT: u32 = 512;
 /// The number of tokens: not a multiple of the number of rows that kernels compute together.
 pub const VOCABULARY: u32 = 301;
@@ -60,16 +60,16 @@ impl Synthetic {
         let mut writer = GgufWriter::new();
         self.put_metadata(&mut writer);
         let mut weights = Weights { kind: self.kind, random: Random(u64::from(self.kind as u32)), writer };
-        weights.matrix("token_embd", WIDTH, VOCABULARY as usize, 1.0);
+        weights.matrix("token_embd", HIDDEN_SIZE, VOCABULARY as usize, 1.0);
         for layer in 0..self.layers() {
             weights.layer(self.architecture, layer);
         }
-        weights.norm("output_norm", WIDTH);
+        weights.norm("output_norm", HIDDEN_SIZE);
         if !self.tied {
-            weights.matrix("output", WIDTH, VOCABULARY as usize, 1.0);
+            weights.matrix("output", HIDDEN_SIZE, VOCABULARY as usize, 1.0);
         }
         if self.rope == RopeVariant::Factors {
-            let pairs = HEAD_SIZE / 2;
+            let pairs = HEAD_DIM / 2;
             let factor = |pair: usize| 8.0_f32.powf(pair as f32 / (pairs - 1) as f32);
             let factors: Vec<f32> = (0..pairs).map(factor).collect();
             weights.floats("rope_freqs.weight", &factors);
@@ -86,12 +86,12 @@ impl Synthetic {
         writer
             .string("general.architecture", self.architecture.as_str())
             .u32(&key("block_count"), self.layers())
-            .u32(&key("embedding_length"), WIDTH as u32)
-            .u32(&key("feed_forward_length"), FEED_FORWARD as u32)
-            .u32(&key("attention.head_count"), HEADS as u32)
-            .u32(&key("attention.head_count_kv"), KV_HEADS as u32)
-            .u32(&key("attention.key_length"), HEAD_SIZE as u32)
-            .u32(&key("attention.value_length"), HEAD_SIZE as u32)
+            .u32(&key("embedding_length"), HIDDEN_SIZE as u32)
+            .u32(&key("feed_forward_length"), INTERMEDIATE_SIZE as u32)
+            .u32(&key("attention.head_count"), NUM_ATTENTION_HEADS as u32)
+            .u32(&key("attention.head_count_kv"), NUM_KEY_VALUE_HEADS as u32)
+            .u32(&key("attention.key_length"), HEAD_DIM as u32)
+            .u32(&key("attention.value_length"), HEAD_DIM as u32)
             .u32(&key("context_length"), CONTEXT)
             .u32(&key("vocab_size"), VOCABULARY)
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5)
@@ -120,9 +120,9 @@ struct Weights {
 
 impl Weights {
     fn layer(&mut self, architecture: Architecture, layer: u32) {
-        let (queries, keys) = (HEADS * HEAD_SIZE, KV_HEADS * HEAD_SIZE);
+        let (queries, keys) = (NUM_ATTENTION_HEADS * HEAD_DIM, NUM_KEY_VALUE_HEADS * HEAD_DIM);
         for name in ["attn_norm", "ffn_norm"] {
-            self.norm(&format!("blk.{layer}.{name}"), WIDTH);
+            self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
         }
         if architecture == Architecture::Qwen2 {
             for (name, length) in [("attn_q", queries), ("attn_k", keys), ("attn_v", keys)] {
@@ -132,22 +132,22 @@ impl Weights {
         }
         if matches!(architecture, Architecture::Qwen3 | Architecture::Gemma3) {
             for name in ["attn_q_norm", "attn_k_norm"] {
-                self.norm(&format!("blk.{layer}.{name}"), HEAD_SIZE);
+                self.norm(&format!("blk.{layer}.{name}"), HEAD_DIM);
             }
         }
         if architecture == Architecture::Gemma3 {
             for name in ["post_attention_norm", "post_ffw_norm"] {
-                self.norm(&format!("blk.{layer}.{name}"), WIDTH);
+                self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
             }
         }
         for (name, columns, rows, gain) in [
-            ("attn_q", WIDTH, queries, ATTENTION_GAIN),
-            ("attn_k", WIDTH, keys, ATTENTION_GAIN),
-            ("attn_v", WIDTH, keys, 1.0),
-            ("attn_output", queries, WIDTH, 1.0),
-            ("ffn_gate", WIDTH, FEED_FORWARD, 1.0),
-            ("ffn_up", WIDTH, FEED_FORWARD, 1.0),
-            ("ffn_down", FEED_FORWARD, WIDTH, 1.0),
+            ("attn_q", HIDDEN_SIZE, queries, ATTENTION_GAIN),
+            ("attn_k", HIDDEN_SIZE, keys, ATTENTION_GAIN),
+            ("attn_v", HIDDEN_SIZE, keys, 1.0),
+            ("attn_output", queries, HIDDEN_SIZE, 1.0),
+            ("ffn_gate", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
+            ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
+            ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE, 1.0),
         ] {
             self.matrix(&format!("blk.{layer}.{name}"), columns, rows, gain);
         }

@@ -14,9 +14,9 @@ pub const CONTEXT: u32 = 60_000;
 /// The token of byte 0. The tokens before it are unknown, start and end.
 pub const FIRST_BYTE: u32 = 3;
 /// The length of its activations.
-pub const WIDTH: usize = 64;
+pub const HIDDEN_SIZE: usize = 64;
 const KV_WIDTH: usize = 32;
-const FEED_FORWARD: usize = 96;
+const INTERMEDIATE_SIZE: usize = 96;
 /// The number of its tokens.
 pub const VOCABULARY: usize = 259;
 /// Weights of a quantized block.
@@ -47,8 +47,8 @@ fn matrix(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str, columns: usize
 }
 
 fn norm(writer: &mut GgufWriter, name: &str) {
-    let ones: Vec<u8> = [1.0_f32; WIDTH].into_iter().flat_map(f32::to_le_bytes).collect();
-    writer.tensor(name, F32, &[WIDTH], &ones);
+    let ones: Vec<u8> = [1.0_f32; HIDDEN_SIZE].into_iter().flat_map(f32::to_le_bytes).collect();
+    writer.tensor(name, F32, &[HIDDEN_SIZE], &ones);
 }
 
 fn vocabulary(writer: &mut GgufWriter, template: &str) {
@@ -77,27 +77,27 @@ pub fn writer(template: &str) -> GgufWriter {
     writer
         .string("general.architecture", "llama")
         .u32("llama.block_count", LAYERS)
-        .u32("llama.embedding_length", WIDTH as u32)
-        .u32("llama.feed_forward_length", FEED_FORWARD as u32)
+        .u32("llama.embedding_length", HIDDEN_SIZE as u32)
+        .u32("llama.feed_forward_length", INTERMEDIATE_SIZE as u32)
         .u32("llama.attention.head_count", 4)
         .u32("llama.attention.head_count_kv", 2)
         .u32("llama.context_length", CONTEXT)
         .f32("llama.attention.layer_norm_rms_epsilon", 1e-5);
     vocabulary(&mut writer, template);
     let bytes = &mut Bytes(7);
-    matrix(&mut writer, bytes, "token_embd.weight", WIDTH, VOCABULARY);
+    matrix(&mut writer, bytes, "token_embd.weight", HIDDEN_SIZE, VOCABULARY);
     for layer in 0..LAYERS {
         for name in ["attn_norm", "ffn_norm"] {
             norm(&mut writer, &format!("blk.{layer}.{name}.weight"));
         }
         for (name, columns, rows) in [
-            ("attn_q", WIDTH, WIDTH),
-            ("attn_k", WIDTH, KV_WIDTH),
-            ("attn_v", WIDTH, KV_WIDTH),
-            ("attn_output", WIDTH, WIDTH),
-            ("ffn_gate", WIDTH, FEED_FORWARD),
-            ("ffn_up", WIDTH, FEED_FORWARD),
-            ("ffn_down", FEED_FORWARD, WIDTH),
+            ("attn_q", HIDDEN_SIZE, HIDDEN_SIZE),
+            ("attn_k", HIDDEN_SIZE, KV_WIDTH),
+            ("attn_v", HIDDEN_SIZE, KV_WIDTH),
+            ("attn_output", HIDDEN_SIZE, HIDDEN_SIZE),
+            ("ffn_gate", HIDDEN_SIZE, INTERMEDIATE_SIZE),
+            ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE),
+            ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE),
         ] {
             matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), columns, rows);
         }

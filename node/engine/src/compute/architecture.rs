@@ -40,7 +40,7 @@ pub(super) const fn rotates_halves(architecture: Architecture) -> bool {
 /// The order in which the rows of queries and keys are packed, so that each pair that RoPE rotates stands together.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PairOrder {
-    pub(super) head_size: usize,
+    pub(super) head_dim: usize,
     /// Rotated pairs of a head; the dimensions after them stay in place.
     pub(super) pairs: usize,
 }
@@ -48,9 +48,9 @@ pub(super) struct PairOrder {
 impl PairOrder {
     /// Returns the index in the file of row `row`.
     pub(super) const fn source(self, row: usize) -> usize {
-        let (head, within) = (row / self.head_size, row % self.head_size);
+        let (head, within) = (row / self.head_dim, row % self.head_dim);
         let source = if within < 2 * self.pairs { within / 2 + within % 2 * self.pairs } else { within };
-        head * self.head_size + source
+        head * self.head_dim + source
     }
 
     /// Reorders rows of equal length.
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn the_dimensions_that_rotate_together_become_neighbours() {
-        let order = PairOrder { head_size: 6, pairs: 2 };
+        let order = PairOrder { head_dim: 6, pairs: 2 };
         let rows: Vec<usize> = (0..12).collect();
         assert_eq!(order.reorder(&rows, 1), [0, 2, 1, 3, 4, 5, 6, 8, 7, 9, 10, 11]);
         assert_eq!(order.reorder(&rows, 2), [0, 1, 4, 5, 2, 3, 6, 7, 8, 9, 10, 11]);

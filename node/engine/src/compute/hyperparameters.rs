@@ -3,8 +3,7 @@
 use helixflow_model::{Architecture, LayerRange};
 
 use super::architecture::{PairOrder, rotates_halves};
-use super::rotation::{Rotation, Scaling};
-use super::weights::ROTATION_FACTORS;
+use super::rotation::{ROTATION_FACTORS, Rotation, Scaling};
 use super::{Limits, LoadError, Shape};
 use crate::compute::PAGE_POSITIONS;
 use crate::gguf::{GgufError, GgufFile, Metadata};
@@ -28,21 +27,21 @@ pub struct Hyperparameters {
     /// Its architecture, which is also the prefix of its keys.
     pub architecture: Architecture,
     /// Number of layers.
-    pub layers: u32,
+    pub num_hidden_layers: u32,
     /// Length of an activation row.
-    pub width: usize,
+    pub hidden_size: usize,
     /// Inner length of the feed-forward layer.
-    pub feed_forward: usize,
+    pub intermediate_size: usize,
     /// Query heads.
-    pub heads: usize,
-    /// Key and value heads; each serves `heads / kv_heads` query heads.
-    pub kv_heads: usize,
+    pub num_attention_heads: usize,
+    /// Key and value heads; each serves an equal share of the query heads.
+    pub num_key_value_heads: usize,
     /// Dimensions of a head.
-    pub head_size: usize,
+    pub head_dim: usize,
     /// Maximum sequence length in tokens.
     pub context: usize,
     /// Number of tokens in the vocabulary.
-    pub vocabulary: usize,
+    pub vocab_size: usize,
     pub(super) epsilon: f32,
     /// Multiplies queries.
     pub(super) query_scale: f32,
@@ -68,36 +67,44 @@ impl Hyperparameters {
         }
         let keys = Keys { metadata: file.metadata(), architecture };
         let layers = keys.size("block_count", 1, MAX_LAYERS)?;
-        let width = keys.size("embedding_length", BLOCK, MAX_SIZE)?;
-        let heads = keys.size("attention.head_count", 1, MAX_SIZE)?;
-        let head_size = head_size(keys, width, heads)?;
+        let hidden_size = keys.size("embedding_length", BLOCK, MAX_SIZE)?;
+        let num_attention_heads = keys.size("attention.head_count", 1, MAX_SIZE)?;
+        let head_dim = head_dim(keys, hidden_size, num_attention_heads)?;
         let is_largest_gemma = architecture == Architecture::Gemma3 && layers == GEMMA_27B_LAYERS;
-        let query_size = if is_largest_gemma { width / heads } else { head_size };
+        let query_size = if is_largest_gemma { hidden_size / num_attention_heads } else { head_dim };
         let hyper = Self {
             architecture,
-            layers: u32::try_from(layers).unwrap_or(u32::MAX),
-            width,
-            feed_forward: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
-            heads,
-            kv_heads: keys.size_or("attention.head_count_kv", 1, heads, heads)?,
-            head_size,
+            num_hidden_layers: u32::try_from(layers).unwrap_or(u32::MAX),
+            hidden_size,
+            intermediate_size: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
+            num_attention_heads,
+            num_key_value_heads: keys.size_or(
+                "attention.head_count_kv",
+                1,
+                num_attention_heads,
+                num_attention_heads,
+            )?,
+            head_dim,
             context: keys.size("context_length", 1, MAX_CONTEXT)?,
-            vocabulary: vocabulary(file)?,
+            vocab_size: vocab_size(file)?,
             epsilon: epsilon(keys, "attention.layer_norm_rms_epsilon")?,
             query_scale: 1.0 / (query_size as f32).sqrt(),
-            attention: attention(file, keys, head_size)?,
+            attention: attention(file, keys, head_dim)?,
         };
         hyper.validate(keys)?;
         Ok(hyper)
     }
 
     fn validate(&self, keys: Keys<'_>) -> Result<(), LoadError> {
-        require(self.heads.is_multiple_of(self.kv_heads), keys.name("attention.head_count"), self.heads, {
-            "a multiple of attention.head_count_kv"
-        })?;
+        require(
+            self.num_attention_heads.is_multiple_of(self.num_key_value_heads),
+            keys.name("attention.head_count"),
+            self.num_attention_heads,
+            "a multiple of attention.head_count_kv",
+        )?;
         for (key, columns) in [
-            (keys.name("embedding_length"), self.width),
-            (keys.name("feed_forward_length"), self.feed_forward),
+            (keys.name("embedding_length"), self.hidden_size),
+            (keys.name("feed_forward_length"), self.intermediate_size),
             ("the total size of all attention heads".to_owned(), self.query_size()),
         ] {
             require(columns.is_multiple_of(BLOCK), key, columns, "a multiple of 32")?;
@@ -107,12 +114,12 @@ impl Hyperparameters {
 
     /// Returns the range of all layers.
     pub fn all_layers(&self) -> LayerRange {
-        LayerRange { first: 0, end: self.layers }
+        LayerRange { first: 0, end: self.num_hidden_layers }
     }
 
     /// Returns the size of one KV page in bytes for a range of layers.
     pub fn page_bytes(&self, layers: LayerRange) -> usize {
-        self.head_shape().page_len() * size_of::<u16>() * self.kv_heads * layers.count() as usize
+        self.head_shape().page_len() * size_of::<u16>() * self.num_key_value_heads * layers.count() as usize
     }
 
     /// Returns the number of KV pages of the longest sequence.
@@ -122,27 +129,32 @@ impl Hyperparameters {
 
     /// Returns the shape of some layers, unless they or the limits are invalid.
     pub(super) fn shape(&self, layers: LayerRange, limits: Limits) -> Result<Shape, LoadError> {
-        let sizes = [("rows", limits.rows), ("logit_rows", limits.logit_rows), ("pages", limits.pages)];
+        let sizes =
+            [("rows", limits.max_batched_tokens), ("logit_rows", limits.logit_rows), ("pages", limits.pages)];
         if let Some((option, value)) = sizes.into_iter().find(|(_, value)| *value == 0) {
             return Err(LoadError::Option { option, value, expected: "use at least 1" });
         }
-        if layers.first >= layers.end || layers.end > self.layers {
-            return Err(LoadError::Layers { first: layers.first, end: layers.end, layers: self.layers });
+        if layers.first >= layers.end || layers.end > self.num_hidden_layers {
+            return Err(LoadError::Layers {
+                first: layers.first,
+                end: layers.end,
+                layers: self.num_hidden_layers,
+            });
         }
-        let Self { width, vocabulary, context, .. } = *self;
-        Ok(Shape { layers, model_layers: self.layers, width, vocabulary, context })
+        let Self { hidden_size, vocab_size, context, .. } = *self;
+        Ok(Shape { layers, model_layers: self.num_hidden_layers, hidden_size, vocab_size, context })
     }
 
     pub(super) fn query_size(&self) -> usize {
-        self.heads * self.head_size
+        self.num_attention_heads * self.head_dim
     }
 
     pub(super) fn key_size(&self) -> usize {
-        self.kv_heads * self.head_size
+        self.num_key_value_heads * self.head_dim
     }
 
     pub(super) fn head_shape(&self) -> HeadShape {
-        HeadShape { size: self.head_size }
+        HeadShape { size: self.head_dim }
     }
 
     /// Returns the index in [`Self::attention`] of a layer's attention.
@@ -154,7 +166,7 @@ impl Hyperparameters {
     /// Returns the order in which the rows of queries and keys are packed; `None` for that of the file.
     pub(super) fn pair_order(&self) -> Option<PairOrder> {
         let pairs = self.attention.first().map_or(0, |attention| attention.rotation.pairs());
-        rotates_halves(self.architecture).then_some(PairOrder { head_size: self.head_size, pairs })
+        rotates_halves(self.architecture).then_some(PairOrder { head_dim: self.head_dim, pairs })
     }
 }
 
@@ -218,10 +230,10 @@ pub(super) fn require(
     if holds { Ok(()) } else { Err(refusal()) }
 }
 
-fn head_size(keys: Keys<'_>, width: usize, heads: usize) -> Result<usize, LoadError> {
+fn head_dim(keys: Keys<'_>, hidden_size: usize, num_attention_heads: usize) -> Result<usize, LoadError> {
     const KEY: &str = "attention.key_length";
-    let head_size = keys.size_or(KEY, 1, MAX_SIZE, width / heads)?;
-    let value_size = keys.size_or("attention.value_length", 1, MAX_SIZE, head_size)?;
+    let head_dim = keys.size_or(KEY, 1, MAX_SIZE, hidden_size / num_attention_heads)?;
+    let value_size = keys.size_or("attention.value_length", 1, MAX_SIZE, head_dim)?;
     let key = keys.name(KEY);
     // The norm of a head adds in sixteen partial sums.
     let (step, expected) = match keys.architecture {
@@ -230,18 +242,23 @@ fn head_size(keys: Keys<'_>, width: usize, heads: usize) -> Result<usize, LoadEr
             (LANES, "a multiple of 16")
         }
     };
-    require(head_size > 0 && head_size.is_multiple_of(step), key.as_str(), head_size, expected)?;
-    require(value_size == head_size, keys.name("attention.value_length"), value_size, "equal to the key length")?;
+    require(head_dim > 0 && head_dim.is_multiple_of(step), key.as_str(), head_dim, expected)?;
     require(
-        head_size.saturating_mul(heads) <= MAX_SIZE,
+        value_size == head_dim,
+        keys.name("attention.value_length"),
+        value_size,
+        "equal to the key length",
+    )?;
+    require(
+        head_dim.saturating_mul(num_attention_heads) <= MAX_SIZE,
         key,
-        head_size,
+        head_dim,
         "within the bounds of known models",
     )?;
-    Ok(head_size)
+    Ok(head_dim)
 }
 
-pub(super) fn vocabulary(file: &GgufFile) -> Result<usize, LoadError> {
+pub(super) fn vocab_size(file: &GgufFile) -> Result<usize, LoadError> {
     const TENSOR: &str = "token_embd.weight";
     let missing = || GgufError::MissingTensor { tensor: TENSOR.to_owned() };
     let rows = file.find_tensor(TENSOR).ok_or_else(missing)?.rows();
@@ -261,12 +278,12 @@ pub(super) fn epsilon(keys: Keys<'_>, key: &str) -> Result<f32, LoadError> {
 }
 
 /// Reads window and rotation of all layers; for Gemma 3, first those of the global layers and then those of the local ones.
-fn attention(file: &GgufFile, keys: Keys<'_>, head_size: usize) -> Result<Vec<Attention>, LoadError> {
+fn attention(file: &GgufFile, keys: Keys<'_>, head_dim: usize) -> Result<Vec<Attention>, LoadError> {
     const DIMENSIONS: &str = "rope.dimension_count";
     const BASE: &str = "rope.freq_base";
     let window = keys.size_or("attention.sliding_window", 0, usize::MAX, 0)?;
     let window = (window > 0).then_some(window);
-    let rotated = keys.size_or(DIMENSIONS, 0, head_size, head_size)?;
+    let rotated = keys.size_or(DIMENSIONS, 0, head_dim, head_dim)?;
     require(rotated.is_multiple_of(2), keys.name(DIMENSIONS), rotated, "an even number")?;
     let pairs = rotated / 2;
     let base = if keys.contains(BASE) { keys.float(BASE)? } else { 10_000.0 };

@@ -55,16 +55,16 @@ pub struct Batch<'a> {
 pub enum Input<'a> {
     /// The tokens of the batch; for a range that starts at layer 0.
     Tokens,
-    /// The activations of the previous range: `rows × width`, in the order of the rows.
+    /// The activations of the previous range: `rows × hidden_size`, in the order of the rows.
     Hidden(&'a [f32]),
 }
 
 /// The output of a range of layers. The buffers are reused for each step.
 #[derive(Clone, Debug, Default)]
 pub struct Output {
-    /// Activations, `rows × width`; after the last layer only of the rows that need logits. Empty if logits are computed.
+    /// Activations, `rows × hidden_size`; after the last layer only of the rows that need logits. Empty if logits are computed.
     pub hidden: Vec<f32>,
-    /// `vocabulary` logits for each row that needs them, in the order of the rows; empty without last layer and output layer.
+    /// `vocab_size` logits for each row that needs them, in the order of the rows; empty without last layer and output layer.
     pub logits: Vec<f32>,
     /// For each row that needs logits, the token that a GPU has chosen in their place: one beyond the vocabulary if none was finite.
     pub tokens: Vec<Option<TokenId>>,
@@ -100,9 +100,9 @@ pub struct Shape {
     /// Number of layers of the whole model.
     pub model_layers: u32,
     /// Length of an activation row.
-    pub width: usize,
+    pub hidden_size: usize,
     /// Number of tokens in the vocabulary.
-    pub vocabulary: usize,
+    pub vocab_size: usize,
     /// Maximum sequence length in tokens.
     pub context: usize,
 }
@@ -111,7 +111,7 @@ pub struct Shape {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum rows in a batch.
-    pub rows: usize,
+    pub max_batched_tokens: usize,
     /// Maximum rows of a batch with logits.
     pub logit_rows: usize,
     /// Number of pages in the KV cache.

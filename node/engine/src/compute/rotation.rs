@@ -3,6 +3,9 @@
 //! They are computed in 64-bit floats with the pure-Rust crate `libm`, whose results do not depend on the CPU, and rounded
 //! once to 32 bits. This is more accurate than 32-bit arithmetic and reproducible.
 
+/// The RoPE frequency factors: a tensor outside the layers that every layer needs.
+pub(super) const ROTATION_FACTORS: &str = "rope_freqs.weight";
+
 /// The scaling of positions for contexts longer than in training.
 pub(super) struct Scaling {
     /// Every angle is divided by this; 1 for none.

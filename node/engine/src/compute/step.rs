@@ -8,7 +8,7 @@ use crate::compute::{Batch, BatchRow, ComputeError, Input, Limits, PAGE_POSITION
 #[derive(Default)]
 pub(super) struct Step {
     pub(super) rows: Vec<BatchRow>,
-    /// The input activations, `rows × width`; empty if the range starts with layer 0.
+    /// The input activations, `rows × hidden_size`; empty if the range starts with layer 0.
     pub(super) hidden: Vec<f32>,
     /// The indices of all rows.
     pub(super) all_rows: Vec<usize>,
@@ -78,7 +78,7 @@ pub(super) fn validate(
     limits: Limits,
 ) -> Result<(), ComputeError> {
     let (rows, logit_rows) = (batch.rows.len(), logit_rows(batch).count());
-    if rows > limits.rows || logit_rows > limits.logit_rows {
+    if rows > limits.max_batched_tokens || logit_rows > limits.logit_rows {
         return Err(ComputeError::TooLarge { rows, logit_rows, limits });
     }
     let invalid =
@@ -87,7 +87,7 @@ pub(super) fn validate(
         (Input::Tokens, 0) => {}
         (Input::Tokens, _) => return invalid("this range takes activations, not tokens"),
         (Input::Hidden(_), 0) => return invalid("the first range takes tokens, not activations"),
-        (Input::Hidden(hidden), _) if hidden.len() != rows * shape.width => {
+        (Input::Hidden(hidden), _) if hidden.len() != rows * shape.hidden_size => {
             return invalid("the activations are not batched tokens × hidden size floats");
         }
         (Input::Hidden(_), _) => {}
@@ -109,10 +109,12 @@ pub(super) fn validate_output(
 ) -> Result<usize, ComputeError> {
     let reason = if !has_output_layer {
         "this range was loaded without the output layer"
-    } else if !hidden.len().is_multiple_of(shape.width) || hidden.len() / shape.width > limits.logit_rows {
+    } else if !hidden.len().is_multiple_of(shape.hidden_size)
+        || hidden.len() / shape.hidden_size > limits.logit_rows
+    {
         "the activations are not batched tokens × hidden size floats, or exceed the limit"
     } else {
-        return Ok(hidden.len() / shape.width);
+        return Ok(hidden.len() / shape.hidden_size);
     };
     Err(ComputeError::InvalidInput { first: shape.layers.first, end: shape.layers.end, reason })
 }
@@ -124,7 +126,7 @@ fn validate_row(
     limits: Limits,
 ) -> Result<(), &'static str> {
     let position = row.position as usize;
-    if shape.layers.first == 0 && row.token.0 as usize >= shape.vocabulary {
+    if shape.layers.first == 0 && row.token.0 as usize >= shape.vocab_size {
         return Err("its token is not in the vocabulary");
     }
     if position >= shape.context {

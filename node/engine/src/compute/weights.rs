@@ -3,6 +3,7 @@
 use helixflow_model::LayerRange;
 
 use super::architecture::{PairOrder, has_tensor};
+use super::rotation::ROTATION_FACTORS;
 use super::{Hyperparameters, LoadError, OutputLayer};
 use crate::gguf::{GgufError, GgufFile, TensorInfo, layer_tensor};
 use crate::kernels::{LANES, Needs, PackedMatrix, floats, packed_bytes};
@@ -14,8 +15,6 @@ const ALIGNMENT: usize = 64;
 /// Tensors outside the layers.
 const MODEL_TENSORS: [&str; 4] =
     ["token_embd.weight", "output_norm.weight", "output.weight", ROTATION_FACTORS];
-/// The tensor outside the layers that each of them needs.
-pub(super) const ROTATION_FACTORS: &str = "rope_freqs.weight";
 
 /// Returns whether a shard with these layers reads a tensor. The one with the first layers also has the embedding and the output
 /// layer.
@@ -98,7 +97,7 @@ impl Weights {
         let layers = (range.first..range.end).map(|layer| layout.layer(hyper, layer));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
         let embedding = if range.first == 0 { Some(layout.embedding(hyper)?) } else { None };
-        let has_last_layer = range.end == hyper.layers;
+        let has_last_layer = range.end == hyper.num_hidden_layers;
         let has_head = match output {
             OutputLayer::WithLastLayer => has_last_layer,
             OutputLayer::Here => true,
@@ -154,30 +153,30 @@ impl<'a> MemoryLayout<'a> {
 impl MemoryLayout<'_> {
     fn layer(&mut self, hyper: &Hyperparameters, layer: u32) -> Result<LayerWeights, LoadError> {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}.weight");
-        let (width, inner) = (hyper.width, hyper.feed_forward);
+        let (hidden_size, inner) = (hyper.hidden_size, hyper.intermediate_size);
         let (queries, keys, order) = (hyper.query_size(), hyper.key_size(), hyper.pair_order());
         let has = |tensor: &str| has_tensor(hyper.architecture, tensor);
         Ok(LayerWeights {
             attention: hyper.attention_of(layer),
-            attention_norm: self.vector(&name("attn_norm"), width)?,
+            attention_norm: self.vector(&name("attn_norm"), hidden_size)?,
             qkv: [
-                self.ordered_matrix(&name("attn_q"), queries, width, order)?,
-                self.ordered_matrix(&name("attn_k"), keys, width, order)?,
-                self.matrix(&name("attn_v"), keys, width)?,
+                self.ordered_matrix(&name("attn_q"), queries, hidden_size, order)?,
+                self.ordered_matrix(&name("attn_k"), keys, hidden_size, order)?,
+                self.matrix(&name("attn_v"), keys, hidden_size)?,
             ],
             bias: has("attn_q.bias").then(|| self.bias(hyper, layer)).transpose()?,
             head_norms: has("attn_q_norm.weight").then(|| self.head_norms(hyper, layer)).transpose()?,
             output_norms: if has("post_ffw_norm.weight") {
                 let norms = (&name("post_attention_norm"), &name("post_ffw_norm"));
-                Some([self.vector(norms.0, width)?, self.vector(norms.1, width)?])
+                Some([self.vector(norms.0, hidden_size)?, self.vector(norms.1, hidden_size)?])
             } else {
                 None
             },
-            attention_output: self.matrix(&name("attn_output"), width, queries)?,
-            feed_forward_norm: self.vector(&name("ffn_norm"), width)?,
-            gate: self.matrix(&name("ffn_gate"), inner, width)?,
-            up: self.matrix(&name("ffn_up"), inner, width)?,
-            down: self.matrix(&name("ffn_down"), width, inner)?,
+            attention_output: self.matrix(&name("attn_output"), hidden_size, queries)?,
+            feed_forward_norm: self.vector(&name("ffn_norm"), hidden_size)?,
+            gate: self.matrix(&name("ffn_gate"), inner, hidden_size)?,
+            up: self.matrix(&name("ffn_up"), inner, hidden_size)?,
+            down: self.matrix(&name("ffn_down"), hidden_size, inner)?,
         })
     }
 
@@ -197,21 +196,21 @@ impl MemoryLayout<'_> {
 
     fn head_norms(&self, hyper: &Hyperparameters, layer: u32) -> Result<[Vec<f32>; 2], LoadError> {
         let norm = |tensor| {
-            let norm = self.vector(&format!("blk.{layer}.{tensor}.weight"), hyper.head_size)?;
+            let norm = self.vector(&format!("blk.{layer}.{tensor}.weight"), hyper.head_dim)?;
             Ok::<_, LoadError>(hyper.pair_order().map_or(norm.clone(), |order| order.reorder(&norm, 1)))
         };
         Ok([norm("attn_q_norm")?, norm("attn_k_norm")?])
     }
 
     fn embedding(&mut self, hyper: &Hyperparameters) -> Result<PackedMatrix, LoadError> {
-        self.matrix("token_embd.weight", hyper.vocabulary, hyper.width)
+        self.matrix("token_embd.weight", hyper.vocab_size, hyper.hidden_size)
     }
 
     /// Returns the output matrix, or the embedding if the model shares it.
     fn head(&mut self, hyper: &Hyperparameters) -> Result<Head, LoadError> {
-        let norm = self.vector("output_norm.weight", hyper.width)?;
+        let norm = self.vector("output_norm.weight", hyper.hidden_size)?;
         let matrix = match self.file.find_tensor("output.weight") {
-            Some(_) => self.matrix("output.weight", hyper.vocabulary, hyper.width)?,
+            Some(_) => self.matrix("output.weight", hyper.vocab_size, hyper.hidden_size)?,
             None => self.embedding(hyper)?,
         };
         Ok(Head { norm, matrix })

@@ -51,19 +51,19 @@ pub enum TextRefusal {
         context: usize,
     },
     /// It has a token that the model does not have.
-    #[error("text {text} contains token {token}, but the model's vocabulary size is {vocabulary}")]
+    #[error("text {text} contains token {token}, but the model's vocabulary size is {vocab_size}")]
     UnknownToken {
         /// Its number.
         text: usize,
         /// The token.
         token: u32,
         /// Number of tokens in the vocabulary.
-        vocabulary: usize,
+        vocab_size: usize,
     },
 }
 
 /// Checks texts against the context and the vocabulary of a model.
-pub fn check_texts(texts: &[Vec<TokenId>], context: usize, vocabulary: usize) -> Result<(), TextRefusal> {
+pub fn check_texts(texts: &[Vec<TokenId>], context: usize, vocab_size: usize) -> Result<(), TextRefusal> {
     for (text, tokens) in texts.iter().enumerate() {
         if tokens.is_empty() {
             return Err(TextRefusal::Empty { text });
@@ -71,8 +71,8 @@ pub fn check_texts(texts: &[Vec<TokenId>], context: usize, vocabulary: usize) ->
         if tokens.len() > context {
             return Err(TextRefusal::TooLong { text, context });
         }
-        if let Some(TokenId(token)) = tokens.iter().find(|token| token.0 as usize >= vocabulary) {
-            return Err(TextRefusal::UnknownToken { text, token: *token, vocabulary });
+        if let Some(TokenId(token)) = tokens.iter().find(|token| token.0 as usize >= vocab_size) {
+            return Err(TextRefusal::UnknownToken { text, token: *token, vocab_size });
         }
     }
     Ok(())
@@ -169,7 +169,7 @@ impl Embedder {
         sink: EmbeddingSink,
         is_check: bool,
     ) -> Result<EmbeddingHandle, SubmitError> {
-        check_texts(&texts, self.context, self.parameters.vocabulary)?;
+        check_texts(&texts, self.context, self.parameters.vocab_size)?;
         let tokens = texts.iter().map(Vec::len).sum();
         let number = self.enter(tokens, is_check)?;
         let open = OpenRequest { sink, left: texts.len(), tokens, state: Arc::clone(&self.state) };

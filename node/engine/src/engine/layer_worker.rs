@@ -17,7 +17,7 @@ pub struct LayerBatch {
     pub rows: Vec<BatchRow>,
     /// The pages of each sequence.
     pub tables: Vec<Vec<PageId>>,
-    /// `rows × width` activations.
+    /// `rows × hidden_size` activations.
     pub hidden: Vec<f32>,
 }
 

@@ -161,7 +161,7 @@ impl Engine {
         if layers != (LayerRange { first: 0, end: model_layers }) {
             return Err(EngineStartError::PartialModel { layers, model_layers });
         }
-        if limits.pages == 0 || limits.rows == 0 || limits.logit_rows == 0 {
+        if limits.pages == 0 || limits.max_batched_tokens == 0 || limits.logit_rows == 0 {
             return Err(EngineStartError::NoMemory);
         }
         let mut bounds = RequestLimits::new(shape, limits);

@@ -7,8 +7,8 @@ use crate::compute::Limits;
 pub struct Budget {
     /// Maximum running sequences.
     pub sequences: usize,
-    /// Maximum rows of a step.
-    pub rows: usize,
+    /// Maximum tokens of a step.
+    pub max_batched_tokens: usize,
     /// Maximum prompt rows of a step in which other sequences generate. It limits the time between their tokens.
     pub prefill_rows: usize,
 }
@@ -18,9 +18,13 @@ impl Budget {
     ///
     /// One row of each step is reserved for prompts, so that they always make progress.
     pub fn new(limits: Limits, sequences: usize, prefill_rows: usize) -> Self {
-        let rows = limits.rows.max(1);
+        let rows = limits.max_batched_tokens.max(1);
         let max_sequences = (rows - 1).min(limits.logit_rows).max(1);
-        Self { sequences: sequences.clamp(1, max_sequences), rows, prefill_rows: prefill_rows.clamp(1, rows) }
+        Self {
+            sequences: sequences.clamp(1, max_sequences),
+            max_batched_tokens: rows,
+            prefill_rows: prefill_rows.clamp(1, rows),
+        }
     }
 }
 
@@ -42,10 +46,10 @@ pub(super) fn plan<K: Copy>(pending: &[(K, usize)], budget: Budget) -> Vec<Span<
     let mut spans: Vec<Span<K>> = pending
         .iter()
         .filter(|(_, rows)| *rows == 1)
-        .take(budget.rows)
+        .take(budget.max_batched_tokens)
         .map(|&(key, rows)| Span { key, rows, complete: true })
         .collect();
-    let mut remaining = budget.rows - spans.len();
+    let mut remaining = budget.max_batched_tokens - spans.len();
     if !spans.is_empty() {
         remaining = remaining.min(budget.prefill_rows);
     }
@@ -66,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    const BUDGET: Budget = Budget { sequences: 8, rows: 16, prefill_rows: 4 };
+    const BUDGET: Budget = Budget { sequences: 8, max_batched_tokens: 16, prefill_rows: 4 };
 
     #[test]
     fn a_long_prompt_leaves_room_for_those_who_generate() {
@@ -84,10 +88,13 @@ mod tests {
 
     #[test]
     fn a_budget_stays_within_the_limits() {
-        let limits = Limits { rows: 8, logit_rows: 64, pages: 1 };
-        assert_eq!(Budget::new(limits, 100, 100), Budget { sequences: 7, rows: 8, prefill_rows: 8 });
-        let least = Limits { rows: 1, logit_rows: 1, pages: 1 };
-        assert_eq!(Budget::new(least, 0, 0), Budget { sequences: 1, rows: 1, prefill_rows: 1 });
+        let limits = Limits { max_batched_tokens: 8, logit_rows: 64, pages: 1 };
+        assert_eq!(
+            Budget::new(limits, 100, 100),
+            Budget { sequences: 7, max_batched_tokens: 8, prefill_rows: 8 }
+        );
+        let least = Limits { max_batched_tokens: 1, logit_rows: 1, pages: 1 };
+        assert_eq!(Budget::new(least, 0, 0), Budget { sequences: 1, max_batched_tokens: 1, prefill_rows: 1 });
     }
 
     proptest! {
@@ -97,14 +104,14 @@ mod tests {
             prefill_rows in 1_usize..40,
             pending in prop::collection::vec(1_usize..60, 1..30),
         ) {
-            let limits = Limits { rows, logit_rows: rows, pages: 1 };
+            let limits = Limits { max_batched_tokens: rows, logit_rows: rows, pages: 1 };
             let budget = Budget::new(limits, usize::MAX, prefill_rows);
             let pending: Vec<_> = pending.into_iter().take(budget.sequences).enumerate().collect();
             let spans = plan(&pending, budget);
             let generating = pending.iter().filter(|(_, rows)| *rows == 1).count();
             let prefill: usize = spans.iter().skip(generating).map(|s| s.rows).sum();
             prop_assert!(spans.iter().take(generating).all(|s| s.rows == 1));
-            prop_assert!(generating + prefill <= budget.rows);
+            prop_assert!(generating + prefill <= budget.max_batched_tokens);
             prop_assert!(generating == 0 || prefill <= budget.prefill_rows);
             prop_assert_eq!(prefill > 0, generating < pending.len(), "prompts always make progress");
             for span in &spans {

@@ -47,12 +47,12 @@ pub enum RequestRefusal {
         context: usize,
     },
     /// A token is not in the vocabulary.
-    #[error("token {token} is not in the vocabulary of {vocabulary} tokens; use this model's tokenizer")]
+    #[error("token {token} is not in the vocabulary of {vocab_size} tokens; use this model's tokenizer")]
     UnknownToken {
         /// The token.
         token: u32,
         /// Size of the vocabulary.
-        vocabulary: usize,
+        vocab_size: usize,
     },
     /// The number of choices to continue is wrong.
     #[error("the request continues {given} choices but asks for {choices}; send the tokens of each, or none")]
@@ -63,7 +63,9 @@ pub enum RequestRefusal {
         choices: u32,
     },
     /// The request needs more KV pages than the engine has.
-    #[error("prompt and response need {needed} KV cache pages, but the engine has {total}; request fewer tokens")]
+    #[error(
+        "prompt and response need {needed} KV cache pages, but the engine has {total}; request fewer tokens"
+    )]
     TooLarge {
         /// Pages that one choice needs.
         needed: usize,
@@ -81,7 +83,7 @@ pub struct RequestLimits {
     /// Maximum sequence length in tokens.
     pub context: usize,
     /// Number of tokens in the vocabulary.
-    pub vocabulary: usize,
+    pub vocab_size: usize,
     /// Total number of KV pages.
     pub pages: usize,
 }
@@ -89,7 +91,7 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// Returns the limits of a model with its KV cache.
     pub fn new(shape: &Shape, limits: Limits) -> Self {
-        Self { context: shape.context, vocabulary: shape.vocabulary, pages: limits.pages }
+        Self { context: shape.context, vocab_size: shape.vocab_size, pages: limits.pages }
     }
 
     /// Validates a request.
@@ -107,9 +109,9 @@ impl RequestLimits {
         if given != 0 && given != choices as usize {
             return Err(RequestRefusal::WrongContinuation { given, choices });
         }
-        let unknown = |token: &&TokenId| token.0 as usize >= self.vocabulary;
+        let unknown = |token: &&TokenId| token.0 as usize >= self.vocab_size;
         if let Some(token) = request.prompt.iter().chain(request.generated.iter().flatten()).find(unknown) {
-            return Err(RequestRefusal::UnknownToken { token: token.0, vocabulary: self.vocabulary });
+            return Err(RequestRefusal::UnknownToken { token: token.0, vocab_size: self.vocab_size });
         }
         let stop_conditions = StopConditions::new(&request.sampling, &request.eos, prompt, context);
         let needed = positions(prompt, &stop_conditions).div_ceil(PAGE_POSITIONS);
@@ -129,7 +131,7 @@ pub(super) fn positions(prompt: usize, stop_conditions: &StopConditions) -> usiz
 mod tests {
     use super::*;
 
-    const BOUNDS: RequestLimits = RequestLimits { context: 1024, vocabulary: 100, pages: 4 };
+    const BOUNDS: RequestLimits = RequestLimits { context: 1024, vocab_size: 100, pages: 4 };
 
     fn request(prompt: usize, max_tokens: u32) -> Request {
         Request {
@@ -160,11 +162,11 @@ mod tests {
             (request(200, 58), RequestRefusal::TooLarge { needed: 5, total: 4 }),
             (
                 Request { prompt: vec![TokenId(100)], ..base() },
-                RequestRefusal::UnknownToken { token: 100, vocabulary: 100 },
+                RequestRefusal::UnknownToken { token: 100, vocab_size: 100 },
             ),
             (
                 Request { generated: vec![vec![TokenId(u32::MAX)]], ..base() },
-                RequestRefusal::UnknownToken { token: u32::MAX, vocabulary: 100 },
+                RequestRefusal::UnknownToken { token: u32::MAX, vocab_size: 100 },
             ),
             (
                 Request { generated: vec![Vec::new(); 2], ..base() },

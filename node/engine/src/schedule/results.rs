@@ -18,11 +18,11 @@ impl Scheduler {
         let output = std::mem::take(&mut self.output);
         let complete = spans.iter().filter(|span| span.complete);
         let mut tokens = 0;
-        let vocabulary = self.bounds.vocabulary;
-        let mut logits = output.logits.chunks_exact(vocabulary);
+        let vocab_size = self.bounds.vocab_size;
+        let mut logits = output.logits.chunks_exact(vocab_size);
         for (row, span) in complete.enumerate() {
             let sampled = match output.tokens.get(row).copied().flatten() {
-                Some(token) if token.0 as usize >= vocabulary => Err(NoFiniteLogit.into()),
+                Some(token) if token.0 as usize >= vocab_size => Err(NoFiniteLogit.into()),
                 Some(token) => Ok(Some(SampledToken { token, logprobs: None })),
                 None => self.sample(span.key, logits.next().unwrap_or_default()),
             };

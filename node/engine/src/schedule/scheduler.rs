@@ -226,7 +226,7 @@ impl Scheduler {
             }
         }
         let sequences = spans.iter().filter_map(|span| Some((span, self.running.get(&span.key)?)));
-        let mut rows = Vec::with_capacity(self.budget.rows);
+        let mut rows = Vec::with_capacity(self.budget.max_batched_tokens);
         let mut tables: Vec<&[PageId]> = Vec::with_capacity(spans.len());
         for (span, running) in sequences {
             let next = running.history.tokens().iter().enumerate().skip(running.computed).take(span.rows);

@@ -72,6 +72,6 @@ fn texts_that_the_model_cannot_take_are_refused_by_their_number() {
     assert_eq!(refusal(text(0, 0)), Some(TextRefusal::Empty { text: 1 }.into()));
     // The context of the model's description, which is shorter than that of its file.
     assert_eq!(refusal(text(201, 0)), Some(TextRefusal::TooLong { text: 1, context: 200 }.into()));
-    let unknown = TextRefusal::UnknownToken { text: 1, token: 203, vocabulary: 203 };
+    let unknown = TextRefusal::UnknownToken { text: 1, token: 203, vocab_size: 203 };
     assert_eq!(refusal(vec![TokenId(203)]), Some(unknown.into()));
 }

@@ -14,8 +14,8 @@ use crate::synthetic::{Numbers, matrix};
 
 const CONTEXT: usize = 300;
 const VOCABULARY: usize = 203;
-const WIDTH: usize = 256;
-const INNER: usize = 512;
+const HIDDEN_SIZE: usize = 256;
+const INTERMEDIATE_SIZE: usize = 512;
 const LAYERS: u32 = 2;
 /// Pooling types of GGUF.
 pub(crate) const MEAN: u32 = 1;
@@ -52,8 +52,8 @@ impl Tensors<'_> {
     }
 
     fn norm(&mut self, name: &str) {
-        self.vector(&format!("{name}.weight"), WIDTH, 1.0);
-        self.vector(&format!("{name}.bias"), WIDTH, 0.0);
+        self.vector(&format!("{name}.weight"), HIDDEN_SIZE, 1.0);
+        self.vector(&format!("{name}.bias"), HIDDEN_SIZE, 0.0);
     }
 }
 
@@ -63,25 +63,25 @@ fn writer(kind: TensorType, pooling: u32) -> GgufWriter {
     writer
         .string("general.architecture", "bert")
         .u32("bert.block_count", LAYERS)
-        .u32("bert.embedding_length", WIDTH as u32)
-        .u32("bert.feed_forward_length", INNER as u32)
+        .u32("bert.embedding_length", HIDDEN_SIZE as u32)
+        .u32("bert.feed_forward_length", INTERMEDIATE_SIZE as u32)
         .u32("bert.attention.head_count", 4)
         .u32("bert.context_length", CONTEXT as u32)
         .u32("bert.pooling_type", pooling)
         .f32("bert.attention.layer_norm_epsilon", 1e-12);
     let mut tensors = Tensors { writer: &mut writer, numbers: Numbers(7), kind };
-    tensors.matrix("token_embd", VOCABULARY, WIDTH);
-    tensors.matrix("position_embd", CONTEXT, WIDTH);
-    tensors.matrix("token_types", 2, WIDTH);
+    tensors.matrix("token_embd", VOCABULARY, HIDDEN_SIZE);
+    tensors.matrix("position_embd", CONTEXT, HIDDEN_SIZE);
+    tensors.matrix("token_types", 2, HIDDEN_SIZE);
     tensors.norm("token_embd_norm");
     for layer in 0..LAYERS {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}");
         for projection in ["attn_q", "attn_k", "attn_v", "attn_output"] {
-            tensors.linear(&name(projection), WIDTH, WIDTH);
+            tensors.linear(&name(projection), HIDDEN_SIZE, HIDDEN_SIZE);
         }
         tensors.norm(&name("attn_output_norm"));
-        tensors.linear(&name("ffn_up"), INNER, WIDTH);
-        tensors.linear(&name("ffn_down"), WIDTH, INNER);
+        tensors.linear(&name("ffn_up"), INTERMEDIATE_SIZE, HIDDEN_SIZE);
+        tensors.linear(&name("ffn_down"), HIDDEN_SIZE, INTERMEDIATE_SIZE);
         tensors.norm(&name("layer_output_norm"));
     }
     writer
@@ -159,7 +159,7 @@ fn a_model_without_pooling_and_unknown_tensors_are_refused_by_name() {
         assert!(error.contains("bert.pooling_type") && error.contains("mean"), "{error}");
     }
     let mut ranks = writer(TensorType::F16, MEAN);
-    ranks.tensor("cls.weight", TensorType::F32 as u32, &[WIDTH], &[0; 4 * WIDTH]);
+    ranks.tensor("cls.weight", TensorType::F32 as u32, &[HIDDEN_SIZE], &[0; 4 * HIDDEN_SIZE]);
     assert!(error(&ranks).contains("cls.weight"));
 }
 

@@ -21,13 +21,13 @@ fn ranges(starts: &[u32], layers: u32) -> Vec<LayerRange> {
 fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
     let file = model_spec.file();
     let tokens = tokens(LENGTH);
-    let layers = model_spec.layers as u32;
+    let layers = model_spec.num_hidden_layers as u32;
     let stages = |kernels, threads, starts: &[u32]| -> Vec<_> {
         let options = CpuOptions { kernels, threads, ..options() };
         ranges(starts, layers).into_iter().map(|range| load(&file, range, &options)).collect()
     };
     let expected = bits(&in_chunks(&mut stages(KernelSet::Scalar, 1, &[0]), &tokens, LENGTH));
-    assert_eq!(expected.len(), LENGTH * model_spec.vocabulary);
+    assert_eq!(expected.len(), LENGTH * model_spec.vocab_size);
     for kernels in KernelSet::available() {
         // The scalar kernels are slow: they are tested with few combinations only.
         let scalar = kernels == KernelSet::Scalar;
@@ -41,9 +41,9 @@ fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
                 assert!(bits(&got) == expected, "{configuration} in chunks of {chunk} gives other bits");
             }
             let got = last_of_prompt(&mut stages, &tokens, 16);
-            let last = &expected[expected.len() - model_spec.vocabulary..];
+            let last = &expected[expected.len() - model_spec.vocab_size..];
             assert!(bits(&got) == last, "{configuration} as a prompt gives other bits");
-            let got = in_mixed_batches(&mut stages, &tokens, model_spec.vocabulary);
+            let got = in_mixed_batches(&mut stages, &tokens, model_spec.vocab_size);
             assert!(bits(&got) == expected, "{configuration} in mixed batches gives other bits");
         }
     }
@@ -74,11 +74,11 @@ exact! {
 #[test]
 fn a_model_of_odd_dimensions_with_a_window_gives_one_result() {
     assert_same_bits_for_all_configurations(&SyntheticModel {
-        width: 96,
-        inner: 160,
-        heads: 12,
-        kv_heads: 1,
-        head_size: 24,
+        hidden_size: 96,
+        intermediate_size: 160,
+        num_attention_heads: 12,
+        num_key_value_heads: 1,
+        head_dim: 24,
         window: Some(40),
         linear_scaling: Some(2.0),
         untied: true,
@@ -89,10 +89,10 @@ fn a_model_of_odd_dimensions_with_a_window_gives_one_result() {
 #[test]
 fn a_model_with_a_key_head_for_each_query_head_gives_one_result() {
     assert_same_bits_for_all_configurations(&SyntheticModel {
-        width: 64,
-        heads: 4,
-        kv_heads: 4,
-        head_size: 72,
+        hidden_size: 64,
+        num_attention_heads: 4,
+        num_key_value_heads: 4,
+        head_dim: 72,
         frequency_factors: true,
         ..SyntheticModel::of(TensorType::Q8_0)
     });

@@ -11,12 +11,12 @@ use crate::synthetic::{Numbers, SyntheticModel};
 
 fn small() -> SyntheticModel {
     SyntheticModel {
-        width: 32,
-        inner: 32,
-        heads: 4,
-        kv_heads: 2,
-        vocabulary: 20,
-        layers: 2,
+        hidden_size: 32,
+        intermediate_size: 32,
+        num_attention_heads: 4,
+        num_key_value_heads: 2,
+        vocab_size: 20,
+        num_hidden_layers: 2,
         ..SyntheticModel::of(TensorType::Q4_1)
     }
 }

@@ -26,20 +26,30 @@ fn devices(seed: u64) -> Vec<ComputeApi> {
 fn load_range(
     api: ComputeApi,
     file: &GgufFile,
-    range: (LayerRange, OutputLayer),
+    layers: LayerRange,
+    output: OutputLayer,
     limits: Limits,
 ) -> GpuModel {
-    GpuModel::load(Box::new(DriverDevice::open(api).unwrap()), file, range, limits, &mut |_, _| {}).unwrap()
+    GpuModel::load(Box::new(DriverDevice::open(api).unwrap()), file, layers, output, limits, &mut |_, _| {})
+        .unwrap()
 }
 
 fn on(api: ComputeApi, file: &GgufFile) -> [GpuModel; 1] {
-    [load_range(api, file, (ONE_LAYER, OutputLayer::WithLastLayer), options().limits())]
+    [load_range(api, file, ONE_LAYER, OutputLayer::WithLastLayer, options().limits())]
 }
 
 /// Its values are padded, and the query heads of a KV head fill no whole number of blocks.
 fn small() -> SyntheticModel {
     let usual = SyntheticModel::of(TensorType::Q4_1);
-    SyntheticModel { layers: 1, width: 64, inner: 96, heads: 12, kv_heads: 2, head_size: 24, ..usual }
+    SyntheticModel {
+        num_hidden_layers: 1,
+        hidden_size: 64,
+        intermediate_size: 96,
+        num_attention_heads: 12,
+        num_key_value_heads: 2,
+        head_dim: 24,
+        ..usual
+    }
 }
 
 /// Returns the logits of a sequence in batches that need each kernel for matrices.
@@ -52,24 +62,25 @@ fn in_batches(model: &mut [impl Compute]) -> Vec<u32> {
 #[test]
 fn every_tensor_type_gives_the_bits_of_the_cpu() {
     let of = |kind| SyntheticModel {
-        layers: 1,
-        inner: 1280,
-        heads: 4,
-        kv_heads: 1,
-        head_size: 64,
+        num_hidden_layers: 1,
+        intermediate_size: 1280,
+        num_attention_heads: 4,
+        num_key_value_heads: 1,
+        head_dim: 64,
         ..SyntheticModel::of(kind)
     };
     // Several chains in a norm, and more in a matrix than a block has warps.
     let wide = SyntheticModel {
-        width: 4128,
-        heads: 4,
-        kv_heads: 1,
-        head_size: 8,
-        vocabulary: 200,
-        inner: 32,
+        hidden_size: 4128,
+        num_attention_heads: 4,
+        num_key_value_heads: 1,
+        head_dim: 8,
+        vocab_size: 200,
+        intermediate_size: 32,
         ..small()
     };
-    let large_heads = SyntheticModel { heads: 1, kv_heads: 1, head_size: 256, ..small() };
+    let large_heads =
+        SyntheticModel { num_attention_heads: 1, num_key_value_heads: 1, head_dim: 256, ..small() };
     for (seed, model) in (0..).zip(TensorType::ALL.map(of).into_iter().chain([wide, large_heads])) {
         let file = model.file();
         let expected = in_batches(&mut [load(&file, ONE_LAYER, &options())]);
@@ -87,21 +98,23 @@ fn attention_gives_them_over_several_chains_through_windows_and_in_any_batch() {
             (SyntheticModel { window, frequency_factors: true, ..small() }.file(), tokens(310));
         let expected = bits(&in_chunks(&mut [load(&file, ONE_LAYER, &options())], &tokens, 100));
         for api in devices(seed) {
-            let (model, vocabulary) = (&mut on(api, &file), small().vocabulary);
+            let (model, vocab_size) = (&mut on(api, &file), small().vocab_size);
             assert!(bits(&in_chunks(model, &tokens, 127)) == expected, "{window:?} on {api:?}");
             assert!(expected.ends_with(&bits(&last_of_prompt(model, &tokens, 103))), "{window:?} on {api:?}");
             // With room for so few rows, attention is computed in parts.
-            let limits = Limits { rows: 8, ..options().limits() };
-            let model = &mut [load_range(api, &file, (ONE_LAYER, OutputLayer::WithLastLayer), limits)];
-            assert!(expected.starts_with(&bits(&in_mixed_batches(model, &tokens[..24], vocabulary))));
+            let limits = Limits { max_batched_tokens: 8, ..options().limits() };
+            let model = &mut [load_range(api, &file, ONE_LAYER, OutputLayer::WithLastLayer, limits)];
+            assert!(expected.starts_with(&bits(&in_mixed_batches(model, &tokens[..24], vocab_size))));
         }
     }
 }
 
 #[test]
 fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
-    let (file, tokens) =
-        (SyntheticModel { heads: 4, kv_heads: 1, head_size: 8, ..small() }.file(), tokens(300));
+    let (file, tokens) = (
+        SyntheticModel { num_attention_heads: 4, num_key_value_heads: 1, head_dim: 8, ..small() }.file(),
+        tokens(300),
+    );
     let (cpu, gpu) = (&mut [load(&file, ONE_LAYER, &options())], &mut on(devices(1)[0], &file));
     assert_eq!(last_of_prompt(cpu, &tokens, 100), last_of_prompt(gpu, &tokens, 100));
     let counts = [0, 1, 2, 3, 5, 9, 17, 33];
@@ -123,7 +136,7 @@ fn more_sizes_of_batches_than_graphs_are_kept_give_them() {
 /// Activations of every size, among them those that vanish or overflow.
 #[test]
 fn any_activations_give_them() {
-    let (file, numbers) = (SyntheticModel { layers: 3, ..small() }.file(), &mut Numbers(1));
+    let (file, numbers) = (SyntheticModel { num_hidden_layers: 3, ..small() }.file(), &mut Numbers(1));
     let sizes = (-150..130).step_by(3).map(|exponent| 2_f64.powi(exponent) as f32).chain([f32::NAN]);
     let hidden: Vec<f32> = sizes.flat_map(|size| [size; 64]).map(|size| size * numbers.float()).collect();
     let (rows, middle) = (
@@ -141,8 +154,7 @@ fn any_activations_give_them() {
     );
     for api in devices(1) {
         assert!(
-            compute(&mut load_range(api, &file, (middle, OutputLayer::Elsewhere), options().limits()))
-                .unwrap()
+            compute(&mut load_range(api, &file, middle, OutputLayer::Elsewhere, options().limits())).unwrap()
                 == expected
         );
     }
@@ -150,7 +162,7 @@ fn any_activations_give_them() {
 
 #[test]
 fn layers_on_several_devices_give_them() {
-    let file = SyntheticModel { layers: 3, ..small() }.file();
+    let file = SyntheticModel { num_hidden_layers: 3, ..small() }.file();
     let rows = [row(0, 0, 5), BatchRow { logits: false, ..row(0, 1, 6) }, row(0, 2, 7)];
     let expected = step(&mut [load(&file, LayerRange { first: 0, end: 3 }, &options())], &rows);
     let range = |first| -> Box<dyn LocalLayers> {
@@ -158,7 +170,8 @@ fn layers_on_several_devices_give_them() {
         Box::new(load_range(
             devices(1)[0],
             &file,
-            (LayerRange { first, end: first + 1 }, output),
+            LayerRange { first, end: first + 1 },
+            output,
             options().limits(),
         ))
     };
@@ -178,7 +191,7 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
         tokens(count).into_iter().enumerate().map(|(position, token)| row(0, position, token)).collect();
     let (mut draws, mut tokens, mut logits) = (Vec::new(), Vec::<Option<TokenId>>::new(), Vec::new());
     for (index, row) in
-        step(&mut [load(&file, ONE_LAYER, &options())], &rows).chunks(model.vocabulary).enumerate()
+        step(&mut [load(&file, ONE_LAYER, &options())], &rows).chunks(model.vocab_size).enumerate()
     {
         let (temperature, min_p) = ([1.0, 0.3, 0.0, 1e-3][index % 4], [0.0, 0.2, 0.0][index % 3]);
         let (sampling, random_key) = (
@@ -206,13 +219,13 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
 #[test]
 fn the_gpu_chooses_the_tokens_of_the_sampler() {
     for api in devices(1) {
-        assert!(chooses_as_the_cpu(api, &SyntheticModel { vocabulary: 70_003, ..small() }, 64), "{api:?}");
+        assert!(chooses_as_the_cpu(api, &SyntheticModel { vocab_size: 70_003, ..small() }, 64), "{api:?}");
     }
 }
 
 #[test]
 fn each_omitted_barrier_changes_the_results() {
-    let model = SyntheticModel { inner: 6176, vocabulary: 20_000, ..small() };
+    let model = SyntheticModel { intermediate_size: 6176, vocab_size: 20_000, ..small() };
     assert_eq!(Emulation::barriers(), 9);
     for is_amd in [false, true] {
         for omitted_barrier in (0..Emulation::barriers()).map(Some).chain([None]) {

@@ -38,7 +38,7 @@ fn a_missing_key_and_a_missing_tensor_are_named() {
     let mut writer = GgufWriter::new();
     writer.string("general.architecture", "llama");
     assert!(load_error(&writer).to_string().contains("llama.block_count"));
-    let mut shorter = SyntheticModel { layers: 2, ..model_spec() }.writer();
+    let mut shorter = SyntheticModel { num_hidden_layers: 2, ..model_spec() }.writer();
     shorter.u32("general.quantization_version", 2);
     let file = GgufFile::from_bytes(shorter.to_bytes()).unwrap();
     let layers = LayerRange { first: 0, end: 3 };
@@ -85,7 +85,7 @@ fn invalid_options_and_layer_ranges_are_refused() {
     for options in [
         CpuOptions { threads: 0, ..options() },
         CpuOptions { threads: 100_000, ..options() },
-        CpuOptions { rows: 0, ..options() },
+        CpuOptions { max_batched_tokens: 0, ..options() },
         CpuOptions { pages: 0, ..options() },
     ] {
         assert!(CpuModel::load(&file, all, &options, &mut |_, _| {}).is_err());
@@ -129,7 +129,7 @@ fn forward(
 
 #[test]
 fn invalid_rows_are_refused() {
-    let options = CpuOptions { rows: 4, logit_rows: 2, pages: 3, ..options() };
+    let options = CpuOptions { max_batched_tokens: 4, logit_rows: 2, pages: 3, ..options() };
     let mut model = load(&model_spec().file(), LayerRange { first: 0, end: 3 }, &options);
     let table = [PageId(0), PageId(2)];
     let without_logits = |position| BatchRow { logits: false, ..row(0, position, 1) };

@@ -40,8 +40,8 @@ impl ReferenceModel<'_> {
     }
 
     fn attention(&self, queries: &[Vec<f64>], keys: &[Vec<f64>], values: &[Vec<f64>]) -> Vec<Vec<f64>> {
-        let size = self.model_spec.head_size;
-        let shared = self.model_spec.heads / self.model_spec.kv_heads;
+        let size = self.model_spec.head_dim;
+        let shared = self.model_spec.num_attention_heads / self.model_spec.num_key_value_heads;
         let row = |(position, query): (usize, &Vec<f64>)| -> Vec<f64> {
             let first =
                 self.model_spec.window.map_or(0, |window| (position + 1).saturating_sub(window as usize));
@@ -55,7 +55,7 @@ impl ReferenceModel<'_> {
                 kv.map(move |at| weights.iter().zip(values).map(|(w, v)| w * v[at]).sum::<f64>() / sum)
                     .collect::<Vec<_>>()
             };
-            (0..self.model_spec.heads).flat_map(head).collect()
+            (0..self.model_spec.num_attention_heads).flat_map(head).collect()
         };
         queries.iter().enumerate().map(row).collect()
     }
@@ -69,7 +69,7 @@ impl ReferenceModel<'_> {
         });
         for rows in [&mut queries, &mut keys] {
             for (position, row) in rows.iter_mut().enumerate() {
-                row.chunks_exact_mut(self.model_spec.head_size).for_each(|head| self.rotate(head, position));
+                row.chunks_exact_mut(self.model_spec.head_dim).for_each(|head| self.rotate(head, position));
             }
         }
         let attended = self.attention(&queries, &keys, &values);
@@ -86,10 +86,12 @@ impl ReferenceModel<'_> {
 
     fn logits(&self, tokens: &[u32]) -> Vec<f64> {
         let embedding = self.tensor("token_embd");
-        let width = self.model_spec.width;
-        let mut rows: Vec<Vec<f64>> =
-            tokens.iter().map(|&token| embedding[token as usize * width..][..width].to_vec()).collect();
-        for layer in 0..self.model_spec.layers {
+        let hidden_size = self.model_spec.hidden_size;
+        let mut rows: Vec<Vec<f64>> = tokens
+            .iter()
+            .map(|&token| embedding[token as usize * hidden_size..][..hidden_size].to_vec())
+            .collect();
+        for layer in 0..self.model_spec.num_hidden_layers {
             self.layer(&mut rows, layer);
         }
         let head = if self.model_spec.untied { self.tensor("output") } else { embedding };
@@ -125,11 +127,11 @@ fn distance(model_spec: &SyntheticModel, against: &SyntheticModel) -> f64 {
 /// A model with all features, in a type with float activations: only the 16-bit keys and values cause differences.
 fn model_with_all_features() -> SyntheticModel {
     SyntheticModel {
-        width: 64,
-        heads: 6,
-        kv_heads: 2,
-        head_size: 32,
-        inner: 96,
+        hidden_size: 64,
+        num_attention_heads: 6,
+        num_key_value_heads: 2,
+        head_dim: 32,
+        intermediate_size: 96,
         window: Some(20),
         linear_scaling: Some(1.5),
         frequency_factors: true,

@@ -11,7 +11,12 @@ pub(crate) const PAGES: u32 = 5;
 pub(crate) const SEQUENCES: u32 = 6;
 
 pub(crate) fn options() -> CpuOptions {
-    CpuOptions { rows: 128, logit_rows: 128, pages: (PAGES * SEQUENCES) as usize, ..CpuOptions::default() }
+    CpuOptions {
+        max_batched_tokens: 128,
+        logit_rows: 128,
+        pages: (PAGES * SEQUENCES) as usize,
+        ..CpuOptions::default()
+    }
 }
 
 pub(crate) fn load(file: &GgufFile, layers: LayerRange, options: &CpuOptions) -> CpuModel {
@@ -68,7 +73,7 @@ pub(crate) fn last_of_prompt(stages: &mut [impl Compute], tokens: &[u32], chunk:
 }
 
 /// Returns the logits of all positions, computed in batches with changing other sequences.
-pub(crate) fn in_mixed_batches(stages: &mut [impl Compute], tokens: &[u32], vocabulary: usize) -> Vec<f32> {
+pub(crate) fn in_mixed_batches(stages: &mut [impl Compute], tokens: &[u32], vocab_size: usize) -> Vec<f32> {
     let mut logits = Vec::new();
     let mut lengths = [0; SEQUENCES as usize];
     for (position, &token) in tokens.iter().enumerate() {
@@ -87,7 +92,7 @@ pub(crate) fn in_mixed_batches(stages: &mut [impl Compute], tokens: &[u32], voca
         rows.swap(0, middle);
         let before = rows[..middle].iter().filter(|row| row.logits).count();
         let all = step(stages, &rows);
-        logits.extend(&all[before * vocabulary..(before + 1) * vocabulary]);
+        logits.extend(&all[before * vocab_size..(before + 1) * vocab_size]);
     }
     logits
 }

@@ -25,13 +25,13 @@ impl Numbers {
 pub(crate) struct SyntheticModel {
     pub(crate) kind: TensorType,
     pub(crate) seed: u64,
-    pub(crate) layers: usize,
-    pub(crate) width: usize,
-    pub(crate) inner: usize,
-    pub(crate) heads: usize,
-    pub(crate) kv_heads: usize,
-    pub(crate) head_size: usize,
-    pub(crate) vocabulary: usize,
+    pub(crate) num_hidden_layers: usize,
+    pub(crate) hidden_size: usize,
+    pub(crate) intermediate_size: usize,
+    pub(crate) num_attention_heads: usize,
+    pub(crate) num_key_value_heads: usize,
+    pub(crate) head_dim: usize,
+    pub(crate) vocab_size: usize,
     pub(crate) context: u32,
     /// Whether the model has a separate output matrix.
     pub(crate) untied: bool,
@@ -48,13 +48,13 @@ impl SyntheticModel {
         Self {
             kind,
             seed: 7,
-            layers: 3,
-            width: 256,
-            inner: 512,
-            heads: 32,
-            kv_heads: 4,
-            head_size: 8,
-            vocabulary: 203,
+            num_hidden_layers: 3,
+            hidden_size: 256,
+            intermediate_size: 512,
+            num_attention_heads: 32,
+            num_key_value_heads: 4,
+            head_dim: 8,
+            vocab_size: 203,
             context: 512,
             untied: false,
             window: None,
@@ -75,28 +75,29 @@ impl SyntheticModel {
         let mut writer = GgufWriter::new();
         self.metadata(&mut writer);
         let numbers = &mut Numbers(self.seed);
-        let (queries, keys) = (self.heads * self.head_size, self.kv_heads * self.head_size);
-        self.matrix(&mut writer, numbers, "token_embd", self.vocabulary, self.width);
-        for layer in 0..self.layers {
+        let (queries, keys) =
+            (self.num_attention_heads * self.head_dim, self.num_key_value_heads * self.head_dim);
+        self.matrix(&mut writer, numbers, "token_embd", self.vocab_size, self.hidden_size);
+        for layer in 0..self.num_hidden_layers {
             let name = |tensor: &str| format!("blk.{layer}.{tensor}");
             self.vector(&mut writer, numbers, &name("attn_norm"));
-            self.matrix(&mut writer, numbers, &name("attn_q"), queries, self.width);
-            self.matrix(&mut writer, numbers, &name("attn_k"), keys, self.width);
-            self.matrix(&mut writer, numbers, &name("attn_v"), keys, self.width);
-            self.matrix(&mut writer, numbers, &name("attn_output"), self.width, queries);
+            self.matrix(&mut writer, numbers, &name("attn_q"), queries, self.hidden_size);
+            self.matrix(&mut writer, numbers, &name("attn_k"), keys, self.hidden_size);
+            self.matrix(&mut writer, numbers, &name("attn_v"), keys, self.hidden_size);
+            self.matrix(&mut writer, numbers, &name("attn_output"), self.hidden_size, queries);
             self.vector(&mut writer, numbers, &name("ffn_norm"));
-            self.matrix(&mut writer, numbers, &name("ffn_gate"), self.inner, self.width);
-            self.matrix(&mut writer, numbers, &name("ffn_up"), self.inner, self.width);
-            self.matrix(&mut writer, numbers, &name("ffn_down"), self.width, self.inner);
+            self.matrix(&mut writer, numbers, &name("ffn_gate"), self.intermediate_size, self.hidden_size);
+            self.matrix(&mut writer, numbers, &name("ffn_up"), self.intermediate_size, self.hidden_size);
+            self.matrix(&mut writer, numbers, &name("ffn_down"), self.hidden_size, self.intermediate_size);
         }
         self.vector(&mut writer, numbers, "output_norm");
         if self.untied {
-            self.matrix(&mut writer, numbers, "output", self.vocabulary, self.width);
+            self.matrix(&mut writer, numbers, "output", self.vocab_size, self.hidden_size);
         }
         if self.frequency_factors {
             let factors: Vec<u8> =
-                (0..self.head_size / 2).flat_map(|pair| (1.0 + pair as f32).to_le_bytes()).collect();
-            writer.tensor("rope_freqs.weight", TensorType::F32 as u32, &[self.head_size / 2], &factors);
+                (0..self.head_dim / 2).flat_map(|pair| (1.0 + pair as f32).to_le_bytes()).collect();
+            writer.tensor("rope_freqs.weight", TensorType::F32 as u32, &[self.head_dim / 2], &factors);
         }
         writer
     }
@@ -105,14 +106,14 @@ impl SyntheticModel {
         let number = |value: usize| u32::try_from(value).unwrap();
         writer
             .string("general.architecture", "llama")
-            .u32("llama.block_count", number(self.layers))
-            .u32("llama.embedding_length", number(self.width))
-            .u32("llama.feed_forward_length", number(self.inner))
-            .u32("llama.attention.head_count", number(self.heads))
-            .u32("llama.attention.head_count_kv", number(self.kv_heads))
-            .u32("llama.attention.key_length", number(self.head_size))
-            .u32("llama.attention.value_length", number(self.head_size))
-            .u32("llama.rope.dimension_count", number(self.head_size))
+            .u32("llama.block_count", number(self.num_hidden_layers))
+            .u32("llama.embedding_length", number(self.hidden_size))
+            .u32("llama.feed_forward_length", number(self.intermediate_size))
+            .u32("llama.attention.head_count", number(self.num_attention_heads))
+            .u32("llama.attention.head_count_kv", number(self.num_key_value_heads))
+            .u32("llama.attention.key_length", number(self.head_dim))
+            .u32("llama.attention.value_length", number(self.head_dim))
+            .u32("llama.rope.dimension_count", number(self.head_dim))
             .u32("llama.context_length", self.context)
             .f32("llama.attention.layer_norm_rms_epsilon", 1e-5)
             .f32("llama.rope.freq_base", 10_000.0);
@@ -125,9 +126,9 @@ impl SyntheticModel {
     }
 
     fn vector(&self, writer: &mut GgufWriter, numbers: &mut Numbers, name: &str) {
-        let values = (0..self.width).flat_map(|_| (1.0 + 0.25 * numbers.float()).to_le_bytes());
+        let values = (0..self.hidden_size).flat_map(|_| (1.0 + 0.25 * numbers.float()).to_le_bytes());
         let values: Vec<u8> = values.collect();
-        writer.tensor(&format!("{name}.weight"), TensorType::F32 as u32, &[self.width], &values);
+        writer.tensor(&format!("{name}.weight"), TensorType::F32 as u32, &[self.hidden_size], &values);
     }
 
     fn matrix(

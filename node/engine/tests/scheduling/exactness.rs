@@ -45,7 +45,7 @@ fn a_stream_is_the_same_in_chunks_of_any_size() {
     let request = request(prompt(1, 150), warm(12));
     let expected = streams(&request, None);
     for rows in [1, 2, 3, 7, 31, 63, 64, 65, 200] {
-        let limits = Limits { rows, ..AMPLE_LIMITS };
+        let limits = Limits { max_batched_tokens: rows, ..AMPLE_LIMITS };
         let mut test_scheduler = TestScheduler::new(limits, Budget::new(limits, 4, rows));
         assert_eq!(test_scheduler.run(request.clone()).streams(), expected, "chunks of {rows}");
     }

@@ -24,7 +24,7 @@ fn a_running_stream_gets_a_token_in_every_step_of_a_long_prefill() {
 
 #[test]
 fn every_sequence_advances_when_a_second_batch_needs_many_rows() {
-    let limits = Limits { rows: 256, logit_rows: 128, pages: 128 };
+    let limits = Limits { max_batched_tokens: 256, logit_rows: 128, pages: 128 };
     for sequences in [1, 64, 65, 100, 127, 128] {
         let model = Box::new(PipelinedModel::new(limits, 2).overlapping_from(64));
         let mut test_scheduler = TestScheduler::on(model, Budget::new(limits, 128, 256));

@@ -103,7 +103,7 @@ proptest! {
         prefill_rows in 1_usize..40,
         depth in 1_usize..5,
     ) {
-        let limits = Limits { rows, logit_rows: 16, pages };
+        let limits = Limits { max_batched_tokens: rows, logit_rows: 16, pages };
         let model = Box::new(PipelinedModel::new(limits, depth));
         let test_scheduler = TestScheduler::on(model, Budget::new(limits, sequences, prefill_rows));
         let mut load = RandomLoad { test_scheduler, cancels: BTreeMap::new(), steps: 0 };

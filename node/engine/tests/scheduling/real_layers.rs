@@ -16,7 +16,7 @@ use crate::synthetic::{LAYERS, split, whole};
 use crate::test_scheduler::{TestScheduler, prompt, request, warm};
 
 const OPTIONS: CpuOptions =
-    CpuOptions { threads: 1, kernels: KernelSet::Scalar, rows: 96, logit_rows: 32, pages: 96 };
+    CpuOptions { threads: 1, kernels: KernelSet::Scalar, max_batched_tokens: 96, logit_rows: 32, pages: 96 };
 
 /// Returns 17 requests: some share prefixes, greedy and random sampling, one or three choices.
 fn requests() -> Vec<Request> {
@@ -45,7 +45,7 @@ fn reference() -> Vec<Vec<Stream>> {
 }
 
 fn budget(options: &CpuOptions, prefill_rows: usize) -> Budget {
-    Budget { sequences: 32, rows: options.rows, prefill_rows }
+    Budget { sequences: 32, max_batched_tokens: options.max_batched_tokens, prefill_rows }
 }
 
 /// Runs all requests together, twice: the second time with their prefixes in the cache.

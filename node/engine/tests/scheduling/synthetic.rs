@@ -11,9 +11,9 @@ use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::LayerRange;
 
 pub(crate) const LAYERS: u32 = 3;
-const WIDTH: usize = 64;
+const HIDDEN_SIZE: usize = 64;
 const KV_WIDTH: usize = 32;
-const FEED_FORWARD: usize = 96;
+const INTERMEDIATE_SIZE: usize = 96;
 /// No multiple of the rows that kernels take at once.
 const VOCABULARY: usize = 301;
 /// Weights of a quantized block.
@@ -47,9 +47,9 @@ fn matrix(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str, columns: usize
 }
 
 fn norm(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str) {
-    let weights = bytes.take(WIDTH).map(|byte| 0.75 + f32::from(byte) / 512.0);
+    let weights = bytes.take(HIDDEN_SIZE).map(|byte| 0.75 + f32::from(byte) / 512.0);
     let data: Vec<u8> = weights.flat_map(f32::to_le_bytes).collect();
-    writer.tensor(name, TensorType::F32 as u32, &[WIDTH], &data);
+    writer.tensor(name, TensorType::F32 as u32, &[HIDDEN_SIZE], &data);
 }
 
 fn file() -> GgufFile {
@@ -57,38 +57,38 @@ fn file() -> GgufFile {
     writer
         .string("general.architecture", "llama")
         .u32("llama.block_count", LAYERS)
-        .u32("llama.embedding_length", WIDTH as u32)
-        .u32("llama.feed_forward_length", FEED_FORWARD as u32)
+        .u32("llama.embedding_length", HIDDEN_SIZE as u32)
+        .u32("llama.feed_forward_length", INTERMEDIATE_SIZE as u32)
         .u32("llama.attention.head_count", 4)
         .u32("llama.attention.head_count_kv", 2)
         .u32("llama.context_length", 512)
         .f32("llama.attention.layer_norm_rms_epsilon", 1e-5);
     let bytes = &mut Bytes(7);
     let mut embedding = Vec::new();
-    for _ in 0..WIDTH / BLOCK * VOCABULARY {
+    for _ in 0..HIDDEN_SIZE / BLOCK * VOCABULARY {
         embedding.extend(SCALE);
         embedding.extend(bytes.take(BLOCK));
     }
-    writer.tensor("token_embd.weight", TensorType::Q8_0 as u32, &[WIDTH, VOCABULARY], &embedding);
+    writer.tensor("token_embd.weight", TensorType::Q8_0 as u32, &[HIDDEN_SIZE, VOCABULARY], &embedding);
     for layer in 0..LAYERS {
         for name in ["attn_norm", "ffn_norm"] {
             norm(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"));
         }
         for (name, columns, rows) in [
-            ("attn_q", WIDTH, WIDTH),
-            ("attn_k", WIDTH, KV_WIDTH),
-            ("attn_v", WIDTH, KV_WIDTH),
-            ("attn_output", WIDTH, WIDTH),
-            ("ffn_gate", WIDTH, FEED_FORWARD),
-            ("ffn_up", WIDTH, FEED_FORWARD),
-            ("ffn_down", FEED_FORWARD, WIDTH),
+            ("attn_q", HIDDEN_SIZE, HIDDEN_SIZE),
+            ("attn_k", HIDDEN_SIZE, KV_WIDTH),
+            ("attn_v", HIDDEN_SIZE, KV_WIDTH),
+            ("attn_output", HIDDEN_SIZE, HIDDEN_SIZE),
+            ("ffn_gate", HIDDEN_SIZE, INTERMEDIATE_SIZE),
+            ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE),
+            ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE),
         ] {
             matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), columns, rows);
         }
     }
     norm(&mut writer, bytes, "output_norm.weight");
     // A separate output matrix: with the embedding, random layers would repeat the last token.
-    matrix(&mut writer, bytes, "output.weight", WIDTH, VOCABULARY);
+    matrix(&mut writer, bytes, "output.weight", HIDDEN_SIZE, VOCABULARY);
     GgufFile::from_bytes(writer.to_bytes()).expect("a sound file")
 }
 

@@ -17,7 +17,7 @@ use crate::toy_model::ToyModel;
 pub(crate) const EOS: TokenId = TokenId(2);
 
 /// Limits with which no request has to wait.
-pub(crate) const AMPLE_LIMITS: Limits = Limits { rows: 64, logit_rows: 64, pages: 256 };
+pub(crate) const AMPLE_LIMITS: Limits = Limits { max_batched_tokens: 64, logit_rows: 64, pages: 256 };
 
 /// Returns a prompt of `length` different tokens. Prompts of the same `family` share their prefix.
 pub(crate) fn prompt(family: u32, length: usize) -> Vec<TokenId> {

@@ -67,8 +67,8 @@ impl ToyModel {
         let shape = Shape {
             layers: LayerRange { first: 0, end: 1 },
             model_layers: 1,
-            width: 1,
-            vocabulary: VOCABULARY,
+            hidden_size: 1,
+            vocab_size: VOCABULARY,
             context: CONTEXT,
         };
         Self { shape, limits, pages: vec![[None; PAGE_POSITIONS]; limits.pages] }
@@ -125,7 +125,7 @@ impl Compute for ToyModel {
     fn forward(&mut self, batch: &Batch<'_>, _: Input<'_>, output: &mut Output) -> Result<(), ComputeError> {
         let logit_rows = batch.rows.iter().filter(|row| row.logits).count();
         assert!(!batch.rows.is_empty(), "an empty batch");
-        assert!(batch.rows.len() <= self.limits.rows && logit_rows <= self.limits.logit_rows);
+        assert!(batch.rows.len() <= self.limits.max_batched_tokens && logit_rows <= self.limits.logit_rows);
         assert_no_page_is_written_by_two(batch);
         output.logits.clear();
         for row in batch.rows {

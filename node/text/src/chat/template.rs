@@ -11,7 +11,8 @@ use super::environment::{TIME_VARIABLE, TemplateException, environment};
 use super::marks;
 use super::prompt::{ChatPrompt, Message, RenderTime, visit_texts};
 use super::values::ChatValues;
-use crate::tokenizer::{MAX_TEXT_BYTES, Tokenizer};
+use crate::encoding::MAX_TEXT_BYTES;
+use crate::tokenizer::Tokenizer;
 
 /// Maximum length of a template in bytes; the longest published ones, with tools, have about 20 KiB.
 pub const MAX_TEMPLATE_BYTES: usize = 256 << 10;

@@ -25,8 +25,8 @@ impl ForwardPass<'_> {
                 attention.rotation.rotations(row.position, rotations);
             }
         }
-        buffers.key.resize(hyper.head_size, 0.0);
-        buffers.value.resize(hyper.head_size, 0.0);
+        buffers.key.resize(hyper.head_dim, 0.0);
+        buffers.value.resize(hyper.head_dim, 0.0);
         let positions = self.step.rows.iter().map(|row| row.position as usize + 1).max().unwrap_or(0);
         let needed = HeadShape::scratch_len(positions);
         if buffers.scratch.len() < needed {
@@ -37,7 +37,7 @@ impl ForwardPass<'_> {
     /// Stores all rows in the cache, computes attention for the rows in `kept` and prepares them for the output
     /// projection.
     pub(super) fn attend(&mut self, layer: usize, kept: &[usize], needs: Needs) -> Result<(), TeamFailed> {
-        for head in self.member.share(self.layers.hyper.kv_heads) {
+        for head in self.member.share(self.layers.hyper.num_key_value_heads) {
             self.store(layer, head)?;
         }
         self.member.synchronize()?;
@@ -45,7 +45,7 @@ impl ForwardPass<'_> {
             return self.attend_own_rows(layer, kept, needs);
         }
         let layers = self.layers;
-        let heads = self.member.share(layers.hyper.heads);
+        let heads = self.member.share(layers.hyper.num_attention_heads);
         let mut own = layers.attended.own(self.member.thread, kept.len())?;
         for (index, &row) in kept.iter().enumerate() {
             self.attend_row(layer, heads.clone(), row, own.row(index))?;
@@ -65,7 +65,7 @@ impl ForwardPass<'_> {
         let mut attended = std::mem::take(&mut self.local.attention.row);
         attended.resize(width, 0.0);
         for (index, &row) in own().enumerate() {
-            self.attend_row(layer, 0..layers.hyper.heads, row, &mut attended)?;
+            self.attend_row(layer, 0..layers.hyper.num_attention_heads, row, &mut attended)?;
             layers.kernels.run(activations.prepare(index, &attended));
         }
         drop(activations);
@@ -82,12 +82,12 @@ impl ForwardPass<'_> {
         out: &mut [f32],
     ) -> Result<(), TeamFailed> {
         let hyper = &self.layers.hyper;
-        let shared = hyper.heads / hyper.kv_heads;
+        let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
         let mut rest = out;
         let mut first = heads.start;
         while first < heads.end {
             let end = heads.end.min((first / shared + 1) * shared);
-            let (out, after) = rest.split_at_mut((end - first) * hyper.head_size);
+            let (out, after) = rest.split_at_mut((end - first) * hyper.head_dim);
             self.attend_heads(layer, first..end, row, out)?;
             (rest, first) = (after, end);
         }
@@ -105,8 +105,8 @@ impl ForwardPass<'_> {
         let mut cache = layers.cache.write(layer, head)?;
         let AttentionBuffers { rotations, key, value, normalized, .. } = &mut self.local.attention;
         for (index, row) in self.step.rows.iter().enumerate() {
-            gather(layers, weights, index, keys + head * hyper.head_size, key)?;
-            gather(layers, weights, index, values + head * hyper.head_size, value)?;
+            gather(layers, weights, index, keys + head * hyper.head_dim, key)?;
+            gather(layers, weights, index, values + head * hyper.head_dim, value)?;
             normalize_heads(layers, weights.head_norms.as_ref().map(|[_, keys]| keys), key, normalized);
             let rotations = row_rotations(&rotations[weights.attention], index, pairs);
             layers.kernels.run(Rotate { head: key, rotations, scale: 1.0 });
@@ -131,13 +131,14 @@ impl ForwardPass<'_> {
         let attention = &hyper.attention[weights.attention];
         let AttentionBuffers { rotations, queries, scratch, normalized, .. } = &mut self.local.attention;
         queries.resize(out.len(), 0.0);
-        gather(layers, weights, index, heads.start * hyper.head_size, queries)?;
+        gather(layers, weights, index, heads.start * hyper.head_dim, queries)?;
         normalize_heads(layers, weights.head_norms.as_ref().map(|[queries, _]| queries), queries, normalized);
         let rotations = row_rotations(&rotations[weights.attention], index, attention.rotation.pairs());
-        for head in queries.chunks_exact_mut(hyper.head_size) {
+        for head in queries.chunks_exact_mut(hyper.head_dim) {
             layers.kernels.run(Rotate { head, rotations, scale: hyper.query_scale });
         }
-        let cache = layers.cache.read(layer, heads.start * hyper.kv_heads / hyper.heads)?;
+        let cache =
+            layers.cache.read(layer, heads.start * hyper.num_key_value_heads / hyper.num_attention_heads)?;
         layers.kernels.run(Attend {
             shape: hyper.head_shape(),
             cache: &cache,

@@ -16,7 +16,7 @@ use crate::memory::Region;
 /// The pages of all layers and heads of a range.
 pub(super) struct Cache {
     heads: Vec<RwLock<Region<u16>>>,
-    kv_heads: usize,
+    num_key_value_heads: usize,
 }
 
 /// The pages of one head of one layer, locked for writing.
@@ -24,17 +24,17 @@ pub(super) struct HeadPages<'a>(RwLockWriteGuard<'a, Region<u16>>);
 
 impl Cache {
     pub(super) fn new(hyper: &Hyperparameters, layers: u32, pages: usize) -> Result<Self, LoadError> {
-        let heads = hyper.kv_heads.saturating_mul(layers as usize);
+        let heads = hyper.num_key_value_heads.saturating_mul(layers as usize);
         let length = hyper.head_shape().page_len().saturating_mul(pages);
         let region = |_| Region::zeroed(length).map(RwLock::new);
         let heads = (0..heads).map(region).collect::<Result<_, _>>();
         let heads =
             heads.map_err(|source| LoadError::Resources { resource: "memory for the KV cache", source })?;
-        Ok(Self { heads, kv_heads: hyper.kv_heads })
+        Ok(Self { heads, num_key_value_heads: hyper.num_key_value_heads })
     }
 
     fn head(&self, layer: usize, head: usize) -> Result<&RwLock<Region<u16>>, TeamFailed> {
-        self.heads.get(layer * self.kv_heads + head).ok_or(TeamFailed)
+        self.heads.get(layer * self.num_key_value_heads + head).ok_or(TeamFailed)
     }
 
     pub(super) fn write(&self, layer: usize, head: usize) -> Result<HeadPages<'_>, TeamFailed> {

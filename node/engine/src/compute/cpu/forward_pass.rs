@@ -47,12 +47,12 @@ impl Layers {
     ) -> Self {
         let qkv_groups = hyper.query_size().div_ceil(LANES) + 2 * hyper.key_size().div_ceil(LANES);
         Self {
-            residual: Strips::new(hyper.width / LANES, LANES, threads),
+            residual: Strips::new(hyper.hidden_size / LANES, LANES, threads),
             qkv: Strips::new(qkv_groups, LANES, threads),
-            output: Strips::new(hyper.width / LANES, LANES, threads),
-            attended: Strips::new(hyper.heads, hyper.head_size, threads),
-            inner: Strips::new(hyper.feed_forward / LANES, LANES, threads),
-            logits: Strips::new(hyper.vocabulary.div_ceil(LANES), LANES, threads),
+            output: Strips::new(hyper.hidden_size / LANES, LANES, threads),
+            attended: Strips::new(hyper.num_attention_heads, hyper.head_dim, threads),
+            inner: Strips::new(hyper.intermediate_size / LANES, LANES, threads),
+            logits: Strips::new(hyper.vocab_size.div_ceil(LANES), LANES, threads),
             prepared: (0..threads).map(|_| RwLock::default()).collect(),
             step: RwLock::default(),
             hyper,

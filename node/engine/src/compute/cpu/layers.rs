@@ -76,7 +76,7 @@ impl ForwardPass<'_> {
             let out = own.row(index);
             embedding.row_part(&layers.weights.memory, row.token.0 as usize, columns.clone(), out);
             if layers.hyper.architecture == Architecture::Gemma3 {
-                let scale = (layers.hyper.width as f32).sqrt();
+                let scale = (layers.hyper.hidden_size as f32).sqrt();
                 out.iter_mut().for_each(|value| *value *= scale);
             }
         }
@@ -87,7 +87,7 @@ impl ForwardPass<'_> {
     fn read_hidden(&mut self, rows: usize) -> Result<(), TeamFailed> {
         let mut own = self.layers.residual.own(self.member.thread, rows)?;
         let columns = own.columns();
-        for (index, hidden) in self.step.hidden.chunks_exact(self.layers.hyper.width).enumerate() {
+        for (index, hidden) in self.step.hidden.chunks_exact(self.layers.hyper.hidden_size).enumerate() {
             own.row(index).copy_from_slice(&hidden[columns.clone()]);
         }
         Ok(())
@@ -248,12 +248,12 @@ impl ForwardPass<'_> {
     fn activation_rows<'x>(
         &'x self,
         rows: usize,
-        is_divided: &'x [RwLockReadGuard<'_, Activations>],
+        prepared: &'x [RwLockReadGuard<'_, Activations>],
     ) -> Vec<ActivationRow<'x>> {
-        let threads = is_divided.len();
+        let threads = prepared.len();
         let row = |row| match threads {
             0 => self.local.activations.row(row),
-            _ => is_divided[row % threads].row(row / threads),
+            _ => prepared[row % threads].row(row / threads),
         };
         (0..rows).map(row).collect()
     }

@@ -51,8 +51,8 @@ pub struct CpuOptions {
     pub threads: usize,
     /// The CPU instruction set to use.
     pub kernels: KernelSet,
-    /// Maximum rows in a batch.
-    pub rows: usize,
+    /// Maximum tokens in a batch.
+    pub max_batched_tokens: usize,
     /// Maximum rows of a batch with logits.
     pub logit_rows: usize,
     /// Number of KV cache pages of [`Hyperparameters::page_bytes`] each.
@@ -62,14 +62,14 @@ pub struct CpuOptions {
 impl CpuOptions {
     /// The limits of a step with these options.
     pub const fn limits(&self) -> Limits {
-        Limits { rows: self.rows, logit_rows: self.logit_rows, pages: self.pages }
+        Limits { max_batched_tokens: self.max_batched_tokens, logit_rows: self.logit_rows, pages: self.pages }
     }
 }
 
 impl Default for CpuOptions {
     /// One thread with the best kernels, prompts in chunks of up to 256 rows, and 16,384 positions.
     fn default() -> Self {
-        Self { threads: 1, kernels: KernelSet::best(), rows: 256, logit_rows: 64, pages: 256 }
+        Self { threads: 1, kernels: KernelSet::best(), max_batched_tokens: 256, logit_rows: 64, pages: 256 }
     }
 }
 
@@ -134,12 +134,12 @@ impl CpuModel {
             (program.remaining_rows(&step).len(), 0)
         };
         // The old content is overwritten and not cleared first, because a row of logits has hundreds of kilobytes.
-        output.hidden.resize(hidden * self.shape.width, 0.0);
-        output.logits.resize(logits * self.shape.vocabulary, 0.0);
-        for (row, out) in output.hidden.chunks_exact_mut(self.shape.width).enumerate() {
+        output.hidden.resize(hidden * self.shape.hidden_size, 0.0);
+        output.logits.resize(logits * self.shape.vocab_size, 0.0);
+        for (row, out) in output.hidden.chunks_exact_mut(self.shape.hidden_size).enumerate() {
             program.residual.gather(row, 0, out)?;
         }
-        for (row, out) in output.logits.chunks_exact_mut(self.shape.vocabulary).enumerate() {
+        for (row, out) in output.logits.chunks_exact_mut(self.shape.vocab_size).enumerate() {
             program.logits.gather(row, 0, out)?;
         }
         Ok(())

@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use crate::compute::rotation::Rotation;
 use crate::compute::{Batch, BatchRow, Limits, PAGE_POSITIONS, TokenDraw};
 
+/// The inputs of a block in each kernel for matrices.
+pub(super) const FEW_INPUTS: usize = 16;
+pub(super) const MANY_INPUTS: usize = 64;
+
 /// The most rows that share the loads of keys and values.
 pub(super) const SPAN_ROWS: usize = 4;
 /// The positions of a chain of attention.
@@ -27,7 +31,7 @@ pub(super) enum Table {
 
 impl Table {
     /// Its first word.
-    pub(super) fn start(self, Limits { rows, logit_rows, .. }: Limits) -> usize {
+    pub(super) fn start(self, Limits { max_batched_tokens: rows, logit_rows, .. }: Limits) -> usize {
         [4 * logit_rows, 1, 1, 1, logit_rows, 3 * rows, 2 * rows].iter().take(self as usize).sum()
     }
 }

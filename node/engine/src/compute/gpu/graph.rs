@@ -5,7 +5,7 @@ use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError, KernelLaunch};
 use helixflow_model::Architecture;
 
 use super::WORD;
-use super::batch::{StepSize, Table};
+use super::batch::{FEW_INPUTS, MANY_INPUTS, StepSize, Table};
 use super::memory::{DeviceLayer, DeviceModel};
 use crate::compute::weights::{LayerWeights, needs};
 use crate::gguf::TensorType;
@@ -13,9 +13,6 @@ use crate::kernels::{CHAIN_COLUMNS, LANES, PackedMatrix, Write, packed_bytes};
 
 const THREADS: usize = 256;
 const MATRIX_THREADS: u32 = 128;
-/// The inputs of a block in each kernel for matrices.
-const FEW_INPUTS: usize = 16;
-pub(super) const MANY_INPUTS: usize = 64;
 const PLAIN_INPUTS: usize = 4;
 /// The groups of a block, except for few inputs.
 const BLOCK_GROUPS: usize = 4;
@@ -59,7 +56,7 @@ pub(super) fn kernels(model: &DeviceModel, size: StepSize) -> Vec<KernelLaunch> 
         graph.add(
             "choose",
             [size.selected, 1, 1],
-            &[&memory, &counts([model.shape.vocabulary, model.logit_stride()])],
+            &[&memory, &counts([model.shape.vocab_size, model.logit_stride()])],
         );
     }
     graph.kernels
@@ -94,13 +91,13 @@ impl Graph<'_> {
     }
 
     fn embed(&mut self, embedding: &PackedMatrix) {
-        let (model, width) = (self.model, self.model.hyper.width);
+        let (model, hidden_size) = (self.model, self.model.hyper.hidden_size);
         let scale =
-            if model.hyper.architecture == Architecture::Gemma3 { (width as f32).sqrt() } else { 1.0 };
+            if model.hyper.architecture == Architecture::Gemma3 { (hidden_size as f32).sqrt() } else { 1.0 };
         let matrix = model.matrices + embedding.range.start as u64;
         let memory = [model.table(Table::RowCount), model.table(Table::Rows), matrix, model.buffers.residual];
-        let grid = [self.size.rows, width.div_ceil(CHAIN_COLUMNS), 1];
-        self.add("embed", grid, &[&memory, &[embedding.kind as u64, width as u64, real(scale)]]);
+        let grid = [self.size.rows, hidden_size.div_ceil(CHAIN_COLUMNS), 1];
+        self.add("embed", grid, &[&memory, &[embedding.kind as u64, hidden_size as u64, real(scale)]]);
     }
 
     fn layer(&mut self, weights: &LayerWeights, layer: &DeviceLayer) {
@@ -125,8 +122,8 @@ impl Graph<'_> {
         }
         self.project(source, &[matrix], buffers.results, Write::Store);
         let memory = [self.model.table(Table::RowCount), buffers.results, norm, buffers.residual];
-        let grid = [self.size.rows, hyper.width.div_ceil(CHAIN_COLUMNS), 1];
-        self.add("add_normalized", grid, &[&memory, &[hyper.width as u64, real(hyper.epsilon)]]);
+        let grid = [self.size.rows, hyper.hidden_size.div_ceil(CHAIN_COLUMNS), 1];
+        self.add("add_normalized", grid, &[&memory, &[hyper.hidden_size as u64, real(hyper.epsilon)]]);
     }
 
     /// Prepares rows and multiplies them by the concatenated matrices.
@@ -174,7 +171,11 @@ impl Graph<'_> {
         let (StepSize { rows, spans, span_rows, chains, .. }, attention) =
             (self.size, &hyper.attention[kind]);
         let memory = [model.table(Table::Rows), model.table(Table::Pages), layer.cache, buffers.queries];
-        let heads = [memory, counts([limits.pages, hyper.heads, hyper.kv_heads, hyper.head_size])].concat();
+        let heads = [
+            memory,
+            counts([limits.pages, hyper.num_attention_heads, hyper.num_key_value_heads, hyper.head_dim]),
+        ]
+        .concat();
         let source = [model.table(Table::RowCount), buffers.results, layer.bias];
         let rotation = [
             buffers.angles[kind],
@@ -184,13 +185,14 @@ impl Graph<'_> {
         ];
         self.add(
             "rotate",
-            [rows, hyper.heads.div_ceil(THREADS / LANES), 3],
+            [rows, hyper.num_attention_heads.div_ceil(THREADS / LANES), 3],
             &[&heads, &source, &layer.head_norms, &rotation],
         );
         let memory =
             [model.table(Table::SpanCount), model.table(Table::Spans), buffers.partials, buffers.results];
-        let head_blocks = hyper.kv_heads * (hyper.heads / hyper.kv_heads).div_ceil(BLOCK_HEADS);
-        let together = model.partials() / (span_rows * hyper.heads * chains);
+        let head_blocks = hyper.num_key_value_heads
+            * (hyper.num_attention_heads / hyper.num_key_value_heads).div_ceil(BLOCK_HEADS);
+        let together = model.partials() / (span_rows * hyper.num_attention_heads * chains);
         for first in (0..spans).step_by(together) {
             let sizes = counts([first, span_rows, chains, attention.window.unwrap_or(hyper.context)]);
             for (kernel, blocks) in [("score", chains), ("weigh", chains), ("join", span_rows)] {

@@ -3,18 +3,17 @@
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError};
 
 use super::WORD;
-use super::batch::{CHAIN_POSITIONS, SPAN_ROWS, Table};
-use super::graph::MANY_INPUTS;
+use super::batch::{CHAIN_POSITIONS, MANY_INPUTS, SPAN_ROWS, Table};
 use crate::compute::hyperparameters::require;
 use crate::compute::weights::{LayerWeights, MemoryLayout, Weights};
 use crate::compute::{Hyperparameters, Limits, LoadError, PAGE_POSITIONS, Shape};
 use crate::kernels::{BLOCK, LANES};
 
 /// The limits of the kernels' shared memory, and of a grid.
-const MAX_WIDTH: usize = 16_384;
-const MAX_HEAD_SIZE: usize = 256;
-const MAX_VOCABULARY: usize = 1 << 19;
-const MAX_FEED_FORWARD: usize = 1 << 18;
+const MAX_HIDDEN_SIZE: usize = 16_384;
+const MAX_HEAD_DIM: usize = 256;
+const MAX_VOCAB_SIZE: usize = 1 << 19;
+const MAX_INTERMEDIATE_SIZE: usize = 1 << 18;
 /// What attention keeps of one query and one chain.
 const PARTIAL_WORDS: usize = 272;
 /// So many of those take 68 MiB. A batch that needs more is computed in parts.
@@ -64,15 +63,23 @@ pub(super) struct Buffers {
 impl DeviceModel {
     pub(super) fn load(
         device: &mut dyn ComputeDevice,
-        (hyper, shape, limits): (Hyperparameters, Shape, Limits),
-        (layout, weights): (&MemoryLayout<'_>, Weights),
+        hyper: Hyperparameters,
+        shape: Shape,
+        limits: Limits,
+        layout: &MemoryLayout<'_>,
+        weights: Weights,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
         for (what, size, most, expected) in [
-            ("the width", hyper.width, MAX_WIDTH, "at most 16384 on a GPU"),
-            ("the head size", hyper.head_size, MAX_HEAD_SIZE, "at most 256 on a GPU"),
-            ("the vocabulary", hyper.vocabulary, MAX_VOCABULARY, "at most 524288 on a GPU"),
-            ("the intermediate size", hyper.feed_forward, MAX_FEED_FORWARD, "at most 262144 on a GPU"),
+            ("the width", hyper.hidden_size, MAX_HIDDEN_SIZE, "at most 16384 on a GPU"),
+            ("the head size", hyper.head_dim, MAX_HEAD_DIM, "at most 256 on a GPU"),
+            ("the vocabulary", hyper.vocab_size, MAX_VOCAB_SIZE, "at most 524288 on a GPU"),
+            (
+                "the intermediate size",
+                hyper.intermediate_size,
+                MAX_INTERMEDIATE_SIZE,
+                "at most 262144 on a GPU",
+            ),
         ] {
             require(size <= most, what, size, expected)?;
         }
@@ -101,21 +108,18 @@ impl DeviceModel {
 
     fn allocate_buffers(&self, device: &mut dyn ComputeDevice) -> Result<Buffers, GpuError> {
         let (hyper, limits) = (&self.hyper, self.limits);
-        let rows = limits.rows.max(limits.logit_rows).next_power_of_two().max(MANY_INPUTS);
-        let inputs = rows * hyper.width.max(hyper.query_size()).max(hyper.feed_forward);
+        let rows = limits.max_batched_tokens.max(limits.logit_rows).next_power_of_two().max(MANY_INPUTS);
+        let inputs = rows * hyper.hidden_size.max(hyper.query_size()).max(hyper.intermediate_size);
         let projections = hyper.query_size() + 2 * hyper.key_size().next_multiple_of(LANES);
         let mut words = |count: usize| device.allocate(count.saturating_mul(WORD));
         Ok(Buffers {
             tables: words(
-                Table::Pages.start(limits) + limits.rows * self.positions().div_ceil(PAGE_POSITIONS),
+                Table::Pages.start(limits)
+                    + limits.max_batched_tokens * self.positions().div_ceil(PAGE_POSITIONS),
             )?,
-            angles: hyper
-                .attention
-                .iter()
-                .map(|_| words(rows * hyper.head_size))
-                .collect::<Result<_, _>>()?,
-            residual: words(rows * hyper.width)?,
-            results: words(rows * projections.max(2 * hyper.feed_forward).max(hyper.width))?,
+            angles: hyper.attention.iter().map(|_| words(rows * hyper.head_dim)).collect::<Result<_, _>>()?,
+            residual: words(rows * hyper.hidden_size)?,
+            results: words(rows * projections.max(2 * hyper.intermediate_size).max(hyper.hidden_size))?,
             quants: words(inputs / WORD)?,
             scales: words(inputs / BLOCK * 2)?,
             values: words(inputs)?,
@@ -133,12 +137,13 @@ impl DeviceModel {
 
     /// The number of partial results of attention that there is room for: at least those of one span.
     pub(super) fn partials(&self) -> usize {
-        let of_row = self.hyper.heads * self.positions().div_ceil(CHAIN_POSITIONS).next_power_of_two();
-        (self.limits.rows * of_row).min(PARTIALS).max(SPAN_ROWS * of_row)
+        let of_row =
+            self.hyper.num_attention_heads * self.positions().div_ceil(CHAIN_POSITIONS).next_power_of_two();
+        (self.limits.max_batched_tokens * of_row).min(PARTIALS).max(SPAN_ROWS * of_row)
     }
 
     pub(super) fn logit_stride(&self) -> usize {
-        self.shape.vocabulary.next_multiple_of(LANES)
+        self.shape.vocab_size.next_multiple_of(LANES)
     }
 
     pub(super) fn table(&self, table: Table) -> DeviceAddress {

@@ -55,14 +55,15 @@ impl GpuModel {
     pub fn load(
         mut device: Box<dyn ComputeDevice>,
         file: &GgufFile,
-        (layers, output): (LayerRange, OutputLayer),
+        layers: LayerRange,
+        output: OutputLayer,
         limits: Limits,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
         let hyper = Hyperparameters::read(file)?;
         let shape = hyper.shape(layers, limits)?;
         let (layout, weights) = Weights::plan(file, &hyper, layers, output)?;
-        let model = DeviceModel::load(&mut *device, (hyper, shape, limits), (&layout, weights), progress)?;
+        let model = DeviceModel::load(&mut *device, hyper, shape, limits, &layout, weights, progress)?;
         Ok(Self { device, model, graphs: VecDeque::new(), under_way: VecDeque::new() })
     }
 
@@ -120,13 +121,15 @@ impl GpuModel {
         match results {
             Results::Hidden(rows) => {
                 let runs = rows.chunk_by(|row, next| row + 1 == *next);
-                runs.map(|run| piece(buffers.residual, run[0] * shape.width, run.len() * shape.width))
-                    .collect()
+                runs.map(|run| {
+                    piece(buffers.residual, run[0] * shape.hidden_size, run.len() * shape.hidden_size)
+                })
+                .collect()
             }
             Results::Tokens(chosen) => {
                 let others = (0..chosen.len()).filter(|row| !chosen[*row]);
                 let logits = others
-                    .map(|row| piece(buffers.logits, row * self.model.logit_stride(), shape.vocabulary));
+                    .map(|row| piece(buffers.logits, row * self.model.logit_stride(), shape.vocab_size));
                 [piece(buffers.tokens, 0, chosen.len())].into_iter().chain(logits).collect()
             }
         }

@@ -97,7 +97,7 @@ impl EncoderLayers {
         let pages = EncoderParameters::pages(parameters.context);
         let length = parameters.head_shape().page_len().saturating_mul(pages);
         let region = |_| Region::zeroed(length).map(RwLock::new);
-        let heads = (0..parameters.heads).map(region).collect::<Result<_, _>>();
+        let heads = (0..parameters.num_attention_heads).map(region).collect::<Result<_, _>>();
         let heads = heads
             .map_err(|source| LoadError::Resources { resource: "memory for keys and values", source })?;
         let buffers = || (0..threads).map(|_| RwLock::default()).collect();
@@ -116,7 +116,7 @@ impl EncoderParameters {
     /// Returns the memory in bytes for keys and values, which all steps share.
     pub fn working_memory(&self) -> usize {
         let page = self.head_shape().page_len().saturating_mul(size_of::<u16>());
-        page.saturating_mul(self.heads).saturating_mul(Self::pages(self.context))
+        page.saturating_mul(self.num_attention_heads).saturating_mul(Self::pages(self.context))
     }
 }
 
@@ -160,7 +160,7 @@ impl EncoderPass<'_> {
         for layer in &layers.weights.layers {
             self.project_qkv(layer, hidden)?;
             self.member.synchronize()?;
-            for head in self.member.share(layers.parameters.heads) {
+            for head in self.member.share(layers.parameters.num_attention_heads) {
                 self.store(head)?;
             }
             self.member.synchronize()?;
@@ -176,13 +176,13 @@ impl EncoderPass<'_> {
     /// Writes the vectors of the tokens, their positions and their type.
     fn embed(&mut self, hidden: &mut Vec<f32>) {
         let EncoderLayers { weights, parameters, .. } = self.layers;
-        let width = parameters.width;
-        hidden.resize(self.own.len() * width, 0.0);
-        self.local.part.resize(width, 0.0);
-        for (row, out) in self.step.rows[self.own.clone()].iter().zip(hidden.chunks_exact_mut(width)) {
-            weights.tokens.row_part(&weights.memory, row.token.0 as usize, 0..width, out);
+        let hidden_size = parameters.hidden_size;
+        hidden.resize(self.own.len() * hidden_size, 0.0);
+        self.local.part.resize(hidden_size, 0.0);
+        for (row, out) in self.step.rows[self.own.clone()].iter().zip(hidden.chunks_exact_mut(hidden_size)) {
+            weights.tokens.row_part(&weights.memory, row.token.0 as usize, 0..hidden_size, out);
             for (matrix, index) in [(&weights.token_types, 0), (&weights.positions, row.position)] {
-                matrix.row_part(&weights.memory, index, 0..width, &mut self.local.part);
+                matrix.row_part(&weights.memory, index, 0..hidden_size, &mut self.local.part);
                 out.iter_mut().zip(&self.local.part).for_each(|(value, part)| *value += part);
             }
         }
@@ -190,22 +190,22 @@ impl EncoderPass<'_> {
     }
 
     fn normalize(&self, norm: &Norm, hidden: &mut [f32]) {
-        let EncoderParameters { width, epsilon, .. } = self.layers.parameters;
-        for x in hidden.chunks_exact_mut(width) {
+        let EncoderParameters { hidden_size, epsilon, .. } = self.layers.parameters;
+        for x in hidden.chunks_exact_mut(hidden_size) {
             self.layers.kernels.run(LayerNorm { x, weight: &norm.weight, bias: &norm.bias, epsilon });
         }
     }
 
     fn project_qkv(&mut self, layer: &EncoderLayer, hidden: &[f32]) -> Result<(), TeamFailed> {
-        let width = self.layers.parameters.width;
+        let hidden_size = self.layers.parameters.hidden_size;
         let mut qkv = write(&self.layers.qkv[self.member.thread])?;
-        qkv.resize(self.own.len() * PARTS * width, 0.0);
-        self.prepare(hidden, width, layer.qkv.iter());
+        qkv.resize(self.own.len() * PARTS * hidden_size, 0.0);
+        self.prepare(hidden, hidden_size, layer.qkv.iter());
         for (part, linear) in layer.qkv.iter().enumerate() {
-            for row in qkv.chunks_exact_mut(PARTS * width) {
-                row[part * width..(part + 1) * width].copy_from_slice(&linear.bias);
+            for row in qkv.chunks_exact_mut(PARTS * hidden_size) {
+                row[part * hidden_size..(part + 1) * hidden_size].copy_from_slice(&linear.bias);
             }
-            self.multiply(linear, qkv.get_mut(part * width..).unwrap_or_default(), PARTS * width);
+            self.multiply(linear, qkv.get_mut(part * hidden_size..).unwrap_or_default(), PARTS * hidden_size);
         }
         Ok(())
     }
@@ -213,15 +213,15 @@ impl EncoderPass<'_> {
     /// Stores the keys and values of all rows for one head.
     fn store(&self, head: usize) -> Result<(), TeamFailed> {
         let EncoderLayers { parameters, kernels, .. } = self.layers;
-        let (width, shape) = (parameters.width, parameters.head_shape());
+        let (hidden_size, shape) = (parameters.hidden_size, parameters.head_shape());
         let mut pages = write(&self.layers.heads[head])?;
         for thread in 0..self.member.threads {
             let rows = share(self.step.rows.len(), thread, self.member.threads);
             let qkv = read(&self.layers.qkv[thread])?;
-            for (row, qkv) in self.step.rows[rows].iter().zip(qkv.chunks_exact(PARTS * width)) {
+            for (row, qkv) in self.step.rows[rows].iter().zip(qkv.chunks_exact(PARTS * hidden_size)) {
                 let page = self.step.pages[row.text].start + row.position / PAGE_POSITIONS;
                 let page = &mut pages[page * shape.page_len()..(page + 1) * shape.page_len()];
-                let part = |part: usize| &qkv[part * width + head * shape.size..][..shape.size];
+                let part = |part: usize| &qkv[part * hidden_size + head * shape.size..][..shape.size];
                 let slot = row.position % PAGE_POSITIONS;
                 kernels.run(StoreHead { shape, page, slot, key: part(1), value: part(2) });
             }
@@ -231,17 +231,17 @@ impl EncoderPass<'_> {
 
     /// Computes the attention of this thread's rows. Those of one text share every load of its keys and values.
     fn attend(&mut self) -> Result<(), TeamFailed> {
-        let width = self.layers.parameters.width;
+        let hidden_size = self.layers.parameters.hidden_size;
         let qkv = read(&self.layers.qkv[self.member.thread])?;
-        self.local.attended.resize(self.own.len() * width, 0.0);
+        self.local.attended.resize(self.own.len() * hidden_size, 0.0);
         for (text, pages) in self.step.texts.iter().zip(&self.step.pages) {
             let rows = text.start.max(self.own.start)..text.end.min(self.own.end);
             if rows.is_empty() {
                 continue;
             }
             let rows = rows.start - self.own.start..rows.end - self.own.start;
-            for head in 0..self.layers.parameters.heads {
-                self.attend_head(head, rows.clone(), (text.len(), pages.clone()), &qkv)?;
+            for head in 0..self.layers.parameters.num_attention_heads {
+                self.attend_head(head, rows.clone(), text.len(), pages.clone(), &qkv)?;
             }
         }
         Ok(())
@@ -252,17 +252,18 @@ impl EncoderPass<'_> {
         &mut self,
         head: usize,
         rows: Range<usize>,
-        (length, pages): (usize, Range<usize>),
+        length: usize,
+        pages: Range<usize>,
         qkv: &[f32],
     ) -> Result<(), TeamFailed> {
         let EncoderLayers { parameters, kernels, .. } = self.layers;
-        let (width, shape) = (parameters.width, parameters.head_shape());
+        let (hidden_size, shape) = (parameters.hidden_size, parameters.head_shape());
         let columns = head * shape.size..(head + 1) * shape.size;
         let scale = 1.0 / (shape.size as f32).sqrt();
         let EncoderBuffers { queries, out, scratch, attended, .. } = &mut *self.local;
         queries.clear();
         for row in rows.clone() {
-            let query = &qkv[row * PARTS * width..][columns.clone()];
+            let query = &qkv[row * PARTS * hidden_size..][columns.clone()];
             queries.extend(query.iter().map(|value| value * scale));
         }
         out.resize(queries.len(), 0.0);
@@ -274,20 +275,20 @@ impl EncoderPass<'_> {
         let table = &self.layers.pages[pages];
         kernels.run(Attend { shape, cache: &cache, table, positions: 0..length, queries, scratch, out });
         for (row, out) in rows.zip(out.chunks_exact(shape.size)) {
-            attended[row * width..][columns.clone()].copy_from_slice(out);
+            attended[row * hidden_size..][columns.clone()].copy_from_slice(out);
         }
         Ok(())
     }
 
     fn feed_forward(&mut self, layer: &EncoderLayer, hidden: &mut [f32]) {
-        let EncoderParameters { width, feed_forward, .. } = self.layers.parameters;
+        let EncoderParameters { hidden_size, intermediate_size, .. } = self.layers.parameters;
         let mut inner = std::mem::take(&mut self.local.inner);
-        inner.resize(self.own.len() * feed_forward, 0.0);
-        for row in inner.chunks_exact_mut(feed_forward) {
+        inner.resize(self.own.len() * intermediate_size, 0.0);
+        for row in inner.chunks_exact_mut(intermediate_size) {
             row.copy_from_slice(&layer.up.bias);
         }
-        self.prepare(hidden, width, [&layer.up]);
-        self.multiply(&layer.up, &mut inner, feed_forward);
+        self.prepare(hidden, hidden_size, [&layer.up]);
+        self.multiply(&layer.up, &mut inner, intermediate_size);
         self.layers.kernels.run(Gelu(&mut inner));
         self.add(&inner, &layer.down, &layer.output_norm, hidden);
         self.local.inner = inner;
@@ -295,12 +296,12 @@ impl EncoderPass<'_> {
 
     /// Adds the products of `inputs` to the activations, and normalizes these.
     fn add(&mut self, inputs: &[f32], linear: &Linear, norm: &Norm, hidden: &mut [f32]) {
-        let width = self.layers.parameters.width;
-        for row in hidden.chunks_exact_mut(width) {
+        let hidden_size = self.layers.parameters.hidden_size;
+        for row in hidden.chunks_exact_mut(hidden_size) {
             row.iter_mut().zip(&linear.bias).for_each(|(value, bias)| *value += bias);
         }
         self.prepare(inputs, linear.matrix.columns, [linear]);
-        self.multiply(linear, hidden, width);
+        self.multiply(linear, hidden, hidden_size);
         self.normalize(norm, hidden);
     }
 

@@ -86,7 +86,7 @@ impl Encoder {
     }
 
     fn validate(&self, texts: &[&[TokenId]]) -> Result<(), ComputeError> {
-        let EncoderParameters { context, vocabulary, .. } = self.parameters;
+        let EncoderParameters { context, vocab_size, .. } = self.parameters;
         let invalid = |row, reason| Err(ComputeError::InvalidRow { row, reason });
         if !Self::fits_in_step(texts.len(), texts.iter().map(|text| text.len()).sum()) {
             return invalid(0, "too many texts for one step");
@@ -95,7 +95,7 @@ impl Encoder {
             if text.is_empty() || text.len() > context {
                 return invalid(row, "the text is empty or longer than the context");
             }
-            if text.iter().any(|token| token.0 as usize >= vocabulary) {
+            if text.iter().any(|token| token.0 as usize >= vocab_size) {
                 return invalid(row, "its token is not in the vocabulary");
             }
         }
@@ -106,14 +106,18 @@ impl Encoder {
     fn collect(&self) -> Result<Vec<Vec<f32>>, TeamFailed> {
         let program = self.team.program();
         let step = strips::read(&program.step)?;
-        let (width, threads) = (self.parameters.width, program.hidden.len());
-        let mut rows = Vec::with_capacity(step.rows.len() * width);
+        let (hidden_size, threads) = (self.parameters.hidden_size, program.hidden.len());
+        let mut rows = Vec::with_capacity(step.rows.len() * hidden_size);
         for (thread, hidden) in program.hidden.iter().enumerate() {
             let own = share(step.rows.len(), thread, threads).len();
-            rows.extend_from_slice(&strips::read(hidden)?[..own * width]);
+            rows.extend_from_slice(&strips::read(hidden)?[..own * hidden_size]);
         }
         let pool = |text: &std::ops::Range<usize>| {
-            pooling::embedding(&rows[text.start * width..text.end * width], width, self.parameters.pooling)
+            pooling::embedding(
+                &rows[text.start * hidden_size..text.end * hidden_size],
+                hidden_size,
+                self.parameters.pooling,
+            )
         };
         Ok(step.texts.iter().map(pool).collect())
     }

@@ -6,7 +6,7 @@ use super::pooling::Pooling;
 use crate::compute::LoadError;
 use crate::compute::hyperparameters::{
     HEAD_STEP, Keys, MAX_CONTEXT, MAX_LAYERS, MAX_SIZE, epsilon, read_architecture, refuse_part, require,
-    vocabulary,
+    vocab_size,
 };
 use crate::gguf::{GgufError, GgufFile};
 use crate::kernels::{BLOCK, HeadShape};
@@ -15,15 +15,15 @@ use crate::kernels::{BLOCK, HeadShape};
 #[derive(Clone, Debug)]
 pub struct EncoderParameters {
     /// Number of layers.
-    pub layers: u32,
+    pub num_hidden_layers: u32,
     /// Length of an embedding.
-    pub width: usize,
+    pub hidden_size: usize,
     /// Maximum length of a text in tokens.
     pub context: usize,
     /// Number of tokens in the vocabulary.
-    pub vocabulary: usize,
-    pub(super) feed_forward: usize,
-    pub(super) heads: usize,
+    pub vocab_size: usize,
+    pub(super) intermediate_size: usize,
+    pub(super) num_attention_heads: usize,
     pub(super) epsilon: f32,
     pub(super) pooling: Pooling,
 }
@@ -43,12 +43,12 @@ impl EncoderParameters {
         }
         let keys = Keys { metadata: file.metadata(), architecture };
         let parameters = Self {
-            layers: u32::try_from(keys.size("block_count", 1, MAX_LAYERS)?).unwrap_or(u32::MAX),
-            width: keys.size("embedding_length", BLOCK, MAX_SIZE)?,
+            num_hidden_layers: u32::try_from(keys.size("block_count", 1, MAX_LAYERS)?).unwrap_or(u32::MAX),
+            hidden_size: keys.size("embedding_length", BLOCK, MAX_SIZE)?,
             context: keys.size("context_length", 1, MAX_CONTEXT)?,
-            vocabulary: vocabulary(file)?,
-            feed_forward: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
-            heads: keys.size("attention.head_count", 1, MAX_SIZE)?,
+            vocab_size: vocab_size(file)?,
+            intermediate_size: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
+            num_attention_heads: keys.size("attention.head_count", 1, MAX_SIZE)?,
             epsilon: epsilon(keys, "attention.layer_norm_epsilon")?,
             pooling: pooling(keys)?,
         };
@@ -57,16 +57,18 @@ impl EncoderParameters {
     }
 
     fn validate(&self, keys: Keys<'_>) -> Result<(), LoadError> {
-        for (key, columns) in [("embedding_length", self.width), ("feed_forward_length", self.feed_forward)] {
+        for (key, columns) in
+            [("embedding_length", self.hidden_size), ("feed_forward_length", self.intermediate_size)]
+        {
             require(columns.is_multiple_of(BLOCK), keys.name(key), columns, "a multiple of 32")?;
         }
         let heads = "a divisor of embedding_length that makes the head size a multiple of 8";
-        let fits = self.width.is_multiple_of(self.heads * HEAD_STEP);
-        require(fits, keys.name("attention.head_count"), self.heads, heads)
+        let fits = self.hidden_size.is_multiple_of(self.num_attention_heads * HEAD_STEP);
+        require(fits, keys.name("attention.head_count"), self.num_attention_heads, heads)
     }
 
     pub(super) const fn head_shape(&self) -> HeadShape {
-        HeadShape { size: self.width / self.heads }
+        HeadShape { size: self.hidden_size / self.num_attention_heads }
     }
 }
 

@@ -24,18 +24,18 @@ impl Pooling {
 }
 
 /// Returns the embedding of a text with these rows, scaled to a length of 1. Sums are added in the order of the rows.
-pub(super) fn embedding(rows: &[f32], width: usize, pooling: Pooling) -> Vec<f32> {
+pub(super) fn embedding(rows: &[f32], hidden_size: usize, pooling: Pooling) -> Vec<f32> {
     let mut embedding = match pooling {
         Pooling::Mean => {
-            let mut sums = vec![0.0_f32; width];
-            for row in rows.chunks_exact(width) {
+            let mut sums = vec![0.0_f32; hidden_size];
+            for row in rows.chunks_exact(hidden_size) {
                 sums.iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
             }
             // Their number makes no difference, since the length becomes 1.
             sums
         }
-        Pooling::First => rows[..width].to_vec(),
-        Pooling::Last => rows[rows.len() - width..].to_vec(),
+        Pooling::First => rows[..hidden_size].to_vec(),
+        Pooling::Last => rows[rows.len() - hidden_size..].to_vec(),
     };
     let length = embedding.iter().map(|value| f64::from(*value) * f64::from(*value)).sum::<f64>().sqrt();
     if length > 0.0 {

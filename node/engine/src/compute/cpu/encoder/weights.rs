@@ -83,16 +83,16 @@ impl EncoderWeights {
             let name = tensor.strip_suffix(".weight").or_else(|| tensor.strip_suffix(".bias"));
             name.is_some_and(|name| LAYER.contains(&name))
         })?;
-        let EncoderParameters { width, context, vocabulary, .. } = *parameters;
+        let EncoderParameters { hidden_size, context, vocab_size, .. } = *parameters;
         let mut layout = MemoryLayout::new(file);
         let types = file.find_tensor(TOKEN_TYPES).map_or(1, TensorInfo::rows).max(1);
         let weights = Self {
             memory: allocate(0)?,
-            tokens: layout.matrix("token_embd.weight", vocabulary, width)?,
-            positions: layout.matrix("position_embd.weight", context, width)?,
-            token_types: layout.matrix(TOKEN_TYPES, types, width)?,
-            norm: norm(&layout, "token_embd_norm", width)?,
-            layers: (0..parameters.layers)
+            tokens: layout.matrix("token_embd.weight", vocab_size, hidden_size)?,
+            positions: layout.matrix("position_embd.weight", context, hidden_size)?,
+            token_types: layout.matrix(TOKEN_TYPES, types, hidden_size)?,
+            norm: norm(&layout, "token_embd_norm", hidden_size)?,
+            layers: (0..parameters.num_hidden_layers)
                 .map(|layer| layer_weights(&mut layout, parameters, layer))
                 .collect::<Result<_, _>>()?,
         };
@@ -105,19 +105,19 @@ fn layer_weights(
     parameters: &EncoderParameters,
     layer: u32,
 ) -> Result<EncoderLayer, LoadError> {
-    let (width, inner) = (parameters.width, parameters.feed_forward);
+    let (hidden_size, inner) = (parameters.hidden_size, parameters.intermediate_size);
     let name = |tensor: &str| format!("blk.{layer}.{tensor}");
     Ok(EncoderLayer {
         qkv: [
-            linear(layout, &name("attn_q"), width, width)?,
-            linear(layout, &name("attn_k"), width, width)?,
-            linear(layout, &name("attn_v"), width, width)?,
+            linear(layout, &name("attn_q"), hidden_size, hidden_size)?,
+            linear(layout, &name("attn_k"), hidden_size, hidden_size)?,
+            linear(layout, &name("attn_v"), hidden_size, hidden_size)?,
         ],
-        attention_output: linear(layout, &name("attn_output"), width, width)?,
-        attention_norm: norm(layout, &name("attn_output_norm"), width)?,
-        up: linear(layout, &name("ffn_up"), inner, width)?,
-        down: linear(layout, &name("ffn_down"), width, inner)?,
-        output_norm: norm(layout, &name("layer_output_norm"), width)?,
+        attention_output: linear(layout, &name("attn_output"), hidden_size, hidden_size)?,
+        attention_norm: norm(layout, &name("attn_output_norm"), hidden_size)?,
+        up: linear(layout, &name("ffn_up"), inner, hidden_size)?,
+        down: linear(layout, &name("ffn_down"), hidden_size, inner)?,
+        output_norm: norm(layout, &name("layer_output_norm"), hidden_size)?,
     })
 }
 

@@ -56,7 +56,7 @@ const OPTIONS: ChannelOptions = ChannelOptions {
 };
 
 /// The first layers and the output layer on this node, and the streams through the others.
-pub(super) struct SplitModel {
+pub(super) struct PipelineParallelModel {
     own: Box<dyn LocalLayers>,
     shape: Shape,
     limits: Limits,
@@ -82,7 +82,7 @@ impl PeerNetwork {
         own: Box<dyn LocalLayers>,
         desired: &DesiredShard,
         notes: &ShardStatusText,
-    ) -> Result<SplitModel, ShardError> {
+    ) -> Result<PipelineParallelModel, ShardError> {
         if desired.replica.peers.is_empty() {
             return Err(ShardError::permanent(no_peers()));
         }
@@ -94,14 +94,16 @@ impl PeerNetwork {
             match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
                 Ok(opened) => break opened,
                 Err(error) if began.elapsed() > LOAD_TIMEOUT => return Err(ShardError::transient(error)),
-                Err(error) => notes.set(format!("waiting for the other pipeline stages: {}", error.message())),
+                Err(error) => {
+                    notes.set(format!("waiting for the other pipeline stages: {}", error.message()))
+                }
             }
             sleep(RETRY_INTERVAL).await;
         };
         let layers = LayerRange { first: 0, end: own.shape().model_layers };
         let (shape, runtime) = (Shape { layers, ..own.shape().clone() }, Handle::current());
         let limits = Limits { pages: usize::try_from(pages).unwrap_or(usize::MAX), ..own.limits() };
-        Ok(SplitModel { own, shape, limits, depth, output: Output::default(), peers, runtime })
+        Ok(PipelineParallelModel { own, shape, limits, depth, output: Output::default(), peers, runtime })
     }
 
     /// Opens a stream through all peers. Returns it with the number of KV pages that every shard has.
@@ -115,12 +117,12 @@ impl PeerNetwork {
         // Earlier coordinators send no uuids.
         let uuids = peer_uuids.iter().map(Some).chain(std::iter::repeat(None));
         let peers: Vec<_> = peers.iter().zip(uuids).collect();
-        let (last, others) = peers.split_last().ok_or_else(no_peers)?;
-        for peer in others {
-            let answers = self.call(*peer, requests).await?;
+        let (&(last, last_uuid), others) = peers.split_last().ok_or_else(no_peers)?;
+        for &(peer, uuid) in others {
+            let answers = self.call(peer, uuid, requests).await?;
             requests = Requests::Relayed { answers: Box::new(answers), failure: Arc::clone(&failure) };
         }
-        let mut results = self.call(*last, requests).await?;
+        let mut results = self.call(last, last_uuid, requests).await?;
         let opened = results.message().await?.ok_or_else(no_peers)?;
         Ok((Peers { batches, results, failure }, opened.pages))
     }
@@ -128,7 +130,8 @@ impl PeerNetwork {
     /// Begins a stream to the peer with this address and uuid.
     async fn call(
         &self,
-        (peer, uuid): (&String, Option<&String>),
+        peer: &str,
+        uuid: Option<&String>,
         requests: Requests,
     ) -> Result<Streaming<LayerBatch>, Status> {
         let server = uuid.map_or(OPTIONS.server, |uuid| ExpectedServer::node(uuid, &self.region));
@@ -178,7 +181,9 @@ impl Peers {
         let answer = timeout(BATCH_TIMEOUT, self.results.message()).await;
         let reason = match answer {
             Ok(Ok(Some(batch))) => return Ok(decode_floats(&batch.activations)),
-            Ok(Ok(None)) => self.failure.get().map_or("the peer closed the stream", Status::message).to_owned(),
+            Ok(Ok(None)) => {
+                self.failure.get().map_or("the peer closed the stream", Status::message).to_owned()
+            }
             Ok(Err(error)) => self.failure.get().unwrap_or(&error).message().to_owned(),
             Err(_) => format!("no answer within {BATCH_TIMEOUT:?}"),
         };
@@ -186,7 +191,7 @@ impl Peers {
     }
 }
 
-impl Compute for SplitModel {
+impl Compute for PipelineParallelModel {
     fn shape(&self) -> &Shape {
         &self.shape
     }

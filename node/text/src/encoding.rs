@@ -1,0 +1,53 @@
+//! The output buffer, length limit and errors that all tokenization algorithms share.
+
+use helixflow_model::TokenId;
+
+/// Maximum length of a text in bytes: more than twice what the longest context of a supported model (131,072 tokens)
+/// holds in English, and short enough that the worst case takes a few seconds.
+pub const MAX_TEXT_BYTES: usize = 2 << 20;
+
+/// The text cannot be tokenized.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// The text is longer than [`MAX_TEXT_BYTES`].
+    #[error("the text is {bytes} bytes long, more than {MAX_TEXT_BYTES}; send a shorter text")]
+    TooLong {
+        /// The length of the text.
+        bytes: usize,
+    },
+    /// The caller stopped the encoding.
+    #[error("encoding was stopped after {0} tokens")]
+    Stopped(usize),
+    /// The text has more spaces in a row than the tokenizer library can match.
+    #[error("the text has more than a million spaces in a row; send fewer")]
+    TooManySpaces,
+    /// The tokenizer library failed.
+    #[error("the tokenizer failed; report this with the model's name")]
+    Library(#[source] tokenizers::Error),
+}
+
+/// Decides after each word, by the number of tokens so far, whether encoding goes on. It is also asked before the first
+/// word, by the number of tokens that there will be at least.
+pub type Proceed<'a> = &'a dyn Fn(usize) -> bool;
+
+/// The tokens of a text so far.
+pub(crate) struct Output<'a> {
+    pub(crate) ids: Vec<TokenId>,
+    pub(crate) proceed: Proceed<'a>,
+}
+
+impl Output<'_> {
+    pub(crate) fn extend(&mut self, ids: impl IntoIterator<Item = TokenId>) -> Result<(), EncodeError> {
+        self.ids.extend(ids);
+        self.check(self.ids.len())
+    }
+
+    /// Refuses a text whose length alone makes it too many tokens, of which none is longer than `longest` bytes.
+    pub(crate) fn expect(&self, text: &str, longest: usize) -> Result<(), EncodeError> {
+        self.check(self.ids.len() + text.len() / longest.max(1))
+    }
+
+    fn check(&self, tokens: usize) -> Result<(), EncodeError> {
+        if (self.proceed)(tokens) { Ok(()) } else { Err(EncodeError::Stopped(tokens)) }
+    }
+}
