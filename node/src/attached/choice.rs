@@ -10,8 +10,9 @@ use std::sync::Arc;
 use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, TokenId};
 
-use super::client::{EngineError, Events};
+use super::client::Events;
 use super::dialect::{Dialect, EngineEvent};
+use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::traffic::Traffic;
 
@@ -136,7 +137,9 @@ impl ChoiceState {
 
     fn end(&mut self) -> Result<(), EngineError> {
         let Some(finish) = self.finish else {
-            return Err(EngineError::Failed("the engine's stream ended in the middle of the response".to_owned()));
+            return Err(EngineError::Failed(
+                "the engine's stream ended in the middle of the response".to_owned(),
+            ));
         };
         if self.count < self.options.generated.len() {
             return Err(EngineError::Differs { position: self.count });

@@ -10,7 +10,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
 
-use super::dialect::error_text;
+use super::error::{EngineError, error_text};
 
 /// Limit for a connection, which an engine on this machine accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,30 +21,6 @@ const MAX_ANSWER: usize = 1 << 20;
 /// The longest line of a stream, or answer with embeddings: the first line of some engines repeats the prompt, which may have a million
 /// tokens.
 const MAX_LINE: usize = 16 << 20;
-
-/// Why an engine did not compute a request.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum EngineError {
-    /// It has too many.
-    #[error("the engine is full: {0}")]
-    Busy(String),
-    /// The request is at fault.
-    #[error("the engine refuses the request: {0}")]
-    Refused(String),
-    /// The engine left tokens out that cannot be found.
-    #[error(
-        "the engine omitted tokens of a multi-token character; retry with another seed"
-    )]
-    Incomplete,
-    /// The engine is at fault.
-    #[error("{0}")]
-    Failed(String),
-    /// The engine has generated something else than the replica that the stream comes from.
-    #[error(
-        "the engine did not reproduce the response so far: token {position} differs; retry for a new response"
-    )]
-    Differs { position: usize },
-}
 
 /// Calls one engine.
 #[derive(Clone)]
@@ -84,7 +60,8 @@ impl EngineClient {
 
     /// Sends a request and returns the JSON of the answer.
     pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
-        let broke_off = |error| EngineError::Failed(format!("the connection to the engine was interrupted: {error}"));
+        let broke_off =
+            |error| EngineError::Failed(format!("the connection to the engine was interrupted: {error}"));
         let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(broke_off)?;
         let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         serde_json::from_slice(&answer).map_err(unreadable)
@@ -156,7 +133,9 @@ impl Events {
                     }
                 }
                 Some(Err(error)) => {
-                    return Err(EngineError::Failed(format!("the connection to the engine was interrupted: {error}")));
+                    return Err(EngineError::Failed(format!(
+                        "the connection to the engine was interrupted: {error}"
+                    )));
                 }
             }
         }

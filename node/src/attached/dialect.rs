@@ -7,7 +7,7 @@ use helixflow_model::{FinishReason, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::client::EngineError;
+use super::error::{EngineError, error_text};
 
 /// The path for embeddings.
 pub(super) const EMBEDDINGS: &str = "/v1/embeddings";
@@ -209,11 +209,6 @@ struct EmbeddingEntry {
     embedding: Vec<f32>,
 }
 
-/// Returns the message of an error object, or all of it.
-pub(super) fn error_text(error: &Value) -> String {
-    error.get("message").and_then(Value::as_str).map_or_else(|| error.to_string(), str::to_owned)
-}
-
 #[derive(Deserialize)]
 struct LlamaEvent {
     #[serde(default)]
@@ -329,7 +324,8 @@ impl CompletionsEvent {
             }
         };
         if choice.token_ids.is_none() && !choice.text.is_empty() {
-            let text = "the engine returns no token ids; update it to a release that supports return_token_ids";
+            let text =
+                "the engine returns no token ids; update it to a release that supports return_token_ids";
             return Err(EngineError::Failed(text.to_owned()));
         }
         let ids = choice.token_ids.unwrap_or_default();

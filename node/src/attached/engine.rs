@@ -12,8 +12,9 @@ use tokio_stream::StreamMap;
 use tonic::Status;
 
 use super::choice::{ChoiceOptions, ChoiceReader, Step};
-use super::client::{EngineClient, EngineError};
+use super::client::EngineClient;
 use super::dialect::{ChoiceRequest, Dialect, EMBEDDINGS};
+use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
 use super::traffic::{OpenSequences, Rejection, Traffic};

@@ -13,9 +13,10 @@ use helixflow_model::{Architecture, LayerRange, TokenId};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::client::{EngineClient, EngineError};
+use super::client::EngineClient;
 use super::config::{EngineConfig, Placeholders};
 use super::engine::{AttachedEngine, Calls};
+use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::{EngineCommand, EngineProcess, Stopping};
 use super::traffic::Traffic;

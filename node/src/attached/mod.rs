@@ -4,6 +4,7 @@
 //! config     which engines a node has
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
 //! process    an engine's process, from the node's side
+//! error      why an engine did not compute a request
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
 //! choice     the tokens of one choice, also if another replica has generated some of them
@@ -19,6 +20,7 @@ mod client;
 mod config;
 mod dialect;
 mod engine;
+mod error;
 mod guard;
 mod launch;
 mod partial_tokens;

@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use helixflow_control::Backoff;
-use helixflow_model::{GpuId, GpuReading, FaultEvent};
+use helixflow_model::{FaultEvent, GpuId, GpuReading};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::CallError;
 use crate::device::protocol::{Operation, Request, Response};
 
 /// Calls that may wait for one GPU: its actor makes one at a time, and a command may make another.
@@ -20,6 +19,33 @@ const MAX_WAITING: usize = 4;
 /// Fault codes that are kept for one GPU: NVIDIA defines about two hundred. Beyond that the earliest are kept, which
 /// are closest to the cause.
 const MAX_FAULT_CODES: usize = 256;
+
+/// Why a call has no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(in crate::device) enum CallError {
+    /// The process exited.
+    #[error("the driver process exited and is being restarted")]
+    Exited,
+    /// The process was replaced because a driver hung.
+    #[error(
+        "the driver did not respond, and the driver process was replaced; run `nvidia-smi` to see whether the driver hangs"
+    )]
+    Replaced,
+    /// The process could not be started.
+    #[error("the driver process cannot be started: {0}")]
+    Start(String),
+    /// Too many killed processes remain.
+    #[error(
+        "{0} driver processes hang and cannot be killed; reset the GPU (`nvidia-smi --gpu-reset`), or restart the machine"
+    )]
+    TooManyHung(usize),
+    /// Too many calls wait.
+    #[error("too many calls are queued for this GPU")]
+    Busy,
+    /// The supervisor has stopped.
+    #[error("GPUs are no longer read: the node is stopping, or the drivers found no GPU")]
+    Stopped,
+}
 /// The maximum timeout of a GPU that still hangs after the process was replaced. A permanently broken GPU then
 /// interrupts the others for some seconds per hour, and one that is repaired is used again within an hour.
 const MAX_GPU_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -89,8 +115,7 @@ impl Calls {
         now: Instant,
         accepts_calls: impl Fn(&GpuId) -> bool,
     ) -> Option<Request> {
-        let idle =
-            |(gpu, queue): &(&GpuId, &mut Queue)| queue.in_flight.is_none() && accepts_calls(gpu);
+        let idle = |(gpu, queue): &(&GpuId, &mut Queue)| queue.in_flight.is_none() && accepts_calls(gpu);
         for (_, queue) in self.queues.iter_mut().filter(idle) {
             while let Some(call) = queue.waiting.pop_front() {
                 if call.reply.is_closed() {
@@ -147,10 +172,7 @@ impl Calls {
 
     /// Returns since when none of these GPUs has responded: the time of the latest call, if every GPU in use has
     /// one in flight.
-    pub(super) fn all_in_flight_since<'b>(
-        &self,
-        gpus: impl Iterator<Item = &'b GpuId>,
-    ) -> Option<Instant> {
+    pub(super) fn all_in_flight_since<'b>(&self, gpus: impl Iterator<Item = &'b GpuId>) -> Option<Instant> {
         let in_use = gpus.filter(|gpu| self.is_in_use(gpu));
         let sent: Option<Vec<Instant>> = in_use.map(|gpu| self.in_flight_since(gpu)).collect();
         sent?.into_iter().max()

@@ -10,6 +10,7 @@ mod client;
 mod process;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,9 +27,10 @@ use super::protocol::{Inventory, Message, Request, Response};
 use calls::{Call, Calls, Replacements};
 use process::{DriverProcess, Launcher, ProcessHandle};
 
-pub use client::Timeouts;
-pub(super) use client::{CallError, DriverClient};
+pub(super) use calls::CallError;
+pub(super) use client::DriverClient;
 pub use process::DriverProgram;
+pub use timeouts::Timeouts;
 
 /// How often killed processes are checked for having exited. Seldom, since most that hang never exit.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -283,9 +285,7 @@ impl DriverSupervisor {
 
     async fn send_requests(&mut self) {
         let State::Running(process) = &mut self.state else { return };
-        while let Some(request) =
-            self.calls.next_request(Instant::now(), |gpu| process.accepts_calls(gpu))
-        {
+        while let Some(request) = self.calls.next_request(Instant::now(), |gpu| process.accepts_calls(gpu)) {
             let written = timeout(WRITE_TIMEOUT, write(&mut process.requests, &request)).await;
             if !matches!(written, Ok(Ok(()))) {
                 self.abandon_process(&CallError::Exited);
