@@ -11,7 +11,7 @@ use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
 use helixflow_gateway::quotas::RedisConfig;
-use helixflow_model::{ClusterId, CoordinatorId, Region};
+use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
 use serde::Deserialize;
@@ -93,6 +93,11 @@ impl CoordinatorConfig {
         let config: Self = config::read_daemon(disk, path)?;
         config.check()?;
         Ok(config)
+    }
+
+    /// The identity in its certificate.
+    pub(crate) fn identity(&self) -> Identity {
+        Identity::coordinator(self.id, self.region.clone())
     }
 
     /// Checks each value, and values against each other.

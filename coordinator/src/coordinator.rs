@@ -1,7 +1,6 @@
 //! The coordinator process: starts its ports, runtimes and tasks, and stops them in order.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use helixflow_env::disk::Lock;
@@ -10,7 +9,6 @@ use helixflow_env::limits::raise_open_file_limit;
 use helixflow_env::net::Tls;
 use helixflow_env::{Env, service};
 use helixflow_gateway::{ActiveRequests, RoutingView};
-use helixflow_model::Identity;
 use helixflow_proto::hello::Hello;
 use helixflow_raft::{Handle, LogSizes, RaftSetup};
 use helixflow_records::Recorder;
@@ -26,13 +24,11 @@ use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
 use crate::gauges;
 use crate::ports::{Addresses, Ports};
-use crate::tasks::Tasks;
+use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
 
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
-/// How long connections and calls other than requests may take to end when the process stops.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a coordinator until `shutdown` completes or a fatal error.
 ///
@@ -99,7 +95,8 @@ impl CoordinatorServer {
             config.records.clone(),
             env.clone(),
             &config.data_dir,
-            (config.id, config.region.clone()),
+            config.id,
+            config.region.clone(),
         )?;
         let Ports { grpc, raft: raft_port, http, api, addresses } =
             Ports::bind(&config, &env, threads.raft.handle()).await?;
@@ -127,7 +124,7 @@ impl CoordinatorServer {
         let exposition = Exposition::new(&tasks.env, tls.clone(), gauges::HELP);
         let trust = tasks.keep_certificate(tls, &addresses);
         tasks.serve_raft(raft_port, routes, threads.raft.handle());
-        let (gauges, requests) = tasks.serve_clients((grpc, api), &threads, trust)?;
+        let (gauges, requests) = tasks.serve_clients(grpc, api, &threads, trust)?;
         let routing = gauges.routing.clone();
         tasks.serve_http(http, metrics, gauges, exposition);
         tasks.join(&addresses);
@@ -222,15 +219,11 @@ fn raise_file_limit() {
     }
 }
 
-pub(crate) fn identity(config: &CoordinatorConfig) -> Identity {
-    Identity::coordinator(config.id, config.region.clone())
-}
-
 /// Reads the certificate of this coordinator, if it has one.
 fn open_certificate(config: &CoordinatorConfig, env: &Env) -> Result<Option<Arc<Tls>>, CoordinatorError> {
     let tls = Tls::of_process(config.tls.as_ref(), &config.data_dir, &env.disk)?;
     if let Some(tls) = &tls {
-        tls.check_holder(&config.cluster, &identity(config))?;
+        tls.check_holder(&config.cluster, &config.identity())?;
     }
     Ok(tls)
 }

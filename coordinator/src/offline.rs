@@ -9,7 +9,7 @@ use helixflow_raft::{OfflineDataDir, OfflineSetup, StoreCertificate};
 
 use crate::certificates::{Issuer, hosts};
 use crate::config::CoordinatorConfig;
-use crate::coordinator::{identity, lock_data_dir};
+use crate::coordinator::lock_data_dir;
 use crate::error::CoordinatorError;
 
 impl CoordinatorConfig {
@@ -24,7 +24,7 @@ impl CoordinatorConfig {
         };
         let store_certificate = self.own_certificate().map(|path| -> StoreCertificate {
             let issuer = Issuer { cluster: self.cluster.clone(), env: env.clone() };
-            let (identity, hosts) = (identity(self), hosts(&registration.grpc));
+            let (identity, hosts) = (self.identity(), hosts(&registration.grpc));
             Box::new(move |state| issuer.store_own(state, &identity, &hosts, &path))
         });
         Ok(OfflineDataDir::new(OfflineSetup {

@@ -1,6 +1,7 @@
 //! The servers and tasks of a coordinator, and how they are connected.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use helixflow_env::consul::{self, ServiceInstance};
@@ -41,7 +42,6 @@ use crate::certificates::{self, CertificateKeeper, Issuer};
 use crate::cluster::LeaderPlan;
 use crate::compliance::{self, Stores};
 use crate::config::CoordinatorConfig;
-use crate::coordinator::{DRAIN_TIMEOUT, identity};
 use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
 use crate::error::CoordinatorError;
 use crate::gauges::Gauges;
@@ -55,6 +55,9 @@ use crate::records::{Audited, Auditor};
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
 use crate::{cluster, digests, http, quotas, records, telemetry};
+
+/// How long connections and calls other than requests may take to end when the process stops.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The tasks of a coordinator that is starting, and what they share.
 pub(crate) struct Tasks {
@@ -192,7 +195,7 @@ impl Tasks {
         let keeper = CertificateKeeper {
             issuer: self.issuer(),
             tls,
-            first: (identity(&self.config), Tls::first_certificate(&self.config.data_dir)),
+            first: (self.config.identity(), Tls::first_certificate(&self.config.data_dir)),
             hosts: certificates::hosts(&addresses.grpc),
             state: self.raft.state(),
             updates,
@@ -203,8 +206,9 @@ impl Tasks {
 
     /// Returns what finds out who clients are.
     fn find_client(&mut self) -> FindClient {
-        let (us, issuers) = ((self.config.cluster.clone(), self.config.id), self.config.issuers.clone());
-        let access = Arc::new(Access::new(us, self.env.clone(), self.raft.state(), issuers));
+        let (cluster, issuers) = (self.config.cluster.clone(), self.config.issuers.clone());
+        let access =
+            Arc::new(Access::new(cluster, self.config.id, self.env.clone(), self.raft.state(), issuers));
         self.run_until_stopped(Arc::clone(&access).keep_current());
         Arc::new(move |secret| access.find(secret))
     }
@@ -236,7 +240,8 @@ impl Tasks {
     /// Serves the ports for clients, nodes and operators, and starts the reconcile loop.
     pub(crate) fn serve_clients(
         &mut self,
-        (port, api): (Listener, Option<Listener>),
+        port: Listener,
+        api: Option<Listener>,
         threads: &Threads,
         trust: watch::Receiver<TrustUpdate>,
     ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
@@ -261,13 +266,9 @@ impl Tasks {
         let gateway = self.gateway(&telemetry, quotas, stores.cache.clone());
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
-        let (other_routes, cluster) = self.add_operator_routes(
-            members,
-            &telemetry,
-            (planned.clone(), trust),
-            &auditor,
-            (stores, threads),
-        );
+        let routes = self.add_record_routes(members, &auditor, stores, threads);
+        let (other_routes, cluster) =
+            self.add_operator_routes(routes, &telemetry, planned.clone(), trust, &auditor);
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
@@ -388,14 +389,36 @@ impl Tasks {
             .add_service(Offloaded::new(quotas, &here))
     }
 
-    /// Adds the services that operators call. Returns them with the one that the HTTP interface calls.
+    /// Adds the services for records and compliance.
+    fn add_record_routes(
+        &self,
+        routes: Routes,
+        auditor: &Arc<Auditor>,
+        stores: Stores,
+        threads: &Threads,
+    ) -> Routes {
+        let records = records::Service::new(
+            self.recorder.clone(),
+            self.config.id,
+            self.raft.state(),
+            self.env.clone(),
+            Hello::new(self.config.cluster.clone()),
+            threads.records.handle().clone(),
+        );
+        let compliance = compliance::Service::new(stores, threads.records.handle().clone());
+        routes
+            .add_service(Audited(RecordServiceServer::new(records), Arc::clone(auditor)))
+            .add_service(Audited(ComplianceServiceServer::new(compliance), Arc::clone(auditor)))
+    }
+
+    /// Adds the other services that operators call. Returns them with the one that the HTTP interface calls.
     fn add_operator_routes(
         &self,
         routes: Routes,
         telemetry: &Telemetry,
-        (planned, trust): (watch::Receiver<Option<LastPlan>>, watch::Receiver<TrustUpdate>),
+        planned: watch::Receiver<Option<LastPlan>>,
+        trust: watch::Receiver<TrustUpdate>,
         auditor: &Arc<Auditor>,
-        (stores, threads): (Stores, &Threads),
     ) -> (Routes, Routes) {
         let name = self.config.cluster.clone();
         let leader_plan = LeaderPlan::new(self.raft.clone(), planned, &self.env, name);
@@ -414,13 +437,6 @@ impl Tasks {
             updates: trust,
             stop: self.stop.clone(),
         };
-        let (us, network) = (
-            (self.config.id, self.raft.state()),
-            (self.env.clone(), Hello::new(self.config.cluster.clone())),
-        );
-        let records =
-            records::Service::new(self.recorder.clone(), us, network, threads.records.handle().clone());
-        let compliance = compliance::Service::new(stores, threads.records.handle().clone());
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
         let for_http = Routes::new(cluster.clone());
@@ -429,8 +445,6 @@ impl Tasks {
                 Audited(IdentityServiceServer::new(certificates), Arc::clone(auditor)),
                 &here,
             ))
-            .add_service(Audited(RecordServiceServer::new(records), Arc::clone(auditor)))
-            .add_service(Audited(ComplianceServiceServer::new(compliance), Arc::clone(auditor)))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(cluster);
         (routes, for_http)

@@ -24,13 +24,9 @@ use tokio::time::Instant;
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::{Code, Status};
 
-use super::replies::Replies;
+use super::replies::{FRAME_HEADER, MAX_MESSAGE, Replies};
 use super::upstream::{ReplyBody, Upstream};
 
-/// The largest message to and from a node: a prompt of four million bytes as token ids, and its framing.
-pub(super) const MAX_MESSAGE: usize = 8 << 20;
-/// The bytes before each gRPC message: whether it is compressed, and its length.
-pub(super) const FRAME_HEADER: usize = 5;
 /// Tells another region's gateway which node a call is for.
 pub(super) const NODE: HeaderName = HeaderName::from_static("helixflow-node");
 /// Room for the headers of a call.
@@ -144,14 +140,14 @@ impl NodeChannel {
     ) -> Option<Response<ReplyBody>> {
         let (last, first) = gateways.split_at((self.id.0 as usize).checked_rem(gateways.len())?);
         for gateway in first.iter().chain(last) {
-            if gateway.silence().lasts() {
+            if gateway.breaker().is_open() {
                 continue;
             }
             let mut headers = self.headers(context);
             headers.insert(NODE, self.id.0.into());
-            let (open_call, began) = (gateway.silence().begin_call(), Instant::now());
+            let (pending_call, began) = (gateway.breaker().begin_call(), Instant::now());
             let reply = gateway.post(self.thread, path.clone(), headers, body.clone()).await;
-            open_call.end(reply.is_ok(), began.elapsed());
+            pending_call.end(reply.is_ok(), began.elapsed());
             let Ok(reply) = reply else { continue };
             // Coordinators of the first release answer so as well.
             if Status::from_header_map(reply.headers())

@@ -10,10 +10,10 @@ use helixflow_proto::v1::{GenerateResponse, ShardGenerateRequest, TokenIds};
 use tonic::{Request, Status};
 
 use super::channels::NodeChannel;
+use super::footprint::Footprint;
 use super::replies::Replies;
 use super::request_log::RequestRecord;
 use super::transcript::Transcript;
-use super::usage::Footprint;
 
 /// The number of token ids that are hashed together.
 const IDS_AT_ONCE: usize = 64;
@@ -120,7 +120,8 @@ impl ClientRequest {
     pub(super) async fn send(
         &self,
         channel: NodeChannel,
-        (fence, incarnation): (Fence, u64),
+        fence: Fence,
+        incarnation: u64,
         Received { generated, extends_prompt, numerics_class, .. }: Received,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let own = ShardGenerateRequest {

@@ -18,14 +18,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::semantic_cache::{GatewayCache, Lookup};
-use super::channels::MAX_MESSAGE;
 use super::client_request::{ClientRequest, Received, Target};
+use super::hedging::{Call, HedgedCall};
 use super::meter::{Meter, operation};
 use super::refusal::{is_retryable, lost};
 use super::replica_stream::ReplicaStream;
+use super::replies::MAX_MESSAGE;
 use super::request_log::RequestLog;
-use super::search::{Call, Search};
+use super::semantic_cache::{GatewayCache, Lookup};
 use super::snapshot::CurrentSnapshot;
 use super::stream::{DRAIN_PERIOD, Relay, Source, StreamDeadline};
 use super::tags::{StreamDigest, StreamTags};
@@ -85,7 +85,9 @@ impl Dispatch {
         streams: Arc<Semaphore>,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
-        (quotas, recorder, stop): (Arc<Quotas>, Recorder, CancellationToken),
+        quotas: Arc<Quotas>,
+        recorder: Recorder,
+        stop: CancellationToken,
     ) -> Self {
         let prompts_kib = Arc::new(Semaphore::new(MAX_PROMPTS_KIB));
         Self {
@@ -129,7 +131,7 @@ impl Dispatch {
         let drain_period = if can_resume { Duration::ZERO } else { DRAIN_PERIOD };
         let deadline =
             StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
-        Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, (meter, permits)))
+        Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, meter, permits))
     }
 
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
@@ -143,7 +145,9 @@ impl Dispatch {
             let mut usage = RequestUsage::begin(
                 &self.recorder,
                 id,
-                (operation, context, target),
+                operation,
+                context,
+                target,
                 &snapshot.state,
                 footprint.clone(),
             );
@@ -209,13 +213,13 @@ impl Dispatch {
             }
             let (id, incarnation) = (candidate.node, snapshot.incarnation());
             async move {
-                let mut rest = request.send(channel, (fence, incarnation), received).await?;
+                let mut rest = request.send(channel, fence, incarnation, received).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
-                Ok(ReplicaStream::new(first, rest, (id, fence), node, in_flight))
+                Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
             }
         };
-        let search = Search::new(self, (target, &request.context), Some(request), tokens, call);
-        search.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
+        let hedged = HedgedCall::new(self, target, &request.context, Some(request), tokens, call);
+        hedged.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
     }
 
     /// Continues a stream on a replica that it has not just left, or on that one after its restart. While that one still sends, only a
@@ -336,7 +340,7 @@ impl Dispatch {
                 Ok(answer)
             }
         };
-        Search::new(self, (target, context), None, tokens, call).run().await
+        HedgedCall::new(self, target, context, None, tokens, call).run().await
     }
 
     /// Admits a request, which is kept while it runs. `is_new` is false for an answer that goes on.
@@ -349,7 +353,8 @@ impl Dispatch {
         let place = self.admit()?;
         let size = u32::try_from(bytes >> 10).unwrap_or(u32::MAX);
         let prompt = Arc::clone(&self.prompts_kib).try_acquire_many_owned(size).map_err(|_| {
-            let message = "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
+            let message =
+                "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
             RequestError::new(Reason::QueueFull, message)
         })?;
         let admission = self.quotas.admit(context, is_new).await?;

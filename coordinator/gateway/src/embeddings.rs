@@ -17,13 +17,14 @@ use tonic::{Code, Extensions, Response, Status};
 
 use super::client_request::Target;
 use super::dispatch::{Dispatch, text_tokens};
+use super::footprint::Footprint;
+use super::hedging::{Call, HedgedCall};
 use super::meter::Meter;
 use super::refusal::{is_retryable, lost, node_error};
 use super::replies::Replies;
-use super::search::{Call, Search};
-use super::silence::SilenceTimer;
+use super::silence_timer::SilenceTimer;
 use super::snapshot::InFlightGuard;
-use super::usage::{Footprint, RequestUsage, usage_id};
+use super::usage::{RequestUsage, usage_id};
 use crate::quotas::Admission;
 use crate::request_error::RequestError;
 
@@ -37,8 +38,10 @@ impl Dispatch {
     pub(super) async fn embed(
         &self,
         target: Target,
-        (texts, tokens): (Vec<String>, Vec<TokenIds>),
-        (context, salt): (&CallContext, u64),
+        texts: Vec<String>,
+        tokens: Vec<TokenIds>,
+        context: &CallContext,
+        salt: u64,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let (message, footprint) =
             (ShardEmbedRequest { texts, tokens, ..Default::default() }, Footprint::default());
@@ -47,13 +50,15 @@ impl Dispatch {
             RequestUsage::begin(
                 &self.recorder,
                 id,
-                (OPERATION, context, &target),
+                OPERATION,
+                context,
+                &target,
                 &snapshot.state,
                 footprint.clone(),
             )
         });
         let mut meter = Meter::begin(OPERATION, self.current.load().label(&target.model), usage);
-        let response = self.embed_admitted(target, message, (context, &footprint), &mut meter).await;
+        let response = self.embed_admitted(target, message, context, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         response
     }
@@ -64,10 +69,12 @@ impl Dispatch {
         &self,
         target: &Target,
         text: &str,
-        request: (&CallContext, &Footprint),
+        context: &CallContext,
+        footprint: &Footprint,
     ) -> Result<Option<(String, Vec<f32>)>, RequestError> {
         let message = ShardEmbedRequest { texts: vec![text.to_owned()], ..Default::default() };
-        let (start, mut replica) = match self.begin_embedding(target, &message, request, &[]).await {
+        let (start, mut replica) = match self.begin_embedding(target, &message, context, footprint, &[]).await
+        {
             Err(error) if error.reason == Reason::PromptTooLong => return Ok(None),
             Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
             begun => begun?,
@@ -84,12 +91,13 @@ impl Dispatch {
         &self,
         target: Target,
         message: ShardEmbedRequest,
-        (context, footprint): (&CallContext, &Footprint),
+        context: &CallContext,
+        footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let mut permits = self.permit(context, true, message.encoded_len()).await?;
         let response =
-            self.embed_all(target, message, (context, footprint), (&mut permits.admission, meter)).await?;
+            self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))
     }
 
@@ -97,14 +105,16 @@ impl Dispatch {
         &self,
         mut target: Target,
         mut message: ShardEmbedRequest,
-        request: (&CallContext, &Footprint),
-        (admission, meter): (&mut Admission, &mut Meter),
+        context: &CallContext,
+        footprint: &Footprint,
+        admission: &mut Admission,
+        meter: &mut Meter,
     ) -> Result<EmbedResponse, RequestError> {
         let mut response = EmbedResponse::default();
         let mut lost_replicas = Vec::new();
         loop {
             let (start, mut replica) =
-                self.begin_embedding(&target, &message, request, &lost_replicas).await?;
+                self.begin_embedding(&target, &message, context, footprint, &lost_replicas).await?;
             if lost_replicas.is_empty() {
                 // Other versions have other vectors.
                 target.version = Some(start.model_version.clone());
@@ -143,7 +153,8 @@ impl Dispatch {
         &self,
         target: &Target,
         message: &ShardEmbedRequest,
-        (context, footprint): (&CallContext, &Footprint),
+        context: &CallContext,
+        footprint: &Footprint,
         lost_replicas: &[ReplicaId],
     ) -> Result<(EmbedStart, EmbeddingReplica), RequestError> {
         let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
@@ -162,7 +173,7 @@ impl Dispatch {
                 Ok((start, replica))
             }
         };
-        Search::new(self, (target, context), None, tokens, call).without(lost_replicas).run().await
+        HedgedCall::new(self, target, context, None, tokens, call).without(lost_replicas).run().await
     }
 }
 

@@ -36,8 +36,7 @@ pub(super) fn explain(library: &Status) -> Option<Status> {
             Some(too_large(problem))
         }
         Code::Unimplemented if library.message().is_empty() => {
-            let message =
-                "unknown method: server reflection, if enabled, lists the methods";
+            let message = "unknown method: server reflection, if enabled, lists the methods";
             Some(status(Reason::NotServed, message))
         }
         _ => None,

@@ -21,9 +21,10 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::channels::{FRAME_HEADER, MAX_MESSAGE, NODE, unreachable};
+use super::channels::{NODE, unreachable};
+use super::circuit_breaker::START_TIMEOUT;
 use super::dispatch::Dispatch;
-use super::search::START_TIMEOUT;
+use super::replies::{FRAME_HEADER, MAX_MESSAGE};
 
 /// Serves `ShardService` on behalf of the region's nodes.
 #[derive(Clone)]

@@ -21,10 +21,10 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::client_request::{AfterLoss, ClientRequest, Target, prefix_hashes};
 use super::dispatch::Dispatch;
+use super::footprint::Footprint;
 use super::request_log::RequestLog;
 use super::stream::{NativeStream, Relay};
 use super::transcript::Transcript;
-use super::usage::Footprint;
 use crate::request_error::RequestError;
 
 /// Serves clients of `helixflow.v1`.
@@ -69,7 +69,7 @@ impl Inference {
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let salt = idempotency.map_or_else(|| self.env.random.next_u64(), |key| key as u64);
         let EmbedRequest { model, version, texts, tokens } = request;
-        self.dispatch.embed(target(model, version, "")?, (texts, tokens), (context, salt)).await
+        self.dispatch.embed(target(model, version, "")?, texts, tokens, context, salt).await
     }
 }
 
@@ -188,7 +188,8 @@ impl InferenceService for Inference {
         // It has just shown that it can continue a stream.
         let after_loss = AfterLoss { resumes: true, ..AfterLoss::of(&request) };
         let ResumeRequest { request, start, choices } = request.into_inner();
-        let missing = |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
+        let missing =
+            |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
         let prompt: ClientPrompt = match request.ok_or_else(|| missing("request"))? {
             Begun::Generate(request) => request.try_into()?,
             Begun::Chat(request) => request.try_into()?,
@@ -201,9 +202,11 @@ impl InferenceService for Inference {
         let request =
             ClientPrompt { after_loss, ..prompt }.into_request(&start, &context, &self.dispatch.log)?;
         if choices.len() != request.choices() as usize {
-            return Err(
-                RequestError::invalid("choices", "give the received output of every choice, in choice order").into()
-            );
+            return Err(RequestError::invalid(
+                "choices",
+                "give the received output of every choice, in choice order",
+            )
+            .into());
         }
         self.dispatch.check_received(&request, &start, &choices).await?;
         Ok(answer(self.dispatch.generate(request, Transcript::resumed(start, choices)).await?))

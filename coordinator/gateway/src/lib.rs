@@ -5,21 +5,23 @@
 //! server                      the connections of the gRPC port
 //! inference, open_inference   the two gRPC services for clients, found by `routes`
 //! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
-//!        └─ dispatch          admits a request; its search picks a replica from the snapshot, calls its node, tries others
+//!        └─ dispatch          admits a request and sends it to a replica
+//!             ├─ hedging      picks a replica from the snapshot and calls its node, with retries and hedged requests
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
 //! semantic_cache              answers a request with the cached answer to a similar one
 //! embeddings                  has texts embedded by a replica
 //! quotas                      admits a request within the rate limits of its tenant
 //! telemetry                   the latest report of each node
 //! request_log                 what was decided for the latest requests
-//! meter, usage                a request's metrics, and its record
+//! meter, usage, footprint     a request's metrics, its record, and its regions and energy
 //! answer                      the messages of a stream as one answer
 //! client_request, transcript  what a replica needs to start a request, or to continue it
 //! tags                        prove to any coordinator what a stream has sent
 //! table                       builds the routing table from state and reports
 //! own_requests                how many requests were at each replica when it reported
 //! snapshot                    the current table, channels to nodes, requests in flight
-//! silence                     which nodes did not answer lately
+//! silence_timer               the idle timeout of a stream from a node
+//! circuit_breaker             avoids nodes that did not respond recently
 //! channels, upstream          calls to nodes, and the connections that they go over
 //! replies                     reads the messages of such a call
 //! when_woken                  keeps timers out of the way of tokens
@@ -36,14 +38,16 @@
 //! The entry points return boxed futures. An `async fn` is compiled in the crate that awaits it, with that crate's optimisation level.
 
 mod answer;
-mod semantic_cache;
 mod channels;
+mod circuit_breaker;
 mod client_request;
 mod dispatch;
 mod embeddings;
 mod explain;
+mod footprint;
 mod forward;
 mod health;
+mod hedging;
 mod http_api;
 mod inference;
 mod meter;
@@ -57,9 +61,9 @@ mod replies;
 mod request_error;
 mod request_log;
 mod routes;
-mod search;
+mod semantic_cache;
 mod server;
-mod silence;
+mod silence_timer;
 mod snapshot;
 mod stream;
 mod successor;
@@ -102,7 +106,6 @@ use tower::util::MapResponseLayer;
 
 use crate::quotas::Quotas;
 use crate::telemetry::NodeReports;
-pub use semantic_cache::GatewayCache;
 use channels::Channels;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;
@@ -111,6 +114,7 @@ use http_api::{Bodies, HttpApi};
 use inference::Inference;
 use open_inference::OpenInference;
 use routes::GatewayRoutes;
+pub use semantic_cache::GatewayCache;
 use snapshot::{CurrentSnapshot, Snapshot};
 pub use stream::DRAIN_PERIOD;
 use upstream::MAX_STREAMS;
@@ -183,8 +187,15 @@ impl Gateway {
         let health = watch::channel(statuses(false, false)).0;
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let (random, region) = (Arc::clone(&env.random), region.clone());
-        let ends = (Arc::clone(quotas), recorder.clone(), stop.clone());
-        let mut dispatch = Dispatch::new(Arc::clone(&current), Arc::clone(&streams), region, random, ends);
+        let mut dispatch = Dispatch::new(
+            Arc::clone(&current),
+            Arc::clone(&streams),
+            region,
+            random,
+            Arc::clone(quotas),
+            recorder.clone(),
+            stop.clone(),
+        );
         dispatch.cache.clone_from(&setup.cache);
         Self { current, streams, dispatch, health, bodies: Bodies::default(), setup }
     }
@@ -266,7 +277,7 @@ impl Gateway {
         let own = || self.current.load().requests();
         let health = Mutex::new(Some(self.health));
         let keep = table::keep_current(id, state, reports, own, |table, state| {
-            let next = Snapshot::next(&self.current.load(), table, (state, quorum_age()), &channels);
+            let next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
             let now = statuses(next.is_ready(), false);
             self.current.store(next);
             if let Some(health) = &*health.lock() {

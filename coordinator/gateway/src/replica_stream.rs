@@ -15,7 +15,7 @@ use tracing::Span;
 
 use super::refusal::{is_replica_fault, lost, node_error};
 use super::replies::Replies;
-use super::silence::SilenceTimer;
+use super::silence_timer::SilenceTimer;
 use super::snapshot::{InFlightGuard, NodeLink};
 use crate::request_error::RequestError;
 
@@ -39,7 +39,8 @@ impl ReplicaStream {
     pub(super) fn new(
         first: GenerateResponse,
         rest: Replies<GenerateResponse>,
-        (node, fence): (NodeId, Fence),
+        node: NodeId,
+        fence: Fence,
         link: Arc<NodeLink>,
         in_flight: Option<InFlightGuard>,
     ) -> Self {

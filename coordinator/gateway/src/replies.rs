@@ -13,8 +13,12 @@ use http_body::{Body, Frame};
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::channels::{FRAME_HEADER, MAX_MESSAGE};
 use super::upstream::ReplyBody;
+
+/// The largest message to and from a node: a prompt of four million bytes as token ids, and its framing.
+pub(super) const MAX_MESSAGE: usize = 8 << 20;
+/// The bytes before each gRPC message: whether it is compressed, and its length.
+pub(super) const FRAME_HEADER: usize = 5;
 
 /// The messages of a reply. It ends with an error unless its trailers tell of success. Dropping it cancels the call.
 pub(super) struct Replies<M, B = ReplyBody> {

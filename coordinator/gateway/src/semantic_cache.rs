@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_cache::{SemanticCache, SemanticCacheConfig, CacheError, CachedAnswer, Question};
+use helixflow_cache::{CacheError, CachedAnswer, Question, SemanticCache, SemanticCacheConfig};
 use helixflow_env::Env;
 use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::routing::{GatewayPosition, admit};
@@ -24,8 +24,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::client_request::{ClientRequest, Target};
 use super::dispatch::Dispatch;
+use super::footprint::Footprint;
 use super::request_log::Step;
-use super::usage::Footprint;
 
 /// No embedding model reads a longer question.
 const MAX_QUESTION_BYTES: usize = 32 << 10;
@@ -162,7 +162,7 @@ impl GatewayCache {
     ) -> Result<Lookup, String> {
         let (asked, model) = (Instant::now(), self.config.embedding_model.clone());
         let embedder = Target { model, version: None, numerics_class: String::new() };
-        let embedded = dispatch.embed_question(&embedder, text, (&request.context, &request.footprint)).await;
+        let embedded = dispatch.embed_question(&embedder, text, &request.context, &request.footprint).await;
         let Some((version, embedding)) = embedded.map_err(|error| error.to_string())? else {
             return Ok(Lookup::Skipped);
         };

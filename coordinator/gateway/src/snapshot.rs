@@ -22,10 +22,10 @@ use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 use super::channels::{Channels, NodeChannel, RegionGateways};
+use super::circuit_breaker::CircuitBreaker;
+use super::footprint::Footprint;
 use super::refusal;
-use super::silence::Silence;
 use super::upstream::Upstream;
-use super::usage::Footprint;
 use crate::request_error::RequestError;
 
 /// The gateway is ready while a replica's report is no older than this. Nodes report several times a second, and report a
@@ -111,7 +111,7 @@ pub(super) struct NodeLink {
     /// `None` for an invalid address.
     upstream: Option<Arc<Upstream>>,
     handshake: Arc<Handshake>,
-    pub(super) silence: Silence,
+    pub(super) breaker: CircuitBreaker,
 }
 
 impl NodeLink {
@@ -122,7 +122,7 @@ impl NodeLink {
             address: address.to_owned(),
             upstream: opener.node(uuid, region, address).map(Arc::new),
             handshake: Arc::clone(&opener.handshake),
-            silence: Silence::default(),
+            breaker: CircuitBreaker::default(),
         }
     }
 }
@@ -143,7 +143,7 @@ struct Counts {
     /// The length of their prompts in tokens.
     prompt_tokens: AtomicU32,
     /// Until when others are asked first, because its engine has failed.
-    failure: Silence,
+    breaker: CircuitBreaker,
     /// With the time up to which it has counted.
     energy: Mutex<(EnergyCounter, Option<Instant>)>,
 }
@@ -196,7 +196,8 @@ impl Snapshot {
     pub(super) fn next(
         before: &Self,
         table: RoutingTable,
-        (state, quorum_age): (Arc<ClusterState>, Option<Duration>),
+        state: Arc<ClusterState>,
+        quorum_age: Option<Duration>,
         opener: &Channels,
     ) -> Self {
         let is_same =
@@ -247,7 +248,7 @@ impl Snapshot {
             requests: counts.in_flight.load(Relaxed),
             awaiting_first_token: counts.unanswered.load(Relaxed),
             prompt_tokens: counts.prompt_tokens.load(Relaxed),
-            is_silent: node.silence.lasts() || counts.failure.lasts(),
+            is_silent: node.breaker.is_open() || counts.breaker.is_open(),
         };
         self.connections.replicas.get(&replica).map(load).unwrap_or_default()
     }
@@ -287,8 +288,8 @@ impl Snapshot {
     }
 
     /// Returns the memory of a replica's failures.
-    pub(super) fn failure(&self, candidate: &Candidate) -> Option<&Silence> {
-        Some(&self.connections.replicas.get(&candidate.fence.replica)?.counts.failure)
+    pub(super) fn replica_breaker(&self, candidate: &Candidate) -> Option<&CircuitBreaker> {
+        Some(&self.connections.replicas.get(&candidate.fence.replica)?.counts.breaker)
     }
 
     /// Counts a request with a prompt of this length at a candidate until the returned guard is dropped, which adds its energy to the footprint.
@@ -352,7 +353,7 @@ impl InFlightGuard {
 
     /// Records that the replica's engine has failed the request, so that others are asked first.
     pub(super) fn record_failure(&self) {
-        self.counts.failure.record_loss(Duration::ZERO);
+        self.counts.breaker.record_loss(Duration::ZERO);
     }
 
     /// Records that the first token has arrived.

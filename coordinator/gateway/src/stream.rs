@@ -21,13 +21,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
-use super::semantic_cache::PendingAnswer;
 use super::client_request::{ClientRequest, Received};
 use super::dispatch::{Dispatch, Permits};
 use super::meter::Meter;
 use super::refusal::is_movable;
 use super::replica_stream::ReplicaStream;
 use super::request_log::Step;
+use super::semantic_cache::PendingAnswer;
 use super::successor::Successor;
 use super::tags::StreamTags;
 use super::transcript::Transcript;
@@ -150,7 +150,8 @@ impl Relay {
         transcript: Transcript,
         source: Source,
         deadline: StreamDeadline,
-        (meter, permits): (Meter, Permits),
+        meter: Meter,
+        permits: Permits,
     ) -> Self {
         let (current, pending, cached) = match source {
             Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
@@ -205,7 +206,7 @@ impl Relay {
         {
             let Continuation { leaving, is_planned, replaying, .. } = *next;
             self.next = None;
-            return Poll::Ready(self.begin_move(found, (leaving, is_planned), replaying).map(|()| None));
+            return Poll::Ready(self.begin_move(found, leaving, is_planned, replaying).map(|()| None));
         }
         if let Some(successor) = &mut self.successor {
             match ready!(successor.poll(cx, self.transcript.sent_tokens())) {
@@ -279,13 +280,14 @@ impl Relay {
     fn begin_move(
         &mut self,
         found: Result<(ReplicaStream, u32), RequestError>,
-        (leaving, is_planned): (ReplicaId, bool),
+        leaving: ReplicaId,
+        is_planned: bool,
         replaying: u32,
     ) -> Result<(), RequestError> {
         match found {
             Ok((stream, computed)) => {
                 let sent = self.transcript.sent_tokens();
-                self.successor = Some(Successor::new(stream, (replaying, computed), sent));
+                self.successor = Some(Successor::new(stream, replaying, computed, sent));
                 if self.current.is_none() {
                     self.finish_move();
                 }

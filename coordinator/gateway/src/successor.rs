@@ -27,7 +27,7 @@ pub(super) struct Successor {
 
 impl Successor {
     /// Begins with a replica that got `replaying` tokens and has computed a few more, while the client has `sent`.
-    pub(super) const fn new(stream: ReplicaStream, (replaying, computed): (u32, u32), sent: u32) -> Self {
+    pub(super) const fn new(stream: ReplicaStream, replaying: u32, computed: u32, sent: u32) -> Self {
         Self { stream, replaying, computed, computed_before: computed, sent_before: sent }
     }
 

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::{sleep, timeout};
 
-use super::silence::Silence;
+use super::circuit_breaker::CircuitBreaker;
 use super::when_woken::WhenWoken;
 
 /// The most threads of a gateway. Each has a connection of its own to every upstream that it calls.
@@ -56,7 +56,7 @@ struct Endpoint {
     network: Arc<dyn Network>,
     address: Authority,
     server: ExpectedServer,
-    silence: Silence,
+    breaker: CircuitBreaker,
 }
 
 /// One connection. It closes once this and all its streams are dropped.
@@ -75,13 +75,13 @@ struct Activity {
 
 impl Upstream {
     pub(super) fn new(network: Arc<dyn Network>, address: Authority, server: ExpectedServer) -> Self {
-        let endpoint = Arc::new(Endpoint { network, address, server, silence: Silence::default() });
+        let endpoint = Arc::new(Endpoint { network, address, server, breaker: CircuitBreaker::default() });
         Self { endpoint, connections: Default::default() }
     }
 
-    /// Returns the memory of its unanswered pings and calls.
-    pub(super) fn silence(&self) -> &Silence {
-        &self.endpoint.silence
+    /// Returns its circuit breaker, which unanswered pings and calls open.
+    pub(super) fn breaker(&self) -> &CircuitBreaker {
+        &self.endpoint.breaker
     }
 
     /// Sends a request on the connection of the calling thread, and waits for the headers of the reply.
@@ -144,7 +144,7 @@ impl Endpoint {
     /// Opens a connection and serves it until it ends.
     async fn run(self: Arc<Self>, shared: Arc<Http2Connection>) {
         let opened = timeout(CONNECT_TIMEOUT, Box::pin(self.connect())).await.unwrap_or_else(|elapsed| {
-            self.silence.record_loss(CONNECT_TIMEOUT);
+            self.breaker.record_loss(CONNECT_TIMEOUT);
             Err(elapsed.into())
         });
         let (sender, connection) = match opened {
@@ -162,7 +162,7 @@ impl Endpoint {
             // After a pause of this process, what has arrived counts before the time limit.
             biased;
             outcome = connection => tracing::debug!(address = %self.address, ?outcome, "connection has ended"),
-            () = WhenWoken::new(silence) => self.silence.record_loss(PING_INTERVAL + PING_TIMEOUT),
+            () = WhenWoken::new(silence) => self.breaker.record_loss(PING_INTERVAL + PING_TIMEOUT),
         }
     }
 

@@ -1,21 +1,19 @@
 //! The usage record of a request: written when a replica accepts the request, periodically while it runs, and before the
 //! client sees the end of the response.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{Region, TenantId};
+use helixflow_model::TenantId;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{RecordEntry, RecordKind, Usage};
 use helixflow_records::entry::record_id;
 use helixflow_records::{Receipt, Recorder};
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::client_request::Target;
+use super::footprint::Footprint;
 
 /// If its coordinator dies, the record of a long answer lacks the tokens of this time at most.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -23,25 +21,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_EARLIER_MS: i64 = 6 * 60 * 60 * 1000;
 /// Other issuers may name a user by any text.
 const MAX_USER_BYTES: usize = 1024;
-
-/// What a request has cost on the replicas that it was sent to. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Footprint(Arc<Mutex<(BTreeSet<Region>, u64)>>);
-
-impl Footprint {
-    pub(super) fn add_region(&self, region: &Region) {
-        self.0.lock().0.insert(region.clone());
-    }
-
-    pub(super) fn microjoules(&self) -> u64 {
-        self.0.lock().1
-    }
-
-    pub(super) fn add_energy(&self, microjoules: u64) {
-        let sum = &mut self.0.lock().1;
-        *sum = sum.saturating_add(microjoules);
-    }
-}
 
 /// Returns the id of a request's record. It covers all that the answer depends on: so a repetition is the same record, and no client can
 /// have another answer recorded as an earlier one. `salt` is for a message without a random stream id.
@@ -72,7 +51,9 @@ impl RequestUsage {
     pub(super) fn begin(
         recorder: &Recorder,
         id: String,
-        (operation, context, target): (&str, &CallContext, &Target),
+        operation: &str,
+        context: &CallContext,
+        target: &Target,
         state: &ClusterState,
         footprint: Footprint,
     ) -> Self {
@@ -147,11 +128,12 @@ impl RequestUsage {
     }
 
     fn update(&mut self, age: Duration) {
-        let (regions, microjoules) = &*self.footprint.0.lock();
-        if regions.len() != self.entry.served_in.len() {
-            self.entry.served_in = regions.iter().map(ToString::to_string).collect();
-        }
-        self.entry.microjoules = Some(*microjoules).filter(|energy| *energy > 0);
+        self.footprint.with(|regions, microjoules| {
+            if regions.len() != self.entry.served_in.len() {
+                self.entry.served_in = regions.iter().map(ToString::to_string).collect();
+            }
+            self.entry.microjoules = Some(microjoules).filter(|energy| *energy > 0);
+        });
         self.entry.duration_us = (self.earlier.0 + age).as_micros() as u64;
     }
 }

@@ -192,8 +192,8 @@ impl<R: Platform> LeaderCall for ReadCall<'_, R> {
         let reply = match target {
             Target::Remote(leader) => {
                 let send = |mut client: PeerClient, request| async move { client.read_index(request).await };
-                let call = (self.context, self.deadline);
-                let reply = self.group.call(leader, &ReadIndexMessage {}, call, send).await;
+                let reply =
+                    self.group.call(leader, &ReadIndexMessage {}, self.context, self.deadline, send).await;
                 reply.unwrap_or(ReadIndexReply::NotLeader { leader: None })
             }
             Target::Local => match timeout_at(self.deadline, self.group.read_index()).await {
@@ -270,7 +270,7 @@ impl<R: Platform> ChangeCall<'_, R> {
     async fn forward(&self, leader: CoordinatorId) -> ChangeReply {
         let message = ChangeMessage { change: self.step.clone() };
         let send = |mut client: PeerClient, request| async move { client.change(request).await };
-        match self.group.call(leader, &message, (self.context, self.deadline), send).await {
+        match self.group.call(leader, &message, self.context, self.deadline, send).await {
             Ok(reply) => reply,
             Err(CallError::OutcomeUnknown) if self.step != MembershipChange::ReadStatus => {
                 ChangeReply::Unknown
@@ -296,7 +296,8 @@ impl<R: Platform> Group<R> {
         &self,
         leader: CoordinatorId,
         message: &M,
-        (context, deadline): (&CallContext, Instant),
+        context: &CallContext,
+        deadline: Instant,
         send: impl FnOnce(PeerClient, Request<RaftFrame>) -> F,
     ) -> Result<A, CallError>
     where

@@ -79,7 +79,8 @@ impl Recorder {
         config: RecordsConfig,
         env: Env,
         data_dir: &Path,
-        (coordinator, region): (CoordinatorId, Region),
+        coordinator: CoordinatorId,
+        region: Region,
     ) -> Result<Self, DatabaseError> {
         config.postgres.iter().try_for_each(|postgres| postgres::check_files(postgres, env.disk.as_ref()))?;
         let (folder, max_bytes) = (data_dir.join("records"), u64::from(config.max_mib) << 20);

@@ -31,9 +31,10 @@ impl Machine {
         let env =
             Env { disk: Arc::new(self.disk.clone()), wall_clock: self.clock.clone(), ..Env::simulated(1) };
         let config = RecordsConfig { max_mib: 1, retention_days: 2, ..Default::default() };
-        let us = (CoordinatorId(1), "eu-1".parse().expect("a valid name"));
-        let (recorder, mut tasks) =
-            (Recorder::new(config, env, Path::new("/data"), us).expect("no database"), JoinSet::new());
+        let region = "eu-1".parse().expect("a valid name");
+        let recorder =
+            Recorder::new(config, env, Path::new("/data"), CoordinatorId(1), region).expect("no database");
+        let mut tasks = JoinSet::new();
         tasks.spawn(recorder.clone().write());
         tasks.spawn(recorder.clone().maintain());
         Process { recorder, _tasks: tasks }

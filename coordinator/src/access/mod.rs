@@ -96,7 +96,8 @@ pub(crate) struct Access {
 
 impl Access {
     pub(crate) fn new(
-        (cluster, coordinator): (ClusterId, CoordinatorId),
+        cluster: ClusterId,
+        coordinator: CoordinatorId,
         env: Env,
         state: watch::Receiver<Arc<ClusterState>>,
         issuers: Vec<TokenIssuer>,
@@ -243,7 +244,8 @@ pub(crate) fn id_and_end(token: String) -> Result<(String, Option<UnixMillis>), 
         return Ok((token, None));
     }
     let Ok(Revoked { jti, exp }) = insecure_decode_claims(&token) else {
-        let problem = "the token has no id (`jti`) or no expiry (`exp`), so it cannot be revoked individually";
+        let problem =
+            "the token has no id (`jti`) or no expiry (`exp`), so it cannot be revoked individually";
         return Err(invalid_argument("token", problem));
     };
     let ends = Duration::try_from_secs_f64(exp).unwrap_or_default().saturating_add(MAX_LEEWAY);
@@ -264,8 +266,11 @@ pub(crate) async fn new_signing_key() -> Option<PrivateKey> {
 pub(crate) fn issue(
     key: &SigningKey,
     cluster: &ClusterId,
-    (tenant, user, id): (&TenantId, &str, &str),
-    (now, ends): (UnixMillis, UnixMillis),
+    tenant: &TenantId,
+    user: &str,
+    id: &str,
+    now: UnixMillis,
+    ends: UnixMillis,
 ) -> Option<String> {
     let private = EncodingKey::from_rsa_der(pem::parse(&key.key.0).ok()?.contents());
     let header = Header { kid: Some(key.added.0.to_string()), ..Header::new(Algorithm::RS256) };

@@ -118,7 +118,7 @@ impl TestAccess {
         let mut state = ClusterState::default();
         state.apply(1, Command::Bootstrap { cluster: cluster.clone(), incarnation: Incarnation(1) });
         let (state, watched) = watch::channel(Arc::new(state));
-        let access = Arc::new(Access::new((cluster, US), env.clone(), watched, vec![issuer]));
+        let access = Arc::new(Access::new(cluster, US, env.clone(), watched, vec![issuer]));
         let keeper = tokio::spawn(Arc::clone(&access).keep_current());
         Self { access, env, state, _keeper: keeper }
     }
@@ -243,8 +243,8 @@ async fn tokens_of_the_cluster_are_valid_until_their_end() {
     let tenant = TenantId::new("acme").expect("a valid name");
     let now = jsonwebtoken::get_current_timestamp() * 1000;
     let issue = |id: &str, from: u64, ends| {
-        let times = (UnixMillis(from), UnixMillis(ends));
-        issue(signer, &test.access.cluster, (&tenant, "ann", id), times).expect("a token")
+        issue(signer, &test.access.cluster, &tenant, "ann", id, UnixMillis(from), UnixMillis(ends))
+            .expect("a token")
     };
     let token = issue("t-2", now, now + 60_000);
     assert_eq!(test.tenant(&token).await, None, "there is no such tenant");

@@ -197,8 +197,7 @@ impl IdentityService for Service {
         let authorities: Vec<String> =
             state.trust().authorities().iter().flat_map(|one| fingerprints(&one.certificate)).collect();
         if authorities.is_empty() {
-            let problem =
-                "this cluster has no built-in CA, so machines need no token: give them the coordinator addresses";
+            let problem = "this cluster has no built-in CA, so machines need no token: give them the coordinator addresses";
             return Err(status(Reason::Refused, problem));
         }
         let expires = state.time_after(self.issuer.now(), life_s.saturating_mul(1000));
@@ -270,7 +269,7 @@ impl IdentityService for Service {
         let key = state.access_tokens().signer().ok_or_else(failed)?;
         let (id, now) = (self.draw_secret(), self.issuer.now());
         let ends = UnixMillis(now.0.saturating_add(life_s * 1000));
-        let token = access::issue(key, &self.issuer.cluster, (&tenant, &user, &id), (now, ends));
+        let token = access::issue(key, &self.issuer.cluster, &tenant, &user, &id, now, ends);
         Ok(Response::new(IssueAccessTokenResponse { token: token.ok_or_else(failed)?, id }))
     }
 

@@ -11,8 +11,7 @@ use helixflow_records::{Entries, postgres};
 use serde_json::{Value, json};
 use url::Url;
 
-use super::tenant_data::IsLeft;
-use super::{Stores, database_place, documents, problem};
+use super::{IsLeft, Stores, database_place, documents, problem};
 use crate::backups::BackupStore;
 use crate::config::CoordinatorConfig;
 
@@ -105,7 +104,7 @@ impl Stores {
             .map(|(oldest, is_full)| json!({ "oldest_unix_ms": oldest, "full": is_full }));
         let read = |request: &ReadRecordsRequest| self.recorder.read_files(request);
         findings.extend(match files {
-            Ok(facts) => self.survey((self.own("records"), region), facts, since_unix_ms, read).await,
+            Ok(facts) => self.survey(self.own("records"), region, facts, since_unix_ms, read).await,
             Err(error) => vec![problem(self.own("records"), error)],
         });
         if let Some(config) = &records.postgres {
@@ -116,9 +115,7 @@ impl Stores {
                 let read =
                     |request: &ReadRecordsRequest| postgres::read(config, database, &self.env, request);
                 findings.extend(match postgres::ages(config, database, self.env.disk.as_ref()).await {
-                    Ok(ages) => {
-                        self.survey((place, &database.region), json!(ages), since_unix_ms, read).await
-                    }
+                    Ok(ages) => self.survey(place, &database.region, json!(ages), since_unix_ms, read).await,
                     Err(error) => vec![problem(place, error)],
                 });
             }
@@ -149,7 +146,8 @@ impl Stores {
     /// Reads the records of a store. Describes it, and where the requests of restricted tenants were served.
     async fn survey(
         &self,
-        (place, region): (String, &Region),
+        place: String,
+        region: &Region,
         mut facts: Value,
         since_unix_ms: i64,
         read: impl Fn(&ReadRecordsRequest) -> Entries,

@@ -28,6 +28,9 @@ pub(crate) use service::Service;
 /// The documents of one message.
 const MESSAGE_BYTES: usize = 1 << 20;
 
+/// Tells whether no other coordinator has been in a shared place.
+type IsLeft<'a> = &'a (dyn Fn(&String) -> bool + Sync);
+
 /// Everything in which a coordinator keeps data.
 pub(crate) struct Stores {
     pub(crate) config: CoordinatorConfig,

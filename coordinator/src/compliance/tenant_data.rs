@@ -14,15 +14,12 @@ use memchr::memmem;
 use serde_json::json;
 
 use super::evidence::is_local;
-use super::{Stores, database_place, documents, problem};
+use super::{IsLeft, Stores, database_place, documents, problem};
 
 /// A shorter name would be found by chance among checksums and keys.
 const MIN_SEARCHED_BYTES: usize = 4;
 const RAFT: &str = "Raft log and snapshot";
 const RECORDS: &str = "records";
-
-/// Tells whether no other coordinator has been in a shared place.
-pub(super) type IsLeft<'a> = &'a (dyn Fn(&String) -> bool + Sync);
 
 fn counted(place: String, count: Result<u64, impl Display>, is_erased: bool) -> Finding {
     match count {
@@ -127,7 +124,8 @@ impl Stores {
         let note = if !leftovers.is_empty() {
             format!("remove the files left by a recovery: {}", leftovers.join(", "))
         } else if is_in_state && !state.tenants().contains_key(tenant) {
-            "a refused command names the tenant; it is dropped at the first change after ten minutes".to_owned()
+            "a refused command names the tenant; it is dropped at the first change after ten minutes"
+                .to_owned()
         } else if name.is_none() {
             "not searched: the name is too short, or something else has the same name".to_owned()
         } else {

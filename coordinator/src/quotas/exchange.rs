@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the leader's answer, which a new one gives after a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request waits for what other coordinators hold: they give it back by the second report.
-const PATIENCE: Duration = Duration::from_millis(1200);
+const MAX_SHARE_WAIT: Duration = Duration::from_millis(1200);
 /// How often the tokens of the month are recorded in the replicated state: what a lost leader had not recorded is forgotten.
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -143,7 +143,7 @@ impl Exchange {
             match admitted {
                 Err(exceeded)
                     if exceeded.may_pass
-                        && one.since.elapsed() < PATIENCE
+                        && one.since.elapsed() < MAX_SHARE_WAIT
                         && self.postponed.len() < MAX_WAITING =>
                 {
                     self.postponed.push(one);

@@ -88,7 +88,7 @@ impl QuotaLedger {
                 let tokens = unrecorded.entry(consumer.clone()).or_default();
                 *tokens = tokens.saturating_add(usage.tokens);
             }
-            accounts.settle((from, count), consumer, &quota, *usage, now)
+            accounts.settle(from, count, consumer, &quota, *usage, now)
         };
         usages.iter().map(settle).collect()
     }
@@ -111,7 +111,7 @@ impl QuotaLedger {
             let known_requests = usage.known_requests / u64::from(count);
             let known_tokens = usage.known_tokens / u64::from(count);
             let usage = QuotaReport { known_requests, known_tokens, ..*usage };
-            accounts.settle((us, 1), consumer, &state.quota(consumer).part(count), usage, now)
+            accounts.settle(us, 1, consumer, &state.quota(consumer).part(count), usage, now)
         };
         usages.iter().map(settle).collect()
     }

@@ -116,7 +116,8 @@ impl Auditor {
     /// Makes a call between its two entries.
     async fn record<S>(
         self: Arc<Self>,
-        (method, describe): (&str, Describe),
+        method: &str,
+        describe: Describe,
         request: Request<Body>,
         inner: S,
     ) -> Result<Response<Body>, Status>
@@ -245,9 +246,11 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (inner, auditor) = (self.0.clone(), Arc::clone(&self.1));
-        let Some(action) = actions::find(request.uri().path()) else { return inner.oneshot(request).boxed() };
+        let Some((method, describe)) = actions::find(request.uri().path()) else {
+            return inner.oneshot(request).boxed();
+        };
         auditor
-            .record(action, request, inner)
+            .record(method, describe, request, inner)
             .map(|reply| Ok(reply.unwrap_or_else(Status::into_http)))
             .boxed()
     }

@@ -53,8 +53,10 @@ pub(crate) struct Service {
 impl Service {
     pub(crate) fn new(
         recorder: Recorder,
-        (us, state): (CoordinatorId, watch::Receiver<Arc<ClusterState>>),
-        (env, hello): (Env, Hello),
+        us: CoordinatorId,
+        state: watch::Receiver<Arc<ClusterState>>,
+        env: Env,
+        hello: Hello,
         runtime: Runtime,
     ) -> Self {
         let [readers, peers] = [MAX_READERS, MAX_PEERS].map(|places| Arc::new(Semaphore::new(places)));
@@ -64,7 +66,8 @@ impl Service {
     /// Reads the files of another coordinator.
     fn read_other(
         &self,
-        (id, address): (CoordinatorId, String),
+        id: CoordinatorId,
+        address: String,
         message: ReadRecordsRequest,
         context: &CallContext,
     ) -> Entries {
@@ -96,8 +99,12 @@ impl Service {
         places: &Arc<Semaphore>,
         read: impl FnOnce() -> Entries + Send + 'static,
     ) -> Result<Response<Batches>, Status> {
-        let busy =
-            |_| status(Reason::QueueFull, "too many concurrent record queries at this coordinator: try another, or wait");
+        let busy = |_| {
+            status(
+                Reason::QueueFull,
+                "too many concurrent record queries at this coordinator: try another, or wait",
+            )
+        };
         let place = Arc::clone(places).try_acquire_owned().map_err(busy)?;
         let (sender, batches) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(self.runtime.spawn(async move {
@@ -162,7 +169,7 @@ impl RecordService for Service {
         let (wider, recorder) = (widen(&request), self.recorder.clone());
         let others = state.coordinators().iter().filter(|(id, _)| **id != self.us);
         let mut sources: Vec<Entries> = others
-            .map(|(id, other)| self.read_other((*id, other.grpc.clone()), wider.clone(), &context))
+            .map(|(id, other)| self.read_other(*id, other.grpc.clone(), wider.clone(), &context))
             .collect();
         self.send(&self.readers, move || {
             sources.push(recorder.read_files(&wider));

@@ -8,7 +8,8 @@ use helixflow_env::{Disk, Randomness};
 
 use super::faults::{Fault, PlannedFault};
 use super::host::{Process, name};
-use super::world::{LATENCY_MS, World};
+use super::network::LATENCY_MS;
+use super::world::World;
 
 /// The delay before a process that ended by itself is started again.
 const RESTART_MS: u64 = 300;

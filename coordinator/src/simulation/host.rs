@@ -83,9 +83,9 @@ impl Host {
         seed: u64,
         starts_outdated: bool,
         bug: Option<Bug>,
-        shared: (Events, Machines),
+        events: Events,
+        machines: Machines,
     ) -> Self {
-        let (events, machines) = shared;
         let random = SeededRandom::new(seed ^ (id << 48));
         // Far worse than real clocks: 10 % fast or slow, a wall clock wrong by minutes.
         let clock_rate = 0.9 + 0.2 * (random.next_u64() % 1000) as f64 / 1000.0;

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::world::LATENCY_MS;
-
+/// The highest latency of a message without faults.
+pub(super) const LATENCY_MS: u64 = 6;
 /// How long a machine takes to refuse a connection.
 const REFUSED_AFTER: Duration = Duration::from_millis(LATENCY_MS);
 

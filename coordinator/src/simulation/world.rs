@@ -14,13 +14,11 @@ use super::client::{Client, Shared, connect};
 use super::events::Events;
 use super::faults::{PlannedFault, outdated, plan};
 use super::host::{Host, RAFT_PORT, name};
-use super::network::Machines;
+use super::network::{LATENCY_MS, Machines};
 use super::phases::{Phase, SAFETY_MS};
 
 /// The simulated time of one step.
 const TICK: Duration = Duration::from_millis(2);
-/// The highest latency of a message without faults.
-pub(super) const LATENCY_MS: u64 = 6;
 /// The number of clients.
 const CLIENT_COUNT: u64 = 3;
 /// The time between two checks of every replica.
@@ -117,7 +115,7 @@ impl World<'_> {
         let mut hosts = BTreeMap::new();
         for id in 1..=coordinators {
             let starts_outdated = faults && outdated(seed) == Some(id);
-            let host = Host::new(id, seed, starts_outdated, bug, (events.clone(), shared.machines.clone()));
+            let host = Host::new(id, seed, starts_outdated, bug, events.clone(), shared.machines.clone());
             hosts.insert(id, host.clone());
             sim.host(name(id), move || host.clone().run());
         }

@@ -4,6 +4,7 @@
 //! process runs: open connections continue, new ones use the new certificate. A connection ends once the certificate of its
 //! other end is revoked.
 
+mod certificate;
 mod client;
 mod credentials;
 mod handshake;

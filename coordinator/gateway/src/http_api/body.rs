@@ -68,8 +68,9 @@ impl Bodies {
         let (mut received, mut memory) = (Vec::new(), self.0.try_acquire_many(0).ok());
         let mut pieces = body.into_data_stream();
         while let Some(piece) = pieces.next().await {
-            let piece = piece
-                .map_err(|error| RequestError::invalid("", format!("the request body is incomplete: {error}")))?;
+            let piece = piece.map_err(|error| {
+                RequestError::invalid("", format!("the request body is incomplete: {error}"))
+            })?;
             if received.len() + piece.len() > MAX_REQUEST {
                 return Err(too_large());
             }

@@ -226,7 +226,7 @@ impl ChatRequest {
         sampling.logprobs = self.logprobs.unwrap_or_default().then(|| self.top_logprobs.unwrap_or(0));
         let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
         let form = self.response_format.and_then(ResponseFormat::into_schema);
-        conversation.into_request(self.model, (sampling, seed), (&tool_use, form))
+        conversation.into_request(self.model, sampling, seed, &tool_use, form)
     }
 }
 

@@ -116,8 +116,10 @@ impl Conversation {
     pub(super) fn into_request(
         mut self,
         model: String,
-        (sampling, seed): (Sampling, Option<u64>),
-        (tool_use, form): (&ToolUse, Option<Value>),
+        sampling: Sampling,
+        seed: Option<u64>,
+        tool_use: &ToolUse,
+        form: Option<Value>,
     ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
         let schema = self.restrict(tool_use, form)?;
         let tools = self.tools.iter().map(|tool| tool.function.name.clone()).collect();

@@ -64,10 +64,7 @@ struct Message {
 
 /// A text, or the blocks of a message.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(
-    untagged,
-    expecting = "expected a string or a list of blocks of type text, tool_use and tool_result"
-)]
+#[serde(untagged, expecting = "expected a string or a list of blocks of type text, tool_use and tool_result")]
 enum Blocks {
     Text(String),
     List(Vec<Block>),
@@ -179,10 +176,7 @@ impl MessagesRequest {
     /// Returns the prompt, and the names of the tools that the answer may call.
     fn into_prompt(self, options: SamplingOptions) -> Result<(ClientPrompt, Vec<String>), RequestError> {
         if !options.has_max_tokens() {
-            return Err(RequestError::invalid(
-                "max_tokens",
-                "missing required parameter: max_tokens",
-            ));
+            return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens"));
         }
         let system = self.system.into_iter().flat_map(|system| turns("system", system));
         let messages = self.messages.into_iter().flat_map(|message| turns(&message.role, message.content));
@@ -196,7 +190,7 @@ impl MessagesRequest {
         let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
         let form = self.output_config.and_then(|config| config.format);
         let form = form.map(|OutputFormat::JsonSchema { schema }| schema);
-        conversation.into_request(self.model, (sampling, seed), (&tool_use, form))
+        conversation.into_request(self.model, sampling, seed, &tool_use, form)
     }
 }
 

@@ -90,7 +90,11 @@ impl HttpApi {
             .merge(page::router())
             .fallback(async |request: Request| not_served(&format!("unknown path {}", request.uri().path())))
             .method_not_allowed_fallback(async |request: Request| {
-                not_served(&format!("{} does not support the method {}", request.uri().path(), request.method()))
+                not_served(&format!(
+                    "{} does not support the method {}",
+                    request.uri().path(),
+                    request.method()
+                ))
             })
             .layer(from_fn(name_answer))
             .with_state(self)

@@ -167,9 +167,7 @@ fn seed(name: &str, value: &Value) -> Result<u64, RequestError> {
     let signed = value.as_i64().map(i64::cast_unsigned);
     let number =
         value.as_u64().or(signed).or_else(|| value.as_str().and_then(|text| text.trim().parse().ok()));
-    number.ok_or_else(|| {
-        RequestError::invalid(name, format!("{name} must be a 64-bit integer, got {value}"))
-    })
+    number.ok_or_else(|| RequestError::invalid(name, format!("{name} must be a 64-bit integer, got {value}")))
 }
 
 fn boolean(name: &str, value: &Value) -> Result<bool, RequestError> {

@@ -36,10 +36,7 @@ pub(super) fn read(request: &ModelInferRequest, parameters: &mut Parameters) -> 
     for (index, tensor) in request.inputs.iter().enumerate() {
         let raw = raw.get(index).map(Vec::as_slice);
         if let Some(extra) = tensor.parameters.keys().min() {
-            let message = format!(
-                "unsupported parameter of input {}: {extra:?}",
-                tensor.name
-            );
+            let message = format!("unsupported parameter of input {}: {extra:?}", tensor.name);
             return Err(RequestError::invalid(&tensor.name, message));
         }
         match tensor.name.as_str() {

@@ -157,7 +157,8 @@ impl Quotas {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { quotas, since: Instant::now(), answer };
         self.waiting.try_send(waiting).map_err(|_| {
-            let text = format!("{MAX_WAITING} requests are already waiting for a quota check: try again shortly");
+            let text =
+                format!("{MAX_WAITING} requests are already waiting for a quota check: try again shortly");
             RequestError::new(Reason::QueueFull, text)
         })?;
         answered.await.map_err(|_| {

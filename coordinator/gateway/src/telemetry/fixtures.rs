@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
-    DeviceKind, Epoch, Fence, Generation, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
+    Band, Bytes, ClockControl, DeviceKind, Epoch, Fence, Generation, GpuAssessment, GpuId, GpuInfo,
+    GpuLimits, GpuReading, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
     Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
 };
 use tokio::time::Instant;

@@ -124,10 +124,7 @@ mod tests {
         let mut warmer = cool();
         warmer[0].assessment.speed = Permille(900);
         assert_eq!(urgency(warmer, vec![]), Some(Urgency::Routine));
-        assert_eq!(
-            urgency(vec![gpu(Band::Warm, SchedulingState::Active)], vec![]),
-            Some(Urgency::Immediate)
-        );
+        assert_eq!(urgency(vec![gpu(Band::Warm, SchedulingState::Active)], vec![]), Some(Urgency::Immediate));
         assert_eq!(
             urgency(vec![gpu(Band::Warm, SchedulingState::Draining)], vec![]),
             Some(Urgency::Immediate)

@@ -96,7 +96,7 @@ impl TestGateway {
         for behavior in behaviors {
             nodes.push(FakeNode::start(&env, behavior).await);
         }
-        let gateway = Self::in_region(env, region(), state(&nodes), (is_member, reflection)).await;
+        let gateway = Self::in_region(env, region(), state(&nodes), is_member, reflection).await;
         Self { nodes, ..gateway }
     }
 
@@ -105,7 +105,8 @@ impl TestGateway {
         env: Env,
         region: Region,
         mut state: ClusterState,
-        (is_member, reflection): (bool, bool),
+        is_member: bool,
+        reflection: bool,
     ) -> Self {
         if is_member {
             state.apply(state.epoch().0 + 1, registration(region.clone()));
@@ -115,7 +116,7 @@ impl TestGateway {
         tokio::spawn(telemetry.clone().publish());
         let (folder, mut writer) = (format!("/{region}"), JoinSet::new());
         let recorder =
-            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), (US, region.clone()))
+            Recorder::new(RecordsConfig::default(), env.clone(), folder.as_ref(), US, region.clone())
                 .expect("no database");
         writer.spawn(recorder.clone().write());
         let gateway = Gateway::new(GatewaySetup {

@@ -28,7 +28,7 @@ async fn far_gateway(near: &TestGateway, gateways: &[&str], node: &str) -> TestG
     }
     assert_eq!(state.coordinators().len(), gateways.len());
     let elsewhere = Region::new("us-1").expect("a valid name");
-    let far = TestGateway::in_region(near.env.clone(), elsewhere, state, (true, true)).await;
+    let far = TestGateway::in_region(near.env.clone(), elsewhere, state, true, true).await;
     far.telemetry.record_direct(report(1, node, ShardPhase::Ready), 1, Instant::now()).expect("room");
     far.wait_for_health("", ServingStatus::Serving).await;
     far

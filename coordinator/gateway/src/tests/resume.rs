@@ -164,7 +164,7 @@ async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client
     // One without keys waits for them while it is warming up.
     for (state, seconds) in [(restricted, 0), (ClusterState::default(), 5)] {
         let (elsewhere, began) = (Region::new("us-1").expect("a valid name"), Instant::now());
-        let other = TestGateway::in_region(first.env.clone(), elsewhere, state, (true, true)).await;
+        let other = TestGateway::in_region(first.env.clone(), elsewhere, state, true, true).await;
         let refused = other.client().resume(request.clone()).await.expect_err("a refusal");
         assert_eq!(code_and_reason(&refused), (Code::Unavailable, "WRONG_COORDINATOR".to_owned()));
         assert_eq!(began.elapsed().as_secs(), seconds);

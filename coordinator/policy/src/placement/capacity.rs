@@ -6,7 +6,7 @@ use helixflow_model::{Band, Bytes, LayerRange, ModelSpec, NodeId, Region, Replic
 
 use super::{
     Obstacle, PlacementInputs, ShortfallReason,
-    split::{Candidate, SplitModel, split},
+    pipeline::{Candidate, SplitModel, split},
 };
 use crate::state::{ClusterState, ModelKey, ModelMemory, Node, Replica, Shard, VersionSettings};
 

@@ -13,9 +13,9 @@ mod drain;
 mod failures;
 mod losses;
 mod obstacle;
+mod pipeline;
 mod plan;
 mod planner;
-mod split;
 
 pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};

@@ -156,7 +156,8 @@ impl Accounts {
     /// Records what a coordinator says about a consumer, and grants it what it needs, if there is enough.
     pub fn settle(
         &mut self,
-        (from, coordinators): (CoordinatorId, u32),
+        from: CoordinatorId,
+        coordinators: u32,
         consumer: &Consumer,
         quota: &Quota,
         usage: QuotaReport,

@@ -13,8 +13,8 @@ use helixflow_model::{Epoch, Fence, NodeId, ReplicaId, ShardPhase, ShardReport};
 
 use super::{
     TimedReport,
-    candidate::Rank,
-    heat::{gpus, rank},
+    candidate::PriorityTier,
+    heat::{gpus, tier},
 };
 use crate::state::{ClusterState, Replica};
 
@@ -41,7 +41,7 @@ pub(super) enum ReplicaAvailability<'a> {
 pub(super) struct Ready<'a> {
     pub(super) node: &'a TimedReport,
     pub(super) replica: &'a ShardReport,
-    pub(super) rank: Rank,
+    pub(super) tier: PriorityTier,
 }
 
 /// The availability of a replica in the state, according to the reports of its shards.
@@ -107,8 +107,8 @@ pub(super) fn reported_availability<'a>(
     replica: &'a ShardReport,
 ) -> ReplicaAvailability<'a> {
     match replica.phase {
-        ShardPhase::Ready => match rank(gpus(&node.report, replica)) {
-            Some(rank) => ReplicaAvailability::Ready(Ready { node, replica, rank }),
+        ShardPhase::Ready => match tier(gpus(&node.report, replica)) {
+            Some(tier) => ReplicaAvailability::Ready(Ready { node, replica, tier }),
             None => ReplicaAvailability::Quarantined,
         },
         ShardPhase::Fetching | ShardPhase::Loading => ReplicaAvailability::Loading,

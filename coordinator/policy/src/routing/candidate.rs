@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region};
 
-use super::estimate::Estimate;
+use super::estimate::{Estimate, InFlight};
 
-/// The priority of a replica: a rank gets requests only if no replica of a better rank can answer, in any region.
+/// The priority of a replica: a tier gets requests only if no replica of a better tier can answer, in any region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
+pub enum PriorityTier {
     /// No restriction.
     #[default]
     Open,
@@ -18,19 +18,6 @@ pub enum Rank {
     /// alternative is slow here instead of refused: the hardware protects itself, and a GPU that stays at its limit
     /// is quarantined.
     LastResort,
-}
-
-/// What the gateway itself knows of a replica. It is current, unlike the report.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InFlight {
-    /// The number of its own requests there.
-    pub requests: u32,
-    /// Those without a first token yet.
-    pub awaiting_first_token: u32,
-    /// The length of their prompts in tokens, as far as the gateway can tell.
-    pub prompt_tokens: u32,
-    /// Whether the node did not answer lately.
-    pub is_silent: bool,
 }
 
 /// A ready replica.
@@ -46,7 +33,7 @@ pub struct Candidate {
     /// The age of the report over all hops, when the table was built.
     pub age: Duration,
     /// Its priority.
-    pub rank: Rank,
+    pub tier: PriorityTier,
     /// The estimated completion time of a request without the gateway's own ones, from load, heat and the age of both.
     pub expected: Duration,
     /// What that depends on.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helixflow_model::LoadReport;
 
-use super::{PERMILLE, candidate::InFlight, curve::Curve};
+use super::{PERMILLE, curve::Curve};
 
 /// The mean number of tokens that a request still has to generate: half of a common limit of 128.
 const TOKENS_PER_REQUEST: u64 = 64;
@@ -34,6 +34,19 @@ const GRACE: Duration = Duration::from_secs(3);
 const MAX_REQUESTS: u64 = 1_000_000 * PERMILLE;
 /// The maximum of times and ages: it keeps the arithmetic far from overflow.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// What the gateway itself knows of a replica. It is current, unlike the report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InFlight {
+    /// The number of its own requests there.
+    pub requests: u32,
+    /// Those without a first token yet.
+    pub awaiting_first_token: u32,
+    /// The length of their prompts in tokens, as far as the gateway can tell.
+    pub prompt_tokens: u32,
+    /// Whether the node did not answer lately.
+    pub is_silent: bool,
+}
 
 /// What the completion time of the next request at a replica depends on, beside the gateway's own requests there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

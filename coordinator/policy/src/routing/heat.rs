@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helixflow_model::{Band, GpuReport, NodeReport, SchedulingState, ShardReport};
 
-use super::{PERMILLE, candidate::Rank, estimate::blend};
+use super::{PERMILLE, candidate::PriorityTier, estimate::blend};
 
 /// The headroom below which heat has a penalty, in thousandths of a degree. It is more than the errors of forecast and sensor
 /// together (about 5 °C), and less than a healthy GPU keeps at full load in a cool aisle (15 °C and more), so that heat
@@ -16,7 +16,7 @@ const PENALTY_START: i64 = 12_000;
 /// The penalty without any headroom, in thousandths of the replica's requests. With all GPUs at 85 % of their capacity, more
 /// than a tenth would fill the cool GPUs completely, and requests would queue there.
 const PENALTY_AT_LIMIT: u64 = 100;
-/// The maximum penalty: further above the limit, ranks keep requests away.
+/// The maximum penalty: further above the limit, tiers keep requests away.
 const MAX_PENALTY: u64 = 3 * PENALTY_AT_LIMIT;
 /// The minimum speed of a GPU, in thousandths: it keeps times finite.
 const MIN_SPEED: u64 = 50;
@@ -29,17 +29,17 @@ pub(super) fn gpus<'a>(
     replica.gpus.iter().filter_map(|id| report.gpus.iter().find(|gpu| gpu.info.gpu == *id))
 }
 
-/// The rank of a replica on these GPUs; `None` if one of them is quarantined.
-pub(super) fn rank<'a>(gpus: impl Iterator<Item = &'a GpuReport>) -> Option<Rank> {
-    let rank = |gpu: &GpuReport| match (gpu.assessment.scheduling, gpu.assessment.band) {
+/// The tier of a replica on these GPUs; `None` if one of them is quarantined.
+pub(super) fn tier<'a>(gpus: impl Iterator<Item = &'a GpuReport>) -> Option<PriorityTier> {
+    let tier = |gpu: &GpuReport| match (gpu.assessment.scheduling, gpu.assessment.band) {
         (SchedulingState::Quarantined, _) => None,
-        (_, Band::Critical) => Some(Rank::LastResort),
-        (SchedulingState::Draining, _) => Some(Rank::Spare),
+        (_, Band::Critical) => Some(PriorityTier::LastResort),
+        (SchedulingState::Draining, _) => Some(PriorityTier::Spare),
         (SchedulingState::Active | SchedulingState::Probation | SchedulingState::Cordoned, _) => {
-            Some(Rank::Open)
+            Some(PriorityTier::Open)
         }
     };
-    gpus.map(rank).try_fold(Rank::Open, |worst, rank| Some(worst.max(rank?)))
+    gpus.map(tier).try_fold(PriorityTier::Open, |worst, tier| Some(worst.max(tier?)))
 }
 
 /// The speed that the slowest GPU expects to sustain, in thousandths of its speed at the highest clock.

@@ -2,12 +2,12 @@
 //! replica from it.
 //!
 //! ```text
-//! table         joins state and reports; sorts the candidates by rank, then by region
+//! table         joins state and reports; sorts the candidates by tier, then by region
 //! availability  whether one replica can answer
-//! heat          what its GPUs add: a rank, a speed, and a penalty for the heat to come
+//! heat          what its GPUs add: a tier, a speed, and a penalty for the heat to come
 //! curve         how batch size affects the time per token, fitted over all replicas of a version
 //! estimate      the expected completion time of a request, from all of these and the age of the reports
-//! pick          draws a few candidates of the best rank and picks the fastest
+//! pick          draws a few candidates of the best tier and picks the fastest
 //! pool          draws candidates in constant time
 //! prefix        hashes the beginning of a prompt
 //! prefix_memory which replicas got the latest prompts with a beginning
@@ -56,8 +56,9 @@ use std::{sync::Arc, time::Duration};
 use helixflow_model::NodeReport;
 
 pub use admission::{GatewayPosition, admit};
-pub use candidate::{Candidate, InFlight, Rank};
+pub use candidate::{Candidate, PriorityTier};
 pub use energy::{EnergyCounter, PowerDraw};
+pub use estimate::InFlight;
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;

@@ -100,7 +100,8 @@ impl<'a> Pick<'a> {
     pub fn or_earlier(
         self,
         earlier: ReplicaId,
-        (table, model): (&'a RoutingTable, &ModelId),
+        table: &'a RoutingTable,
+        model: &ModelId,
         context: &PickContext<'_>,
         own: impl Fn(ReplicaId) -> InFlight,
     ) -> Self {
@@ -110,7 +111,7 @@ impl<'a> Pick<'a> {
         let candidate = candidate.filter(|candidate| {
             !context.exclude.contains(&earlier)
                 && !own(earlier).is_silent
-                && candidate.rank <= self.candidate.rank
+                && candidate.tier <= self.candidate.tier
                 && candidate.region() == self.candidate.region()
                 && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
         });
@@ -189,8 +190,8 @@ fn choose<'a>(
     expected: impl Fn(&Candidate) -> Duration,
 ) -> Option<(&'a Candidate, Compared)> {
     let mut draws = Draws::from(context.random);
-    version.ranks.iter().find_map(|rank| {
-        let (near, far) = rank.split(context.region);
+    version.tiers.iter().find_map(|tier| {
+        let (near, far) = tier.split(context.region);
         let mut compared = Compared::default();
         let mut best = |pool: &Pool, is_near| {
             let see = |sample: &Sample<'a>| compared.add(sample, is_near);

@@ -8,14 +8,14 @@ use helixflow_model::Region;
 /// eligible, one pick in 2³² scans.
 const MAX_DRAWS: usize = 32;
 
-/// The candidates of one rank, as indexes into their version.
+/// The candidates of one tier, as indexes into their version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct RankPool {
+pub(super) struct TierPool {
     /// Sorted by region; each range begins where the previous one ends.
     regions: Vec<(Region, Range<usize>)>,
 }
 
-impl RankPool {
+impl TierPool {
     /// Takes contiguous ranges, sorted by region.
     pub(super) fn of(regions: Vec<(Region, Range<usize>)>) -> Self {
         Self { regions }
@@ -112,10 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn one_region_and_all_others_are_the_whole_rank() {
-        let rank = RankPool::of(vec![(region("a"), 3..5), (region("b"), 5..6), (region("c"), 6..9)]);
+    fn one_region_and_all_others_are_the_whole_tier() {
+        let tier = TierPool::of(vec![(region("a"), 3..5), (region("b"), 5..6), (region("c"), 6..9)]);
         for (own, near) in [("a", 3..5), ("b", 5..6), ("c", 6..9), ("elsewhere", 0..0)] {
-            let (own, others) = rank.split(&region(own));
+            let (own, others) = tier.split(&region(own));
             assert_eq!(own.indexes().collect::<Vec<_>>(), near.clone().collect::<Vec<_>>());
             let far: Vec<usize> = (3..9).filter(|index| !near.contains(index)).collect();
             assert_eq!(others.indexes().collect::<Vec<_>>(), far);

@@ -11,19 +11,16 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{
-    GpuReport, Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase,
-};
+use helixflow_model::{Epoch, Fence, GpuReport, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase};
 
 use super::{
-    Candidate, PERMILLE, Rank, TimedReport,
+    Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
     availability::{Ready, ReplicaAvailability, availability, reported_availability, unknown_replicas},
-    candidate::InFlight,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
     heat::{gpus, penalty, speed, weighted_penalty},
-    pool::RankPool,
+    pool::TierPool,
 };
 use crate::state::{ClusterState, ModelKey, Traffic};
 
@@ -59,12 +56,12 @@ pub(super) struct Version {
     /// The log index that last added it.
     added: Epoch,
     pub(super) traffic: Traffic,
-    /// By rank, then by region.
+    /// By tier, then by region.
     pub(super) ready: Vec<Candidate>,
     /// The index of each of them, by its id.
     indexes: Vec<(ReplicaId, usize)>,
-    /// The candidates of each rank, the best rank first.
-    pub(super) ranks: Vec<RankPool>,
+    /// The candidates of each tier, the best tier first.
+    pub(super) tiers: Vec<TierPool>,
     pub(super) loading: usize,
     pub(super) draining: usize,
     pub(super) quarantined: usize,
@@ -226,7 +223,7 @@ impl<'a> Draft<'a> {
         let fleet = Fleet::of(&ready, &others);
         let candidates: Vec<Candidate> =
             ready.iter().zip(others).map(|(ready, others)| fleet.candidate(ready, others)).collect();
-        let ranks = ranks(&candidates);
+        let tiers = tiers(&candidates);
         let ids = candidates.iter().map(|candidate| candidate.fence.replica);
         let mut indexes: Vec<(ReplicaId, usize)> = ids.zip(0..).collect();
         indexes.sort_unstable();
@@ -237,7 +234,7 @@ impl<'a> Draft<'a> {
             traffic,
             ready: candidates,
             indexes,
-            ranks,
+            tiers,
             loading,
             draining,
             quarantined,
@@ -246,25 +243,25 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Candidates are sorted by rank and region; equal ones stay in the order of their ids.
-fn sort_key<'a>(ready: &Ready<'a>) -> (Rank, &'a Region) {
-    (ready.rank, &ready.node.report.region)
+/// Candidates are sorted by tier and region; equal ones stay in the order of their ids.
+fn sort_key<'a>(ready: &Ready<'a>) -> (PriorityTier, &'a Region) {
+    (ready.tier, &ready.node.report.region)
 }
 
-/// Splits sorted candidates by rank.
-fn ranks(candidates: &[Candidate]) -> Vec<RankPool> {
-    let mut ranks = Vec::new();
+/// Splits sorted candidates by tier.
+fn tiers(candidates: &[Candidate]) -> Vec<TierPool> {
+    let mut tiers = Vec::new();
     let mut begin = 0;
-    for rank in candidates.chunk_by(|one, other| one.rank == other.rank) {
+    for tier in candidates.chunk_by(|one, other| one.tier == other.tier) {
         let mut regions: Vec<(Region, Range<usize>)> = Vec::new();
-        for region in rank.chunk_by(|one, other| one.region() == other.region()) {
+        for region in tier.chunk_by(|one, other| one.region() == other.region()) {
             let range = begin..begin + region.len();
             begin = range.end;
             regions.extend(region.first().map(|first| (first.region().clone(), range)));
         }
-        ranks.push(RankPool::of(regions));
+        tiers.push(TierPool::of(regions));
     }
-    ranks
+    tiers
 }
 
 /// The values of all ready replicas of a version, with which each of them is compared.
@@ -301,7 +298,7 @@ impl Fleet {
             node: ready.node.report.node,
             load: ready.replica.load,
             age,
-            rank: ready.rank,
+            tier: ready.tier,
             expected: estimate.completion(InFlight::default()),
             estimate,
             report: Arc::clone(&ready.node.report),

@@ -37,9 +37,9 @@ impl Group {
     }
 
     fn settle(&mut self, index: usize, report: Vec<(Consumer, QuotaReport)>) {
-        let from = (CoordinatorId(index as u64), self.coordinators.len() as u32);
+        let (from, count) = (CoordinatorId(index as u64), self.coordinators.len() as u32);
         for (consumer, usage) in report {
-            let grant = self.accounts.settle(from, &consumer, &self.quotas[0].1, usage, self.now);
+            let grant = self.accounts.settle(from, count, &consumer, &self.quotas[0].1, usage, self.now);
             self.coordinators[index].accept(consumer, grant, Source::Leader, self.now);
         }
     }

@@ -249,7 +249,7 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
         let own =
             |replica| InFlight { is_silent: is_silent && replica == ReplicaId(2), ..InFlight::default() };
         let picked = pick(&table, &m, None, &context, own).unwrap();
-        picked.or_earlier(ReplicaId(earlier), (&table, &m), &context, own).candidate.node.0
+        picked.or_earlier(ReplicaId(earlier), &table, &m, &context, own).candidate.node.0
     };
     assert_eq!(node(2, 0, false, &[]), 2);
     assert_eq!(node(2, 100, false, &[]), 1, "overloaded");

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, ClockControl,
-    DeviceKind, LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, ReplicaId,
-    SchedulingState, SensorValue, ShardPhase,
+    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
+    LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, ReplicaId, SchedulingState,
+    SensorValue, ShardPhase,
 };
 use helixflow_policy::{
-    routing::{InFlight, NoReplica, PickContext, Rank, RoutingTable, TimedReport, pick},
+    routing::{InFlight, NoReplica, PickContext, PriorityTier, RoutingTable, TimedReport, pick},
     state::ClusterState,
 };
 use proptest::prelude::*;
@@ -205,7 +205,7 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
         random: 7,
     };
     let picked = pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap();
-    assert_eq!((picked.candidate.node, picked.candidate.rank), (NodeId(1), Rank::LastResort));
+    assert_eq!((picked.candidate.node, picked.candidate.tier), (NodeId(1), PriorityTier::LastResort));
 }
 
 #[test]

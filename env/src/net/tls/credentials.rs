@@ -4,20 +4,19 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use helixflow_model::{ClusterId, Identity};
+use helixflow_model::ClusterId;
 use pem::Pem;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 use super::TlsConfig;
-use super::public::{ByName, certified_key};
+use super::certificate::Certificate;
+use super::public::ByName;
 use super::verifier::{ServerVerifier, Trusted};
 use crate::Disk;
 
@@ -45,9 +44,7 @@ pub enum TlsError {
     #[error("there is no certificate in PEM in the file that `tls.certificate` names")]
     NoCertificate,
     /// There is no authority.
-    #[error(
-        "there is no CA certificate in the `tls.authorities` file (default: the `tls.certificate` file)"
-    )]
+    #[error("there is no CA certificate in the `tls.authorities` file (default: the `tls.certificate` file)")]
     NoAuthority,
     /// The certificate names no member or operator of a cluster.
     #[error(
@@ -66,9 +63,7 @@ pub enum TlsError {
         wanted: String,
     },
     /// Two clocks differ.
-    #[error(
-        "the new certificate is not yet valid: correct the clock of this machine or of the coordinator"
-    )]
+    #[error("the new certificate is not yet valid: correct the clock of this machine or of the coordinator")]
     Early,
     /// Key and certificate do not fit, or one of them is damaged.
     #[error("the private key and the certificate cannot be used together")]
@@ -81,16 +76,6 @@ pub enum TlsError {
     /// The authorities cannot be used.
     #[error("the CA certificates cannot be used")]
     Authorities(#[from] rustls::client::VerifierBuilderError),
-}
-
-/// What a certificate says.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Certificate {
-    pub(super) identity: Identity,
-    /// Its number; any if another authority has issued it.
-    pub(super) issued_at: u64,
-    /// When it begins and ends to be valid, in milliseconds since 1970.
-    valid: (i64, i64),
 }
 
 /// A private key with its certificate, and the authorities to trust.
@@ -111,48 +96,6 @@ impl PartialEq for Credentials {
     fn eq(&self, other: &Self) -> bool {
         (&self.own, &self.authorities, &self.public) == (&other.own, &other.authorities, &other.public)
     }
-}
-
-impl Certificate {
-    /// Reads a certificate that names a member or an operator of a cluster.
-    pub(super) fn read(der: &[u8]) -> Option<(ClusterId, Self)> {
-        let (_, certificate) = parse_x509_certificate(der).ok()?;
-        let names = certificate.subject_alternative_name().ok()??.value;
-        let uris = names.general_names.iter().filter_map(|name| match name {
-            GeneralName::URI(uri) => Some(*uri),
-            _ => None,
-        });
-        let known =
-            |uri| cluster_of(uri).and_then(|cluster| Some((Identity::from_uri(uri, &cluster)?, cluster)));
-        let (identity, cluster) = uris.filter_map(known).next()?;
-        let number =
-            certificate.raw_serial().iter().fold(0, |number: u128, byte| (number << 8) | u128::from(*byte));
-        let validity = certificate.validity();
-        let valid = (validity.not_before.timestamp() * 1000, validity.not_after.timestamp() * 1000);
-        // The upper half of 16 bytes.
-        Some((cluster, Self { identity, issued_at: (number >> 64) as u64, valid }))
-    }
-
-    pub(super) const fn is_early(&self, unix_ms: i64) -> bool {
-        unix_ms < self.valid.0
-    }
-
-    pub(super) const fn has_ended(&self, unix_ms: i64) -> bool {
-        unix_ms > self.valid.1
-    }
-
-    pub(super) fn time_to_renewal(&self, unix_ms: i64) -> Duration {
-        let (from, until) = self.valid;
-        let due = from.saturating_add(until.saturating_sub(from) / 3 * 2);
-        Duration::from_millis(u64::try_from(due.saturating_sub(unix_ms)).unwrap_or(0))
-    }
-}
-
-/// Returns the cluster of a SPIFFE id.
-fn cluster_of(uri: &str) -> Option<ClusterId> {
-    let path = uri.strip_prefix("spiffe://")?;
-    let end = ["/region/", "/operator/"].into_iter().filter_map(|start| path.find(start)).min()?;
-    ClusterId::new(&path[..end]).ok()
 }
 
 impl Credentials {
@@ -196,17 +139,17 @@ impl Credentials {
         }
         let private = PrivateKeyDer::try_from(key.contents().to_vec()).map_err(|_| TlsError::NoKey)?;
         let (trusted, provider) = (Arc::new(trusted), Arc::new(ring::default_provider()));
-        let ends = (chain.iter().map(der).collect::<Vec<_>>(), private);
+        let chain_der: Vec<_> = chain.iter().map(der).collect();
         // A machine that joins has only the fingerprint of an authority, and needs its certificate.
-        let with_roots = (ends.0.iter().cloned().chain(roots.iter().map(der)).collect(), ends.1.clone_key());
+        let with_roots = chain_der.iter().cloned().chain(roots.iter().map(der)).collect();
         let own: Vec<Pem> = std::iter::once(key).chain(chain).collect();
         let certificates = ByName {
-            own: Arc::new(CertifiedKey::from_der(with_roots.0, with_roots.1, &provider)?),
+            own: Arc::new(CertifiedKey::from_der(with_roots, private.clone_key(), &provider)?),
             public: public.as_deref().map(|text| certified_key(text, &provider).map(Arc::new)).transpose()?,
         };
         Ok(Self {
             server: Arc::new(server(&provider, &trusted, certificates)?),
-            client: Arc::new(client(&provider, trusted, ends, &cluster)?),
+            client: Arc::new(client(&provider, trusted, chain_der, private, &cluster)?),
             own: pem::encode_many(&own),
             authorities: pem::encode_many(&roots),
             public,
@@ -216,13 +159,24 @@ impl Credentials {
     }
 }
 
-pub(super) fn blocks(text: &str) -> impl Iterator<Item = Pem> {
+fn blocks(text: &str) -> impl Iterator<Item = Pem> {
     pem::parse_many(text).unwrap_or_default().into_iter()
 }
 
 /// Returns the certificates in a PEM text.
 pub(super) fn certificates(text: &str) -> impl Iterator<Item = Pem> {
     blocks(text).filter(|block| block.tag() == "CERTIFICATE")
+}
+
+/// Reads a private key and its certificates from one PEM text.
+fn certified_key(text: &str, provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
+    let key = blocks(text).find(|block| block.tag().ends_with("PRIVATE KEY")).ok_or(TlsError::NoPublicKey)?;
+    let key = PrivateKeyDer::try_from(key.into_contents()).map_err(|_| TlsError::NoPublicKey)?;
+    let chain: Vec<_> = certificates(text).map(|one| CertificateDer::from(one.into_contents())).collect();
+    if chain.is_empty() {
+        return Err(TlsError::NoPublicKey);
+    }
+    Ok(CertifiedKey::from_der(chain, key, provider)?)
 }
 
 /// Whether a certificate is that of an authority that has signed itself.
@@ -256,7 +210,8 @@ fn server(
 fn client(
     provider: &Arc<CryptoProvider>,
     roots: Arc<RootCertStore>,
-    (chain, key): (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
     cluster: &ClusterId,
 ) -> Result<ClientConfig, TlsError> {
     let verifier = ServerVerifier {

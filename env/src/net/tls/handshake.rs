@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::credentials::Certificate;
+use super::certificate::Certificate;
 use super::{Revocations, Tls};
 use crate::net::endpoint::AddressSource;
 use crate::net::grpc::ExpectedServer;
@@ -75,7 +75,8 @@ impl Tls {
         expected: &ExpectedServer,
     ) -> io::Result<()> {
         let certificate = Certificate::read(certificate).filter(|(of, _)| *of == self.current.load().cluster);
-        let (_, certificate) = certificate.ok_or_else(|| refused("the certificate belongs to another cluster"))?;
+        let (_, certificate) =
+            certificate.ok_or_else(|| refused("the certificate belongs to another cluster"))?;
         let Certificate { identity, issued_at, .. } = certificate;
         if !expected.is(&identity) {
             return Err(refused(&format!("the certificate belongs to {identity}")));

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use super::credentials::Certificate;
+use super::certificate::Certificate;
 use crate::certificates::fingerprint;
 
 /// Which servers are right.

@@ -18,26 +18,24 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::channels::NodeChannel;
+use super::circuit_breaker::{CircuitBreaker, START_TIMEOUT};
 use super::client_request::{ClientRequest, Target};
 use super::dispatch::Dispatch;
 use super::refusal::{is_replica_fault, is_retryable, lost, most_specific, node_error, other_class};
 use super::request_log::Step;
-use super::silence::Silence;
 use super::snapshot::{NodeLink, Snapshot};
 use crate::request_error::RequestError;
 
 /// The maximum number of replicas that one request tries. If all of them fail, the client should know about the problem.
 const MAX_ATTEMPTS: usize = 4;
-/// Time limit for a node's first message: its queue answers at once, and a very long prompt is tokenized in seconds.
-pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Another node is asked as well once one has sent nothing for this long, neither for this request nor for others.
-const PATIENCE: Duration = Duration::from_millis(500);
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// The same for each token of this prompt and of those before it: a slow machine tokenizes a hundred thousand a second, and sends nothing meanwhile.
-const PATIENCE_PER_TOKEN: Duration = Duration::from_micros(10);
+const HEDGE_DELAY_PER_TOKEN: Duration = Duration::from_micros(10);
 /// The same for a JSON schema, which a node compiles first: a bad one takes seconds.
-const PATIENCE_FOR_SCHEMA: Duration = Duration::from_secs(3);
+const HEDGE_DELAY_FOR_SCHEMA: Duration = Duration::from_secs(3);
 /// A node that sends no first message within this time counts as silent, even if the client's deadline has passed.
-const MIN_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_FAILURE_TIME: Duration = Duration::from_secs(1);
 /// A request is refused if the queue takes this many times as long as its deadline leaves.
 const QUEUE_MARGIN: u32 = 3;
 /// Deadlines are sent in whole milliseconds, so the node may see one pass earlier by this much.
@@ -51,8 +49,8 @@ pub(super) struct Call<'a> {
     pub(super) channel: NodeChannel,
 }
 
-/// What is searched, and how far the search has come.
-pub(super) struct Search<'a, F> {
+/// A call with retries and hedging, and the replicas that it has tried.
+pub(super) struct HedgedCall<'a, F> {
     dispatch: &'a Dispatch,
     target: &'a Target,
     context: &'a CallContext,
@@ -69,7 +67,7 @@ pub(super) struct Search<'a, F> {
     attempts: AtomicUsize,
 }
 
-impl<'a, T, A, F> Search<'a, F>
+impl<'a, T, A, F> HedgedCall<'a, F>
 where
     T: Send + 'a,
     A: Future<Output = Result<T, Status>> + Send + 'a,
@@ -77,7 +75,8 @@ where
 {
     pub(super) fn new(
         dispatch: &'a Dispatch,
-        (target, context): (&'a Target, &'a CallContext),
+        target: &'a Target,
+        context: &'a CallContext,
         request: Option<&'a ClientRequest>,
         tokens: u32,
         call: F,
@@ -173,7 +172,7 @@ where
         let in_flight = |replica| snapshot.in_flight(replica);
         let mut picked = pick(&snapshot.table, model, version.as_deref(), &options, in_flight)?;
         if let Some(earlier) = self.earlier {
-            picked = picked.or_earlier(earlier, (&snapshot.table, model), &options, in_flight);
+            picked = picked.or_earlier(earlier, &snapshot.table, model, &options, in_flight);
         }
         self.record(|| Step::picked(&picked));
         Ok(picked.candidate)
@@ -212,20 +211,22 @@ where
         let Some(link) = snapshot.node(candidate) else { return Err(lost(node)) };
         let answer = pin!(self.answer(snapshot, candidate, link));
         let before = snapshot.in_flight(candidate.fence.replica).prompt_tokens;
-        let tokenizing = PATIENCE_PER_TOKEN * self.tokens.saturating_add(before);
+        let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
         let has_schema = self.request.is_some_and(|request| !request.message.json_schema.is_empty());
-        let compiling = if has_schema { PATIENCE_FOR_SCHEMA } else { Duration::ZERO };
-        let silence = pin!(link.silence.begins(PATIENCE + tokenizing + compiling));
+        let compiling = if has_schema { HEDGE_DELAY_FOR_SCHEMA } else { Duration::ZERO };
+        let silence = pin!(link.breaker.wait_for_silence(HEDGE_DELAY + tokenizing + compiling));
         let answer = match select(answer, silence).await {
             Either::Left((outcome, _)) => return outcome,
             Either::Right(((), answer)) => answer,
         };
-        self.record(|| Step::Told(format!("{node} is silent: sending a hedged request to another replica, if any")));
-        self.first_of(answer, self.run_beside()).await
+        self.record(|| {
+            Step::Told(format!("{node} is silent: sending a hedged request to another replica, if any"))
+        });
+        self.first_of(answer, self.hedge()).await
     }
 
-    /// The search goes on while the first call waits.
-    fn run_beside(&self) -> BoxFuture<'_, Result<T, RequestError>> {
+    /// Tries other replicas while the first call waits.
+    fn hedge(&self) -> BoxFuture<'_, Result<T, RequestError>> {
         Box::pin(self.run())
     }
 
@@ -260,8 +261,8 @@ where
         let started = Instant::now();
         let latest = started + START_TIMEOUT;
         let until = self.context.deadline.map_or(latest, |deadline| deadline.min(latest));
-        let open_call = node.silence.begin_call();
-        let on_replica = snapshot.failure(candidate).map(Silence::begin_call);
+        let pending_call = node.breaker.begin_call();
+        let on_replica = snapshot.replica_breaker(candidate).map(CircuitBreaker::begin_call);
         let outcome = timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel })).await;
         let took = started.elapsed();
         let is_answered = match &outcome {
@@ -272,12 +273,12 @@ where
         };
         let is_late = self.context.remaining().is_some_and(|left| left < DEADLINE_RESOLUTION);
         // A client that waits for less gives the node no chance.
-        if is_answered || !is_late || took >= MIN_PATIENCE {
-            open_call.end(is_answered, took);
+        if is_answered || !is_late || took >= MIN_FAILURE_TIME {
+            pending_call.end(is_answered, took);
         }
-        if let Some(open_call) = on_replica.filter(|_| is_answered) {
+        if let Some(pending_call) = on_replica.filter(|_| is_answered) {
             // An engine that fails at once would otherwise look idle, and get the most requests.
-            open_call.end(!matches!(&outcome, Ok(Err(status)) if is_replica_fault(status)), took);
+            pending_call.end(!matches!(&outcome, Ok(Err(status)) if is_replica_fault(status)), took);
         }
         let error = match outcome {
             Ok(Ok(answer)) => {
