@@ -74,11 +74,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
         let now = self.env.wall_clock.now_unix_ms();
         let is_due = self.tls.time_to_renewal(now).is_zero();
         if !is_due || known.warned.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
-            tracing::debug!(
-                coordinator,
-                error,
-                "cannot fetch the trusted CAs; asking the next coordinator"
-            );
+            tracing::debug!(coordinator, error, "cannot fetch the trusted CAs; asking the next coordinator");
             return;
         }
         known.warned = Some(Instant::now());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::{GpuId, Fence, Incarnation, ShardPhase};
+use helixflow_model::{Fence, GpuId, Incarnation, ShardPhase};
 use helixflow_proto::error::{Reason, invalid_argument, status, with_metadata};
 use helixflow_proto::v1;
 use tonic::Status;

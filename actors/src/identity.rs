@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{GpuTraits, Bytes, ClusterId, Region, Zone};
+use helixflow_model::{Bytes, ClusterId, GpuTraits, Region, Zone};
 
 /// What a node sends when it joins, and in part with every report.
 #[derive(Clone, Debug, PartialEq, Eq)]

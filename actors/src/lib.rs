@@ -14,11 +14,11 @@
 //! Inference passes through no mailbox. A [`ShardHost`] fetches and computes weights, a [`Gpu`] talks to a device.
 //! The [`ActorTree`] shows at any time what each actor does.
 
-mod gpu;
 mod certificate;
 mod channel;
 mod coordinators;
 mod fence;
+mod gpu;
 mod host;
 mod identity;
 mod ledger;
@@ -35,9 +35,9 @@ mod supervisor;
 mod telemetry;
 mod tree;
 
-pub use gpu::{Gpu, GpuAccessError, GpuWatch, ClockError};
 pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::find_shard;
+pub use gpu::{ClockError, Gpu, GpuAccessError, GpuWatch};
 pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, with_causes};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;

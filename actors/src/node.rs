@@ -11,8 +11,8 @@ use ractor::concurrency::JoinHandle;
 use ractor::{Actor, SpawnErr};
 use tokio::sync::{mpsc, watch};
 
-use crate::gpu::{Gpu, GpuWatch, Clock, Readings};
 use crate::coordinators::Coordinators;
+use crate::gpu::{Clock, Gpu, GpuWatch, Readings};
 use crate::host::ShardHost;
 use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError};

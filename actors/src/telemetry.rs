@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
-use helixflow_model::{GpuReport, Fence, NodeId, NodeReport, ShardReport};
+use helixflow_model::{Fence, GpuReport, NodeId, NodeReport, ShardReport};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -29,9 +29,7 @@ pub enum CertificateError {
     #[error("the certificate authority's key or certificate is damaged")]
     Authority(#[source] rcgen::Error),
     /// The certificate is not a CA certificate, or belongs to another key.
-    #[error(
-        "the certificate is not a self-signed CA certificate, or does not match the private key"
-    )]
+    #[error("the certificate is not a self-signed CA certificate, or does not match the private key")]
     Mismatch,
     /// The request is damaged, or not signed by the key that it contains.
     #[error("the certificate signing request is invalid")]

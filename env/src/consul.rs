@@ -87,7 +87,10 @@ impl ConsulConfig {
             return value("consul.certificate", "missing: name the certificate of consul.key".to_owned());
         }
         if let Some(name) = self.service.as_ref().filter(|name| !is_service_name(name)) {
-            return value("consul.service", format!("{name:?} is not a DNS label: use letters, digits and '-'"));
+            return value(
+                "consul.service",
+                format!("{name:?} is not a DNS label: use letters, digits and '-'"),
+            );
         }
         if self.ttl_s < SHORTEST_TTL_S {
             let problem = format!("a healthy process would turn critical: give at least {SHORTEST_TTL_S}");

@@ -203,7 +203,11 @@ mod tests {
                 "simulated = { product = \"h9\" }",
                 "simulated.product: unknown product \"h9\": use one of h100",
             ),
-            (SIMULATED, "simulated = { inlet = 480 }", "simulated.inlet: 480 °C is not in the range -20 to 100"),
+            (
+                SIMULATED,
+                "simulated = { inlet = 480 }",
+                "simulated.inlet: 480 °C is not in the range -20 to 100",
+            ),
             (SIMULATED, "simulated = { inlet = nan }", "simulated.inlet: NaN °C"),
             (SIMULATED, "simulated = { boards = 0 }", "simulated.boards: 0 is not in the range 1 to 16"),
             (SIMULATED, "simulated = { colour = 1 }", "unknown field `colour`"),

@@ -4,8 +4,8 @@
 //! are counted with every report ([`NodeMetrics::count_all`]). `docs/metrics.md` lists every metric; a test compares it with
 //! what is exported.
 
-mod gpu;
 mod counters;
+mod gpu;
 mod help;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ mod gpu;
 use helixflow_model::{Band, RegionStatus, SchedulingState};
 use serde::Serialize;
 
-pub use self::gpu::{ShownGpu, ShownDevice, ShownLimits};
+pub use self::gpu::{ShownDevice, ShownGpu, ShownLimits};
 use crate::v1::{self, Consistency, ReplicaPhase};
 
 /// The status from one coordinator.
@@ -194,11 +194,7 @@ impl From<v1::NodeStatus> for ShownNode {
             data_age_ms,
             operator_duty,
             recorded_heat: wire.heat.map(Into::into),
-            gpus: wire
-                .gpus
-                .into_iter()
-                .map(|gpu| ShownGpu::from_report(gpu, data_age_ms))
-                .collect(),
+            gpus: wire.gpus.into_iter().map(|gpu| ShownGpu::from_report(gpu, data_age_ms)).collect(),
             replicas: wire.replicas.into_iter().map(Into::into).collect(),
         }
     }

@@ -27,9 +27,9 @@ pub fn logits(file: &GgufFile, options: &CpuOptions, tokens: &[TokenId]) -> Resu
         .collect();
     let mut output = Output::default();
     let mut logits = Vec::new();
-    for chunk in rows.chunks(options.logit_rows.min(options.rows)) {
+    for chunk in rows.chunks(options.logit_rows.min(options.max_batched_tokens)) {
         model.forward(&Batch { rows: chunk, tables: &[&table] }, Input::Tokens, &mut output)?;
         logits.extend_from_slice(&output.logits);
     }
-    Ok(Rows::new(model.shape().vocabulary, logits))
+    Ok(Rows::new(model.shape().vocab_size, logits))
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{GpuReading, EccErrors, PcieLink, RecoveryAction, SchedulingState};
+use helixflow_model::{EccErrors, GpuReading, PcieLink, RecoveryAction, SchedulingState};
 
 mod leaky_bucket;
 mod xid;

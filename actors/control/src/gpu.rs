@@ -7,9 +7,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{
-    Band, GpuAssessment, GpuLimits, GpuReading, ClockControl, Permille, SchedulingState,
-};
+use helixflow_model::{Band, ClockControl, GpuAssessment, GpuLimits, GpuReading, Permille, SchedulingState};
 
 use crate::faults::Faults;
 use crate::thermal::{Bands, ClockOrder, Governor, GovernorInput, Thermal};
@@ -77,12 +75,7 @@ impl GpuControl {
 
     /// Assesses the GPU after an attempt to read it at `now`, the time since its actor started. `raw` has the values
     /// as the device returned them; it is none after an error, or where nothing came within [`READING_DEADLINE`].
-    pub fn update(
-        &mut self,
-        raw: Option<GpuReading>,
-        driver: DriverState,
-        now: Duration,
-    ) -> ReadingOutcome {
+    pub fn update(&mut self, raw: Option<GpuReading>, driver: DriverState, now: Duration) -> ReadingOutcome {
         self.history.record(raw.is_some(), driver, now);
         match raw {
             Some(raw) => self.record_reading(raw, now),

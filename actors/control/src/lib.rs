@@ -7,21 +7,21 @@
 //! process started, randomness as a number. The actors carry out what is decided here.
 
 mod backoff;
-mod gpu;
 mod condition_timer;
 mod desired_state;
 mod faults;
+mod gpu;
 mod lifecycle;
 mod load;
 mod restart;
 mod thermal;
 
 pub use backoff::Backoff;
-pub use gpu::{
-    ACTIVE_READ_INTERVAL, GpuControl, ClockLimitMethod, DriverState, READING_DEADLINE, ReadingOutcome,
-};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use faults::{Consequence, xid};
+pub use gpu::{
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuControl, READING_DEADLINE, ReadingOutcome,
+};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, Stage};
 pub use load::LoadEstimate;
 pub use restart::{Restart, RestartBudget, RestartPolicy};

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{GpuLimits, GpuReading, ClockReasons, MegaHertz, MilliCelsius};
+use helixflow_model::{ClockReasons, GpuLimits, GpuReading, MegaHertz, MilliCelsius};
 
 mod bands;
 mod clocks;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::{
-    ACTIVE_READ_INTERVAL, GpuControl, ClockLimitMethod, Consequence, DriverState, READING_DEADLINE,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, Consequence, DriverState, GpuControl, READING_DEADLINE,
     ReadingOutcome, xid,
 };
-use helixflow_model::{GpuAssessment, GpuReading, ClockControl};
+use helixflow_model::{ClockControl, GpuAssessment, GpuReading};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::clock::{Clock, ClockLimitGuard, Releases};
 use super::progress::{Progress, next_request};
 use super::readings::{AssessedReading, Readings, reads_no_gpu};
-use super::{Gpu, GpuAccessError, ClockError};
+use super::{ClockError, Gpu, GpuAccessError};
 use crate::host::RunningShard;
 use crate::mailbox::{Envelope, Mailbox};
 use crate::shard_table::ShardTable;
@@ -238,7 +238,9 @@ impl<R: RunningShard> GpuState<R> {
     fn publish_status(&self, outcome: &ReadingOutcome) {
         let ReadingOutcome { assessment, next_read, .. } = outcome;
         let failure = match &self.failure {
-            Some(ReadFailure::Late) if self.is_driver_suspect => "; its driver cannot read any GPU".to_owned(),
+            Some(ReadFailure::Late) if self.is_driver_suspect => {
+                "; its driver cannot read any GPU".to_owned()
+            }
             Some(failure) => format!("; it cannot be read: {failure}"),
             None => String::new(),
         };

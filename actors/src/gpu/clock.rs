@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{Gpu, ClockError};
+use super::{ClockError, Gpu};
 use crate::host::with_causes;
 
 /// Setting a clock takes some milliseconds; a driver that needs this long is in trouble, and the order is retried.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use helixflow_model::{GpuId, Fence};
+use helixflow_model::{Fence, GpuId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

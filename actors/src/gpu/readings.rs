@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, SchedulingState,
-};
+use helixflow_model::{Band, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, SchedulingState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -64,8 +62,6 @@ impl GpuWatch {
         });
         let (gpu, reading) = quarantined.next()?;
         let GpuAssessment { band, scheduling, .. } = reading.assessment;
-        Some(format!(
-            "its GPU {gpu} is unavailable (thermal band {band}, scheduling state {scheduling})"
-        ))
+        Some(format!("its GPU {gpu} is unavailable (thermal band {band}, scheduling state {scheduling})"))
     }
 }

@@ -9,15 +9,15 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use helixflow_control::{ClockLimitMethod, ClockOrder};
 use helixflow_model::{
-    GpuId, GpuInfo, GpuLimits, GpuReading, DeviceKind, LoadReport, MegaHertz, MilliCelsius,
-    NumericsClass, Permille, SensorValue,
+    DeviceKind, GpuId, GpuInfo, GpuLimits, GpuReading, LoadReport, MegaHertz, MilliCelsius, NumericsClass,
+    Permille, SensorValue,
 };
 use ractor::Actor;
 use tokio::sync::{mpsc, watch};
 
 use super::actor::{GpuActor, GpuPlan};
 use super::clock::{Clock, ClockLimitGuard};
-use super::{Gpu, GpuAccessError, ClockError};
+use super::{ClockError, Gpu, GpuAccessError};
 use crate::host::{RunningShard, ShardError};
 use crate::shard_table::ShardTable;
 use crate::tree::{ActorKind, ActorTree};

@@ -18,9 +18,9 @@ use tokio::task::{AbortHandle, JoinError};
 use tokio::time::Instant;
 
 use super::{Myself, SupervisorMessage};
-use crate::gpu::{Alarm, GpuActor, GpuPlan, Clock, RELEASE_LIMIT, Readings, Releases};
 use crate::channel;
 use crate::coordinators::Coordinators;
+use crate::gpu::{Alarm, Clock, GpuActor, GpuPlan, RELEASE_LIMIT, Readings, Releases};
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
 use crate::link::Link;
@@ -159,8 +159,7 @@ impl<R: RunningShard> Services<R> {
             telemetry: self.running.telemetry.subscribe(),
             status: self.status(&Service::Gpu(index)),
         };
-        let (actor, _) =
-            GpuActor::spawn_linked(None, GpuActor(PhantomData), plan, myself.get_cell()).await?;
+        let (actor, _) = GpuActor::spawn_linked(None, GpuActor(PhantomData), plan, myself.get_cell()).await?;
         self.running.actors.insert(actor.get_id(), Service::Gpu(index));
         self.running.gpus.insert(index, actor.get_cell());
         Ok(())

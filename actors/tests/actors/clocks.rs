@@ -7,8 +7,8 @@ use helixflow_env::Env;
 use helixflow_model::{ClockControl, MegaHertz, NodeReport, ShardPhase};
 use tokio::time::Instant;
 
-use crate::gpu::{COOL, ClockBehavior, FakeGpu, HIGHEST_CLOCK, ReadBehavior, TOO_HOT};
 use crate::coordinator::Coordinator;
+use crate::gpu::{COOL, ClockBehavior, FakeGpu, HIGHEST_CLOCK, ReadBehavior, TOO_HOT};
 use crate::host::{Behavior, FakeHost, in_time, start_with};
 
 /// Waits until the clock is limited to less than its highest.

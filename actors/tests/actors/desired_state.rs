@@ -18,8 +18,7 @@ async fn a_node_joins_runs_its_shard_and_reports_it() {
     assert_eq!((report.node.0, load.queued, load.busy_milli), (NODE, 3, 3000));
     assert_eq!(report.replicas[0].numerics.0, "fake-1");
     assert_eq!(entries(&mut log), ["fetch replica-1 g1", "load replica-1 g1"]);
-    let later =
-        coordinator.report(|later| later.sequence > report.sequence && !later.gpus.is_empty()).await;
+    let later = coordinator.report(|later| later.sequence > report.sequence && !later.gpus.is_empty()).await;
     assert_eq!(later.gpus[0].info.gpu.as_str(), "fake-0");
 }
 

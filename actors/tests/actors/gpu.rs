@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use helixflow_actors::{Gpu, GpuAccessError, ClockError};
+use helixflow_actors::{ClockError, Gpu, GpuAccessError};
 use helixflow_control::ClockLimitMethod;
 use helixflow_model::{
-    GpuId, GpuInfo, GpuLimits, GpuReading, ClockReasons, DeviceKind, MegaHertz, MilliCelsius,
-    MilliWatts, Permille, SensorValue,
+    ClockReasons, DeviceKind, GpuId, GpuInfo, GpuLimits, GpuReading, MegaHertz, MilliCelsius, MilliWatts,
+    Permille, SensorValue,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -7,8 +7,8 @@ use helixflow_env::Env;
 use helixflow_model::{Band, GpuReport, NodeReport, Permille, ShardPhase};
 use tokio::time::Instant;
 
-use crate::gpu::{COOL, FakeGpu, READING_TIME, ReadBehavior, TOO_HOT};
 use crate::coordinator::Coordinator;
+use crate::gpu::{COOL, FakeGpu, READING_TIME, ReadBehavior, TOO_HOT};
 use crate::host::{Behavior, FakeHost, in_time, start_with};
 
 /// Twice the interval at which cool and idle GPUs are read.
@@ -30,8 +30,7 @@ async fn a_blocked_gpu_is_detected_within_two_readings_and_delays_no_other() {
     coordinator.report(|report| report.gpus.len() == 2).await;
 
     let blocked_at = in_time(blocked.next_blocked_read()).await;
-    let report =
-        coordinator.report(|report| gpu(report, &blocked).assessment.weight < Permille(1000)).await;
+    let report = coordinator.report(|report| gpu(report, &blocked).assessment.weight < Permille(1000)).await;
     assert!(blocked_at.elapsed() <= TWO_INTERVALS, "{:?}", blocked_at.elapsed());
     assert_eq!(gpu(&report, &healthy).assessment.weight, Permille(1000));
 
@@ -99,8 +98,7 @@ async fn missing_readings_fence_their_gpu_and_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gpus_that_all_block_are_detected_within_two_readings_and_go_on_serving_while_their_shards_compute()
-{
+async fn gpus_that_all_block_are_detected_within_two_readings_and_go_on_serving_while_their_shards_compute() {
     let env = Env::simulated(3);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
@@ -109,8 +107,7 @@ async fn gpus_that_all_block_are_detected_within_two_readings_and_go_on_serving_
     coordinator.assign(5, &[(1, 1)]);
     coordinator.phase(1, 1, ShardPhase::Ready).await;
 
-    let blocked_at =
-        in_time(futures::future::join_all(all.iter().map(|gpu| gpu.next_blocked_read()))).await;
+    let blocked_at = in_time(futures::future::join_all(all.iter().map(|gpu| gpu.next_blocked_read()))).await;
     let first = blocked_at.into_iter().min().expect("GPUs");
     let is_late = |report: &GpuReport| report.assessment.weight < Permille(1000);
     coordinator.report(|report| report.gpus.iter().all(is_late)).await;

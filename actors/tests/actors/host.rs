@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use helixflow_actors::{
-    Gpu, GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost,
-    ShardStatusText,
+    Gpu, GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
 };
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{GpuTraits, Bytes, DeviceKind, LoadReport, NodeReport, NumericsClass, Region};
+use helixflow_model::{Bytes, DeviceKind, GpuTraits, LoadReport, NodeReport, NumericsClass, Region};
 use tokio::sync::{mpsc, watch};
 
-use crate::gpu::FakeGpu;
 use crate::coordinator::{ADDRESS, cluster};
+use crate::gpu::FakeGpu;
 
 /// The behavior of the host and its shards; a test may change it at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

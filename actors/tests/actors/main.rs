@@ -4,12 +4,12 @@
 
 #![cfg(test)]
 
-mod gpu;
-mod gpus;
 mod clocks;
 mod coordinator;
 mod coordinators;
 mod desired_state;
+mod gpu;
+mod gpus;
 mod host;
 mod ledger;
 mod restart;

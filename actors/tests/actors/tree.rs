@@ -8,8 +8,8 @@ use helixflow_actors::{ActorKind, ActorReport, ActorState};
 use helixflow_env::{Env, Randomness};
 use helixflow_model::ShardPhase;
 
-use crate::gpu::{FakeGpu, ReadBehavior};
 use crate::coordinator::{ADDRESS, Coordinator};
+use crate::gpu::{FakeGpu, ReadBehavior};
 use crate::host::{Behavior, FakeHost, in_time, start, start_with};
 
 /// Returns the actor of this kind and name.

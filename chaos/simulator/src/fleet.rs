@@ -161,9 +161,8 @@ impl Fleet<'_> {
         self.gateway.outcome.requests += is_measured;
         let picked = self.gateway.routing.pick(&self.gpus);
         let (gpus, gateway) = (&mut self.gpus, &mut self.gateway);
-        let accepted = picked.filter(|gpu| {
-            gpus.submit(self.serving, *gpu, request, &mut gateway.completion_recorder(*gpu))
-        });
+        let accepted = picked
+            .filter(|gpu| gpus.submit(self.serving, *gpu, request, &mut gateway.completion_recorder(*gpu)));
         match accepted {
             Some(gpu) => self.gateway.routing.request_started(gpu),
             None => self.gateway.outcome.refused += is_measured,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, Bytes, ClockControl, DeviceKind,
-    Epoch, Fence, Generation, InvalidName, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
+    Band, Bytes, ClockControl, DeviceKind, Epoch, Fence, Generation, GpuAssessment, GpuId, GpuInfo,
+    GpuReading, GpuReport, InvalidName, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
     Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_physics::Parameters;
@@ -55,9 +55,7 @@ impl ProductionRouting {
             let report = Arc::make_mut(&mut timed.report);
             report.sequence += 1;
             let first = report.node.0 as usize * GPUS_PER_SERVER;
-            for (number, (gpu, replica)) in
-                (first..).zip(report.gpus.iter_mut().zip(&mut report.replicas))
-            {
+            for (number, (gpu, replica)) in (first..).zip(report.gpus.iter_mut().zip(&mut report.replicas)) {
                 update(number, gpu, &mut replica.load);
             }
         }

@@ -156,7 +156,9 @@ impl LocalTestbed {
             _ if kind.is_injected() && !self.pids.iter().all(allows_faults) => {
                 Some("must be allowed: start the cluster again with `helixflow up --allow-faults`")
             }
-            _ if needs_node && hits_coordinator => Some("applies only to nodes: name only nodes as its target"),
+            _ if needs_node && hits_coordinator => {
+                Some("applies only to nodes: name only nodes as its target")
+            }
             FaultKind::Corrupt { .. } if !self.is_encrypted => {
                 Some("could damage the data of a cluster without TLS: use one with certificates")
             }

@@ -105,7 +105,9 @@ impl VectorIndex {
     fn check(&self, embedding: &[f32]) -> Result<(), CacheError> {
         let has_length = embedding.len() == self.dimensions && !embedding.is_empty();
         let is_valid = has_length && embedding.iter().all(|x| x.is_finite());
-        is_valid.then_some(()).ok_or_else(|| failed("an embedding has the wrong dimension or a non-finite value"))
+        is_valid
+            .then_some(())
+            .ok_or_else(|| failed("an embedding has the wrong dimension or a non-finite value"))
     }
 
     /// Adds an embedding under a key that is higher than all earlier ones.

@@ -19,7 +19,7 @@ use helixflow_model::TenantId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-pub use config::{SemanticCacheConfig, QdrantConfig};
+pub use config::{QdrantConfig, SemanticCacheConfig};
 use index::VectorIndex;
 use memory::MemoryStore;
 #[cfg(feature = "qdrant")]

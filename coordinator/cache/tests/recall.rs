@@ -7,7 +7,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use helixflow_cache::{SemanticCache, SemanticCacheConfig, CachedAnswer, Question};
+use helixflow_cache::{CachedAnswer, Question, SemanticCache, SemanticCacheConfig};
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::TenantId;
 

@@ -10,7 +10,7 @@ use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    GpuTraits, Bytes, ClusterId, CoordinatorId, FeatureLevel, Incarnation, NodeId, Region,
+    Bytes, ClusterId, CoordinatorId, FeatureLevel, GpuTraits, Incarnation, NodeId, Region,
 };
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state::{

@@ -106,10 +106,9 @@ impl DigestService for Service {
 #[cfg(test)]
 mod tests {
     use helixflow_model::{
-        Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes,
-        ClockControl, ClockReasons, DeviceKind, Epoch, Fence, Generation, LoadReport, MegaHertz,
-        MilliCelsius, MilliWatts, ModelId, NodeId, NumericsClass, Permille, ReplicaId, SchedulingState,
-        SensorValue, ShardPhase, ShardReport,
+        Band, Bytes, ClockControl, ClockReasons, DeviceKind, Epoch, Fence, Generation, GpuAssessment, GpuId,
+        GpuInfo, GpuLimits, GpuReading, GpuReport, LoadReport, MegaHertz, MilliCelsius, MilliWatts, ModelId,
+        NodeId, NumericsClass, Permille, ReplicaId, SchedulingState, SensorValue, ShardPhase, ShardReport,
     };
     use helixflow_policy::failover::condense;
     use helixflow_policy::state::MAX_REPLICAS;

@@ -16,7 +16,10 @@ pub(crate) const HELP: HelpTexts = &[
     ("gen_ai_server_request_duration", "Seconds from a request's arrival to its end."),
     ("helixflow_records_write_errors_total", "Writes and syncs of records that have failed."),
     ("helixflow_records_dropped_bytes_total", "Bytes of records dropped before their retention ended."),
-    ("helixflow_records_unrecorded_refusals_total", "Refused actions left unrecorded because there were too many."),
+    (
+        "helixflow_records_unrecorded_refusals_total",
+        "Refused actions left unrecorded because there were too many.",
+    ),
     ("helixflow_records_waiting_bytes", "Bytes of records not yet written to a database."),
     ("helixflow_records_database", "1 for the database that records are written to, 0 for the others."),
     ("helixflow_backup_timestamp_seconds", "Time of the newest backup known to this leader."),

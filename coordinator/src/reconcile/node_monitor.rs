@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    GpuReport, Bytes, DeviceKind, Fence, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
+    Bytes, DeviceKind, Fence, GpuReport, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
@@ -146,8 +146,7 @@ fn speed(report: &NodeReport) -> Option<u64> {
 /// Returns the worst scheduling state of the GPUs of each shard; of all GPUs for one that names none.
 fn shard_gpus(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> {
     let scheduling = |shard: &ShardReport| {
-        let runs_on =
-            |gpu: &&GpuReport| shard.gpus.is_empty() || shard.gpus.contains(&gpu.info.gpu);
+        let runs_on = |gpu: &&GpuReport| shard.gpus.is_empty() || shard.gpus.contains(&gpu.info.gpu);
         let gpus = report.gpus.iter().filter(runs_on);
         let worst = gpus.map(|gpu| gpu.assessment.scheduling).max()?;
         Some(((shard.fence, report.node), worst))
@@ -158,7 +157,7 @@ fn shard_gpus(report: &NodeReport) -> Vec<((Fence, NodeId), SchedulingState)> {
 #[cfg(test)]
 mod tests {
     use helixflow_gateway::telemetry::fixtures::{gpu, replica, report, reports_of};
-    use helixflow_model::{Band, GpuId, Generation, Permille, ReplicaId};
+    use helixflow_model::{Band, Generation, GpuId, Permille, ReplicaId};
 
     use super::*;
 
@@ -190,8 +189,7 @@ mod tests {
             report.assessment.speed = Permille(speed);
             report
         };
-        let gpus =
-            vec![gpu("a", SchedulingState::Active, 500), gpu("b", SchedulingState::Draining, 250)];
+        let gpus = vec![gpu("a", SchedulingState::Active, 500), gpu("b", SchedulingState::Draining, 250)];
         let shard = ShardReport { gpus: vec![gpus[1].info.gpu.clone()], ..replica(ShardPhase::Ready) };
         let report = NodeReport { weight_rate: Bytes(8000), gpus, replicas: vec![shard], ..report(1, 1) };
         assert_eq!(speed(&report), Some(4000));

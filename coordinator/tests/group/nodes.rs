@@ -8,7 +8,7 @@ use helixflow_policy::routing::{InFlight, PickContext, pick};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, GpuReport, GpuStanding, ClockControl, Consistency, DeviceKind, Duty,
+    AddModelRequest, Band, ClockControl, Consistency, DeviceKind, Duty, GpuReport, GpuStanding,
     JoinNodeRequest, ModelSpec, NodePart, NodeReport, ReplicaPhase, ReplicaReport, StatusRequest,
     WatchNodeRequest,
 };

@@ -11,9 +11,9 @@ use helixflow_proto::inference::ModelReadyRequest;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, GpuReading, GpuReport, GpuStanding, GpuTraits, DeviceKind, Duty,
-    JoinNodeRequest, NodePart, NodeReport, NodeStatus, RegionStatus, ReplicaPhase, ReplicaReport,
-    Requirements, StatusRequest, WatchNodeRequest,
+    AddModelRequest, Band, DeviceKind, Duty, GpuReading, GpuReport, GpuStanding, GpuTraits, JoinNodeRequest,
+    NodePart, NodeReport, NodeStatus, RegionStatus, ReplicaPhase, ReplicaReport, Requirements, StatusRequest,
+    WatchNodeRequest,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -45,9 +45,7 @@ pub enum GpuError {
     )]
     DriverStart(String, i32),
     /// The machine has no real GPU.
-    #[error(
-        "no GPU was found: see the node's log, and install NVIDIA driver 525 or later, or ROCm 6 or 7"
-    )]
+    #[error("no GPU was found: see the node's log, and install NVIDIA driver 525 or later, or ROCm 6 or 7")]
     NoGpu,
     /// One of AMD's GPUs cannot be given to a process.
     #[error(

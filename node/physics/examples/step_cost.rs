@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use helixflow_physics::{Airflow, ThermalModel, PRODUCTS, Work};
+use helixflow_physics::{Airflow, PRODUCTS, ThermalModel, Work};
 
 const STEPS: u32 = 2_000_000;
 

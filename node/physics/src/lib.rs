@@ -10,18 +10,18 @@
 //! one GPU heats for the next (the caller sets the inlet temperature), and the contents of memory: a node adds the
 //! devices to the reading.
 
-mod gpu;
 mod electrical;
 mod faults;
 mod firmware;
+mod gpu;
 mod noise;
 mod parameters;
 mod products;
 mod step;
 mod thermal;
 
-pub use gpu::ThermalModel;
 pub use faults::{GpuFault, SensorReadError, UnknownFault};
+pub use gpu::ThermalModel;
 pub use parameters::{Clocks, Cooling, HeatPath, Parameters, Power, TemperatureLimits, ThermalMass};
 pub use products::{A100_SXM, H100_SXM, L4, MI300X, PRODUCTS};
 pub use step::{Airflow, StepTotals, TrueState, Work};

@@ -199,8 +199,7 @@ impl EngineConfig {
     }
 
     fn problem(&self) -> Option<String> {
-        let Self { name, command, address, models, sequences, gpus, start_limit_s, stall_limit_s, .. } =
-            self;
+        let Self { name, command, address, models, sequences, gpus, start_limit_s, stall_limit_s, .. } = self;
         if !(1..=MAX_NAME_BYTES).contains(&name.len())
             || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use helixflow_engine::Throttle;
-use helixflow_model::{GpuId, GpuTraits, Bytes, DeviceKind, Requirements};
+use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Requirements};
 
 use super::simulated::{GpuPace, SimulatedGpu};
 
@@ -32,11 +32,8 @@ pub(crate) struct DeviceAllocation {
 
 impl DeviceAllocator {
     /// Creates an allocator of idle GPUs, the simulated ones with their model.
-    pub(crate) fn new(
-        gpus: impl IntoIterator<Item = (GpuId, GpuTraits, Option<Arc<SimulatedGpu>>)>,
-    ) -> Self {
-        let idle =
-            |(gpu, traits, simulated)| SharedGpu { gpu, traits, simulated, used: Arc::default() };
+    pub(crate) fn new(gpus: impl IntoIterator<Item = (GpuId, GpuTraits, Option<Arc<SimulatedGpu>>)>) -> Self {
+        let idle = |(gpu, traits, simulated)| SharedGpu { gpu, traits, simulated, used: Arc::default() };
         Self(gpus.into_iter().map(idle).collect())
     }
 

@@ -58,12 +58,7 @@ pub(super) struct ClockLimiter {
 }
 
 impl ClockLimiter {
-    pub(super) fn new(
-        driver: DriverClient,
-        journal: SharedJournal,
-        gpu: GpuId,
-        limits: GpuLimits,
-    ) -> Self {
+    pub(super) fn new(driver: DriverClient, journal: SharedJournal, gpu: GpuId, limits: GpuLimits) -> Self {
         Self { driver, journal, gpu, limits, method: Mutex::default() }
     }
 

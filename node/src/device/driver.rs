@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{GpuInfo, GpuReading, FaultEvent, MegaHertz, MilliWatts, SensorValue};
+use helixflow_model::{FaultEvent, GpuInfo, GpuReading, MegaHertz, MilliWatts, SensorValue};
 use serde::{Deserialize, Serialize};
 
 /// A driver, or one of its GPUs, that is yet to be opened. Opening may fail or hang; a failure is retried.

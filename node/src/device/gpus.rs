@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use helixflow_actors::{Gpu, GpuAccessError, ClockError};
+use helixflow_actors::{ClockError, Gpu, GpuAccessError};
 use helixflow_control::ClockLimitMethod;
 use helixflow_env::Disk;
 use helixflow_model::{GpuId, GpuInfo, GpuReading, MegaHertz};
@@ -81,12 +81,8 @@ impl HardwareGpus {
     }
 
     fn gpu(&self, info: GpuInfo) -> HardwareGpu {
-        let clock = ClockLimiter::new(
-            self.driver.clone(),
-            Arc::clone(&self.journal),
-            info.gpu.clone(),
-            info.limits,
-        );
+        let clock =
+            ClockLimiter::new(self.driver.clone(), Arc::clone(&self.journal), info.gpu.clone(), info.limits);
         let processes = Mutex::new(self.driver.new_processes());
         HardwareGpu { info, driver: self.driver.clone(), clock, processes }
     }

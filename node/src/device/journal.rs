@@ -117,8 +117,7 @@ impl Journal {
             Err(source) => return Err(JournalError::Disk { action: "read", path, source }),
         };
         let is_expired = boot_id.is_some() && file.boot_id.is_some() && file.boot_id != boot_id;
-        let (expired, gpus) =
-            if is_expired { (file.gpus.len(), BTreeMap::new()) } else { (0, file.gpus) };
+        let (expired, gpus) = if is_expired { (file.gpus.len(), BTreeMap::new()) } else { (0, file.gpus) };
         Ok(Self { disk, path, boot_id, gpus, expired })
     }
 

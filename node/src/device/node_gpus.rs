@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::allocation::DeviceAllocator;
 use super::gpus::HardwareGpus;
-use super::simulated::{self, SimulatedGpu, SimulatedConfig};
+use super::simulated::{self, SimulatedConfig, SimulatedGpu};
 use super::traits::traits;
 
 /// Time limit for the first reading of a GPU.

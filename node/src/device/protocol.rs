@@ -4,7 +4,7 @@
 //! time that it changes, and one response to each request, in any order. Fault events are sent as they occur: an event
 //! that explains a hang must not wait behind the call that hangs.
 
-use helixflow_model::{GpuId, GpuInfo, GpuReading, FaultEvent, MegaHertz, MilliWatts};
+use helixflow_model::{FaultEvent, GpuId, GpuInfo, GpuReading, MegaHertz, MilliWatts};
 use serde::{Deserialize, Serialize};
 
 use super::driver::DriverError;

@@ -5,7 +5,7 @@
 //! Instinct MI300 Instruction Set Architecture", and those of the generations before). Only data centre products are
 //! listed; any other GPU has its vendor as its only trait.
 
-use helixflow_model::{GpuInfo, GpuTraits, DeviceFeature};
+use helixflow_model::{DeviceFeature, GpuInfo, GpuTraits};
 
 /// Products with FP8 and bfloat16: Ada, Hopper, Blackwell; CDNA 3 and 4.
 const WITH_FP8: &[&str] = &[
@@ -32,7 +32,7 @@ pub(crate) fn traits(info: &GpuInfo) -> GpuTraits {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{GpuId, GpuLimits, DeviceKind};
+    use helixflow_model::{DeviceKind, GpuId, GpuLimits};
 
     use super::*;
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helixflow_model::{GpuId, GpuReport, ClockReasons};
+use helixflow_model::{ClockReasons, GpuId, GpuReport};
 use metrics::counter;
 use tokio::time::Instant;
 

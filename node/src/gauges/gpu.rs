@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, GpuReading, GpuReport, ClockControl, DeviceReading, EccErrors, MegaHertz, MilliCelsius,
-    MilliWatts, PcieLink, Permille, RowRemapping, SchedulingState, SensorValue,
+    Band, ClockControl, DeviceReading, EccErrors, GpuReading, GpuReport, MegaHertz, MilliCelsius, MilliWatts,
+    PcieLink, Permille, RowRemapping, SchedulingState, SensorValue,
 };
 use metrics::{counter, gauge};
 

@@ -9,7 +9,10 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_gpu_info", "Always 1: the GPU exists."),
     ("helixflow_gpu_temperature_celsius", "Temperature of the die; its hot spot if that is reported."),
     ("helixflow_gpu_memory_temperature_celsius", "Temperature of the memory."),
-    ("helixflow_gpu_slowdown_margin_celsius", "Margin to the slowdown temperature, as reported by the driver."),
+    (
+        "helixflow_gpu_slowdown_margin_celsius",
+        "Margin to the slowdown temperature, as reported by the driver.",
+    ),
     ("helixflow_gpu_temperature_limit_celsius", "The GPU's own temperature limits."),
     ("helixflow_gpu_forecast_celsius", "Forecast of the die's temperature some seconds ahead."),
     ("helixflow_gpu_headroom_celsius", "Thermal headroom: the slowdown temperature minus the forecast."),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::channel::mpsc;
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
-    ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, Epoch, FaultEvent, Fence, Generation,
+    Band, Bytes, ClockControl, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, Epoch,
+    FaultEvent, Fence, Generation, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
     LoadReport, MegaHertz, MilliCelsius, MilliWatts, ModelId, NodeId, NumericsClass, Partition, PcieLink,
     Permille, RecoveryAction, Region, ReplicaId, RowRemapping, SchedulingState, SensorValue,
 };

@@ -35,7 +35,8 @@ impl WeightService for WeightGrpcService {
 
     async fn read(&self, request: Request<ReadWeightsRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let ReadWeightsRequest { sha256, offset } = request.into_inner();
-        let busy = |_| status(Reason::QueueFull, "this node has reached its limit of concurrent weight transfers");
+        let busy =
+            |_| status(Reason::QueueFull, "this node has reached its limit of concurrent weight transfers");
         let reader = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
         let file = open_stored(&self.dir, &sha256, offset).map_err(|error| failed(&error))?;
         let file = file.ok_or_else(|| status(Reason::UnknownModel, "this node does not have the file"))?;

@@ -158,7 +158,8 @@ pub(crate) fn text_status(refusal: &TextRefusal) -> Status {
 
 /// Returns the gRPC status for a request to generate, sent to a model that only computes embeddings.
 pub(crate) fn generates_nothing() -> Status {
-    let text = "the model only computes embeddings: call Embed or POST /v1/embeddings, or use a generative model";
+    let text =
+        "the model only computes embeddings: call Embed or POST /v1/embeddings, or use a generative model";
     invalid_argument("model", text)
 }
 

@@ -86,7 +86,9 @@ impl SchemaCompiler {
         let parser = parser.map_err(|error| refusal(format!("cannot be compiled: {}", reason(&error))))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Some schemas turn out only now to have too many alternatives, or no answer at all.
-        matcher.compute_mask().map_err(|error| refusal(format!("allows no valid output: {}", reason(&error))))?;
+        matcher
+            .compute_mask()
+            .map_err(|error| refusal(format!("allows no valid output: {}", reason(&error))))?;
         Ok(matcher)
     }
 }

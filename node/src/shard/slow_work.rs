@@ -51,7 +51,10 @@ impl SlowWork {
             let _ = sender.send(result);
         });
         thread.map_err(|error| {
-            status(Reason::QueueFull, format!("cannot start a thread for the {name} ({error}): try again later"))
+            status(
+                Reason::QueueFull,
+                format!("cannot start a thread for the {name} ({error}): try again later"),
+            )
         })?;
         result.await.map_err(|_| panicked())
     }

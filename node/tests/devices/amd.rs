@@ -12,8 +12,8 @@ use std::sync::Arc;
 use helixflow_actors::ClockError;
 use helixflow_env::disk::RealDisk;
 use helixflow_model::{
-    GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors,
-    MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, GpuLimits, GpuReading, MegaHertz,
+    MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
 };
 use helixflow_node::device::HardwareGpus;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
@@ -135,7 +135,8 @@ impl FakeSysfs {
             ("HELIXFLOW_NVML_LIBRARY", OsStr::new("/nowhere/libnvidia-ml.so.1")),
             ("HELIXFLOW_SYSFS", self.folder.path().as_os_str()),
         ]);
-        let hardware = HardwareGpus::find(program, TIMEOUTS, Arc::new(RealDisk), Path::new(self.folder.path()));
+        let hardware =
+            HardwareGpus::find(program, TIMEOUTS, Arc::new(RealDisk), Path::new(self.folder.path()));
         within(hardware).await.expect("a journal that can be read")
     }
 }
@@ -233,7 +234,11 @@ async fn compute_partitions_are_devices_of_their_gpu_and_change_with_it() {
             "48 of 192 GiB give 2 of the 8 GiB in use"
         );
         tree.topology("nodes/10/mem_banks/0/properties", "?\n");
-        assert_eq!(devices(&hardware).await, [amd(0, 3), amd(2, 11)], "without the partition that has no size");
+        assert_eq!(
+            devices(&hardware).await,
+            [amd(0, 3), amd(2, 11)],
+            "without the partition that has no size"
+        );
     }
 }
 
@@ -316,10 +321,7 @@ async fn a_card_without_serial_number_or_junction_sensor_uses_its_pci_address_an
     tree.remove("hwmon/hwmon5/temp2_label");
     let hardware = tree.hardware().await;
     let gpu = &hardware.gpus()[0];
-    assert_eq!(
-        (gpu.info().gpu.as_str(), gpu.info().name.as_str()),
-        ("amd-0000:83:00.0", "AMD GPU 0x74a1")
-    );
+    assert_eq!((gpu.info().gpu.as_str(), gpu.info().name.as_str()), ("amd-0000:83:00.0", "AMD GPU 0x74a1"));
     assert_eq!(read(gpu).await.expect("a reading").core, SensorValue::Live(MilliCelsius(51_000)));
 }
 

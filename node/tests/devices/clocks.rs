@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helixflow_actors::{Gpu, ClockError};
+use helixflow_actors::{ClockError, Gpu};
 use helixflow_control::ClockLimitMethod;
 use helixflow_env::Disk;
 use helixflow_env::disk::{MemoryDisk, RealDisk};

@@ -17,7 +17,8 @@ async fn the_gpus_of_this_machine_are_read_if_there_are_any() {
         backoff: Backoff { first: std::time::Duration::from_secs(1), ..TIMEOUTS.backoff },
         ..TIMEOUTS
     };
-    let hardware = HardwareGpus::find(driver_process::program(&[]), timeouts, Arc::new(RealDisk), folder.path());
+    let hardware =
+        HardwareGpus::find(driver_process::program(&[]), timeouts, Arc::new(RealDisk), folder.path());
     let hardware = within(hardware).await.expect("an empty journal");
     if hardware.gpus().is_empty() {
         println!("no GPU of this machine responds, so no real GPU was read");

@@ -1,8 +1,8 @@
 //! Tests of NVML readings: a call that fails affects only its own sensor.
 
 use helixflow_model::{
-    GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, MegaHertz,
-    MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuLimits, GpuReading, MegaHertz, MilliCelsius,
+    MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 use serde_json::{Value, json};
 

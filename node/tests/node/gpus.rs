@@ -11,10 +11,7 @@ async fn the_report_names_the_gpu_of_each_replica() {
     let node = TestNode::ready().await;
     let report = node.coordinator.wait_for_report(|report| !report.gpus.is_empty()).await;
     let gpu = &report.gpus[0].info;
-    assert_eq!(
-        (gpu.kind, gpu.limits.max_clock.map(|clock| clock.0)),
-        (DeviceKind::Simulated, Some(1980))
-    );
+    assert_eq!((gpu.kind, gpu.limits.max_clock.map(|clock| clock.0)), (DeviceKind::Simulated, Some(1980)));
     assert_eq!(report.replicas[0].gpus, std::slice::from_ref(&gpu.gpu));
 }
 

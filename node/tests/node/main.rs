@@ -4,10 +4,10 @@
 
 #![cfg(test)]
 
-mod gpus;
 mod continuation;
 mod coordinator;
 mod describe;
+mod gpus;
 
 mod refusals;
 mod running;

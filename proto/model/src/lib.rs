@@ -3,8 +3,8 @@
 //! Nothing here does IO, reads a clock or uses randomness. The replicated state consists of these types, so they contain no
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
-mod gpu;
 mod clock_reasons;
+mod gpu;
 mod identity;
 mod ids;
 mod model_spec;
@@ -17,18 +17,18 @@ mod sampling;
 mod sensor_value;
 mod units;
 
-pub use gpu::{Band, GpuInfo, GpuLimits, ClockControl, DeviceKind, SchedulingState};
 pub use clock_reasons::ClockReasons;
+pub use gpu::{Band, ClockControl, DeviceKind, GpuInfo, GpuLimits, SchedulingState};
 pub use identity::{Identity, Peer, Role};
 pub use ids::{
-    GpuId, ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation, Incarnation,
+    ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation, GpuId, Incarnation,
     InvalidName, KeyId, ModelId, NodeId, Region, ReplicaId, RequestId, Sequence, SessionId, StreamId,
     TenantId, Zone,
 };
 pub use model_spec::{Architecture, ModelSource, ModelSpec, NumericsClass, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};
 pub use reading::{
-    GpuReading, DeviceReading, EccErrors, FaultEvent, Partition, PcieLink, RecoveryAction, RowRemapping,
+    DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,
 };
 pub use region_status::RegionStatus;
 pub use report::{GpuAssessment, GpuReport, LoadReport, NodeReport, ShardReport};

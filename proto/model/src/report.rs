@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Band, GpuId, GpuInfo, GpuReading, Bytes, ClockControl, Epoch, Fence, MegaHertz, MilliCelsius,
-    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
+    Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, MegaHertz, MilliCelsius, ModelId,
+    NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
 };
 
 /// The state of one GPU.

@@ -232,10 +232,12 @@ where
             }
             Ok(Some(Credential::Of(client))) => Ok(Some(client)),
             // Without mTLS the client would be treated as anonymous; with mTLS its key would be reported as invalid.
-            Ok(Some(Credential::TooEarly)) if permissions::is_for_clients(request.uri().path()) => Err(status(
-                Reason::WrongCoordinator,
-                "this coordinator cannot check keys before it has joined: try another one, or again in a moment",
-            )),
+            Ok(Some(Credential::TooEarly)) if permissions::is_for_clients(request.uri().path()) => {
+                Err(status(
+                    Reason::WrongCoordinator,
+                    "this coordinator cannot check keys before it has joined: try another one, or again in a moment",
+                ))
+            }
             Ok(Some(Credential::Unknown)) => check_credential(None, &context.peer),
             Ok(None | Some(Credential::TooEarly)) => Ok(None),
             Err(refusal) => Err(refusal),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, ClockControl,
-    DeviceKind, MegaHertz, MilliCelsius, MilliWatts, Permille, SchedulingState,
+    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
+    MegaHertz, MilliCelsius, MilliWatts, Permille, SchedulingState,
 };
 
 use super::InvalidMessage;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    GpuReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, MegaHertz,
-    MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, GpuReading, MegaHertz, MilliCelsius,
+    MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 
 use super::InvalidMessage;

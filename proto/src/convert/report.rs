@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    GpuReport, Bytes, Epoch, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, ShardPhase,
+    Bytes, Epoch, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, ShardPhase,
     ShardReport, Zone,
 };
 
@@ -93,7 +93,7 @@ convert_structs! {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{GpuId, GpuReading, Fence, Generation, Permille, ReplicaId, SensorValue};
+    use helixflow_model::{Fence, Generation, GpuId, GpuReading, Permille, ReplicaId, SensorValue};
 
     use super::*;
 

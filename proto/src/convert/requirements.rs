@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{GpuTraits, DeviceFeature, DeviceKind, Requirements};
+use helixflow_model::{DeviceFeature, DeviceKind, GpuTraits, Requirements};
 
 use super::InvalidMessage;
 use crate::v1;

@@ -2,8 +2,8 @@
 //! to report.
 
 use helixflow_proto::v1::{
-    Band, GpuLimits, GpuReading, GpuReport, GpuStanding, ClockControl, DeviceKind, Duty, EccErrors,
-    Fence, LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
+    Band, ClockControl, DeviceKind, Duty, EccErrors, Fence, GpuLimits, GpuReading, GpuReport, GpuStanding,
+    LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
 };
 
 /// The region of all nodes.

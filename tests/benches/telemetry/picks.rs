@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use helixflow_coordinator::{CoordinatorConfig, CoordinatorServer, RoutingView};
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::{ModelId, Region, ReplicaId};
-use helixflow_policy::routing::{InFlight, PickContext, Rank, RoutingTable, pick};
+use helixflow_policy::routing::{InFlight, PickContext, PriorityTier, RoutingTable, pick};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
 
 /// Returns the shortest expected time of all available candidates.
 fn best(table: &RoutingTable, model: &ModelId, own: &dyn Fn(ReplicaId) -> InFlight) -> Duration {
-    let open = table.ready(model).filter(|candidate| candidate.rank == Rank::Open);
+    let open = table.ready(model).filter(|candidate| candidate.tier == PriorityTier::Open);
     open.map(|candidate| candidate.expected_with_own(own(candidate.fence.replica))).min().unwrap_or_default()
 }
 

@@ -12,7 +12,7 @@ use nvml_wrapper_sys::bindings::{
 };
 use serde_json::Value;
 
-use crate::script::{Script, record_event, record_failed_wait, sleep, stub_gpu_call, stub_call};
+use crate::script::{Script, record_event, record_failed_wait, sleep, stub_call, stub_gpu_call};
 
 /// An event set: the handle of its GPU as a number, and how many of the GPU's events it has delivered.
 #[derive(Default)]

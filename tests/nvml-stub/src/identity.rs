@@ -8,7 +8,7 @@ use nvml_wrapper_sys::bindings::{
 };
 use serde_json::Value;
 
-use crate::script::{Script, handle, stub_gpu_call, stub_call};
+use crate::script::{Script, handle, stub_call, stub_gpu_call};
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlInit_v2() -> nvmlReturn_t {

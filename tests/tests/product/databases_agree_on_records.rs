@@ -41,7 +41,7 @@ impl Writer {
         let config = all.postgres.as_mut().context("a database")?;
         change(config);
         let config = config.clone();
-        let recorder = Recorder::new(all, Env::real(), folder.path(), (CoordinatorId(1), region.parse()?))?;
+        let recorder = Recorder::new(all, Env::real(), folder.path(), CoordinatorId(1), region.parse()?)?;
         Ok(Self { runtime: Runtime::new()?, recorder, config, folder })
     }
 

@@ -54,8 +54,8 @@ fn requests() -> Result<Vec<Request>> {
     Ok((0..REQUESTS).map(request).collect())
 }
 
-fn options(kernels: KernelSet, threads: usize, rows: usize) -> CpuOptions {
-    CpuOptions { kernels, threads, rows, ..CpuOptions::default() }
+fn options(kernels: KernelSet, threads: usize, max_batched_tokens: usize) -> CpuOptions {
+    CpuOptions { kernels, threads, max_batched_tokens, ..CpuOptions::default() }
 }
 
 /// Starts an engine that may fill whole steps with prompts, so that all requests soon generate concurrently.
@@ -69,8 +69,11 @@ fn start(file: &GgufFile, cuts: &[u32], options: &CpuOptions) -> Result<Engine> 
         )?))
     };
     let model = Pipeline::join(cuts.windows(2).map(load).collect::<Result<_>>()?).context("a range")?;
-    let engine =
-        EngineOptions { sequences: REQUESTS, prefill_rows: options.rows, ..EngineOptions::default() };
+    let engine = EngineOptions {
+        sequences: REQUESTS,
+        prefill_rows: options.max_batched_tokens,
+        ..EngineOptions::default()
+    };
     Ok(Engine::start(model, &engine)?)
 }
 

@@ -1,9 +1,9 @@
 //! A daemon sends its errors to Sentry only if its region has a DSN, with their context and without personal data.
 //!
-//! The binary cannot be made to panic. Panics and the generated cases are tested in `cli/src/error_events/tests`.
+//! The binary cannot be made to panic. Panics and the generated cases are tested in `cli/src/daemon/error_events/tests`.
 #![expect(clippy::disallowed_methods, reason = "a test writes real files")]
 
-#[path = "../../../cli/src/error_events/tests/server.rs"]
+#[path = "../../../cli/src/daemon/error_events/tests/server.rs"]
 mod server;
 
 use std::process::{Command, Output, Stdio};

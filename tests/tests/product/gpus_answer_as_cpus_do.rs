@@ -72,7 +72,7 @@ fn requests(prompts: &[u32], max_tokens: u32) -> Vec<Request> {
 fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Result<()> {
     let (layers, options) = (
         Hyperparameters::read(file)?.all_layers(),
-        CpuOptions { rows: 160, logit_rows: 160, ..Default::default() },
+        CpuOptions { max_batched_tokens: 160, logit_rows: 160, ..Default::default() },
     );
     let engine = EngineOptions { sequences: 160, queue: 1000, prefill_rows: 160, ..EngineOptions::default() };
     let cpu = Engine::start(Box::new(CpuModel::load(file, layers, &options, &mut |_, _| {})?), &engine)?;
@@ -83,7 +83,7 @@ fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Resu
     expected.push(expected[0][1..].to_vec());
     let device = Box::new(start_process(api)?);
     let gpu =
-        GpuModel::load(device, file, (layers, OutputLayer::WithLastLayer), options.limits(), &mut |_, _| {})?;
+        GpuModel::load(device, file, layers, OutputLayer::WithLastLayer, options.limits(), &mut |_, _| {})?;
     for (answer, expected) in
         run_requests(&Engine::start(Box::new(gpu), &engine)?, &requests)?.iter().zip(expected)
     {

@@ -51,11 +51,7 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (60, Count, "video processor exception"),
     (61, Count, "internal micro-controller breakpoint (GPUs before Ampere)"),
     (62, Reset, "internal micro-controller halt"),
-    (
-        63,
-        Count,
-        "memory row remapped, or remapping is pending until the next GPU reset",
-    ),
+    (63, Count, "memory row remapped, or remapping is pending until the next GPU reset"),
     (64, Replace, "memory row could not be remapped"),
     (66, Count, "illegal access by the driver"),
     (67, Count, "illegal access by the driver"),

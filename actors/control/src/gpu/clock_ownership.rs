@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{GpuReading, ClockControl, ClockReasons, MegaHertz};
+use helixflow_model::{ClockControl, ClockReasons, GpuReading, MegaHertz};
 
 /// How long a new order takes to become visible, including the time over which drivers average the clock.
 const SETTLING_TIME: Duration = Duration::from_secs(3);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, DriverState};
+use helixflow_control::{DriverState, GpuControl};
 use helixflow_model::{
-    GpuLimits, GpuReading, Bytes, ClockControl, ClockReasons, DeviceId, DeviceReading, EccErrors,
-    FaultEvent, MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction,
-    RowRemapping, SensorValue,
+    Bytes, ClockControl, ClockReasons, DeviceId, DeviceReading, EccErrors, FaultEvent, GpuLimits, GpuReading,
+    MegaHertz, MilliCelsius, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, RowRemapping,
+    SensorValue,
 };
 use proptest::prelude::*;
 

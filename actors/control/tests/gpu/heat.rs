@@ -4,7 +4,7 @@
 use std::f64::consts::TAU;
 
 use helixflow_model::{Band, ClockControl, SchedulingState};
-use helixflow_physics::{Airflow, GpuFault, ThermalModel, H100_SXM, PRODUCTS, Parameters};
+use helixflow_physics::{Airflow, GpuFault, H100_SXM, PRODUCTS, Parameters, ThermalModel};
 use proptest::prelude::*;
 
 use crate::plant::{Design, Plant, SLOWDOWN};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, DriverState, READING_DEADLINE, ReadingOutcome};
+use helixflow_control::{DriverState, GpuControl, READING_DEADLINE, ReadingOutcome};
 use helixflow_model::{
-    Band, GpuLimits, GpuReading, ClockControl, MilliCelsius, Permille, SchedulingState, SensorValue,
+    Band, ClockControl, GpuLimits, GpuReading, MilliCelsius, Permille, SchedulingState, SensorValue,
 };
 use proptest::prelude::*;
 

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, DriverState, ReadingOutcome};
+use helixflow_control::{DriverState, GpuControl, ReadingOutcome};
 use helixflow_model::{
-    GpuLimits, GpuReading, ClockControl, ClockReasons, MegaHertz, MilliCelsius, MilliWatts, Permille,
+    ClockControl, ClockReasons, GpuLimits, GpuReading, MegaHertz, MilliCelsius, MilliWatts, Permille,
     SensorValue,
 };
 use proptest::prelude::*;
@@ -43,10 +43,9 @@ impl Sample {
         let reading = self.reading();
         match self.absent {
             Absent::Nothing => (Some(reading), DriverState::Healthy),
-            Absent::Utilization => (
-                Some(GpuReading { utilization: SensorValue::Unsupported, ..reading }),
-                DriverState::Healthy,
-            ),
+            Absent::Utilization => {
+                (Some(GpuReading { utilization: SensorValue::Unsupported, ..reading }), DriverState::Healthy)
+            }
             Absent::Core => {
                 (Some(GpuReading { core: SensorValue::Missing, ..reading }), DriverState::Healthy)
             }

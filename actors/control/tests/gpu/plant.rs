@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helixflow_control::ClockOrder;
 use helixflow_model::{
-    GpuLimits, GpuReading, ClockReasons, MegaHertz, MilliCelsius, MilliWatts, Permille, SensorValue,
+    ClockReasons, GpuLimits, GpuReading, MegaHertz, MilliCelsius, MilliWatts, Permille, SensorValue,
 };
 
 use crate::rig::SimulatedGpu;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, DriverState, ReadingOutcome};
-use helixflow_model::{GpuLimits, GpuReading, ClockControl, MilliCelsius, Permille, SensorValue};
+use helixflow_control::{DriverState, GpuControl, ReadingOutcome};
+use helixflow_model::{ClockControl, GpuLimits, GpuReading, MilliCelsius, Permille, SensorValue};
 
 fn reading(core: i32, busy: u16) -> GpuReading {
     GpuReading {

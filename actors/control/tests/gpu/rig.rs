@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, ClockOrder, DriverState, ReadingOutcome};
-use helixflow_model::{Band, GpuLimits, GpuReading, ClockControl};
+use helixflow_control::{ClockOrder, DriverState, GpuControl, ReadingOutcome};
+use helixflow_model::{Band, ClockControl, GpuLimits, GpuReading};
 use helixflow_physics::{Airflow, ThermalModel, Work};
 
 /// A GPU that the control can be tested on: the tests' own plant, or a simulated product.

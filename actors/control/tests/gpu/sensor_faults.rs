@@ -1,7 +1,7 @@
 //! Tests of sensors that fail, freeze or read low, and of faults that the driver reports.
 
 use helixflow_model::{Band, ClockControl, SchedulingState, SensorValue};
-use helixflow_physics::{Airflow, GpuFault, ThermalModel, H100_SXM};
+use helixflow_physics::{Airflow, GpuFault, H100_SXM, ThermalModel};
 
 use crate::plant::{Design, Plant};
 use crate::rig::{Product, Record, Rig};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use helixflow_control::{GpuControl, ClockOrder, DriverState, LoadEstimate, ReadingOutcome};
-use helixflow_model::{GpuLimits, ClockControl, LoadReport, MegaHertz, MilliWatts};
-use helixflow_physics::{ThermalModel, Parameters, Work};
+use helixflow_control::{ClockOrder, DriverState, GpuControl, LoadEstimate, ReadingOutcome};
+use helixflow_model::{ClockControl, GpuLimits, LoadReport, MegaHertz, MilliWatts};
+use helixflow_physics::{Parameters, ThermalModel, Work};
 
 use super::{Cap, Setting};
 use crate::inlet_air::{InletAir, gpu_in_front};

@@ -137,11 +137,7 @@ fn differences(area: &Area<'_>, name: &str, stage: &StageResults, metric: Metric
     let span = value_range(intervals.iter().flat_map(|(_, low, _, high)| [*low, *high]));
     let mut chart = ChartBuilder::on(area)
         .caption(
-            format!(
-                "{name}, {} GPUs: {} relative to baseline (b), %{off_scale}",
-                stage.gpus,
-                metric.name()
-            ),
+            format!("{name}, {} GPUs: {} relative to baseline (b), %{off_scale}", stage.gpus, metric.name()),
             TITLE,
         )
         .margin(8)

@@ -41,7 +41,7 @@ pub(super) async fn push(
     let (id, version, size) = (&model.spec.id, &model.spec.version, model.spec.size);
     let (progress, latest) = watch::channel(FetchProgress::default());
     let uploaded =
-        follow_fetch(id.as_str(), latest, weights::push((&model, &file), &store, verify, &progress)).await?;
+        follow_fetch(id.as_str(), latest, weights::push(&model, &file, &store, verify, &progress)).await?;
     let address = format!("{}#{id}@{version}", store.address());
     if as_json {
         return terminal::line(

@@ -16,7 +16,7 @@ pub(crate) async fn record_offline(
 ) -> anyhow::Result<()> {
     // The coordinator sends it to its database once it runs.
     let files = RecordsConfig { postgres: None, ..config.records.clone() };
-    let recorder = Recorder::new(files, env.clone(), &config.data_dir, (config.id, config.region.clone()))?;
+    let recorder = Recorder::new(files, env.clone(), &config.data_dir, config.id, config.region.clone())?;
     let through_sudo =
         std::env::var("SUDO_USER").map(|name| format!(", through sudo by {name}")).unwrap_or_default();
     let mut entry = RecordEntry {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use helixflow_model::{Bytes, NodeId};
 
 use super::{Violation, invalid_epoch, over_limit, unallocated_id};
-use crate::state::{ClusterState, MAX_GPU_KINDS, MAX_FEATURES, NodeUuid};
+use crate::state::{ClusterState, MAX_FEATURES, MAX_GPU_KINDS, NodeUuid};
 
 pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
     for id in state.coordinators.keys() {

@@ -1,7 +1,7 @@
 //! Tests of `check`: violates each invariant once and asserts that `check` finds it.
 
 use helixflow_model::{
-    GpuTraits, Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, Incarnation, KeyId,
+    Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, GpuTraits, Incarnation, KeyId,
     LayerRange, ModelId, ModelSpec, NodeId, Region, ReplicaId, Requirements, TenantId,
 };
 

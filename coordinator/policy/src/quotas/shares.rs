@@ -57,10 +57,16 @@ impl fmt::Display for QuotaExceeded {
                 )
             }
             QuotaKind::Tokens => {
-                write!(f, "{consumer} reached its rate limit of {limit} tokens a minute: retry in {seconds} s")
+                write!(
+                    f,
+                    "{consumer} reached its rate limit of {limit} tokens a minute: retry in {seconds} s"
+                )
             }
             QuotaKind::Concurrent => {
-                write!(f, "{consumer} reached its limit of {limit} concurrent requests: wait until one has ended")
+                write!(
+                    f,
+                    "{consumer} reached its limit of {limit} concurrent requests: wait until one has ended"
+                )
             }
             QuotaKind::Month => write!(
                 f,

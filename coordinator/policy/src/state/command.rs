@@ -11,7 +11,7 @@ use std::{
 };
 
 use helixflow_model::{
-    Architecture, GpuTraits, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Identity, Incarnation, KeyId,
+    Architecture, Bytes, ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId,
     ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus, Requirements, SchedulingState, TenantId,
     UnixMillis,
 };

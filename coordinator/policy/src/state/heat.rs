@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Band, GpuTraits, Epoch, ModelSpec, NodeId, SchedulingState};
+use helixflow_model::{Band, Epoch, GpuTraits, ModelSpec, NodeId, SchedulingState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, MAX_GPU_KINDS, MAX_FEATURES, MAX_HEAT_CHANGES, Node,
+    ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_GPU_KINDS, MAX_HEAT_CHANGES, Node,
     outcome::{Field, Resource},
 };
 

@@ -206,9 +206,7 @@ pub enum CommandRefusal {
         session: SessionId,
     },
     /// The session has a later write already.
-    #[error(
-        "write {write} is below {newest}, the last one of the session: use increasing sequence numbers"
-    )]
+    #[error("write {write} is below {newest}, the last one of the session: use increasing sequence numbers")]
     SequenceTooLow {
         /// The number of the write.
         write: Sequence,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use helixflow_model::{
-    GpuTraits, Bytes, ClusterId, Epoch, FeatureLevel, Generation, Incarnation, LayerRange, ModelId,
+    Bytes, ClusterId, Epoch, FeatureLevel, Generation, GpuTraits, Incarnation, LayerRange, ModelId,
     ModelSpec, NodeId, Region,
 };
 use serde::{Deserialize, Serialize};

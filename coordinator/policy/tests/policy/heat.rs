@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::support::{any_heat, apply, cluster, region, register, set_heat};
 use helixflow_model::{
-    Band, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, Bytes, ClockControl,
-    DeviceKind, Epoch, NodeId, NodeReport, Permille, SchedulingState,
+    Band, Bytes, ClockControl, DeviceKind, Epoch, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading,
+    GpuReport, NodeId, NodeReport, Permille, SchedulingState,
 };
 use helixflow_policy::{
     check::check,

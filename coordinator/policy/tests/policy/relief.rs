@@ -135,10 +135,7 @@ fn a_replica_on_draining_gpus_is_removed_once_its_replacement_is_ready() {
         let loading = observed(&state, |id| id == ReplicaId(1));
         assert!(plan_and_apply(&mut state, &loading).is_empty(), "the old one still serves");
         let ready = observed(&state, all);
-        assert_eq!(
-            plan_and_apply(&mut state, &ready),
-            ["remove replica-1: the GPUs of node-1 are draining"]
-        );
+        assert_eq!(plan_and_apply(&mut state, &ready), ["remove replica-1: the GPUs of node-1 are draining"]);
         assert_eq!(heads(&state), [2].into());
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::{apply, apply_move, cluster, place, spec, whole};
-use helixflow_model::{GpuTraits, DeviceFeature, DeviceKind, ModelSpec, NodeId, Requirements};
+use helixflow_model::{DeviceFeature, DeviceKind, GpuTraits, ModelSpec, NodeId, Requirements};
 use helixflow_policy::{
     check::check,
     placement::{PlacementInputs, ShortfallReason, plan},

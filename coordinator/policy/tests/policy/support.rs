@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Architecture, Band, GpuTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
-    Fence, Generation, Identity, Incarnation, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region,
-    RegionStatus, ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
+    Architecture, Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, Fence, Generation,
+    GpuTraits, Identity, Incarnation, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region, RegionStatus,
+    ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
 };
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, Consumer, Coordinator, FEATURE_LEVEL, Heat, JoinToken,

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_env::Env;
 use helixflow_model::{
-    Architecture, Band, GpuTraits, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch,
-    FeatureLevel, Fence, Generation, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId,
+    Architecture, Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, FeatureLevel,
+    Fence, Generation, GpuTraits, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId,
     Region, RegionStatus, ReplicaId, Requirements, SchedulingState, Sequence, SessionId, TenantId,
     UnixMillis,
 };

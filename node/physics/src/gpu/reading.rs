@@ -2,7 +2,7 @@
 //! effects of faults.
 
 use helixflow_model::{
-    GpuReading, DeviceKind, EccErrors, FaultEvent, MegaHertz, MilliCelsius, MilliWatts, PcieLink, Permille,
+    DeviceKind, EccErrors, FaultEvent, GpuReading, MegaHertz, MilliCelsius, MilliWatts, PcieLink, Permille,
     RecoveryAction, RowRemapping, SensorValue,
 };
 

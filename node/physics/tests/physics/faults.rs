@@ -1,7 +1,7 @@
 //! Tests of fault injection: each fault has its effect, which ends when the fault is cleared.
 
 use helixflow_model::{ClockReasons, FaultEvent, SensorValue};
-use helixflow_physics::{GpuFault, ThermalModel, H100_SXM, MI300X, SensorReadError, Work};
+use helixflow_physics::{GpuFault, H100_SXM, MI300X, SensorReadError, ThermalModel, Work};
 
 use crate::loads::{SETTLED, gpu, run};
 
@@ -70,8 +70,7 @@ fn a_sensor_offset_changes_readings_but_not_the_firmware() {
     run(&mut gpu, SETTLED, BUSY);
     assert!(core(&mut gpu) < 60_000, "{:?}", gpu.true_state());
     assert!(
-        gpu.throttle_reasons().contains_any(ClockReasons::SOFTWARE_THERMAL)
-            && gpu.die_temperature() < 89.0,
+        gpu.throttle_reasons().contains_any(ClockReasons::SOFTWARE_THERMAL) && gpu.die_temperature() < 89.0,
         "{:?}",
         gpu.true_state()
     );

@@ -1,7 +1,7 @@
 //! Tests of firmware throttling: the limits it enforces, when each begins and ends, and the reported throttle reasons.
 
 use helixflow_model::{ClockReasons, MegaHertz, MilliWatts};
-use helixflow_physics::{Airflow, GpuFault, ThermalModel, H100_SXM, PRODUCTS, Work};
+use helixflow_physics::{Airflow, GpuFault, H100_SXM, PRODUCTS, ThermalModel, Work};
 use proptest::prelude::*;
 
 use crate::loads::{SETTLED, gpu, peak, product, run, with_heatproof_memory, work};

@@ -1,6 +1,6 @@
 //! Tests of the thermal model: monotonic, bounded, energy-conserving, and independent of the step size.
 
-use helixflow_physics::{Airflow, ThermalModel, H100_SXM, PRODUCTS, Work};
+use helixflow_physics::{Airflow, H100_SXM, PRODUCTS, ThermalModel, Work};
 use proptest::prelude::*;
 
 use crate::loads::{SETTLED, gpu, product, run, work};
@@ -150,9 +150,5 @@ fn values_that_are_not_finite_are_harmless() {
     gpu.step(-1.0, Work { busy: 7.0, memory_bound: -3.0 });
     gpu.set_airflow(Airflow { inlet: f64::NAN, fans: 1.0 });
     gpu.step(10.0, Work { busy: f64::INFINITY, memory_bound: f64::NAN });
-    assert!(
-        gpu.die_temperature().is_finite() && gpu.die_temperature() < 87.0,
-        "{:?}",
-        gpu.true_state()
-    );
+    assert!(gpu.die_temperature().is_finite() && gpu.die_temperature() < 87.0, "{:?}", gpu.true_state());
 }

@@ -1,6 +1,6 @@
 //! GPUs and loads for property tests.
 
-use helixflow_physics::{Airflow, ThermalModel, PRODUCTS, Parameters, StepTotals, Work};
+use helixflow_physics::{Airflow, PRODUCTS, Parameters, StepTotals, ThermalModel, Work};
 use proptest::prelude::{Just, Strategy, prop_oneof};
 
 /// Seconds in which the slowest heat sink reaches its equilibrium without fans.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use helixflow_env::Disk;
 use helixflow_env::disk::{DiskFile, RealDisk};
 use helixflow_model::{
-    GpuId, GpuInfo, GpuLimits, GpuReading, Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading,
-    EccErrors, MegaHertz, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
+    Bytes, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, GpuId, GpuInfo, GpuLimits,
+    GpuReading, MegaHertz, MilliWatts, Partition, PcieLink, Permille, RecoveryAction, SensorValue,
 };
 use rustix::io::Errno;
 

@@ -39,8 +39,8 @@ pub(super) fn open(root: &Path) -> Enumeration {
         |entry: &PathBuf| Hwmon::open(&entry.join("device")).is_some_and(|hwmon| hwmon.is_integrated());
     let (integrated, cards): (Vec<_>, Vec<_>) =
         entries.into_iter().filter(is_amd_card).partition(is_integrated);
-    let absent = (cards.is_empty() && !integrated.is_empty())
-        .then(|| "integrated AMD GPUs are not used".to_owned());
+    let absent =
+        (cards.is_empty() && !integrated.is_empty()).then(|| "integrated AMD GPUs are not used".to_owned());
     Enumeration { gpus: cards.iter().map(|card| probe(card, root.to_owned())).collect(), absent }
 }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
-use helixflow_model::{GpuId, Bytes, DeviceId, DeviceReading, Partition};
+use helixflow_model::{Bytes, DeviceId, DeviceReading, GpuId, Partition};
 
 use super::sysfs;
 
@@ -45,11 +45,7 @@ impl Partitions {
 
     /// Reads the memory of each partition; `None` if the GPU has no partitions. `card` is the memory of the whole
     /// card.
-    pub(super) fn read(
-        &mut self,
-        gpu: &GpuId,
-        card: Option<&DeviceReading>,
-    ) -> Option<Vec<DeviceReading>> {
+    pub(super) fn read(&mut self, gpu: &GpuId, card: Option<&DeviceReading>) -> Option<Vec<DeviceReading>> {
         let nodes = self.nodes().filter(|nodes| nodes.len() > 1)?;
         let nodes = nodes.iter().enumerate();
         Some(nodes.filter_map(|(number, node)| read_partition(node, number, gpu, card)).collect())

@@ -65,8 +65,7 @@ impl Discovery {
         });
         for (number, gpu) in (1..).zip(gpus) {
             let (name, shared) = (gpu.name.clone(), Arc::clone(self));
-            let thread =
-                Builder::new().name(name.clone()).spawn(move || shared.serve((index, number), gpu));
+            let thread = Builder::new().name(name.clone()).spawn(move || shared.serve((index, number), gpu));
             if let Err(error) = thread {
                 self.set(
                     (index, number),

@@ -1,7 +1,7 @@
 //! One NVIDIA GPU. Each sensor is read by a call of its own, so that a call that fails costs one sensor only.
 
 use helixflow_model::{
-    GpuInfo, GpuReading, Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, MegaHertz, MilliWatts,
+    Bytes, ClockReasons, DeviceId, DeviceReading, EccErrors, GpuInfo, GpuReading, MegaHertz, MilliWatts,
     Partition, PcieLink, Permille, RecoveryAction, RowRemapping, SensorValue,
 };
 use nvml_wrapper::enum_wrappers::device::{Clock, EccCounter, MemoryError, TemperatureSensor};

@@ -3,14 +3,14 @@
 //! The library is opened only in the driver process and stays open until that process ends, because closing it could
 //! block like any other call. Each GPU is opened on its own, because the first call to one may hang alone.
 
-mod gpu;
 mod ffi;
+mod gpu;
 mod limits;
 mod xid_events;
 
 use std::path::Path;
 
-use helixflow_model::{GpuId, GpuInfo, DeviceKind, MilliCelsius, SensorValue};
+use helixflow_model::{DeviceKind, GpuId, GpuInfo, MilliCelsius, SensorValue};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 

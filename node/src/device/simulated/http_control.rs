@@ -81,8 +81,8 @@ async fn update(
         let message = format!("no simulated GPU is named {name:?}; use one of {}\n", known.join(", "));
         return Err((StatusCode::NOT_FOUND, message));
     };
-    let (air, faults, clock) = parse(&body, gpu.default_air)
-        .map_err(|message| (StatusCode::BAD_REQUEST, format!("{message}\n")))?;
+    let (air, faults, clock) =
+        parse(&body, gpu.default_air).map_err(|message| (StatusCode::BAD_REQUEST, format!("{message}\n")))?;
     tracing::info!(gpu = name, ?air, ?faults, "simulated GPU updated");
     let now = Instant::now();
     gpu.update(air, &faults, now);

@@ -16,13 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures::future::BoxFuture;
-use helixflow_actors::{Gpu, GpuAccessError, ClockError};
+use helixflow_actors::{ClockError, Gpu, GpuAccessError};
 use helixflow_control::ClockLimitMethod;
 use helixflow_model::{
-    GpuId, GpuInfo, GpuReading, Bytes, DeviceId, DeviceKind, DeviceReading, InvalidName, MegaHertz,
-    Partition,
+    Bytes, DeviceId, DeviceKind, DeviceReading, GpuId, GpuInfo, GpuReading, InvalidName, MegaHertz, Partition,
 };
-use helixflow_physics::{Airflow, GpuFault, ThermalModel, Parameters, SensorReadError};
+use helixflow_physics::{Airflow, GpuFault, Parameters, SensorReadError, ThermalModel};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

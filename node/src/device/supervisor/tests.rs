@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use helixflow_control::Backoff;
-use helixflow_model::{GpuInfo, GpuLimits, GpuReading, DeviceKind, FaultEvent, MegaHertz};
+use helixflow_model::{DeviceKind, FaultEvent, GpuInfo, GpuLimits, GpuReading, MegaHertz};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWrite, BufReader, DuplexStream, duplex, split};
 use tokio::time::sleep;
@@ -123,11 +123,7 @@ fn inventory(gpus: &[&str], opening: &[&str]) -> Message {
         limits: GpuLimits::default(),
     };
     let opening = opening.iter().map(|name| (*name).to_owned()).collect();
-    Message::Inventory(Inventory {
-        gpus: gpus.iter().map(info).collect(),
-        opening,
-        ..Inventory::default()
-    })
+    Message::Inventory(Inventory { gpus: gpus.iter().map(info).collect(), opening, ..Inventory::default() })
 }
 
 fn gpu(name: &str) -> GpuId {
@@ -288,11 +284,7 @@ async fn calls_that_wait_while_a_driver_opens_other_gpus_do_not_count_as_late() 
     processes.set_script(&[inventory(&["a"], &["b"]), inventory(&["a", "b"], &[])]);
     let (client, start) = (DriverClient::start(processes.clone(), TIMEOUTS), Instant::now());
     assert_eq!(client.call(&gpu("a"), Operation::Read).await, Err(CallError::Replaced));
-    assert_eq!(
-        start.elapsed(),
-        MESSAGE_INTERVAL + TIMEOUTS.all_gpus,
-        "the timeout begins once all are open"
-    );
+    assert_eq!(start.elapsed(), MESSAGE_INTERVAL + TIMEOUTS.all_gpus, "the timeout begins once all are open");
 }
 
 #[tokio::test(start_paused = true)]
