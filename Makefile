@@ -18,7 +18,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build test test-rust test-deployment test-tools fmt lint docs audit clean
+.PHONY: help help-all up install release dist deb build test test-rust test-deployment test-tools fmt lint lint-python docs audit clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -61,8 +61,10 @@ fmt: $(DEPLOYMENT)/installed ## Format every source file
 	cargo fmt --all
 	$(DEPLOYMENT)/bin/ruff format tests
 
-lint: $(DEPLOYMENT)/installed ## Run clippy with warnings denied, and check the style and the types of Python
+lint: lint-python ## Run clippy with warnings denied, and check the style and the types of Python
 	cargo clippy --workspace --all-targets --locked -- --deny warnings
+
+lint-python: $(DEPLOYMENT)/installed
 	$(DEPLOYMENT)/bin/ruff check tests
 	$(DEPLOYMENT)/bin/ruff format --check tests
 	$(DEPLOYMENT)/bin/mypy

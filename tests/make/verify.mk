@@ -117,6 +117,7 @@ verify-deaths: export HELIXFLOW_DEATHS ?= 10000
 verify-deaths: release model ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour
 	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --nocapture
 
+verify-regions: export HELIXFLOW_FULL_COUNTS := 1
 verify-regions: export HELIXFLOW_REGION_LOSSES ?= 10
 verify-regions: release model ## Lose one of three distant regions ten times; expect no lost write and no request that fails after two seconds
 	$(PRODUCT_TESTS) distant_regions_take_over:: -- --nocapture

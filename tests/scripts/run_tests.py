@@ -90,6 +90,9 @@ def read_report(report: Path) -> tuple[Counter[str], dict[str, str]]:
 def main(suite: str, arguments: list[str]) -> int:
     if suite == "test" and arguments:
         sys.exit("ARGS needs one suite: use make test-rust or make test-deployment")
+    # Without cached bytecode, each test that imports a large package would compile it again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ["PYTHONPYCACHEPREFIX"] = str(ROOT / "target/pycache")
     for report in (NEXTEST_REPORT, PYTEST_REPORT):
         report.unlink(missing_ok=True)
     deployment = start_deployment(arguments) if suite != "rust" else None

@@ -21,8 +21,10 @@ use crate::{binary, model_file, program};
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// The time limit for a cluster to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between two checks of a condition.
+/// The shortest interval between two checks of a condition.
 const POLL: Duration = Duration::from_millis(50);
+/// The longest interval between two checks of a condition.
+const MAX_POLL: Duration = Duration::from_millis(400);
 /// The arguments before the data directory. Port 8000 is left to the user.
 pub(crate) const UP: [&str; 4] = ["up", "--no-example", "--port=0", "--data-dir"];
 /// Waits until its standard input is closed, which happens when the test process ends, then kills `up` and removes its
@@ -314,6 +316,7 @@ impl TestCluster {
     /// When it does not hold in time, or `up` has ended; the error contains the output of `up`.
     pub fn wait_for(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<()> {
         let began = Instant::now();
+        let mut checked = began;
         while !holds(self) {
             if !is_alive(self.up_pid) {
                 bail!("`helixflow up` ended while waiting for {what}:\n{}", self.output());
@@ -321,7 +324,9 @@ impl TestCluster {
             if began.elapsed() > TIMEOUT {
                 bail!("waited {TIMEOUT:?} for {what}; `helixflow up` printed:\n{}", self.output());
             }
-            std::thread::sleep(POLL);
+            // Many checks start a process. Without this backoff, a waiting test would use most of a core.
+            std::thread::sleep((checked.elapsed() * 4).clamp(POLL, MAX_POLL));
+            checked = Instant::now();
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! command that installs it.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
@@ -103,6 +104,12 @@ pub fn is_optimised(binary: &Path) -> bool {
 #[must_use]
 pub fn full_counts() -> bool {
     std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1")
+}
+
+/// Returns the pause of a closed-loop client between two requests. In `make test` it leaves CPU time to the other tests.
+#[must_use]
+pub fn think_time() -> Duration {
+    if full_counts() { Duration::ZERO } else { Duration::from_millis(150) }
 }
 
 /// Returns the value of an environment variable, or the default path inside the workspace.

@@ -87,12 +87,8 @@ impl SentRequests {
         let env = Env::real().with_client_tls(ClientTls::new(Some(&authorities))?);
         for _ in 0..CLIENTS {
             endpoints.rotate_left(1);
-            let work = send(
-                (env.clone(), endpoints.clone()),
-                key.to_owned(),
-                Arc::clone(&answers),
-                Arc::clone(&stop),
-            );
+            let work =
+                send(env.clone(), endpoints.clone(), key.to_owned(), Arc::clone(&answers), Arc::clone(&stop));
             clients.push(runtime.spawn(work));
         }
         while answers.load(Relaxed) < requests || sent.faults < faults {
@@ -133,7 +129,8 @@ impl SentRequests {
 }
 
 async fn send(
-    (env, endpoints): (Env, Vec<String>),
+    env: Env,
+    endpoints: Vec<String>,
     key: String,
     answers: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,

@@ -18,21 +18,25 @@ use crate::{binary, model_file};
 pub static READ_ONLY_CLUSTER: SharedCluster =
     SharedCluster::new("read-only", &["--coordinators", "1", "--nodes", "1", "--threads", "1"]);
 
-/// Starts `up` in the background and prints its process id. When the test runner has ended, it kills `up` and removes the folder.
+/// Starts `up` in the background and prints its process id. Kills it once no test holds the lock `users`, since an idle cluster
+/// takes CPU time from the other tests. Removes the folder when the test runner has ended.
 const DETACH: &str = r#"runner=$1 folder=$2; shift 2
 (
   "$@" >"$folder/cluster/up.log" 2>&1 &
-  echo $!; exec >/dev/null
-  tail --pid="$runner" --follow /dev/null
-  kill -KILL $!; wait; sleep 1; rm -rf "$folder"
+  echo $!; exec >/dev/null 8>"$folder/starting" 9>"$folder/users"
+  until sleep 3; flock 8; flock --nonblock 9; do flock --unlock 8; done
+  kill -KILL $!; wait; sleep 1; rm -rf "$folder/cluster" "$folder/up.pid"
+  exec 8>&- 9>&-
+  tail --pid="$runner" --follow /dev/null; sleep 5; rm -rf "$folder"
 ) 2>/dev/null &"#;
 
-/// A cluster that the first test that needs it starts, and that ends with the test runner.
+/// A cluster that the first test that needs it starts, and that ends when no test uses it.
 #[derive(Debug)]
 pub struct SharedCluster {
     name: &'static str,
     options: &'static [&'static str],
-    started: OnceLock<Result<TestCluster>>,
+    /// The cluster, and the shared lock that keeps it running until this process ends.
+    started: OnceLock<Result<(TestCluster, File)>>,
 }
 
 impl SharedCluster {
@@ -47,18 +51,22 @@ impl SharedCluster {
     /// # Errors
     /// When it did not start.
     pub fn get(&self) -> Result<&TestCluster> {
-        self.started.get_or_init(|| self.find_or_start()).as_ref().map_err(|error| anyhow!("{error:#}"))
+        let started = self.started.get_or_init(|| self.find_or_start()).as_ref();
+        started.map(|(cluster, _)| cluster).map_err(|error| anyhow!("{error:#}"))
     }
 
-    fn find_or_start(&self) -> Result<TestCluster> {
+    fn find_or_start(&self) -> Result<(TestCluster, File)> {
         let (runner, folder) = match std::env::var("NEXTEST_RUN_ID") {
             Ok(run) => (parent_id(), std::env::temp_dir().join(format!("helixflow-{}-{run}", self.name))),
             Err(_) => (std::process::id(), tempfile::tempdir()?.keep()),
         };
         let (data_dir, pid_file) = (folder.join("cluster"), folder.join("up.pid"));
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&data_dir)?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         let _lock = lock(&folder.join("starting"))?;
+        let users = File::create(folder.join("users"))?;
+        users.lock_shared()?;
         if !pid_file.exists() {
+            std::fs::DirBuilder::new().mode(0o700).create(&data_dir)?;
             let model = model_file()?;
             symlink(model.parent().context("the model's path has no parent")?, data_dir.join("models"))?;
             let mut detach = Command::new("sh");
@@ -67,7 +75,7 @@ impl SharedCluster {
             // The runner kills the process group of a test that fails to end.
             std::fs::write(&pid_file, stdout_of(detach.process_group(0).stdin(Stdio::null()).output()?)?)?;
         }
-        TestCluster::attach(data_dir, std::fs::read_to_string(pid_file)?.trim().parse()?)
+        Ok((TestCluster::attach(data_dir, std::fs::read_to_string(pid_file)?.trim().parse()?)?, users))
     }
 }
 

@@ -95,6 +95,7 @@ impl Answer {
         while !stop.load(Ordering::Relaxed) {
             Self::read(&client, request.clone(), |_, _| ()).await.context("a request")?;
             done += 1;
+            tokio::time::sleep(crate::think_time()).await;
         }
         Ok(done)
     }

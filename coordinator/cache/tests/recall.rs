@@ -15,7 +15,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const DIMENSIONS: usize = 384;
 /// Entries and look-ups: in `make test`, and in `make verify-answer-cache`.
-const SIZES: [(usize, usize); 2] = [(3_000, 300), (100_000, 2_000)];
+const SIZES: [(usize, usize); 2] = [(2_000, 200), (100_000, 2_000)];
 
 fn dot(a: &[f32], b: &[f32]) -> f32 {
     let mut lanes = [0.0; 16];

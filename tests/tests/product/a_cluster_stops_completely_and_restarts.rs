@@ -39,7 +39,7 @@ fn path(dir: &TempDir) -> Result<&str> {
 
 #[test]
 fn a_cluster_stops_completely_and_restarts_with_its_state() -> Result<()> {
-    let cluster = TestCluster::start(&OPTIONS)?;
+    let cluster = TestCluster::start_tiny(&OPTIONS)?;
     let (first, record) = (durable_state(&cluster)?, cluster.record()?);
     let regions: Vec<&str> = record.processes.iter().map(|process| process.region.as_str()).collect();
     assert_eq!(

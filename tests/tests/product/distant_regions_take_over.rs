@@ -15,8 +15,8 @@ use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::{GenerateRequest, GetTenantRequest, Sampling};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
-use helixflow_tests::model_file;
 use helixflow_tests::program::{run, stdout_of};
+use helixflow_tests::{full_counts, model_file, think_time};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -80,10 +80,11 @@ fn set_timings(config: &mut toml::Table) {
 }
 
 async fn ask(client: &Client, home: &str, number: u64) -> Sent {
+    let max_tokens = if full_counts() { 24 } else { 8 };
     let request = GenerateRequest {
         model: ANYWHERE.0.to_owned(),
         prompt: Some(Prompt::Text(format!("{number} times upon a time"))),
-        sampling: Some(Sampling { max_tokens: Some(24), ignore_eos: true, ..Default::default() }),
+        sampling: Some(Sampling { max_tokens: Some(max_tokens), ignore_eos: true, ..Default::default() }),
         ..Default::default()
     };
     let mut elsewhere = None;
@@ -106,6 +107,7 @@ async fn ask_until(stop: watch::Receiver<bool>, endpoints: Vec<String>) -> Resul
     let mut sent = Vec::new();
     while !*stop.borrow() {
         sent.push(ask(&client, &endpoints[0], sent.len() as u64).await);
+        sleep(think_time()).await;
     }
     Ok(sent)
 }

@@ -42,7 +42,7 @@ fn responses(output: &Output) -> Result<Value> {
 
 /// Runs OpenAI's client for Node against this address and returns all responses as one JSON object.
 fn ask_from_node(address: &str, key: &str, model: &str, more: &str) -> Result<Value> {
-    const MISSING: &str = "install Node 20 or later with npm, then run `make tools`";
+    const MISSING: &str = "install Node 20 or later with npm, then run `make test-tools`";
     let packages = workspace_root().join("target/tools/node");
     ensure!(packages.join("node_modules").is_dir(), "OpenAI's client for Node is missing: {MISSING}");
     let script = workspace_root().join("tests/scripts/http_clients.mjs");

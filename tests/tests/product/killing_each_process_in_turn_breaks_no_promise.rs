@@ -9,7 +9,7 @@ use serde_json::Value;
 
 #[test]
 fn every_promise_holds_while_each_process_is_killed_in_turn() -> Result<()> {
-    let cluster = TestCluster::start(&["--nodes", "2"])?;
+    let cluster = TestCluster::start(&["--nodes", "2", "--threads", "1"])?;
     let before = cluster.record()?;
     let output = cluster.run(&["chaos", "kill-each", "--clients", "2", "--json"])?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();

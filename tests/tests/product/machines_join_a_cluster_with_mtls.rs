@@ -94,7 +94,7 @@ impl Machines {
             if began.elapsed() > TIMEOUT {
                 bail!("waited {TIMEOUT:?} for {what}; the status is {:?}", self.status());
             }
-            std::thread::sleep(Duration::from_millis(100));
+            std::thread::sleep(Duration::from_millis(500));
         }
         Ok(())
     }

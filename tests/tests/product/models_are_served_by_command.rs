@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::TestCluster;
-use helixflow_tests::model_file;
+use helixflow_tests::cluster::{TINY_MODEL, TestCluster};
 use helixflow_tests::program::{check_refusal, stdout_of};
+use helixflow_tests::{model_file, think_time};
 
 /// Waits until exactly this many nodes run a ready replica of a model.
 fn wait_for_replicas(cluster: &TestCluster, model: &str, expected: usize) -> Result<()> {
@@ -64,6 +64,7 @@ fn ask_until(stop: &AtomicBool, cluster: &TestCluster) -> Result<Vec<(Instant, S
         let answer =
             cluster.json(&["generate", "The capital of France is", "--max-tokens", "4", "--json"])?;
         answers.push((began, answer["version"].as_str().context("no version")?.to_owned()));
+        thread::sleep(think_time());
     }
     Ok(answers)
 }
@@ -110,7 +111,7 @@ fn a_rollout_under_load_fails_no_request_and_ends_the_old_version() -> Result<()
 
 #[test]
 fn a_node_is_emptied_for_maintenance_and_takes_replicas_again() -> Result<()> {
-    let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "2"])?;
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "2"])?;
     let succeed = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);
     check_refusal(
         &cluster.run(&["node", "drain", "node-2"])?,
@@ -119,20 +120,20 @@ fn a_node_is_emptied_for_maintenance_and_takes_replicas_again() -> Result<()> {
     )?;
     succeed(&["node", "uncordon", "node-2"])?;
 
-    succeed(&["model", "scale", MODEL, "1"])?;
-    wait_for_replicas(&cluster, MODEL, 1)?;
+    succeed(&["model", "scale", TINY_MODEL, "1"])?;
+    wait_for_replicas(&cluster, TINY_MODEL, 1)?;
     let status = cluster.status()?;
     let holder = &status["models"][0]["replicas"][0]["nodes"][0];
     let drained = succeed(&["node", "drain", &format!("node-{holder}")])?;
     assert!(drained.contains("can be stopped"), "{drained}");
     assert_ne!(cluster.status()?["models"][0]["replicas"][0]["nodes"][0], *holder);
 
-    succeed(&["model", "scale", MODEL, "2"])?;
+    succeed(&["model", "scale", TINY_MODEL, "2"])?;
     cluster.wait_for("the plan to name the drained node", |cluster| {
         let plan = cluster.run(&["plan"]).and_then(stdout_of).unwrap_or_default();
         plan.contains(&format!("node-{holder} is restricted: drain"))
     })?;
     succeed(&["node", "uncordon", &holder.to_string()])?;
-    wait_for_replicas(&cluster, MODEL, 2)?;
+    wait_for_replicas(&cluster, TINY_MODEL, 2)?;
     check_refusal(&cluster.run(&["node", "cordon", "node-9"])?, 1, &["node-9 is not a member"])
 }

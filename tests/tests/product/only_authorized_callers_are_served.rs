@@ -81,7 +81,7 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
         region: "local".to_owned(),
         advertise: "127.0.0.1:9".to_owned(),
         memory_bytes: 1,
-        gpus: Vec::new(),
+        boards: Vec::new(),
     };
     let refused = client.join_node(claimed).await.map(drop);
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "another node's name");

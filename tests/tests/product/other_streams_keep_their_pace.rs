@@ -124,7 +124,8 @@ async fn disturb(
     cluster: &TestCluster,
     before: &mut Pace,
     during: &mut Pace,
-    (moved, stayed): (&mut Vec<Duration>, &mut Vec<Duration>),
+    moved: &mut Vec<Duration>,
+    stayed: &mut Vec<Duration>,
 ) -> Result<()> {
     let is_complete = |cluster: &TestCluster| replicas(cluster).is_ok_and(|ready| ready.len() == REPLICAS);
     cluster.wait_for("all replicas", is_complete)?;
@@ -171,7 +172,7 @@ async fn a_lost_or_drained_node_hardly_disturbs_other_streams() -> Result<()> {
     let (mut before, mut during) = (Pace::default(), Pace::default());
     let (mut moved, mut stayed) = (Vec::new(), Vec::new());
     for _ in 0..(streams / 50).max(1) {
-        disturb(&cluster, &mut before, &mut during, (&mut moved, &mut stayed)).await?;
+        disturb(&cluster, &mut before, &mut during, &mut moved, &mut stayed).await?;
     }
     for (what, goal, before, during) in [
         ("first token", 1.5, &mut before.first, &mut during.first),

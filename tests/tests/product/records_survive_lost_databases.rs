@@ -13,7 +13,7 @@ const SUMMARY: &str = "SELECT count(*), count(*) - count(DISTINCT id), count(*) 
     md5(string_agg((id, began, written, outcome, generated_tokens)::text, '' ORDER BY id)) FROM helixflow.usage";
 
 /// Checks that no name and no key is in a server's files, which do have the records.
-fn check_files(database: &TestDatabase, (api_key, request): (&str, &str)) -> Result<()> {
+fn check_files(database: &TestDatabase, api_key: &str, request: &str) -> Result<()> {
     database.administer("CHECKPOINT")?;
     ensure!(!files_with(database.folder(), request).is_empty(), "the search finds nothing at all");
     for secret in [TENANT, api_key, KEY] {
@@ -73,7 +73,7 @@ fn each_request_is_one_row_in_both_regions_and_no_name_is_in_their_files() -> Re
     let status: Value = serde_json::from_str(&stdout_of(database(&["status", "--json"])?)?)?;
     assert!(status[0]["status"]["audit"].as_u64() > Some(0), "{status}");
     let first = ["key", "request_id"].map(|name| records[0][name].as_str().unwrap_or_default());
-    databases.iter().try_for_each(|database| check_files(database, first.into()))?;
+    databases.iter().try_for_each(|database| check_files(database, first[0], first[1]))?;
 
     databases[0].crash()?;
     let output = cluster.run(&["usage", "--requests", "--json"])?;

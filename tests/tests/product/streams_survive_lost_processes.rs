@@ -224,8 +224,10 @@ async fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u
 
 /// Runs some streams while a fault happens.
 async fn run_with(
-    (cluster, proxy): (&TestCluster, &FaultProxy),
-    (fault, round): (Fault, u64),
+    cluster: &TestCluster,
+    proxy: &FaultProxy,
+    fault: Fault,
+    round: u64,
     streams: std::ops::Range<u64>,
     expected: &BTreeMap<u64, Answer>,
 ) -> Result<FaultCost> {
@@ -322,7 +324,7 @@ fn every_stream_equals_the_one_without_faults() -> Result<()> {
     for (round, first) in (0..).zip((0..count).step_by(at_a_time as usize)) {
         let fault = FAULTS[round as usize % FAULTS.len()];
         let streams = first..(first + at_a_time).min(count);
-        let cost = runtime.block_on(run_with((&cluster, &proxy), (fault, round), streams, &expected))?;
+        let cost = runtime.block_on(run_with(&cluster, &proxy, fault, round, streams, &expected))?;
         costs.entry(format!("{fault:?}")).or_default().push(cost);
         cluster.wait_for("the cluster to recover", is_healthy)?;
     }
