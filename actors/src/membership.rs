@@ -80,7 +80,7 @@ impl Membership {
             region: region.to_string(),
             advertise,
             memory_bytes: memory.0,
-            gpus: gpus.into_iter().map(Into::into).collect(),
+            boards: gpus.into_iter().map(Into::into).collect(),
         };
         let node = in_time(client.join_node(internal_request(&self.env, request))).await?.into_inner().node;
         self.supervisor.send(MembershipEvent::Joined(NodeId(node)));

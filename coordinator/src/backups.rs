@@ -28,10 +28,10 @@ const TIMEOUT: Duration = Duration::from_mins(30);
 pub struct BackupConfig {
     /// The object store, such as `s3://bucket/folder`.
     pub store: String,
-    /// The time between two backups in seconds; 900 by default.
+    /// The interval between backups, in seconds.
     #[serde(default = "default_interval_s")]
     pub interval_s: u32,
-    /// How far back a restore can go; 30 by default.
+    /// How many days back a restore can go.
     #[serde(default = "default_retention_days")]
     pub retention_days: u32,
 }

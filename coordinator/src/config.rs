@@ -23,62 +23,62 @@ use crate::backups::BackupConfig;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CoordinatorConfig {
-    /// The cluster to which it belongs.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// Its id among the coordinators: from 1, never reused.
+    /// The coordinator's id. Ids start at 1 and are never reused.
     pub id: CoordinatorId,
-    /// The region in which it runs.
+    /// The region in which the coordinator runs.
     pub region: Region,
-    /// The directory of its log, its snapshot and its lock; created when missing.
+    /// The directory of the Raft log, the snapshot and the lock file. It is created if missing.
     #[serde(deserialize_with = "config::path")]
     pub data_dir: PathBuf,
-    /// The port for clients, nodes and operators.
+    /// The gRPC port for clients, nodes and admins.
     pub grpc: GrpcPort,
     /// The port for the other coordinators.
     pub raft: GrpcPort,
-    /// The port for metrics and probes.
+    /// The port for metrics and probes. It has neither TLS nor authentication.
     pub http: HttpPort,
-    /// The port for clients of OpenAI's and Anthropic's HTTP interfaces; without it there is none.
+    /// The port of the OpenAI- and Anthropic-compatible HTTP API and the web page. Without it, the HTTP API is off.
     #[serde(default)]
     pub api: Option<HttpPort>,
-    /// Issuers whose access tokens clients may show in place of an API key.
+    /// OIDC issuers whose access tokens are accepted in place of an API key.
     #[serde(default)]
     pub issuers: Vec<TokenIssuer>,
-    /// Counts towards the quotas of tenants; without it the coordinators do that themselves.
+    /// Keeps the rate limit counters in Redis. Without it, the coordinators keep them.
     #[serde(default)]
     pub redis: Option<RedisConfig>,
-    /// What is recorded of requests and of operators' actions, and where.
+    /// Usage and audit records.
     #[serde(default)]
     pub records: RecordsConfig,
-    /// Backups on a schedule; without it there are none.
+    /// Scheduled backups. Without it, none are made.
     #[serde(default)]
     pub backups: Option<BackupConfig>,
-    /// Answers questions with the answers to earlier ones that mean the same; off without it.
+    /// The semantic cache. Without it, the cache is off.
     #[serde(default)]
     pub answer_cache: Option<SemanticCacheConfig>,
-    /// Heartbeats, elections and leases.
+    /// Raft heartbeats, election timeouts and node leases.
     #[serde(default)]
     pub timings: Timings,
-    /// Whether gRPC server reflection is on; true by default.
+    /// Enables gRPC server reflection.
     #[serde(default = "default_reflection")]
     pub reflection: bool,
-    /// The coordinators that add this one to their cluster, as long as it is in none: by the address of their gRPC port, or by a name
-    /// in the DNS or in Consul.
+    /// Coordinators that add this one to their cluster if it is not a member yet: gRPC addresses, or names in DNS or
+    /// Consul.
     #[serde(default, deserialize_with = "config::one_or_more")]
     pub join: Vec<String>,
-    /// Whether they add it as an observer, which never votes.
+    /// Joins as an observer, which never votes.
     #[serde(default)]
     pub observer: bool,
-    /// The certificate of this coordinator. Without one, everybody who reaches the ports may do everything.
+    /// The coordinator's certificate for mTLS. Without it, anyone who can reach the ports has admin permissions.
     #[serde(default)]
     pub tls: Option<TlsConfig>,
-    /// The OTLP collector for traces, `http://host:port`; without it no traces are exported.
+    /// The OTLP collector that receives traces, as `http://HOST:PORT`. Without it, no traces are exported.
     #[serde(default)]
     pub otlp_endpoint: Option<String>,
-    /// Where errors and panics are reported; without it nowhere.
+    /// Reports errors and panics to Sentry.
     #[serde(default)]
     pub sentry: Option<SentryConfig>,
-    /// The Consul agent with which this process registers.
+    /// Registers this process with a Consul agent.
     #[serde(default)]
     pub consul: Option<ConsulConfig>,
 }

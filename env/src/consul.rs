@@ -35,25 +35,25 @@ const SHORTEST_TTL_S: u32 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ConsulConfig {
-    /// `http://HOST:PORT` or `https://HOST:PORT`.
+    /// The agent's address: `http://HOST:PORT` or `https://HOST:PORT`.
     pub address: String,
     /// A file with the ACL token.
     #[serde(deserialize_with = "config::path")]
     pub token_file: Option<PathBuf>,
-    /// The authorities of the agent's certificate, in PEM; those that browsers trust by default.
+    /// The CA certificates that verify the agent, in PEM. The default is the public web PKI.
     #[serde(deserialize_with = "config::path")]
     pub authorities: Option<PathBuf>,
-    /// The certificate for an agent that asks for one, in PEM.
+    /// The client certificate for an agent that requires mTLS, in PEM.
     #[serde(deserialize_with = "config::path")]
     pub certificate: Option<PathBuf>,
-    /// Its private key; by default it is in the same file.
+    /// The private key of `certificate`. By default it is read from the same file.
     #[serde(deserialize_with = "config::path")]
     pub key: Option<PathBuf>,
     /// The name of the service; `helixflow-coordinator` or `helixflow-node` by default.
     pub service: Option<String>,
     /// Tags besides those for cluster, region and zone.
     pub tags: Vec<String>,
-    /// After how many seconds without an update the check turns critical.
+    /// The TTL of the health check, in seconds.
     pub ttl_s: u32,
 }
 

@@ -25,9 +25,9 @@ pub enum Processor {
     /// The machine's cores.
     #[default]
     Cpu,
-    /// Its GPUs.
+    /// The machine's GPUs.
     Gpu,
-    /// The kernels for GPUs on one core, for tests.
+    /// The GPU kernels on an emulated device, for tests.
     Emulated,
 }
 
@@ -35,59 +35,60 @@ pub enum Processor {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// The cluster to which it belongs.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The region in which it runs.
+    /// The region in which the node runs.
     pub region: Region,
-    /// The part of the region that it is in, such as a rack. Replicas are spread over zones.
+    /// The node's failure domain within the region, such as a rack. Replicas are spread over zones.
     #[serde(default)]
     pub zone: Option<Zone>,
-    /// A name that no other machine of the region has. With it, a node that has lost its `data_dir` returns as the same one.
+    /// A name that is unique in the region. It lets a node that has lost its `data_dir` rejoin as the same node.
     #[serde(default)]
     pub machine_name: Option<String>,
-    /// The coordinators to join through, by address or by a name in the DNS or in Consul; the cluster keeps the node informed of
-    /// later changes.
+    /// The coordinators to join through: addresses, or names in DNS or Consul. The cluster tells the node about later
+    /// changes.
     #[serde(deserialize_with = "config::one_or_more")]
     pub coordinators: Vec<String>,
-    /// The directory of its identity, its ledger and its lock; created when missing.
+    /// The directory of the node's identity, ledger and lock file. It is created if missing.
     #[serde(deserialize_with = "config::path")]
     pub data_dir: PathBuf,
-    /// The directory of model files, which nodes on one machine may share; `weights` in `data_dir` by default.
+    /// The directory of model files, which nodes on one machine may share. The default is `weights` in `data_dir`.
     #[serde(default, deserialize_with = "config::path")]
     pub weights_dir: Option<PathBuf>,
-    /// The most bytes that the files in the directory of model files may use; the size of its disk by default. Files that were not
-    /// used for the longest time are removed first.
+    /// The maximum size of `weights_dir`. The least recently used files are evicted first. The default is the size of the
+    /// disk.
     #[serde(default)]
     pub weights_limit: Option<Bytes>,
-    /// What the built-in engine computes on.
+    /// The device on which the built-in engine runs.
     #[serde(default)]
     pub processor: Processor,
-    /// Threads that compute one replica; the number of cores by default.
+    /// Compute threads per replica. The default is the number of cores.
     #[serde(default)]
     pub threads: Option<u16>,
-    /// Bytes that it offers for weights and KV caches; by default its GPUs' memory if it computes there, else the machine's.
+    /// The memory that the node offers for weights and KV caches. The default is derived from GPU memory if the node
+    /// computes on GPUs, and from the machine's memory otherwise.
     #[serde(default)]
     pub memory: Option<Bytes>,
-    /// Bytes for the KV cache of one replica; what the model requires by default.
+    /// The KV cache size of one replica. The default is what the model requires.
     #[serde(default)]
     pub kv_memory: Option<Bytes>,
-    /// The port for gateways.
+    /// The gRPC port that the gateways call.
     pub grpc: GrpcPort,
-    /// The port for metrics and probes.
+    /// The port for metrics and probes. It has neither TLS nor authentication.
     pub http: HttpPort,
-    /// The certificate of this node, which a cluster that has certificates requires.
+    /// The node's certificate. A cluster with mTLS requires it.
     #[serde(default)]
     pub tls: Option<TlsConfig>,
-    /// The OTLP collector for traces, `http://host:port`; without it no traces are exported.
+    /// The OTLP collector that receives traces, as `http://HOST:PORT`. Without it, no traces are exported.
     #[serde(default)]
     pub otlp_endpoint: Option<String>,
-    /// Where errors and panics are reported; without it nowhere.
+    /// Reports errors and panics to Sentry.
     #[serde(default)]
     pub sentry: Option<SentryConfig>,
-    /// The Consul agent with which this process registers.
+    /// Registers this process with a Consul agent.
     #[serde(default)]
     pub consul: Option<ConsulConfig>,
-    /// Engines that compute in place of the built-in one.
+    /// External engines, such as vLLM, that replace the built-in engine.
     #[serde(default, deserialize_with = "read_engines")]
     pub engines: Vec<EngineConfig>,
     /// Simulated GPUs for a machine without GPUs.

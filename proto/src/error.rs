@@ -24,62 +24,121 @@ const PUSHBACK: &str = "grpc-retry-pushback-ms";
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum Reason {
     /// No model with this name or version is served.
+    ///
+    /// Next step: list the models with `helixflow status` or `GET /v1/models`.
     UnknownModel,
-    /// No request with this id is remembered.
+    /// The coordinator does not remember a request with this id.
+    ///
+    /// Next step: ask the coordinator that served the request, soon after it has ended.
     UnknownRequest,
-    /// A parameter is invalid.
+    /// A parameter is invalid or unsupported.
+    ///
+    /// Next step: correct the field that the error names.
     InvalidParameter,
-    /// No adapter with this name is served.
+    /// The request names a LoRA adapter, and none is served.
+    ///
+    /// Next step: remove the adapter from the request.
     UnknownAdapter,
-    /// Prompt and answer exceed the context length of the model.
+    /// The prompt and the answer exceed the model's context length.
+    ///
+    /// Next step: shorten the prompt, lower `max_tokens`, or roll the model out with a larger `--context`.
     PromptTooLong,
     /// The caller belongs to another cluster.
+    ///
+    /// Next step: compare `cluster` and the coordinators' addresses in the configurations.
     WrongCluster,
-    /// The caller and this process have no protocol version in common, or the caller sent none.
+    /// The caller and the server have no protocol version in common, or the caller sent none.
+    ///
+    /// Next step: upgrade the older process.
     ProtocolMismatch,
-    /// No replica of the model is ready.
+    /// The model has no ready replica.
+    ///
+    /// Next step: `helixflow status` and `helixflow plan` show why.
     NoReplica,
-    /// The model is being fetched or loaded.
+    /// The model is being downloaded or loaded.
+    ///
+    /// Next step: retry; `helixflow status` shows the progress.
     ModelLoading,
     /// The server is shutting down.
+    ///
+    /// Next step: retry, or call another coordinator.
     Draining,
-    /// This coordinator may not serve the request, or not yet; another one may.
+    /// This coordinator may not serve the request: it is outside the tenant's regions, partitioned, or still catching up.
+    ///
+    /// Next step: call another coordinator.
     WrongCoordinator,
-    /// Writes are impossible because no majority of the coordinators answers.
+    /// Writes are impossible because no majority of the coordinators responds.
+    ///
+    /// Next step: start the missing coordinators.
     NoQuorum,
-    /// The outcome of a write is unknown: it may still take effect.
+    /// The outcome of a write is unknown, and it may still take effect.
+    ///
+    /// Next step: check with `helixflow status` before you repeat the command.
     OutcomeUnknown,
     /// The queue of waiting requests is full.
+    ///
+    /// Next step: retry with backoff, or add replicas with `helixflow model scale`.
     QueueFull,
-    /// The tenant, its user or its key has reached the quota of a minute, or runs too many requests at the same time.
+    /// The tenant, user or API key has reached a rate limit or its concurrency limit.
+    ///
+    /// Next step: retry after the time that the error names, or ask an admin to raise the limit.
     RateLimitExceeded,
-    /// The tokens of the month are used up.
+    /// The monthly token quota is used up.
+    ///
+    /// Next step: ask an admin to raise the quota.
     InsufficientQuota,
-    /// What counts towards the quotas does not answer.
+    /// The rate limit counters are unavailable, so the request was refused.
+    ///
+    /// Next step: retry; check Redis, or that the coordinators have a leader.
     QuotaUnknown,
     /// The disk of the Raft log is nearly full.
+    ///
+    /// Next step: free disk space in the coordinator's `data_dir`.
     DiskLow,
     /// The node runs another generation of the replica.
+    ///
+    /// Next step: retry.
     StaleGeneration,
-    /// The stream cannot be continued with the same tokens.
+    /// The stream lost its replica and cannot be continued with the same tokens.
+    ///
+    /// Next step: send the request again.
     CannotResume,
     /// The state of the cluster does not allow the command.
+    ///
+    /// Next step: follow the message, which names the conflict.
     Refused,
     /// The value has changed since the revision that a compare-and-set expects.
+    ///
+    /// Next step: read the value again, then repeat the write.
     RevisionDiffers,
-    /// The write session has expired; the client must open a new one.
+    /// The write session has expired.
+    ///
+    /// Next step: open a new session.
     SessionExpired,
-    /// A coordinator runs an older build that cannot apply the write.
+    /// A coordinator runs an older version that cannot apply the write.
+    ///
+    /// Next step: finish upgrading the coordinators.
     LevelTooLow,
     /// The deadline has passed.
+    ///
+    /// Next step: raise the timeout; `helixflow explain` shows where a request spent its time.
     DeadlineExceeded,
     /// The method or extension is not supported.
+    ///
+    /// Next step: see `docs/api.md` for what is supported.
     NotServed,
-    /// The caller has shown no valid certificate or key.
+    /// The caller sent no valid certificate, API key or access token.
+    ///
+    /// Next step: create an API key with `helixflow key create`, or check that the credential has not expired or been
+    /// revoked.
     Unauthenticated,
     /// The caller has no permission for this call.
+    ///
+    /// Next step: use an admin certificate.
     NotAllowed,
     /// A bug or an internal fault of the service.
+    ///
+    /// Next step: search the logs of the coordinator and the node for the request id.
     Internal,
 }
 

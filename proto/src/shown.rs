@@ -194,7 +194,7 @@ impl From<v1::NodeStatus> for ShownNode {
             data_age_ms,
             operator_duty,
             recorded_heat: wire.heat.map(Into::into),
-            gpus: wire.gpus.into_iter().map(|gpu| ShownGpu::from_report(gpu, data_age_ms)).collect(),
+            gpus: wire.boards.into_iter().map(|gpu| ShownGpu::from_report(gpu, data_age_ms)).collect(),
             replicas: wire.replicas.into_iter().map(Into::into).collect(),
         }
     }
@@ -228,7 +228,7 @@ impl From<v1::ReplicaReport> for ShownReplica {
             prefill_backlog_tokens: load.prefill_backlog,
             tokens_per_second: load.millitokens_per_second as f64 / 1000.0,
             busy: f64::from(load.busy_milli) / 1000.0,
-            gpus: wire.gpus,
+            gpus: wire.boards,
         }
     }
 }

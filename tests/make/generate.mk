@@ -1,6 +1,11 @@
-# Generated files: the OpenAPI document, the clients, and the GPU kernels.
+# Generated files: the reference pages, the OpenAPI document, the clients, and the GPU kernels.
 
-.PHONY: openapi sdk sdk-version kernels check-kernels
+.PHONY: reference openapi sdk sdk-version kernels check-kernels
+
+reference: export HELIXFLOW_WRITE_REFERENCE := 1
+reference: ## Write docs/cli.md, docs/configuration.md and docs/troubleshooting.md
+	python3 -B tests/scripts/reference.py
+	cargo test --workspace --locked --bins the_cli_reference_is_current
 
 openapi: export HELIXFLOW_WRITE_OPENAPI := 1
 openapi: ## Write docs/openapi.json, which describes the HTTP interface

@@ -36,9 +36,9 @@ pub(super) async fn measure_power(
 /// The power of the GPUs that have a replica of the model, whatever else they compute.
 fn watts(status: &StatusResponse, model: &str) -> Option<f64> {
     let gpus = status.nodes.iter().filter(|node| node.health != "lost").flat_map(|node| {
-        node.gpus.iter().filter(|gpu| {
+        node.boards.iter().filter(|gpu| {
             let mut replicas = node.replicas.iter().filter(|replica| replica.model == model);
-            replicas.any(|replica| replica.gpus.is_empty() || replica.gpus.contains(&gpu.gpu))
+            replicas.any(|replica| replica.boards.is_empty() || replica.boards.contains(&gpu.board))
         })
     });
     let watts = gpus.map(|gpu| Some(f64::from(gpu.reading.as_ref()?.power_milliwatts?) / 1e3));

@@ -145,8 +145,8 @@ fn shards(model: &ModelStatus) -> impl Iterator<Item = PlacedShard> {
 impl NodeSample {
     fn of(node: &NodeStatus, asked: Duration) -> Self {
         let ready = node.replicas.iter().filter(|replica| replica.phase() == ReplicaPhase::Ready);
-        let readings = || node.gpus.iter().filter_map(|gpu| gpu.reading.as_ref());
-        let mut standings = node.gpus.iter().filter_map(|gpu| gpu.standing.as_ref());
+        let readings = || node.boards.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let mut standings = node.boards.iter().filter_map(|gpu| gpu.standing.as_ref());
         let age = node.report_age_ms.map(|age| Duration::from_millis(age + node.report_own_age_ms));
         Self {
             address: node.advertise.clone(),

@@ -43,15 +43,15 @@ pub(crate) struct Target {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ClientConfig {
-    /// As the option `--endpoint`.
+    /// The coordinators' gRPC addresses, as for `--endpoint`.
     endpoint: String,
-    /// As the option `--identity`.
+    /// The admin certificate with its key, as for `--identity`.
     #[serde(default, deserialize_with = "config::path")]
     identity: Option<PathBuf>,
     /// An API key, in place of a certificate.
     #[serde(default)]
     api_key: Option<String>,
-    /// The certificates of the authorities by which a client with an API key knows the cluster; those that browsers trust by default.
+    /// The CA certificates with which a client with an API key verifies the cluster. The default is the public web PKI.
     #[serde(default, deserialize_with = "config::path")]
     authorities: Option<PathBuf>,
 }

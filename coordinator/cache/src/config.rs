@@ -10,30 +10,30 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SemanticCacheConfig {
-    /// The model of the cluster that computes the embeddings of questions.
+    /// The cluster's model that embeds the prompts.
     pub embedding_model: ModelId,
-    /// Only the answers of these models; all by default.
+    /// The models whose answers are cached. Empty means all.
     #[serde(default)]
     pub models: Vec<ModelId>,
-    /// Only those for these tenants; all by default.
+    /// The tenants whose answers are cached. Empty means all.
     #[serde(default)]
     pub tenants: Vec<TenantId>,
-    /// The least cosine similarity of two questions with the same answer.
+    /// The minimum cosine similarity for a cache hit.
     #[serde(default = "default_threshold")]
     pub threshold: f32,
-    /// How long an answer is kept.
+    /// The TTL of a cached answer, in seconds.
     #[serde(default = "number::<3600>")]
     pub lifetime_s: u32,
-    /// How long a request waits for its embedding and the look-up.
+    /// The timeout for the embedding and the lookup together, in milliseconds.
     #[serde(default = "number::<250>")]
     pub timeout_ms: u32,
-    /// The most memory that answers take in this coordinator.
+    /// The memory limit of the cache in this coordinator, in MiB.
     #[serde(default = "number::<256>")]
     pub max_mib: u32,
-    /// Whether the index has a byte for each dimension, instead of four.
+    /// Stores vectors with 8 bits per dimension instead of 32.
     #[serde(default = "default_quantization")]
     pub quantization: bool,
-    /// The server that keeps the answers; without it each coordinator has its own in memory.
+    /// Stores the cache in Qdrant. Without it, each coordinator has its own cache in memory.
     #[serde(default)]
     pub qdrant: Option<QdrantConfig>,
 }
@@ -42,12 +42,12 @@ pub struct SemanticCacheConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QdrantConfig {
-    /// Its port for gRPC: `https://HOST:6334`, or `http://` without TLS.
+    /// Qdrant's gRPC endpoint: `https://HOST:6334`, or `http://` without TLS.
     pub url: String,
-    /// A file with its API key.
+    /// A file with Qdrant's API key.
     #[serde(default, deserialize_with = "config::path")]
     pub api_key_file: Option<PathBuf>,
-    /// How the names of the collections begin. Each cluster needs its own.
+    /// The prefix of the collection names. Each cluster needs its own.
     #[serde(default = "default_collection")]
     pub collection: String,
 }

@@ -22,7 +22,7 @@ const SHORTEST_NODE_LEASE: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timings {
-    /// The pause of a leader between heartbeats; up to half of it is added at random.
+    /// The interval between the leader's heartbeats. Up to half of it is added as jitter.
     #[serde(rename = "heartbeat_ms", deserialize_with = "millis")]
     pub heartbeat: Duration,
     /// The shortest election timeout.

@@ -18,13 +18,13 @@ const MAX_RETENTION_DAYS: u32 = 36_500;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RecordsConfig {
-    /// Whether requests are recorded. Operators' actions always are.
+    /// Records the usage of each request. Admin actions are always recorded.
     pub usage: bool,
-    /// Older records are removed. The default covers the yearly audit.
+    /// Records older than this are deleted. The default covers a yearly audit.
     pub retention_days: u32,
-    /// The most that the files of requests take on this coordinator, and those of actions again.
+    /// The size limit of this coordinator's usage files in MiB. Its audit files have the same limit.
     pub max_mib: u32,
-    /// The databases that records are moved to; without them they stay in the files.
+    /// Moves the records to PostgreSQL. Without it, they stay in files.
     pub postgres: Option<PostgresConfig>,
 }
 
@@ -38,15 +38,17 @@ impl Default for RecordsConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresConfig {
-    /// At most one in each region. A coordinator writes to that of its region, and while that is lost to the next one in this list.
+    /// At most one database per region. A coordinator writes to its region's database, and fails over to the next one in
+    /// this list.
     pub databases: Vec<DatabaseConfig>,
-    /// A file with the password, for addresses that contain none.
+    /// A file with the password, for URLs that contain none.
     #[serde(default, deserialize_with = "config::path")]
     pub password_file: Option<PathBuf>,
-    /// The certificates of the authorities by which the servers are known; those that browsers trust by default.
+    /// The CA certificates that verify the servers. The default is the public web PKI.
     #[serde(default, deserialize_with = "config::path")]
     pub authorities: Option<PathBuf>,
-    /// A file with the encryption keys, one in each line and the current one first; `HELIXFLOW_RECORD_KEYS` has them otherwise.
+    /// A file with the encryption keys, one per line and the current key first. Without it, they are read from
+    /// `HELIXFLOW_RECORD_KEYS`.
     #[serde(default, deserialize_with = "config::path")]
     pub keys_file: Option<PathBuf>,
 }
@@ -55,7 +57,7 @@ pub struct PostgresConfig {
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DatabaseConfig {
-    /// Where it is.
+    /// The region of the database.
     pub region: Region,
     /// `postgres://USER@HOST:PORT/DATABASE`.
     pub url: String,

@@ -36,19 +36,19 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenIssuer {
-    /// Its name: the claim `iss` of its tokens.
+    /// The expected `iss` claim.
     pub issuer: String,
-    /// For whom its tokens must be: the claim `aud`.
+    /// The expected `aud` claim.
     pub audience: String,
-    /// Its public keys (JWKS): a URL with https, or a file.
+    /// The issuer's public keys (JWKS): an HTTPS URL or a file.
     pub keys: String,
-    /// The claim with the tenant.
+    /// The claim that names the tenant.
     #[serde(default = "default_tenant_claim")]
     pub tenant_claim: String,
-    /// A scope that tokens need, as `scope` or `scp` has it.
+    /// A scope that tokens must have in their `scope` or `scp` claim.
     #[serde(default)]
     pub scope: Option<String>,
-    /// By how many seconds clocks may differ.
+    /// The permitted clock skew, in seconds.
     #[serde(default = "default_leeway")]
     pub leeway_s: u64,
 }

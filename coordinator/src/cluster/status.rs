@@ -61,7 +61,7 @@ impl Sources<'_> {
 
     fn node(&self, id: NodeId, node: &Node) -> NodeStatus {
         let report = self.reports.get(id).map(|received| NodeReport::from(received.report.as_ref().clone()));
-        let NodeReport { gpus, mut replicas, age_ms, zone, .. } = report.unwrap_or_default();
+        let NodeReport { boards: gpus, mut replicas, age_ms, zone, .. } = report.unwrap_or_default();
         let heard = self.reports.get(id).map_or(self.started, |received| received.at);
         let is_silent = self.now.saturating_duration_since(heard) >= self.lease;
         if is_silent {
@@ -81,7 +81,7 @@ impl Sources<'_> {
             advertise: node.advertise.clone(),
             health: health.to_owned(),
             report_age_ms: self.reports.age(id, self.now).map(millis),
-            gpus,
+            boards: gpus,
             replicas,
             heat: Some(heat(node.heat)),
             report_own_age_ms: age_ms,

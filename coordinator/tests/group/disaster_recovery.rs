@@ -36,7 +36,7 @@ async fn join(cluster: &Cluster, at: u64) -> u64 {
         region: "eu-1".to_owned(),
         advertise: cluster.running[&at].addresses.grpc.clone(),
         memory_bytes: 1 << 30,
-        gpus: Vec::new(),
+        boards: Vec::new(),
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }

@@ -8,7 +8,7 @@ use helixflow_policy::routing::{InFlight, PickContext, pick};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, ClockControl, Consistency, DeviceKind, Duty, GpuReport, GpuStanding,
+    AddModelRequest, Band, BoardReport, BoardStanding, ClockControl, Consistency, DeviceKind, Duty,
     JoinNodeRequest, ModelSpec, NodePart, NodeReport, ReplicaPhase, ReplicaReport, StatusRequest,
     WatchNodeRequest,
 };
@@ -29,7 +29,7 @@ async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
         region: "eu-1".to_owned(),
         advertise: node_address(cluster),
         memory_bytes: 1 << 30,
-        gpus: Vec::new(),
+        boards: Vec::new(),
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }
@@ -66,7 +66,7 @@ fn idle(node: u64, sequence: u64) -> NodeReport {
         sequence,
         age_ms: 0,
         weight_bytes_per_second: 0,
-        gpus: Vec::new(),
+        boards: Vec::new(),
         replicas: Vec::new(),
     }
 }
@@ -210,19 +210,19 @@ async fn a_coordinator_that_cannot_ask_the_leader_warns_that_shortfalls_are_unkn
 
 /// Returns the report of a node with a ready replica on a GPU of this band.
 fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
-    let assessment = GpuStanding {
+    let assessment = BoardStanding {
         band: band.into(),
         duty: Duty::Full.into(),
         control: ClockControl::Governed.into(),
         speed_permille: 1000,
         weight_permille: 1000,
-        ..GpuStanding::default()
+        ..BoardStanding::default()
     };
-    let gpu = GpuReport {
-        gpu: format!("simulated-{node}"),
+    let gpu = BoardReport {
+        board: format!("simulated-{node}"),
         kind: DeviceKind::Simulated.into(),
         standing: Some(assessment),
-        ..GpuReport::default()
+        ..BoardReport::default()
     };
     let replica = ReplicaReport {
         fence: Some(fence.into()),
@@ -230,10 +230,10 @@ fn ready(node: u64, sequence: u64, fence: Fence, band: Band) -> NodeReport {
         version: "1".to_owned(),
         phase: ReplicaPhase::Ready.into(),
         numerics_class: "cpu-1".to_owned(),
-        gpus: vec![gpu.gpu.clone()],
+        boards: vec![gpu.board.clone()],
         ..ReplicaReport::default()
     };
-    NodeReport { gpus: vec![gpu], replicas: vec![replica], ..idle(node, sequence) }
+    NodeReport { boards: vec![gpu], replicas: vec![replica], ..idle(node, sequence) }
 }
 
 /// Returns the nodes that many random picks choose now.

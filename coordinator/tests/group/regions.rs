@@ -11,9 +11,9 @@ use helixflow_proto::inference::ModelReadyRequest;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
-    AddModelRequest, Band, DeviceKind, Duty, GpuReading, GpuReport, GpuStanding, GpuTraits, JoinNodeRequest,
-    NodePart, NodeReport, NodeStatus, RegionStatus, ReplicaPhase, ReplicaReport, Requirements, StatusRequest,
-    WatchNodeRequest,
+    AddModelRequest, Band, BoardReading, BoardReport, BoardStanding, BoardTraits, DeviceKind, Duty,
+    JoinNodeRequest, NodePart, NodeReport, NodeStatus, RegionStatus, ReplicaPhase, ReplicaReport,
+    Requirements, StatusRequest, WatchNodeRequest,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ struct Node {
 
 impl Node {
     /// Joins at a coordinator and watches its desired state there.
-    async fn join(cluster: &Cluster, at: u64, digit: &str, region: &str, gpus: Vec<GpuTraits>) -> Self {
+    async fn join(cluster: &Cluster, at: u64, digit: &str, region: &str, gpus: Vec<BoardTraits>) -> Self {
         // Its coordinator accepts connections there.
         let advertise = cluster.running[&at].addresses.grpc.clone();
         let request = JoinNodeRequest {
@@ -46,14 +46,14 @@ impl Node {
             region: region.to_owned(),
             advertise: advertise.clone(),
             memory_bytes: 1 << 30,
-            gpus,
+            boards: gpus,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
         let report = NodeReport {
             node: id,
             region: region.to_owned(),
             advertise,
-            gpus: vec![gpu(Duty::Full, Band::Cool)],
+            boards: vec![gpu(Duty::Full, Band::Cool)],
             ..NodeReport::default()
         };
         let (report, reports) = watch::channel(report);
@@ -79,7 +79,7 @@ impl Node {
     }
 
     fn set_heat(&self, duty: Duty, band: Band) {
-        self.report.send_modify(|report| report.gpus = vec![gpu(duty, band)]);
+        self.report.send_modify(|report| report.boards = vec![gpu(duty, band)]);
     }
 }
 
@@ -137,23 +137,23 @@ fn ready(desired: &NodePart) -> Vec<ReplicaReport> {
         version: "1".to_owned(),
         phase: ReplicaPhase::Ready.into(),
         numerics_class: "cpu-1".to_owned(),
-        gpus: vec!["simulated-0".to_owned()],
+        boards: vec!["simulated-0".to_owned()],
         ..ReplicaReport::default()
     };
     desired.assignments.iter().map(replica).collect()
 }
 
-fn gpu(duty: Duty, band: Band) -> GpuReport {
-    GpuReport {
-        gpu: "simulated-0".to_owned(),
+fn gpu(duty: Duty, band: Band) -> BoardReport {
+    BoardReport {
+        board: "simulated-0".to_owned(),
         name: "a GPU".to_owned(),
         kind: DeviceKind::Simulated.into(),
-        reading: Some(GpuReading {
+        reading: Some(BoardReading {
             core_millicelsius: Some(71_000),
             fan_permille: Some(900),
             ..Default::default()
         }),
-        standing: Some(GpuStanding {
+        standing: Some(BoardStanding {
             band: band.into(),
             duty: duty.into(),
             control: helixflow_proto::v1::ClockControl::Governed.into(),
@@ -161,7 +161,7 @@ fn gpu(duty: Duty, band: Band) -> GpuReport {
             weight_permille: 1000,
             ..Default::default()
         }),
-        ..GpuReport::default()
+        ..BoardReport::default()
     }
 }
 
@@ -213,7 +213,7 @@ async fn a_node_reports_to_its_own_region_and_gateways_elsewhere_route_by_digest
     add(&cluster, 3, None).await;
     wait_until_routable(&cluster, 3).await;
     let far = node_status(&cluster, 3, node.id).await.expect("a node");
-    let gpu = &far.gpus[0];
+    let gpu = &far.boards[0];
     let reading = gpu.reading.as_ref().expect("a reading");
     assert_eq!((reading.core_millicelsius, reading.fan_permille), (Some(71_000), None));
     assert_eq!(gpu.standing.as_ref().map(|assessment| assessment.speed_permille), Some(900));
@@ -232,7 +232,7 @@ async fn when_the_regional_reporter_stops_the_next_coordinator_takes_over() {
     wait_for_heat(&cluster, 3, node.id, Duty::NoNewShards, Band::Hot).await;
     eventually("a digest of the next reporter", || async {
         let known = node_status(&cluster, 3, node.id).await?;
-        let assessment = known.gpus.first()?.standing?;
+        let assessment = known.boards.first()?.standing?;
         (assessment.band() == Band::Hot).then_some(())
     })
     .await;
@@ -316,7 +316,7 @@ async fn replicas_move_away_from_a_node_whose_gpus_drain() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_that_requires_a_gpu_waits_until_there_is_one() {
     let cluster = Cluster::bootstrapped(1).await;
-    let gpu = |kind: DeviceKind| GpuTraits { kind: kind.into(), features: vec!["fp8".to_owned()] };
+    let gpu = |kind: DeviceKind| BoardTraits { kind: kind.into(), features: vec!["fp8".to_owned()] };
     let amd = Node::join(&cluster, 1, "a", "eu-1", vec![gpu(DeviceKind::Amd)]).await;
     let requires =
         Requirements { vendors: vec![DeviceKind::Nvidia.into()], features: vec!["fp8".to_owned()] };

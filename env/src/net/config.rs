@@ -12,7 +12,7 @@ use super::address::check_advertised;
 pub struct GrpcPort {
     /// The address to listen on; port 0 picks a free one.
     pub listen: SocketAddr,
-    /// `host:port` as others reach it; the listen address by default.
+    /// The `host:port` at which other processes reach this port. The default is the listen address.
     #[serde(default)]
     pub advertise: Option<String>,
 }

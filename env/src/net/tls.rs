@@ -42,22 +42,22 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
-    /// The certificate, followed by those that link it to an authority.
+    /// The certificate chain, in PEM.
     #[serde(deserialize_with = "config::path")]
     pub certificate: PathBuf,
-    /// Its private key; by default it is in the same file.
+    /// The private key of `certificate`. By default it is read from the same file.
     #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
-    /// The certificates of the authorities to trust; by default they are in the same file.
+    /// The trusted CA certificates. By default they are read from the file of `certificate`.
     #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
     pub authorities: Option<PathBuf>,
-    /// The certificate from a public authority for clients that call one of its names, followed by those that link it to the authority.
+    /// A certificate chain from a public CA, shown to clients that call one of its names.
     #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
     pub public_certificate: Option<PathBuf>,
-    /// Its private key; by default it is in the same file.
+    /// The private key of `public_certificate`. By default it is read from the same file.
     #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
     pub public_key: Option<PathBuf>,
-    /// Whether programs on this machine may call without TLS. Those of the same user have the permissions of an operator, others those of a
+    /// Lets programs on this machine connect without TLS. Those of the same user get admin permissions, others those of a
     /// client.
     #[serde(default)]
     pub local_plaintext: bool,

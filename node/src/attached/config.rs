@@ -33,32 +33,33 @@ const MAX_LIMIT_S: u32 = 86_400;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct EngineConfig {
-    /// Its name in logs and in the cluster's status.
+    /// The engine's name in logs and in the cluster's status.
     pub name: String,
-    /// How it is called.
+    /// The HTTP API of the engine.
     pub dialect: Dialect,
-    /// The program and its arguments, with placeholders in braces; empty for an engine that runs already.
+    /// The program and its arguments, with placeholders in braces. Empty for an engine that is already running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     /// Environment variables for the program, in addition to those of the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// The `host:port` of an engine that runs already.
+    /// The `host:port` of an engine that is already running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The models that it serves on this node, also if they do not require it; by default all whose files it can read.
+    /// The models that the engine serves on this node, even if they do not require it. Empty means all models whose files
+    /// it can read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelId>,
-    /// How many sequences it computes at a time.
+    /// The maximum number of concurrent sequences.
     #[serde(default = "default_sequences")]
     pub sequences: u32,
     /// The number of GPUs that each replica computes on.
     #[serde(default = "default_gpus", alias = "boards")]
     pub gpus: usize,
-    /// Seconds until it must have generated its first token.
+    /// The startup timeout: seconds until the engine must have generated its first token.
     #[serde(default = "default_start_limit")]
     pub start_limit_s: u32,
-    /// Seconds without a token, although one is asked for, after which it is started again.
+    /// The engine is restarted after this many seconds without a token while requests are running.
     #[serde(default = "default_stall_limit")]
     pub stall_limit_s: u32,
 }

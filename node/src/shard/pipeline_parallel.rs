@@ -95,7 +95,7 @@ impl PeerNetwork {
                 Ok(opened) => break opened,
                 Err(error) if began.elapsed() > LOAD_TIMEOUT => return Err(ShardError::transient(error)),
                 Err(error) => {
-                    notes.set(format!("waiting for the other pipeline stages: {}", error.message()))
+                    notes.set(format!("waiting for the other pipeline stages: {}", error.message()));
                 }
             }
             sleep(RETRY_INTERVAL).await;

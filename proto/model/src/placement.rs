@@ -65,14 +65,14 @@ pub struct ShardAssignment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ShardPhase {
-    /// The weights are being fetched and checked.
+    /// The node is downloading and verifying the weights.
     Fetching,
-    /// The weights are being loaded into memory.
+    /// The engine is loading the weights into memory.
     Loading,
-    /// It answers requests.
+    /// The shard serves requests.
     Ready,
-    /// It finishes its requests and accepts no new ones.
+    /// The shard finishes its requests and accepts no new ones.
     Draining,
-    /// It cannot run; the report contains the reason.
+    /// The shard cannot run; its report contains the reason.
     Failed,
 }

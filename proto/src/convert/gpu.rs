@@ -27,11 +27,11 @@ fn permille(field: &'static str, value: u32) -> Result<Permille, InvalidMessage>
     }
 }
 
-impl From<GpuReport> for v1::GpuReport {
+impl From<GpuReport> for v1::BoardReport {
     fn from(report: GpuReport) -> Self {
         let GpuReport { info, reading, age, assessment } = report;
         Self {
-            gpu: info.gpu.into(),
+            board: info.gpu.into(),
             name: info.name,
             kind: v1::DeviceKind::from(info.kind).into(),
             limits: Some(info.limits.into()),
@@ -42,14 +42,14 @@ impl From<GpuReport> for v1::GpuReport {
     }
 }
 
-impl TryFrom<v1::GpuReport> for GpuReport {
+impl TryFrom<v1::BoardReport> for GpuReport {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::GpuReport) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::BoardReport) -> Result<Self, InvalidMessage> {
         let kind = DeviceKind::try_from(wire.kind())?;
         Ok(Self {
             info: GpuInfo {
-                gpu: gpu_id(wire.gpu)?,
+                gpu: gpu_id(wire.board)?,
                 name: wire.name,
                 kind,
                 limits: wire.limits.unwrap_or_default().into(),
@@ -61,7 +61,7 @@ impl TryFrom<v1::GpuReport> for GpuReport {
     }
 }
 
-impl From<GpuLimits> for v1::GpuLimits {
+impl From<GpuLimits> for v1::BoardLimits {
     fn from(limits: GpuLimits) -> Self {
         Self {
             operating_millicelsius: limits.operating.map(|t| t.0),
@@ -76,8 +76,8 @@ impl From<GpuLimits> for v1::GpuLimits {
     }
 }
 
-impl From<v1::GpuLimits> for GpuLimits {
-    fn from(wire: v1::GpuLimits) -> Self {
+impl From<v1::BoardLimits> for GpuLimits {
+    fn from(wire: v1::BoardLimits) -> Self {
         Self {
             operating: wire.operating_millicelsius.map(MilliCelsius),
             slowdown: wire.slowdown_millicelsius.map(MilliCelsius),
@@ -91,7 +91,7 @@ impl From<v1::GpuLimits> for GpuLimits {
     }
 }
 
-impl From<GpuAssessment> for v1::GpuStanding {
+impl From<GpuAssessment> for v1::BoardStanding {
     fn from(assessment: GpuAssessment) -> Self {
         Self {
             band: v1::Band::from(assessment.band).into(),
@@ -106,10 +106,10 @@ impl From<GpuAssessment> for v1::GpuStanding {
     }
 }
 
-impl TryFrom<v1::GpuStanding> for GpuAssessment {
+impl TryFrom<v1::BoardStanding> for GpuAssessment {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::GpuStanding) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::BoardStanding) -> Result<Self, InvalidMessage> {
         Ok(Self {
             band: wire.band().try_into()?,
             scheduling: wire.duty().try_into()?,
@@ -185,15 +185,15 @@ mod tests {
 
     #[test]
     fn a_gpu_is_the_same_after_conversion_to_a_message_and_back() {
-        assert_eq!(GpuReport::try_from(v1::GpuReport::from(report())), Ok(report()));
+        assert_eq!(GpuReport::try_from(v1::BoardReport::from(report())), Ok(report()));
     }
 
     #[test]
     fn an_invalid_value_is_refused_by_its_field() {
-        let mut wire = v1::GpuReport::from(report());
+        let mut wire = v1::BoardReport::from(report());
         wire.standing.as_mut().expect("an assessment").speed_permille = 1001;
         assert_eq!(GpuReport::try_from(wire).map_err(|e| e.field), Err("speed_permille"));
-        let mut wire = v1::GpuReport::from(report());
+        let mut wire = v1::BoardReport::from(report());
         wire.standing.as_mut().expect("an assessment").band = 99;
         assert_eq!(GpuReport::try_from(wire).map_err(|e| e.field), Err("band"));
     }

@@ -28,7 +28,7 @@ impl FaultySensors {
     }
 }
 
-impl From<GpuReading> for v1::GpuReading {
+impl From<GpuReading> for v1::BoardReading {
     fn from(reading: GpuReading) -> Self {
         let mut faults = FaultySensors::default();
         let mut wire = Self {
@@ -74,10 +74,10 @@ impl ListedSensors {
     }
 }
 
-impl TryFrom<v1::GpuReading> for GpuReading {
+impl TryFrom<v1::BoardReading> for GpuReading {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::GpuReading) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::BoardReading) -> Result<Self, InvalidMessage> {
         let listed = ListedSensors {
             missing: wire.missing.into_iter().collect(),
             frozen: wire.frozen.into_iter().collect(),

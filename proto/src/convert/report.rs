@@ -21,7 +21,7 @@ impl From<NodeReport> for v1::NodeReport {
             sequence: report.sequence,
             age_ms: millis(report.age),
             weight_bytes_per_second: report.weight_rate.0,
-            gpus: report.gpus.into_iter().map(Into::into).collect(),
+            boards: report.gpus.into_iter().map(Into::into).collect(),
             replicas: report.replicas.into_iter().map(Into::into).collect(),
         }
     }
@@ -39,7 +39,7 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             sequence: wire.sequence,
             age: Duration::from_millis(wire.age_ms),
             weight_rate: Bytes(wire.weight_bytes_per_second),
-            gpus: wire.gpus.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
+            gpus: wire.boards.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
         })
     }
@@ -56,7 +56,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             detail: report.detail,
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
-            gpus: report.gpus.into_iter().map(Into::into).collect(),
+            boards: report.gpus.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -75,7 +75,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             detail: wire.detail,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
-            gpus: wire.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
+            gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_fan_speed_above_100_percent_does_not_invalidate_the_report() {
-        let wire = v1::GpuReading { fan_permille: Some(1040), ..v1::GpuReading::default() };
+        let wire = v1::BoardReading { fan_permille: Some(1040), ..v1::BoardReading::default() };
         let reading = GpuReading::try_from(wire).expect("a reading");
         assert_eq!(reading.fan, SensorValue::Live(Permille(1000)));
     }

@@ -7,16 +7,16 @@ use helixflow_model::{DeviceFeature, DeviceKind, GpuTraits, Requirements};
 use super::InvalidMessage;
 use crate::v1;
 
-impl From<GpuTraits> for v1::GpuTraits {
+impl From<GpuTraits> for v1::BoardTraits {
     fn from(GpuTraits { kind, features }: GpuTraits) -> Self {
         Self { kind: v1::DeviceKind::from(kind).into(), features: names(features) }
     }
 }
 
-impl TryFrom<v1::GpuTraits> for GpuTraits {
+impl TryFrom<v1::BoardTraits> for GpuTraits {
     type Error = InvalidMessage;
 
-    fn try_from(wire: v1::GpuTraits) -> Result<Self, InvalidMessage> {
+    fn try_from(wire: v1::BoardTraits) -> Result<Self, InvalidMessage> {
         Ok(Self { kind: DeviceKind::try_from(wire.kind())?, features: features(wire.features)? })
     }
 }
@@ -54,7 +54,7 @@ mod tests {
     fn traits_are_converted_both_ways_and_an_invalid_name_is_refused() {
         let features = [DeviceFeature::new("bf16").expect("a valid name")].into();
         let traits = GpuTraits { kind: DeviceKind::Simulated, features };
-        let mut wire = v1::GpuTraits::from(traits.clone());
+        let mut wire = v1::BoardTraits::from(traits.clone());
         assert_eq!(GpuTraits::try_from(wire.clone()), Ok(traits));
         wire.features.push("no name".to_owned());
         assert_eq!(GpuTraits::try_from(wire).map_err(|e| e.field), Err("features"));

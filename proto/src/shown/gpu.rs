@@ -87,14 +87,14 @@ pub struct ShownDevice {
 
 impl ShownGpu {
     /// Converts a GPU of a node's report, which is `report_age_ms` old.
-    pub(super) fn from_report(wire: v1::GpuReport, report_age_ms: Option<u64>) -> Self {
+    pub(super) fn from_report(wire: v1::BoardReport, report_age_ms: Option<u64>) -> Self {
         let kind = DeviceKind::try_from(wire.kind()).map_or(UNKNOWN, DeviceKind::as_str);
         let reading_age_ms = report_age_ms.map(|age| age.saturating_add(wire.age_ms));
         let assessment = wire.standing.unwrap_or_default();
         let reading = wire.reading.unwrap_or_default();
         let devices: Vec<ShownDevice> = reading.devices.iter().cloned().map(Into::into).collect();
         Self {
-            id: wire.gpu,
+            id: wire.board,
             name: wire.name,
             kind,
             temperature_celsius: reading.core_millicelsius.map(degrees),
@@ -161,8 +161,8 @@ const fn sensor(sensor: Sensor) -> &'static str {
     }
 }
 
-impl From<v1::GpuLimits> for ShownLimits {
-    fn from(wire: v1::GpuLimits) -> Self {
+impl From<v1::BoardLimits> for ShownLimits {
+    fn from(wire: v1::BoardLimits) -> Self {
         Self {
             operating_celsius: wire.operating_millicelsius.map(degrees),
             slowdown_celsius: wire.slowdown_millicelsius.map(degrees),

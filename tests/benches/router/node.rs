@@ -76,7 +76,7 @@ impl Node {
             region: REGION.to_owned(),
             advertise: address.clone(),
             memory_bytes: 1 << 30,
-            gpus: Vec::new(),
+            boards: Vec::new(),
         };
         let id = cluster.join_node(join).await?.into_inner().node;
         let model = ModelSpec {

@@ -107,7 +107,7 @@ impl Fleet {
             let (mut client, advertise) = (client.clone(), address.clone());
             async move {
                 let request = JoinNodeRequest {
-                    gpus: Vec::new(),
+                    boards: Vec::new(),
                     uuid: format!("{:032x}", n + 1),
                     region: node_report::REGION.to_owned(),
                     advertise: advertise.clone(),

@@ -2,8 +2,8 @@
 //! to report.
 
 use helixflow_proto::v1::{
-    Band, ClockControl, DeviceKind, Duty, EccErrors, Fence, GpuLimits, GpuReading, GpuReport, GpuStanding,
-    LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
+    Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, DeviceKind, Duty, EccErrors,
+    Fence, LoadReport, NodeReport, PcieLink, ReplicaPhase, ReplicaReport, RowRemapping,
 };
 
 /// The region of all nodes.
@@ -27,7 +27,7 @@ pub(crate) fn report(node: u64, advertise: &str, sequence: u64, ready: Option<Fe
         age_ms: 0,
         weight_bytes_per_second: 0,
         replicas: ready.map(|fence| replica(fence, gpu(node), &mut noise)).into_iter().collect(),
-        gpus: vec![gpu_report(node, ready.is_some(), &mut noise)],
+        boards: vec![gpu_report(node, ready.is_some(), &mut noise)],
     }
 }
 
@@ -57,12 +57,12 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
             millitokens_per_second: speed,
             busy_milli: active * 1000,
         }),
-        gpus: vec![gpu],
+        boards: vec![gpu],
     }
 }
 
 /// Returns the report of the node's GPU. A GPU without a replica is cool: a hot one would not be assigned a replica.
-fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> GpuReport {
+fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
     // Some GPUs are always hotter than others; from report to report the margin varies by a fraction of a degree.
     let base = if is_serving { Noise(node).below(MAX_MARGIN) } else { MAX_MARGIN };
     let margin = i32::try_from(base + noise.below(500)).unwrap_or_default();
@@ -71,11 +71,11 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> GpuReport {
         3000..9000 => Band::Warm,
         _ => Band::Cool,
     };
-    GpuReport {
-        gpu: gpu(node),
+    BoardReport {
+        board: gpu(node),
         name: "NVIDIA H100 80GB HBM3".to_owned(),
         kind: DeviceKind::Nvidia.into(),
-        limits: Some(GpuLimits {
+        limits: Some(BoardLimits {
             operating_millicelsius: Some(87_000),
             slowdown_millicelsius: Some(89_000),
             shutdown_millicelsius: Some(92_000),
@@ -87,7 +87,7 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> GpuReport {
         }),
         reading: Some(reading(margin, noise)),
         age_ms: 40,
-        standing: Some(GpuStanding {
+        standing: Some(BoardStanding {
             band: band.into(),
             duty: Duty::Full.into(),
             control: ClockControl::Governed.into(),
@@ -100,8 +100,8 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> GpuReport {
     }
 }
 
-fn reading(margin: i32, noise: &mut Noise) -> GpuReading {
-    GpuReading {
+fn reading(margin: i32, noise: &mut Noise) -> BoardReading {
+    BoardReading {
         core_millicelsius: Some(86_000 - margin),
         memory_millicelsius: Some(90_000 - margin),
         margin_millicelsius: Some(margin),
@@ -114,7 +114,7 @@ fn reading(margin: i32, noise: &mut Noise) -> GpuReading {
         ecc: Some(EccErrors::default()),
         remapping: Some(RowRemapping::default()),
         pcie: Some(PcieLink { generation: 5, width: 16, replays: 0 }),
-        ..GpuReading::default()
+        ..BoardReading::default()
     }
 }
 

@@ -2,14 +2,14 @@
 
 use helixflow_model::ClockReasons;
 use helixflow_proto::v1::{
-    Band, ClockControl, CoordinatorMember, CoordinatorStatus, DeviceKind, DeviceReading, Duty, FaultEvent,
-    Fence, GpuLimits, GpuReading, GpuReport, GpuStanding, LoadReport, NodeStatus, Partition, ReplicaPhase,
-    ReplicaReport, Sensor, StatusResponse,
+    Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, CoordinatorMember,
+    CoordinatorStatus, DeviceKind, DeviceReading, Duty, FaultEvent, Fence, LoadReport, NodeStatus, Partition,
+    ReplicaPhase, ReplicaReport, Sensor, StatusResponse,
 };
 
 /// A hot H100 with a clock limit, a failed sensor, a frozen one and an XID.
-pub(crate) fn hot_gpu() -> GpuReport {
-    let reading = GpuReading {
+pub(crate) fn hot_gpu() -> BoardReport {
+    let reading = BoardReading {
         core_millicelsius: Some(86_500),
         memory_millicelsius: Some(94_000),
         margin_millicelsius: Some(3_500),
@@ -30,11 +30,11 @@ pub(crate) fn hot_gpu() -> GpuReport {
         frozen: vec![Sensor::Margin.into()],
         ..Default::default()
     };
-    GpuReport {
-        gpu: "GPU-5a1c".to_owned(),
+    BoardReport {
+        board: "GPU-5a1c".to_owned(),
         name: "NVIDIA H100 80GB HBM3".to_owned(),
         kind: DeviceKind::Nvidia.into(),
-        limits: Some(GpuLimits {
+        limits: Some(BoardLimits {
             operating_millicelsius: Some(87_000),
             slowdown_millicelsius: Some(90_000),
             clock_most_mhz: Some(1980),
@@ -42,7 +42,7 @@ pub(crate) fn hot_gpu() -> GpuReport {
         }),
         reading: Some(reading),
         age_ms: 120,
-        standing: Some(GpuStanding {
+        standing: Some(BoardStanding {
             band: Band::Hot.into(),
             duty: Duty::NoNewShards.into(),
             control: ClockControl::Governed.into(),
@@ -56,18 +56,18 @@ pub(crate) fn hot_gpu() -> GpuReport {
 }
 
 /// A simulated GPU at this temperature, whose clock is only monitored.
-pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> GpuReport {
-    GpuReport {
-        gpu: gpu.to_owned(),
+pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> BoardReport {
+    BoardReport {
+        board: gpu.to_owned(),
         name: "simulated GPU".to_owned(),
         kind: DeviceKind::Simulated.into(),
-        reading: Some(GpuReading {
+        reading: Some(BoardReading {
             core_millicelsius: Some(millicelsius),
             reasons: Some(ClockReasons::IDLE.0),
             ..Default::default()
         }),
         age_ms: 80,
-        standing: Some(GpuStanding {
+        standing: Some(BoardStanding {
             band: Band::Cool.into(),
             duty: Duty::Full.into(),
             control: ClockControl::MonitorOnly.into(),
@@ -95,13 +95,18 @@ pub(crate) fn replica(id: u64, gpu: &str, active: u32, queued: u32) -> ReplicaRe
             busy_milli: 1000 * (active + queued),
             ..Default::default()
         }),
-        gpus: vec![gpu.to_owned()],
+        boards: vec![gpu.to_owned()],
         ..Default::default()
     }
 }
 
 /// A node with these GPUs and replicas that reported 250 ms ago.
-pub(crate) fn node(id: u64, region: &str, gpus: Vec<GpuReport>, replicas: Vec<ReplicaReport>) -> NodeStatus {
+pub(crate) fn node(
+    id: u64,
+    region: &str,
+    gpus: Vec<BoardReport>,
+    replicas: Vec<ReplicaReport>,
+) -> NodeStatus {
     NodeStatus {
         zone: None,
         heat: None,
@@ -110,7 +115,7 @@ pub(crate) fn node(id: u64, region: &str, gpus: Vec<GpuReport>, replicas: Vec<Re
         advertise: format!("127.0.0.1:{}", 21_000 + id),
         health: "live".to_owned(),
         report_age_ms: Some(250),
-        gpus,
+        boards: gpus,
         replicas,
         report_own_age_ms: 0,
         set_duty: Duty::Full.into(),

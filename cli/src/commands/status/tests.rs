@@ -7,7 +7,7 @@ use serde_json::json;
 use super::samples;
 
 /// Returns a GPU of a node that reported so long ago.
-fn shown(gpu: v1::GpuReport, report_age_ms: Option<u64>) -> ShownGpu {
+fn shown(gpu: v1::BoardReport, report_age_ms: Option<u64>) -> ShownGpu {
     let node = samples::node(1, "eu-1", vec![gpu], vec![]);
     ShownNode::from(v1::NodeStatus { report_age_ms, ..node }).gpus.remove(0)
 }
@@ -50,7 +50,7 @@ fn the_age_of_a_reading_includes_the_age_of_the_report() {
 
 #[test]
 fn missing_values_are_null_and_missing_assessments_are_unknown() {
-    let json = serde_json::to_value(shown(v1::GpuReport::default(), Some(1))).expect("JSON");
+    let json = serde_json::to_value(shown(v1::BoardReport::default(), Some(1))).expect("JSON");
     for field in ["temperature_celsius", "margin_celsius", "reasons", "ecc", "remapping", "pcie", "fan"] {
         assert_eq!(json[field], json!(null), "{field}");
     }

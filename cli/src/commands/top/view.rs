@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_gpu_has_the_load_of_the_replicas_that_run_on_it() {
         let mut wire = samples::fleet();
-        wire.nodes[1].gpus.push(samples::cool_gpu("other", 40_000));
+        wire.nodes[1].boards.push(samples::cool_gpu("other", 40_000));
         let (status, history) = (ShownStatus::from(wire), History::default());
         let view = View::of(&status, &history, Sort::Name, Duration::ZERO);
         let loads: Vec<u32> = view.gpus.iter().map(|row| row.load.requests()).collect();

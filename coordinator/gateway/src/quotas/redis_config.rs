@@ -11,7 +11,7 @@ use super::redis::check_urls;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RedisConfig {
-    /// What runs at the addresses.
+    /// The kind of Redis deployment.
     #[serde(default)]
     pub mode: RedisMode,
     /// `redis://HOST:PORT`, or `rediss://` with TLS: of the server, of some of a cluster's servers, or of the Sentinels.
@@ -19,13 +19,13 @@ pub struct RedisConfig {
     /// The name under which the Sentinels know the master.
     #[serde(default)]
     pub master: Option<String>,
-    /// The user at the servers, if it is not the default one.
+    /// The Redis user, if it is not the default user.
     #[serde(default)]
     pub username: Option<String>,
     /// A file with the password.
     #[serde(default, deserialize_with = "optional_path")]
     pub password_file: Option<PathBuf>,
-    /// What holds while Redis does not answer.
+    /// What happens to requests while Redis is unavailable.
     #[serde(default)]
     pub on_failure: OnRedisFailure,
 }
@@ -51,12 +51,12 @@ pub enum RedisMode {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnRedisFailure {
-    /// The coordinators keep the quotas themselves, as they do without Redis.
+    /// The coordinators enforce the limits themselves, as they do without Redis.
     #[default]
     Shares,
-    /// All are admitted.
+    /// Fail open: all requests are admitted.
     Open,
-    /// All are refused.
+    /// Fail closed: requests that have a limit are refused.
     Closed,
 }
 

@@ -10,9 +10,9 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
+use super::credentials::certified_key;
 use super::credentials::{HTTP_2, TlsError, certificates};
 use super::handshake::server_name;
-use super::public::certified_key;
 use super::verifier::{ServerVerifier, Trusted};
 use crate::Disk;
 use crate::certificates::{fingerprint, is_cluster_authority};

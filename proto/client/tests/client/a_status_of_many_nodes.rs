@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_env::net::grpc;
-use helixflow_proto::v1::{GpuReport, NodeStatus, StatusRequest, StatusResponse};
+use helixflow_proto::v1::{BoardReport, NodeStatus, StatusRequest, StatusResponse};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{Grpc, NamedService};
@@ -37,8 +37,8 @@ impl Service<http::Request<Body>> for LargeCluster {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let answer = tower::service_fn(async |_: Request<StatusRequest>| {
-            let gpu = GpuReport { name: "x".repeat(GPU_BYTES), ..GpuReport::default() };
-            let node = NodeStatus { gpus: vec![gpu; 2], ..NodeStatus::default() };
+            let gpu = BoardReport { name: "x".repeat(GPU_BYTES), ..BoardReport::default() };
+            let node = NodeStatus { boards: vec![gpu; 2], ..NodeStatus::default() };
             Ok::<_, Status>(Response::new(StatusResponse {
                 nodes: vec![node; NODES],
                 ..StatusResponse::default()

@@ -110,7 +110,7 @@ fn a_lost_node_shows_its_health_and_not_its_last_band() {
 #[test]
 fn failed_and_frozen_sensors_are_marked_in_place_of_their_values() {
     let mut wire = samples::fleet();
-    let reading = wire.nodes[1].gpus[0].reading.as_mut().expect("a reading");
+    let reading = wire.nodes[1].boards[0].reading.as_mut().expect("a reading");
     reading.core_millicelsius = None;
     reading.missing = vec![helixflow_proto::v1::Sensor::Core.into()];
     reading.frozen = vec![helixflow_proto::v1::Sensor::Memory.into()];
