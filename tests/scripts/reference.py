@@ -1,6 +1,6 @@
 """Generates docs/configuration.md and docs/troubleshooting.md from the Rust types that define their content.
 
-Usage: reference.py, through `make reference`. It reads source that rustfmt has formatted, and fails on what it cannot parse.
+`make reference` runs it. It reads source that rustfmt has formatted, and fails on what it cannot parse.
 """
 
 import re
@@ -32,13 +32,13 @@ CONFIGURATION = """# Configuration reference
 
 Configuration files are TOML, and unknown keys are errors. `helixflow init` and `helixflow join` write them, and
 `helixflow check FILE` validates them. For coordinators and nodes, an environment variable overrides a key:
-`HELIXFLOW_CONFIG__GRPC__ADVERTISE` is `grpc.advertise`. A required key in an optional table is required only if the table is
-present. `[]` marks an array of tables."""
+`HELIXFLOW_CONFIG__GRPC__ADVERTISE` is `grpc.advertise`. A required key in an optional table is required only if
+the table is present. `[]` marks an array of tables."""
 FILES = {
     "Coordinator": ("CoordinatorConfig", "[Example](../cluster-configs/coordinator.toml)."),
     "Node": (
         "NodeConfig",
-        "[Example](../cluster-configs/node.toml). [engines.md](engines.md#configuration) lists the placeholders of a command.",
+        "[Example](../cluster-configs/node.toml). [engines.md](engines.md#configuration) lists the placeholders.",
     ),
     "Command line": ("ClientConfig", "`~/.config/helixflow/config.toml`."),
 }
@@ -59,17 +59,17 @@ If `helixflow status` lists the replica, its phase tells what the node is doing:
 
 {phases}
 
-The log of an external engine explains its failures ([engines.md](engines.md#when-an-engine-fails)). A ready replica gets few or no
-requests while its GPU is [hot or quarantined](heat.md#gpu-states).
+The log of an external engine explains its failures ([engines.md](engines.md#when-an-engine-fails)).
+A ready replica gets few or no requests while its GPU is [hot or quarantined](heat.md#gpu-states).
 
-If the replica is not listed, no node can take it. `helixflow status` says that the model lacks replicas, with one of these messages, and
-`helixflow plan` gives the obstacle of each node:
+If the replica is not listed, no node can take it. `helixflow status` says that the model lacks replicas, with one of
+these messages, and `helixflow plan` gives the obstacle of each node:
 
 {shortfalls}
 
 ## Error reasons
 
-Each error has a reason: `error.code` in OpenAI's format, and `google.rpc.ErrorInfo` with the domain `helixflow` in gRPC.
+Each error has a reason: `error.code` in OpenAI's format, and `google.rpc.ErrorInfo` in gRPC.
 
 {reasons}"""
 
