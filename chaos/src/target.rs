@@ -123,7 +123,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_gpu_or_a_tenant_that_cannot_be_reset_in_time_is_an_error() {
-        for (role, hint) in [("node", "board"), ("coordinator", "tenant")] {
+        for (role, hint) in [("node", "GPU"), ("coordinator", "tenant")] {
             let LocalCluster { env, data_dir } = cluster(&format!(
                 r#"{{"cluster": "00ff", "processes": [
                     {{"id": "{role}-1", "role": "{role}", "region": "a", "pid": 0, "grpc": "127.0.0.1:1", "http": "127.0.0.1:2"}}]}}"#

@@ -44,7 +44,7 @@ pub struct BatchRow {
 /// The rows of one step.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
-    /// At most [`Limits::rows`].
+    /// At most [`Limits::max_batched_tokens`].
     pub rows: &'a [BatchRow],
     /// The pages of each sequence in order: position `p` is in page `p / PAGE_POSITIONS`.
     pub tables: &'a [&'a [PageId]],
