@@ -233,7 +233,7 @@ fn node_inspect_shows_every_actor_and_its_activity() -> Result<()> {
         }
     }
     let table = stdout_of(cluster.run(&["node", "inspect"])?)?;
-    assert!(table.contains("├─ GPU") && table.contains("└─ shard"), "{table}");
+    assert!(table.contains("├─ board") && table.contains("└─ shard"), "{table}");
     Ok(())
 }
 
