@@ -128,7 +128,8 @@ async fn watch(
 async fn fetch_status(client: Client, limit: Duration) -> anyhow::Result<StatusResponse> {
     match timeout(limit, client.status()).await {
         Ok(answer) => Ok(answer?),
-        Err(_) => Err(anyhow!("no coordinator answered within {limit:?}: is the cluster up?")),
+        // The client has the same timeout, and either may expire first.
+        Err(_) => Err(anyhow!("the cluster did not answer in time: check that it is up, or raise --timeout")),
     }
 }
 

@@ -212,7 +212,7 @@ async fn a_created_cluster_serves_models_by_command() -> Result<()> {
 
     let rollout = ["model", "rollout", &second, "--name", "assistant", "--context", "1024"];
     let switched = run_until_success(at, &rollout).await?;
-    assert!(switched.contains("-context-1024 answers"), "{switched}");
+    assert!(switched.contains("-context-1024 is serving"), "{switched}");
     run_until_success(at, &["model", "rollback", "assistant"]).await?;
     assert!(run_until_success(at, &generate).await?.contains("Paris"));
     run_until_success(at, &["model", "remove", "assistant"]).await?;
