@@ -45,7 +45,7 @@ pub enum ProposeError {
     },
     /// A member could not apply it, so nothing was written.
     #[error(
-        "the write needs feature level {needed} on every coordinator, but {by} has {level}: \
+        "the write needs feature {needed} on every coordinator, but {by} has {level}: \
          update and restart it, or remove it"
     )]
     LevelTooLow {
