@@ -20,7 +20,8 @@ use tempfile::TempDir;
 const MODEL: &str = "smollm2-135m-instruct";
 /// Larger files are models.
 const MAX_SECRET_FILE: u64 = 16 << 20;
-const LOG: (&str, &str) = ("HELIXFLOW_LOG", "trace");
+/// The events of tokio's scheduler contain only task ids, and would be half of the logs.
+const LOG: (&str, &str) = ("HELIXFLOW_LOG", "trace,tokio::task=off,runtime=off");
 
 /// The machines of a test. All that they log, at the finest level, is in files `*.log`.
 struct Machines {
@@ -98,6 +99,14 @@ impl Machines {
         }
         Ok(())
     }
+}
+
+/// Whether a log contains one of these texts. Unoptimised Rust would take minutes for the hundreds of megabytes.
+fn log_contains(log: &Path, texts: &[&str]) -> Result<bool> {
+    let patterns = texts.iter().flat_map(|text| ["-e", text]);
+    let status = Command::new("grep").args(["--quiet", "--fixed-strings"]).args(patterns).arg(log).status()?;
+    ensure!(matches!(status.code(), Some(0 | 1)), "grep failed to search {}", log.display());
+    Ok(status.success())
 }
 
 fn count(status: &Value, kind: &str, holds: impl Fn(&Value) -> bool) -> usize {
@@ -253,17 +262,12 @@ fn secrets_are_kept(machines: &Machines) -> Result<()> {
         }
     }
     ensure!(secrets.len() > 15 && logs.len() > 5, "{} secrets, {} logs", secrets.len(), logs.len());
+    // The other parts of a token are public.
+    let parts: Vec<&str> = secrets.iter().map(|secret| secret.split('.').nth(1).unwrap_or(secret)).collect();
     for log in logs {
-        let text = String::from_utf8_lossy(&std::fs::read(&log)?).into_owned();
-        ensure!(
-            text.contains("TRACE") || log.extension() != Some("log".as_ref()),
-            "{} is incomplete",
-            log.display()
-        );
-        // The other parts of a token are public.
-        let parts = secrets.iter().map(|secret| secret.split('.').nth(1).unwrap_or(secret));
-        let found = parts.filter(|secret| text.contains(*secret)).count();
-        ensure!(found == 0, "{found} secrets are in {}", log.display());
+        let is_complete = log.extension() != Some("log".as_ref()) || log_contains(&log, &["TRACE"])?;
+        ensure!(is_complete, "{} is incomplete", log.display());
+        ensure!(!log_contains(&log, &parts)?, "a secret is in {}", log.display());
     }
     Ok(())
 }
@@ -297,12 +301,12 @@ fn bare_machines_join_with_tokens_and_leave_when_revoked() -> Result<()> {
     machines.wait_for("the revoked node to be lost", |status| {
         count(status, "nodes", |node| node["id"] == 2 && node["health"] != "live") == 1
     })?;
-    machines.wait_for("the other members to refuse it", |_| {
-        ["first", "second", "third", "node-1"].iter().all(|member| {
-            let log = std::fs::read_to_string(machines.path(&format!("{member}.log")));
-            let is_told = |line: &str| line.contains("certificate revoked") && line.contains("identity=node");
-            log.is_ok_and(|log| log.lines().any(is_told))
-        })
-    })?;
+    for member in ["first", "second", "third", "node-1"] {
+        let log = PathBuf::from(machines.path(&format!("{member}.log")));
+        machines.wait_for(&format!("{member} to refuse the revoked node"), |_| {
+            log_contains(&log, &["closing its holder's connections identity=node"]).is_ok_and(|found| found)
+        })?;
+    }
+    machines.running.clear();
     secrets_are_kept(&machines)
 }

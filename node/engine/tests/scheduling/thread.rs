@@ -202,13 +202,15 @@ fn the_request_of_a_disconnected_client_is_dropped() {
 
 /// Runs two streams and a third request that makes the engine fail.
 fn fail_engine(last: TokenId) -> (Engine, Vec<RecordedEvents>) {
-    let engine = start();
+    let (engine, control) = start_stepped(&EngineOptions::default());
     let mut streams = Vec::new();
     let fatal = request(vec![TokenId(4), last], warm(5));
     for request in [request(prompt(1, 5), warm(400)), request(prompt(2, 5), warm(400)), fatal] {
         let (sink, events) = sink();
         streams.push((engine.submit(request, sink).expect("the request is accepted"), events));
     }
+    // No step runs before this, so the first streams cannot finish before the last request arrives.
+    drop(control);
     let events = streams.iter().map(|(_, events)| collect_events(events)).collect();
     (engine, events)
 }
