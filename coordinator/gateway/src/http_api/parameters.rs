@@ -1,8 +1,11 @@
 //! Sampling parameters shared by all HTTP endpoints, and the check for unsupported parameters.
 
-use std::collections::BTreeSet;
+use std::any::TypeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use helixflow_proto::v1::Sampling;
+use parking_lot::Mutex;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -105,24 +108,25 @@ impl SamplingOptions {
 }
 
 /// Reads the parameters of an interface and the shared ones. Those that neither knows are refused by name, unless they change nothing.
-pub(super) fn read<T: DeserializeOwned + JsonSchema>(
+pub(super) fn read<T: DeserializeOwned + JsonSchema + 'static>(
     body: Map<String, Value>,
 ) -> Result<(T, SamplingOptions), RequestError> {
-    let body = check_names(body, names::<T>().chain(names::<SamplingOptions>()))?;
+    let body = check_names(body, &[names::<T>(), names::<SamplingOptions>()])?;
     Ok((part(&body)?, part(&body)?))
 }
 
 /// Reads the parameters of an interface that generates nothing, and so has no shared ones.
-pub(super) fn read_own<T: DeserializeOwned + JsonSchema>(
+pub(super) fn read_own<T: DeserializeOwned + JsonSchema + 'static>(
     body: Map<String, Value>,
 ) -> Result<T, RequestError> {
-    part(&check_names(body, names::<T>())?)
+    part(&check_names(body, &[names::<T>()])?)
 }
 
-fn check_names(body: Map<String, Value>, known: impl Iterator<Item = String>) -> Result<Value, RequestError> {
-    let known: BTreeSet<String> = known.collect();
+fn check_names(body: Map<String, Value>, known: &[Names]) -> Result<Value, RequestError> {
     let is_unknown = |(name, value): &(&String, &Value)| {
-        !known.contains(*name) && !WITHOUT_EFFECT.contains(&name.as_str()) && !changes_nothing(name, value)
+        !known.iter().any(|names| names.contains(*name))
+            && !WITHOUT_EFFECT.contains(&name.as_str())
+            && !changes_nothing(name, value)
     };
     if let Some((name, _)) = body.iter().find(is_unknown) {
         return Err(RequestError::invalid(name, format!("unsupported parameter: {name}")));
@@ -142,11 +146,18 @@ fn part<T: DeserializeOwned>(body: &Value) -> Result<T, RequestError> {
     })
 }
 
-/// Returns the names of the members that a type has in JSON.
-fn names<T: JsonSchema>() -> impl Iterator<Item = String> {
-    let schema = SchemaGenerator::default().into_root_schema_for::<T>();
-    let members = schema.get("properties").and_then(Value::as_object).cloned();
-    members.into_iter().flatten().map(|(name, _)| name)
+/// The names of the members that a type has in JSON.
+type Names = Arc<BTreeSet<String>>;
+
+/// Returns the names of a type from a cache: generating its JSON schema costs more than the rest of a short request.
+fn names<T: JsonSchema + 'static>() -> Names {
+    static CACHE: Mutex<BTreeMap<TypeId, Names>> = Mutex::new(BTreeMap::new());
+    let generate = || {
+        let schema = SchemaGenerator::default().into_root_schema_for::<T>();
+        let members = schema.get("properties").and_then(Value::as_object);
+        Arc::new(members.into_iter().flat_map(Map::keys).cloned().collect())
+    };
+    Arc::clone(CACHE.lock().entry(TypeId::of::<T>()).or_insert_with(generate))
 }
 
 #[cfg(test)]
