@@ -44,7 +44,7 @@ macro_rules! unless_feature {
             #[derive(Debug, clap::Subcommand)]
             pub(crate) enum Command {
                 #[command(external_subcommand)]
-                Any(Vec<std::ffi::OsString>),
+                Any(Vec<String>),
             }
 
             pub(crate) fn run(Command::Any(_arguments): Command) -> anyhow::Result<std::process::ExitCode> {
