@@ -33,10 +33,6 @@ use daemon::telemetry;
 use output::exit_code::{OUTPUT_CLOSED, REMOVED};
 use output::terminal::OutputClosed;
 
-/// A request allocates dozens of times in the gateway. With the allocator of glibc, that took an eighth of its processor time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Turns a fleet of GPU machines into one inference service
 #[derive(Debug, Parser)]
 #[command(

@@ -1,16 +1,14 @@
 //! Logs, traces, metrics and events for Sentry: brief logs for commands, structured telemetry for daemons.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::Context;
+use helixflow_process::{command_logs, daemon_logs, init_subscriber};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::daemon::error_events::{self, ErrorEvents};
@@ -33,12 +31,7 @@ const UPKEEP: Duration = Duration::from_secs(5);
 /// Sets up the logs of a command: on standard error, with the next of these filters for each `-v`.
 pub(crate) fn init_command(filters: [&str; 3], verbose: u8) -> anyhow::Result<()> {
     let level = filters[usize::from(verbose.min(2))];
-    let logs = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal())
-        .without_time()
-        .with_filter(filter(level)?);
-    tracing_subscriber::registry().with(logs).try_init().context("starting the logs")
+    init_subscriber(vec![command_logs(filter(level)?)]).context("starting the logs")
 }
 
 /// The telemetry of a daemon. Dropping it flushes the last spans and events.
@@ -63,16 +56,7 @@ impl Drop for Telemetry {
 /// Needs a running tokio runtime.
 pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Telemetry> {
     let level = if verbose == 0 { "info,openraft=error" } else { "debug,h2=info,hyper=info" };
-    // The journal keeps the fields of each message. Elsewhere they are a part of its text.
-    let journal = if is_journal() { tracing_journald::layer().ok() } else { None };
-    let text = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
-    let logs = match journal {
-        Some(journal) => journal.with_field_prefix(None).boxed(),
-        None => text.boxed(),
-    };
-    let logs = logs.with_filter(filter(level)?);
+    let logs = daemon_logs(filter(level)?);
     let (traces, problem) = match traces::start(service) {
         Ok(traces) => (traces, None),
         Err(error) => (None, Some(error)),
@@ -80,15 +64,12 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
     let own_spans_layer = traces.as_ref().map(|traces| {
         // Only HelixFlow's spans: those of the exporter itself would cause an endless loop.
         let own_spans = Targets::new().with_target("helixflow", Level::INFO);
-        tracing_opentelemetry::layer().with_tracer(traces.tracer("helixflow")).with_filter(own_spans)
+        tracing_opentelemetry::layer().with_tracer(traces.tracer("helixflow")).with_filter(own_spans).boxed()
     });
     let errors = error_events::start(service)?;
-    tracing_subscriber::registry()
-        .with(own_spans_layer)
-        .with(errors.as_ref().map(ErrorEvents::layer))
-        .with(logs)
-        .try_init()
-        .context("starting the logs")?;
+    let errors_layer = errors.as_ref().map(|errors| errors.layer().boxed());
+    let layers = [own_spans_layer, errors_layer, Some(logs)];
+    init_subscriber(layers.into_iter().flatten().collect()).context("starting the logs")?;
     if let Some(error) = problem {
         tracing::warn!(target: LOG_TARGET, error = format!("{error:#}"), "no traces are sent");
     }
@@ -103,13 +84,6 @@ pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Tele
     let metrics = metrics.install_recorder().context("starting the metrics")?;
     tokio::spawn(run_upkeep_loop(metrics.clone()));
     Ok(Telemetry { metrics, errors, traces })
-}
-
-/// Whether standard error leads to systemd's journal. Programs inherit the variable, also when their output goes elsewhere.
-fn is_journal() -> bool {
-    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    rustix::fs::fstat(std::io::stderr())
-        .is_ok_and(|stat| stream == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
 /// Bounds the memory of the metrics even if they are never scraped.

@@ -70,7 +70,8 @@ const TABLE: &[Row] = &[
     Row { name: "gateway",     folder: "coordinator/gateway", ours: &["policy", "cache", "records", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "coordinator", folder: "coordinator",        ours: &["raft", "gateway", "policy", "cache", "records", "checkpoints", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "chaos",       folder: "chaos",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator"], pure: false, only: &[] },
-    Row { name: "cli",         folder: "cli",                ours: &["coordinator", "node", "records", "checkpoints", "client", "env", "proto", "model", "chaos"], pure: false, only: &[] },
+    Row { name: "process",     folder: "cli/process",        ours: &[], pure: false, only: &[] },
+    Row { name: "cli",         folder: "cli",                ours: &["process", "coordinator", "node", "records", "checkpoints", "client", "env", "proto", "model", "chaos"], pure: false, only: &[] },
     Row { name: "tests",       folder: "tests",              ours: &["model", "proto", "env", "client", "control", "policy", "engine", "physics", "simulator", "text", "actors", "node", "coordinator", "chaos", "cli", "gpu", "records"], pure: false, only: &[] },
 ];
 
