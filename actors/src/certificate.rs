@@ -46,7 +46,7 @@ pub struct CertificateKeeper<C> {
 struct Known {
     /// The newest state: its incarnation and epoch. One coordinator may lag behind another.
     state: (u64, u64),
-    /// Whether the cluster's authority has issued the certificate. Nothing is renewed that another one has issued.
+    /// Whether the cluster's CA has issued the certificate. Nothing is renewed that another one has issued.
     renews: bool,
     /// When the user was warned last.
     warned: Option<Instant>,
@@ -138,7 +138,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
         let failed = |error: &dyn std::error::Error| Status::internal(error.to_string());
         let CertificateRequest { key, request } =
             CertificateRequest::new().map_err(|error| failed(&error))?;
-        // A coordinator without a certificate, in a cluster that is being closed, cannot see who calls.
+        // A coordinator without a certificate, in a cluster that migrates to mTLS, cannot see who calls.
         let identity = Some(self.tls.identity().into());
         let call = client.renew(internal_request(&self.env, RenewRequest { request, identity }));
         let IssuedCertificate { certificate, .. } = in_time(call).await?.into_inner();
@@ -150,7 +150,7 @@ impl<C: Fn(usize) -> Option<String>> CertificateKeeper<C> {
     }
 }
 
-/// Waits until an open cluster has a certificate authority, and stores this node's first certificate, and a newer one in time. It is used
+/// Waits until a cluster without mTLS has a CA, and stores this node's first certificate, and a newer one in time. It is used
 /// after the next start.
 pub async fn store_first_certificate(
     env: &Env,

@@ -26,4 +26,5 @@ pub use metrics::{Interval, Metric};
 pub use plan::Scale;
 pub use report::{ReportError, make_folders, write};
 pub use results::{Check, PolicyResults, SecondaryMetrics, StageResults};
-pub use study::{Options, ScenarioResults, Study, StudyError, study};
+pub use scenarios::StudyError;
+pub use study::{Options, ScenarioResults, Study, study};

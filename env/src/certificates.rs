@@ -17,7 +17,7 @@ use x509_parser::parse_x509_certificate;
 
 /// How long certificates are valid unless the operator says otherwise.
 pub const CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// An authority's own certificate outlives every certificate that it issues.
+/// A CA's own certificate outlives every certificate that it issues.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// A certificate is valid from this long before its issue, for machines whose clock is behind, but at most a tenth of its life.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
@@ -25,7 +25,7 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 /// A request or a certificate that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// The private key or the certificate of the authority is damaged.
+    /// The private key or the certificate of the CA is damaged.
     #[error("the certificate authority's key or certificate is damaged")]
     Authority(#[source] rcgen::Error),
     /// The certificate is not a CA certificate, or belongs to another key.
@@ -39,7 +39,7 @@ pub enum CertificateError {
     Issue(#[source] rcgen::Error),
 }
 
-/// The private key and the certificate of an authority, in PEM.
+/// The private key and the certificate of a CA, in PEM.
 pub struct AuthorityFiles {
     /// The private key.
     pub key: String,
@@ -51,7 +51,7 @@ pub struct AuthorityFiles {
 pub struct CertificateRequest {
     /// The private key, which stays here.
     pub key: String,
-    /// The request, which goes to an authority.
+    /// The request, which goes to a CA.
     pub request: String,
 }
 
@@ -70,7 +70,7 @@ pub struct Subject<'a> {
     pub life: Duration,
 }
 
-/// An authority that can issue certificates.
+/// A CA that can issue certificates.
 pub struct CertificateAuthority(Issuer<'static, KeyPair>);
 
 impl CertificateRequest {
@@ -83,10 +83,10 @@ impl CertificateRequest {
     }
 }
 
-/// What the name of an authority begins with that was made for one cluster.
+/// What the name of a CA begins with that was made for one cluster.
 const AUTHORITY_PREFIX: &str = "HelixFlow ";
 
-/// Whether this is the certificate of an authority that [`CertificateAuthority::create`] has made, and that so serves one cluster.
+/// Whether this is the certificate of a CA that [`CertificateAuthority::create`] has made, and that so serves one cluster.
 pub(crate) fn is_cluster_authority(der: &[u8]) -> bool {
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else { return false };
     let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
@@ -94,7 +94,7 @@ pub(crate) fn is_cluster_authority(der: &[u8]) -> bool {
 }
 
 impl CertificateAuthority {
-    /// Makes the authority of a cluster. `unix_ms` is the time.
+    /// Makes the CA of a cluster. `unix_ms` is the time.
     pub fn create(cluster: &ClusterId, unix_ms: i64) -> Result<AuthorityFiles, CertificateError> {
         let key = KeyPair::generate().map_err(CertificateError::Issue)?;
         let mut params = CertificateParams::default();
@@ -106,7 +106,7 @@ impl CertificateAuthority {
         Ok(AuthorityFiles { key: key.serialize_pem(), certificate: certificate.pem() })
     }
 
-    /// Opens an authority from its key and certificate.
+    /// Opens a CA from its key and certificate.
     pub fn open(files: &AuthorityFiles) -> Result<Self, CertificateError> {
         let key = KeyPair::from_pem(&files.key).map_err(CertificateError::Authority)?;
         let certificate = pem::parse(&files.certificate).map_err(|_| CertificateError::Mismatch)?;
@@ -168,7 +168,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Returns a short name of a certificate, by which a join token recognises an authority: the first half of its SHA-256.
+/// Returns a short name of a certificate, by which a join token recognises a CA: the first half of its SHA-256.
 pub fn fingerprint(der: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, der);
     digest.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()

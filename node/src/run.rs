@@ -186,7 +186,7 @@ fn holder(config: &NodeConfig, uuid: &str) -> Identity {
     Identity::node(uuid.replace('-', ""), config.region.clone())
 }
 
-/// Renews the certificate until the task is dropped, or gets the first one when an open cluster becomes a closed one.
+/// Renews the certificate until the task is dropped, or gets the first one when the cluster migrates to mTLS.
 fn keep_certificate(
     tls: Option<Arc<Tls>>,
     env: &Env,

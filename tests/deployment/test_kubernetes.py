@@ -204,7 +204,7 @@ def test_a_pod_has_a_native_sidecar_or_trusts_local_callers_but_never_both(name:
 
 
 def permissions() -> dict[str, set[str]]:
-    """Returns who may call each method in a closed cluster."""
+    """Returns who may call each method in a cluster with mTLS."""
     source = (ROOT / "proto/src/context/permissions.rs").read_text()
     groups = dict(re.findall(r"const (\w+): &\[Caller\] = (&\[.*\]);", source))
     rows = re.findall(r'row\("([\w.]+)", (\w+|&\[.*?\]), &\[(.*?)\]\)', source, re.DOTALL)

@@ -349,7 +349,7 @@ def test_exactly_the_documented_metrics_are_exported_each_with_help(watched: Wat
     assert set(re.findall(r"^# HELP (\w+) \w", text, re.MULTILINE)) == exported
     # This cluster has no Redis, and an H100 has no fan of its own.
     absent = {"helixflow_redis_up", "helixflow_redis_failures_total", "helixflow_gpu_fan_ratio"}
-    # Nor has it a database, backups or an answer cache, and nobody floods it with actions.
+    # Nor has it a database, backups or a semantic cache, and nobody floods it with actions.
     absent |= {f"helixflow_records_{name}" for name in ("waiting_bytes", "database", "unrecorded_refusals_total")}
     absent |= {"helixflow_backup_timestamp_seconds", "helixflow_backup_errors_total"}
     absent |= {f"helixflow_answer_cache_{name}" for name in ("lookups_total", "saved_microjoules_total", "bytes")}

@@ -1,4 +1,4 @@
-"""An open cluster serves behind sidecars with strict mutual TLS, while their certificates rotate.
+"""A cluster without its own mTLS serves behind sidecars with strict mutual TLS, while their certificates rotate.
 
 Three coordinators and two nodes reach each other only through the Envoys of mesh.py. The clients use the HTTP interface
 and never repeat a request, so that every failure counts.

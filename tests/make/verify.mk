@@ -109,7 +109,7 @@ verify-join: build ## As root, let six machines with networks of their own form 
 	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture
 
 verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
-verify-certificates: release model ## Let every process renew its certificate under load for three minutes, and replace the authority
+verify-certificates: release model ## Let every process renew its certificate under load for three minutes, and replace the CA
 	$(PRODUCT_TESTS) certificates_are_renewed_under_load:: -- --nocapture
 
 verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
@@ -136,7 +136,7 @@ verify-records: release model $(BIN)/postgres ## Send 100,000 requests while pro
 	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
 verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
-verify-answer-cache: ## Compare the answer cache at 100,000 entries with an exact search: recall, memory and time
+verify-answer-cache: ## Compare the semantic cache at 100,000 entries with an exact search: recall, memory and time
 	cargo test --profile $(PROFILE) --locked --package helixflow-cache --test recall -- --nocapture
 
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process

@@ -9,7 +9,7 @@ use tempfile::{NamedTempFile, TempPath};
 use crate::cluster::TestCluster;
 use crate::program::{run_with, stdout_of};
 
-/// Its key, and the file with the certificates of the authorities.
+/// Its key, and the file with the certificates of the CAs.
 #[derive(Debug)]
 pub struct KeyClient {
     key: String,

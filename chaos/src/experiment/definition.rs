@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::RangeInclusive;
 use std::path::Path;
 
 use helixflow_env::Disk;
@@ -10,10 +9,8 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_model::Region;
 use serde::{Deserialize, Serialize};
 
+use super::fault::{MAX_SECONDS, within};
 use super::{Fault, Measure};
-
-/// No time in a file is longer: a day.
-pub(super) const MAX_SECONDS: f64 = 86_400.0;
 
 /// An experiment.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -190,16 +187,4 @@ impl Experiment {
     pub fn seconds(&self) -> f64 {
         self.faults.iter().map(|fault| fault.at_s + fault.for_s).fold(0.0, f64::max)
     }
-}
-
-pub(super) fn within<T: PartialOrd + fmt::Display + Copy>(
-    key: &'static str,
-    value: T,
-    range: RangeInclusive<T>,
-) -> Result<(), ConfigError> {
-    if range.contains(&value) {
-        return Ok(());
-    }
-    let problem = format!("{value} is out of range: give {} to {}", range.start(), range.end());
-    Err(ConfigError::Value { key, problem })
 }

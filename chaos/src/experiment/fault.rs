@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use helixflow_env::config::ConfigError;
 use serde::Deserialize;
 
-use super::definition::{MAX_SECONDS, within};
 use super::{FaultTarget, Member};
 use crate::injection::{InjectedFaults, LinkFaults};
+
+/// No time in a file is longer: a day.
+pub(super) const MAX_SECONDS: f64 = 86_400.0;
 
 /// One fault of an experiment.
 #[derive(Clone, Debug, Deserialize)]
@@ -227,4 +230,16 @@ pub(crate) fn injected(own: &Member, members: &[Member], active: &[ActiveFault])
     }
     faults.links.retain(|_, links| *links != <[LinkFaults; 2]>::default());
     faults
+}
+
+pub(super) fn within<T: PartialOrd + fmt::Display + Copy>(
+    key: &'static str,
+    value: T,
+    range: RangeInclusive<T>,
+) -> Result<(), ConfigError> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let problem = format!("{value} is out of range: give {} to {}", range.start(), range.end());
+    Err(ConfigError::Value { key, problem })
 }

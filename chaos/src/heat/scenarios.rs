@@ -1,8 +1,7 @@
 //! The scenarios of the study from `chaos/scenarios`, embedded in the binary.
 
-use helixflow_simulator::Scenario;
-
-use super::StudyError;
+use helixflow_model::InvalidName;
+use helixflow_simulator::{InvalidScenario, Scenario};
 
 /// Name and TOML text of each scenario, in the order of the report.
 const TEXTS: [(&str, &str); 4] = [
@@ -11,6 +10,26 @@ const TEXTS: [(&str, &str); 4] = [
     ("failed-fan-row", include_str!("../../scenarios/failed-fan-row.toml")),
     ("hot-aisle", include_str!("../../scenarios/hot-aisle.toml")),
 ];
+
+/// A study that failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StudyError {
+    /// No scenario has this name.
+    #[error("there is no scenario {name:?}: use one of {}", names().join(", "))]
+    UnknownScenario {
+        /// The name asked for.
+        name: String,
+    },
+    /// The file of a scenario is not valid TOML of this form.
+    #[error("a scenario cannot be parsed: correct it and build again")]
+    Unreadable(#[from] toml::de::Error),
+    /// A scenario cannot be simulated.
+    #[error(transparent)]
+    InvalidScenario(#[from] InvalidScenario),
+    /// A name in the simulated fleet is not valid.
+    #[error(transparent)]
+    Name(#[from] InvalidName),
+}
 
 /// The names of all scenarios.
 #[must_use]

@@ -2,14 +2,14 @@
 
 use helixflow_env::Disk;
 use helixflow_model::InvalidName;
-use helixflow_simulator::{FleetOutcome, InvalidScenario, Policy, Scenario, Setting, Span, run};
+use helixflow_simulator::{FleetOutcome, Policy, Scenario, Setting, Span, run};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::machine::Machine;
 use super::plan::{Scale, Stage, stages};
 use super::results::{PolicyRuns, StageResults, evaluate};
-use super::scenarios;
+use super::scenarios::{self, StudyError};
 use super::trials::{self, best_setting, capped_settings};
 use crate::ExperimentProgress;
 use crate::parallel::run_parallel;
@@ -25,26 +25,6 @@ pub struct Options {
     pub scale: Scale,
     /// The number of threads.
     pub threads: usize,
-}
-
-/// A study that failed.
-#[derive(Debug, thiserror::Error)]
-pub enum StudyError {
-    /// No scenario has this name.
-    #[error("there is no scenario {name:?}: use one of {}", scenarios::names().join(", "))]
-    UnknownScenario {
-        /// The name asked for.
-        name: String,
-    },
-    /// The file of a scenario is not valid TOML of this form.
-    #[error("a scenario cannot be parsed: correct it and build again")]
-    Unreadable(#[from] toml::de::Error),
-    /// A scenario cannot be simulated.
-    #[error(transparent)]
-    InvalidScenario(#[from] InvalidScenario),
-    /// A name in the simulated fleet is not valid.
-    #[error(transparent)]
-    Name(#[from] InvalidName),
 }
 
 /// A complete study. JSON keys are added, never renamed.

@@ -12,7 +12,7 @@ use helixflow_model::{ClusterId, Identity};
 pub(crate) struct Issuer<'a> {
     pub(crate) cluster: &'a ClusterId,
     pub(crate) authority: &'a AuthorityFiles,
-    /// The certificates of all authorities to trust, in PEM.
+    /// The certificates of all CAs to trust, in PEM.
     pub(crate) trusted: &'a str,
     /// The number of the certificates.
     pub(crate) issued_at: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Issuer<'a> {
 }
 
 impl Issuer<'_> {
-    /// Issues a certificate, and writes it into a file together with its private key and those of the authorities.
+    /// Issues a certificate, and writes it into a file together with its private key and those of the CAs.
     pub(crate) fn issue(
         &self,
         env: &Env,

@@ -17,7 +17,7 @@ use crate::output::terminal::message;
 const IDENTITY: &str = "HELIXFLOW_IDENTITY";
 /// The environment variable with an API key.
 const API_KEY: &str = "HELIXFLOW_API_KEY";
-/// The environment variable with the file of the authorities to trust.
+/// The environment variable with the file of the CAs to trust.
 const AUTHORITIES: &str = "HELIXFLOW_AUTHORITIES";
 
 /// The credentials that a user has, as files and texts.

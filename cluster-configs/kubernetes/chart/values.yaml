@@ -71,7 +71,7 @@ identity:
   # How long a certificate is valid. It is replaced in time, without a restart.
   hours: 168
   certManager:
-    # The same authority must issue in all regions. Default: one that the chart makes, for a single region.
+    # The same CA must issue in all regions. Default: one that the chart makes, for a single region.
     issuerRef: {}
     # Each name gets an operator's certificate, in the Secret RELEASE-operator-NAME.
     operators: []

@@ -264,7 +264,7 @@ impl OfflineDataDir {
         Ok(DisasterRecovery { incarnation, next_coordinator: next })
     }
 
-    /// Issues a certificate to this coordinator, since no other one could. It may have none, or that of a later authority than the state's.
+    /// Issues a certificate to this coordinator, since no other one could. It may have none, or that of a later CA than the state's.
     fn store_certificate(
         &self,
         state: &ClusterState,

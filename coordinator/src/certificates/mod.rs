@@ -89,7 +89,7 @@ impl Issuer {
         Ok(format!("{key}{}", issued.certificate))
     }
 
-    /// Issues a certificate to this process itself, and stores it with its private key and the authorities.
+    /// Issues a certificate to this process itself, and stores it with its private key and the CAs.
     pub(crate) fn store_own(
         &self,
         state: &ClusterState,
@@ -115,7 +115,7 @@ pub fn hosts(advertised: &str) -> Vec<String> {
     hosts
 }
 
-/// Returns the certificates of all authorities, in PEM.
+/// Returns the certificates of all CAs, in PEM.
 fn authorities(trust: &ClusterTrust) -> String {
     trust.authorities().iter().map(|authority| authority.certificate.as_str()).collect()
 }

@@ -2,7 +2,6 @@
 //!
 //! Our processes and the Rust client use nothing else, so both ends encrypt here if the network has a certificate.
 
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
-use helixflow_model::{Identity, Region, Role};
+use helixflow_model::Role;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Mutex;
@@ -18,6 +17,7 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Server};
 
 use super::endpoint::AddressSource;
+pub use super::expected_server::{ANY_NODE, ExpectedServer};
 use super::{Connection, InvalidAddress, Listener, Network, Tls, check_address, check_endpoint};
 
 /// How a channel connects and how soon it notices a dead peer. The default sets no bound.
@@ -31,40 +31,6 @@ pub struct ChannelOptions {
     pub windows: Option<Windows>,
     /// Whom the server's certificate must name if the network has one.
     pub server: ExpectedServer,
-}
-
-/// In place of a uuid in the certificate that the nodes of a region share, where its issuer does not know the machines.
-pub const ANY_NODE: &str = "any";
-
-/// The right server among the members of a cluster.
-#[derive(Clone, Debug, Default)]
-pub enum ExpectedServer {
-    /// Any member.
-    #[default]
-    Member,
-    /// Any member with this role.
-    Role(Role),
-    /// This member, in whichever region it is.
-    Holder(Identity),
-}
-
-impl ExpectedServer {
-    /// Only the node with this uuid, or one with the certificate that the nodes of its region share.
-    pub fn node(uuid: impl fmt::Display, region: &Region) -> Self {
-        Self::Holder(Identity { role: Role::Node, region: Some(region.clone()), name: uuid.to_string() })
-    }
-
-    pub(super) fn is(&self, found: &Identity) -> bool {
-        match self {
-            Self::Member => true,
-            Self::Role(role) => *role == found.role,
-            Self::Holder(holder) => {
-                let is_shared =
-                    found.role == Role::Node && found.name == ANY_NODE && found.region == holder.region;
-                holder.role == found.role && (holder.name == found.name || is_shared)
-            }
-        }
-    }
 }
 
 /// HTTP/2 pings on a silent connection.

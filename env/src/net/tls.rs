@@ -26,7 +26,7 @@ use helixflow_model::{ClusterId, Identity};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::grpc::ExpectedServer;
+use super::expected_server::ExpectedServer;
 use super::{Connection, Listener, Network};
 use crate::Disk;
 use crate::certificates::fingerprints;
@@ -100,7 +100,7 @@ impl Tls {
     }
 
     /// Reads the files of a process: those in its configuration, or else the certificate in its data directory, with which a
-    /// cluster without mTLS becomes a closed one. `None` if there is none either.
+    /// cluster migrates to mTLS. `None` if there is none either.
     pub fn of_process(
         config: Option<&TlsConfig>,
         data_dir: &Path,
@@ -167,12 +167,12 @@ impl Tls {
         self.current.load().certificate.identity.clone()
     }
 
-    /// The certificates of the authorities that this process trusts, in PEM.
+    /// The certificates of the CAs that this process trusts, in PEM.
     pub fn authorities(&self) -> String {
         self.current.load().authorities.clone()
     }
 
-    /// Whether the cluster with these authorities, in PEM, has issued the certificate, and so renews it. Others renew what they keep in several
+    /// Whether the cluster with these CAs, in PEM, has issued the certificate, and so renews it. Others renew what they keep in several
     /// files.
     pub fn is_issued_by(&self, authorities: &str) -> bool {
         let (known, current) = (fingerprints(&self.authorities()), fingerprints(authorities));
@@ -180,7 +180,7 @@ impl Tls {
         is_one_file && known.iter().any(|authority| current.contains(authority))
     }
 
-    /// Whether this process trusts exactly these authorities.
+    /// Whether this process trusts exactly these CAs.
     pub fn trusts(&self, authorities: &str) -> bool {
         fingerprints(&self.authorities()) == fingerprints(authorities)
     }
@@ -207,7 +207,7 @@ impl Tls {
         self.current.load().certificate.has_ended(unix_ms)
     }
 
-    /// Stores other authorities, and another private key and certificate if there is one, and uses them from now on. All are PEM.
+    /// Stores other CAs, and another private key and certificate if there is one, and uses them from now on. All are PEM.
     pub fn replace(&self, certificate: Option<&str>, authorities: &str) -> Result<(), TlsError> {
         let current = self.current.load();
         let own = certificate.unwrap_or(&current.own);

@@ -1,8 +1,6 @@
 //! File system helpers of the weights module: names, checksums, scratch directories.
 #![expect(clippy::disallowed_methods, reason = "weights are large files that a simulation never touches")]
 
-use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -126,27 +124,6 @@ fn segments(path: &Path) -> Result<Option<Vec<Segment>>, FetchError> {
     let folder = ModelFolder::read(path);
     let folder = folder.map_err(|source| FetchError::Folder { path: path.to_owned(), source })?;
     Ok(Some(folder.segments()))
-}
-
-/// Returns the files in a folder that have one of these endings, by name, with their sizes. Links are followed.
-pub(super) fn sizes(folder: &Path, endings: &[&str]) -> io::Result<BTreeMap<String, (PathBuf, u64)>> {
-    let mut files = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        let ending = path.extension().and_then(OsStr::to_str).unwrap_or_default();
-        let name = path.file_name().and_then(OsStr::to_str).filter(|_| endings.contains(&ending));
-        if let (Some(name), Some(size)) = (name, size(&path)) {
-            files.insert(name.to_owned(), (path.clone(), size));
-        }
-    }
-    Ok(files)
-}
-
-/// Reads a text file of at most `limit` bytes.
-pub(super) fn read_text(path: &Path, limit: u64) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(path)?.take(limit).read_to_string(&mut text)?;
-    Ok(text)
 }
 
 /// Opens a model's file at an offset. A model in several files is read as one.

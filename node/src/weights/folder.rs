@@ -2,8 +2,12 @@
 //!
 //! A folder is read as one file, so that it has one size and one hash like any other model: a GGUF header without tensors, which has
 //! the vocabulary and the names of the files, and then the files in the order of their names.
+#![expect(clippy::disallowed_methods, reason = "weights are on the real disk")]
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use helixflow_engine::gguf::Segment;
@@ -11,8 +15,6 @@ use helixflow_model::Architecture;
 use helixflow_text::{HuggingFaceError, Vocabulary};
 use serde::Deserialize;
 use serde_json::Value;
-
-use super::files;
 
 /// The endings of the files that engines read. Others, such as a README or weights in an older format, do not belong to the model.
 const ENDINGS: [&str; 6] = ["safetensors", "json", "jinja", "model", "txt", "py"];
@@ -74,13 +76,13 @@ impl ModelFolder {
     /// Reads the small files of a folder, and the sizes of the others.
     pub(crate) fn read(path: &Path) -> Result<Self, FolderError> {
         let read_error = |error| FolderError::Read(path.display().to_string(), error);
-        let files = files::sizes(path, &ENDINGS).map_err(read_error)?;
+        let files = sizes(path, &ENDINGS).map_err(read_error)?;
         if !files.keys().any(|name| name.ends_with(".safetensors")) {
             return Err(FolderError::Missing("file that ends with .safetensors"));
         }
         let text = |name: &'static str| {
             let Some((path, _)) = files.get(name) else { return Ok(None) };
-            let read = files::read_text(path, MAX_TEXT_BYTES);
+            let read = read_text(path, MAX_TEXT_BYTES);
             read.map(Some).map_err(|error| FolderError::Read(name.to_owned(), error))
         };
         let needed = |name| text(name)?.ok_or(FolderError::Missing(name));
@@ -218,6 +220,27 @@ impl Keys {
     }
 }
 
+/// Returns the files in a folder that have one of these endings, by name, with their sizes. Links are followed.
+fn sizes(folder: &Path, endings: &[&str]) -> io::Result<BTreeMap<String, (PathBuf, u64)>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        let ending = path.extension().and_then(OsStr::to_str).unwrap_or_default();
+        let name = path.file_name().and_then(OsStr::to_str).filter(|_| endings.contains(&ending));
+        if let (Some(name), Some(file)) = (name, fs::metadata(&path).ok().filter(fs::Metadata::is_file)) {
+            files.insert(name.to_owned(), (path.clone(), file.len()));
+        }
+    }
+    Ok(files)
+}
+
+/// Reads a text file of at most `limit` bytes.
+fn read_text(path: &Path, limit: u64) -> io::Result<String> {
+    let mut text = String::new();
+    File::open(path)?.take(limit).read_to_string(&mut text)?;
+    Ok(text)
+}
+
 #[cfg(test)]
 mod tests {
     use helixflow_engine::gguf::GgufFile;
@@ -244,7 +267,6 @@ mod tests {
         ("README.md", "not a part of the model"),
     ];
 
-    #[expect(clippy::disallowed_methods, reason = "weights are on the real disk")]
     fn folder(without: &str) -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("a temporary folder");
         for (name, text) in FILES.iter().filter(|(name, _)| *name != without) {

@@ -31,7 +31,7 @@ impl Client {
         Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
     }
 
-    /// Returns the certificates of the cluster's authorities in PEM; empty if it has none of its own.
+    /// Returns the certificates of the cluster's CAs in PEM; empty if it has none of its own.
     pub async fn authorities(&self) -> Result<String, ClientError> {
         let call = async |channel, request| IdentityServiceClient::new(channel).watch_trust(request).await;
         let (mut updates, endpoint) = self.call(WatchTrustRequest {}, CallKind::ReadOnly, call).await?;

@@ -104,7 +104,8 @@ impl Machines {
 /// Whether a log contains one of these texts. Unoptimised Rust would take minutes for the hundreds of megabytes.
 fn log_contains(log: &Path, texts: &[&str]) -> Result<bool> {
     let patterns = texts.iter().flat_map(|text| ["-e", text]);
-    let status = Command::new("grep").args(["--quiet", "--fixed-strings"]).args(patterns).arg(log).status()?;
+    let status =
+        Command::new("grep").args(["--quiet", "--fixed-strings"]).args(patterns).arg(log).status()?;
     ensure!(matches!(status.code(), Some(0 | 1)), "grep failed to search {}", log.display());
     Ok(status.success())
 }

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// The authority of a cluster, as `helixflow up` keeps it.
+/// The CA of a cluster, as `helixflow up` keeps it.
 struct Authority {
     cluster: ClusterId,
     files: AuthorityFiles,

@@ -19,7 +19,7 @@ use crate::context::ca::{self, Issuer};
 use crate::context::credentials::open_certificate;
 use crate::context::data_dir::DataDir;
 
-/// The authority with which a local cluster begins, as its data directory has it.
+/// The CA with which a local cluster begins, as its data directory has it.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LocalAuthority {
@@ -27,7 +27,7 @@ pub(crate) struct LocalAuthority {
     pub(crate) certificate: String,
     /// How long certificates are valid.
     pub(crate) life_s: u64,
-    /// The certificates of all authorities that the cluster trusts.
+    /// The certificates of all CAs that the cluster trusts.
     #[serde(skip)]
     trusted: String,
     /// The number of the new certificates, which no revocation covers.
@@ -39,7 +39,7 @@ pub(crate) struct LocalAuthority {
 }
 
 impl LocalAuthority {
-    /// Finds the authority, or makes it for a new cluster and for one of an earlier release; `None` for a cluster that stays open.
+    /// Finds the CA, or makes it for a new cluster and for one of an earlier release; `None` for a cluster without mTLS.
     pub(crate) async fn open(
         env: &Env,
         dir: &DataDir,
@@ -74,7 +74,7 @@ impl LocalAuthority {
         Self::read(env, dir).map(Some)
     }
 
-    /// Reads the authority from the data of a coordinator that does not run.
+    /// Reads the CA from the data of a coordinator that does not run.
     async fn of_stopped(env: &Env, dir: &DataDir, process: &str) -> Option<Self> {
         let config = CoordinatorConfig::load(env.disk.as_ref(), &dir.config(process)).ok()?;
         let found = config.open_offline(env).ok()?.survivor().await.ok()?;

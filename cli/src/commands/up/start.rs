@@ -206,7 +206,7 @@ impl ClusterStart {
         }
     }
 
-    /// Lets the cluster issue certificates with the authority of this data directory, and records that everybody needs one.
+    /// Lets the cluster issue certificates with the CA of this data directory, and records that everybody needs one.
     async fn close_cluster(&self, authority: &LocalAuthority) -> Result<(), StepError> {
         let LocalAuthority { key, certificate, life_s, .. } = authority;
         let began = Instant::now();

@@ -19,7 +19,7 @@ spec:
   commonName: {{ quote .Values.cluster }}
   secretName: {{ $authority }}
   duration: 87600h
-  # With the same key, certificates from before and after a renewal of the authority accept each other.
+  # With the same key, certificates from before and after a renewal of the CA accept each other.
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ .Release.Name }}-self-signed, kind: Issuer}
 ---

@@ -19,7 +19,7 @@ const MAX_AUTHORITIES: usize = 4;
 const MAX_JOIN_TOKENS: usize = 1024;
 /// Maximum number of holders whose certificates are revoked.
 const MAX_REVOKED: usize = 16_384;
-/// Maximum length of a certificate or a private key in PEM, in bytes: several times what the built-in authority makes.
+/// Maximum length of a certificate or a private key in PEM, in bytes: several times what the built-in CA makes.
 const MAX_PEM_BYTES: usize = 8192;
 
 /// Who may connect. Empty in a cluster without mTLS, and in one with an external CA.
@@ -95,7 +95,7 @@ impl ClusterTrust {
         self.closed
     }
 
-    /// The authority that issues certificates now: the newest one that every holder of a certificate knows.
+    /// The CA that issues certificates now: the newest one that every holder of a certificate knows.
     pub fn issuer(&self, now: UnixMillis) -> Option<&Authority> {
         self.authorities.iter().find(|authority| self.lives(authority, now) >= 1).or(self.authorities.last())
     }
@@ -105,12 +105,12 @@ impl ClusterTrust {
         newer.last().filter(|next| self.lives(next, now) > 2).map(|_| oldest.added)
     }
 
-    /// The number of the newest authority, or 0: what [`Command::AddAuthority`](super::Command::AddAuthority) compares.
+    /// The number of the newest CA, or 0: what [`Command::AddAuthority`](super::Command::AddAuthority) compares.
     pub fn newest_authority(&self) -> u64 {
         self.authorities.first().map_or(0, |newest| newest.added)
     }
 
-    /// How many lives of a certificate, the longest that any authority gives, have passed since this one was added.
+    /// How many lives of a certificate, the longest that any CA gives, have passed since this one was added.
     fn lives(&self, authority: &Authority, now: UnixMillis) -> u64 {
         let longest = self.authorities.iter().map(|known| known.certificate_life_ms).max().unwrap_or(0);
         now.0.saturating_sub(authority.since.0) / longest.max(1)
@@ -174,14 +174,14 @@ impl ClusterState {
         // The last one stays: without it nobody could connect.
         if known > 1 {
             self.trust.authorities.retain(|authority| authority.added != added);
-            // The certificates that these concern came from authorities that nobody trusts any more.
+            // The certificates that these concern came from CAs that nobody trusts any more.
             let oldest = self.trust.authorities.last().map_or(0, |authority| authority.added);
             self.trust.revoked.retain(|_, last| *last >= oldest);
         }
         if self.trust.authorities.len() < known { CommandOutcome::Applied } else { CommandOutcome::Unchanged }
     }
 
-    /// Closes a cluster that has an authority.
+    /// Requires mTLS in a cluster that has a CA.
     pub(super) fn close_cluster(&mut self) -> Result<CommandOutcome, CommandRefusal> {
         if self.trust.authorities.is_empty() {
             return Err(CommandRefusal::NoAuthority);

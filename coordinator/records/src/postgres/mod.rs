@@ -57,7 +57,7 @@ pub enum DatabaseError {
         "records.postgres.keys_file or HELIXFLOW_RECORD_KEYS must have encryption keys of at least 32 characters: `openssl rand -hex 32` makes one"
     )]
     Keys,
-    /// The authorities cannot be used.
+    /// The CAs cannot be used.
     #[error("records.postgres.authorities cannot be used")]
     Authorities(#[from] TlsError),
     /// The address cannot be read.
@@ -132,7 +132,7 @@ fn is_local(server: &Config) -> bool {
     server.get_hosts().iter().all(is_local) && server.get_hostaddrs().is_empty()
 }
 
-/// Reads the password and the authorities.
+/// Reads the password and the CAs.
 fn credentials(
     config: &PostgresConfig,
     disk: &dyn Disk,

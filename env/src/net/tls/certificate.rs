@@ -10,7 +10,7 @@ use x509_parser::parse_x509_certificate;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Certificate {
     pub(super) identity: Identity,
-    /// Its number; any if another authority has issued it.
+    /// Its number; any if another CA has issued it.
     pub(super) issued_at: u64,
     /// When it begins and ends to be valid, in milliseconds since 1970.
     valid: (i64, i64),

@@ -19,10 +19,10 @@ use crate::certificates::{fingerprint, is_cluster_authority};
 use crate::disk::RealDisk;
 use crate::net::Connection;
 
-/// The variable with further authorities to trust, in PEM: those of a proxy that inspects encrypted connections, for instance.
+/// The variable with further CAs to trust, in PEM: those of a proxy that inspects encrypted connections, for instance.
 const FURTHER_AUTHORITIES: &str = "SSL_CERT_FILE";
 
-/// Returns the authorities that browsers trust, and those that the user names.
+/// Returns the CAs that browsers trust, and those that the user names.
 fn public_roots() -> RootCertStore {
     let mut roots = RootCertStore::from_iter(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     let further = std::env::var_os(FURTHER_AUTHORITIES).map(|path| RealDisk.read(path.as_ref()));
@@ -39,7 +39,7 @@ fn public_roots() -> RootCertStore {
     roots
 }
 
-/// Returns the authorities in this PEM text, and by default the public ones.
+/// Returns the CAs in this PEM text, and by default the public ones.
 fn trusted_roots(authorities: Option<&str>) -> Result<RootCertStore, TlsError> {
     let Some(text) = authorities else { return Ok(public_roots()) };
     let mut roots = RootCertStore::empty();
@@ -52,7 +52,7 @@ pub fn public_tls() -> Result<ClientConfig, TlsError> {
     tls_with_authorities(None)
 }
 
-/// The same for a server whose certificate is from an authority in this PEM text, by default a public one.
+/// The same for a server whose certificate is from a CA in this PEM text, by default a public one.
 pub fn tls_with_authorities(authorities: Option<&str>) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions()?;
@@ -64,8 +64,8 @@ pub fn tls_with_authorities(authorities: Option<&str>) -> Result<ClientConfig, T
 pub struct ClientTls(Arc<ClientConfig>);
 
 impl ClientTls {
-    /// Trusts the authorities in this PEM text, and by default those that browsers trust. The server's certificate must contain the name or
-    /// address that the client calls, unless it is a coordinator's from the cluster's own authority. That one serves no other cluster,
+    /// Trusts the CAs in this PEM text, and by default those that browsers trust. The server's certificate must contain the name or
+    /// address that the client calls, unless it is a coordinator's from the cluster's own CA. That one serves no other cluster,
     /// and does not know the names under which the DNS lists its coordinators.
     pub fn new(authorities: Option<&str>) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
@@ -95,7 +95,7 @@ impl ClientTls {
         })))
     }
 
-    /// Trusts the authorities with these fingerprints, as a join token has them.
+    /// Trusts the CAs with these fingerprints, as a join token has them.
     pub fn by_fingerprints(trusted: Vec<String>) -> Result<Self, TlsError> {
         let provider = ring::default_provider();
         let algorithms = provider.signature_verification_algorithms;

@@ -43,7 +43,7 @@ pub enum TlsError {
     /// There is no certificate.
     #[error("there is no certificate in PEM in the file that `tls.certificate` names")]
     NoCertificate,
-    /// There is no authority.
+    /// There is no CA.
     #[error("there is no CA certificate in the `tls.authorities` file (default: the `tls.certificate` file)")]
     NoAuthority,
     /// The certificate names no member or operator of a cluster.
@@ -73,20 +73,20 @@ pub enum TlsError {
         "there is no certificate with its private key, in PEM, in the files that `tls.public_certificate` and `tls.public_key` name"
     )]
     NoPublicKey,
-    /// The authorities cannot be used.
+    /// The CAs cannot be used.
     #[error("the CA certificates cannot be used")]
     Authorities(#[from] rustls::client::VerifierBuilderError),
 }
 
-/// A private key with its certificate, and the authorities to trust.
+/// A private key with its certificate, and the CAs to trust.
 pub(super) struct Credentials {
     pub(super) cluster: ClusterId,
     pub(super) certificate: Certificate,
     /// The private key and the certificate, in PEM.
     pub(super) own: String,
-    /// The certificates of the authorities, in PEM.
+    /// The certificates of the CAs, in PEM.
     pub(super) authorities: String,
-    /// The certificate from a public authority with its private key, in PEM.
+    /// The certificate from a public CA with its private key, in PEM.
     pub(super) public: Option<String>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
@@ -117,7 +117,7 @@ impl Credentials {
         )
     }
 
-    /// Reads PEM. All three may be the same text: an authority is known by its certificate.
+    /// Reads PEM. All three may be the same text: a CA is known by its certificate.
     pub(super) fn parse(
         key: &str,
         certificate: &str,
@@ -140,7 +140,7 @@ impl Credentials {
         let private = PrivateKeyDer::try_from(key.contents().to_vec()).map_err(|_| TlsError::NoKey)?;
         let (trusted, provider) = (Arc::new(trusted), Arc::new(ring::default_provider()));
         let chain_der: Vec<_> = chain.iter().map(der).collect();
-        // A machine that joins has only the fingerprint of an authority, and needs its certificate.
+        // A machine that joins has only the fingerprint of a CA, and needs its certificate.
         let with_roots = chain_der.iter().cloned().chain(roots.iter().map(der)).collect();
         let own: Vec<Pem> = std::iter::once(key).chain(chain).collect();
         let certificates = ByName {
@@ -179,7 +179,7 @@ pub(super) fn certified_key(text: &str, provider: &CryptoProvider) -> Result<Cer
     Ok(CertifiedKey::from_der(chain, key, provider)?)
 }
 
-/// Whether a certificate is that of an authority that has signed itself.
+/// Whether a certificate is that of a CA that has signed itself.
 fn is_root(der: &[u8]) -> bool {
     let parsed = parse_x509_certificate(der);
     parsed.is_ok_and(|(_, parsed)| parsed.is_ca() && parsed.issuer() == parsed.subject())

@@ -16,7 +16,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::certificate::Certificate;
 use super::{Revocations, Tls};
 use crate::net::endpoint::AddressSource;
-use crate::net::grpc::ExpectedServer;
+use crate::net::expected_server::ExpectedServer;
 use crate::net::local_user::is_own_user;
 use crate::net::{Connection, Io};
 
@@ -67,7 +67,7 @@ impl Tls {
         Ok(connection)
     }
 
-    /// Records who holds the other end's certificate, which an authority has signed. The connection ends once it is revoked.
+    /// Records who holds the other end's certificate, which a CA has signed. The connection ends once it is revoked.
     fn identify(
         &self,
         connection: &mut Connection,

@@ -32,7 +32,7 @@ fn operator() -> Identity {
     Identity::operator("ann").expect("a valid name")
 }
 
-/// A cluster's authority.
+/// A cluster's CA.
 struct Authority(ClusterId, AuthorityFiles);
 
 impl Authority {

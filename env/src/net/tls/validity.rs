@@ -7,7 +7,7 @@ use super::credentials::certificates;
 
 impl Tls {
     /// Returns the kinds of certificates in use (`own`, `authority`, `public`), each with the beginning and the end of its validity in
-    /// seconds since 1970. Of a chain, or of several authorities, the one that ends first counts.
+    /// seconds since 1970. Of a chain, or of several CAs, the one that ends first counts.
     pub fn validities(&self) -> Vec<(&'static str, i64, i64)> {
         let current = self.current.load();
         let public = current.public.as_deref().unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::certificates::fingerprint;
 pub(super) enum Trusted {
     /// The members of a cluster.
     Members(Arc<RootCertStore>, ClusterId),
-    /// The coordinators of the cluster whose authority has one of these fingerprints. The server sends the authority's certificate.
+    /// The coordinators of the cluster whose CA has one of these fingerprints. The server sends the CA's certificate.
     Coordinators(Vec<String>),
     /// The same, and every server whose certificate has the name that was called.
     CoordinatorsOrNamed(Vec<String>, Arc<WebPkiServerVerifier>),
