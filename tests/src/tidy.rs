@@ -1,6 +1,7 @@
 //! Style rules that clippy and rustfmt have no lint for, each a pure function from files to violations.
 //!
-//! The tests below show that each rule finds a violation; `tests/tidy.rs` applies the rules to the checkout.
+//! The tests below show that each rule finds a violation; `tests/product/tidy.rs` applies them to the
+//! checkout.
 
 use std::collections::BTreeMap;
 use std::fmt;
