@@ -19,6 +19,10 @@ const EF_SEARCH: usize = 96;
 const MIN_CAPACITY: usize = 64;
 /// A segment takes no more embeddings once its capacity is this many times what a new one would get. So the memory of a burst is freed.
 const OVERSIZED: usize = 8;
+/// A large segment is dropped when fewer than one in this many embeddings are left: a search also visits the removed ones.
+const SPARSE: usize = 16;
+/// A smaller segment is cheap to search in any state.
+const LARGE: usize = 256;
 /// What a segment allocates for each embedding that it can hold: neighbours, key, locks and marks of searches.
 const SLOT_BYTES: usize = (2 * CONNECTIVITY + 1) * size_of::<u32>() + 88;
 /// What an embedding takes besides its slot and its values: two allocations and an entry in the table of keys.
@@ -142,13 +146,18 @@ impl VectorIndex {
         Ok(nearest.map(|hit| (hit.key, 1.0 - hit.distance)))
     }
 
-    /// Removes an embedding.
+    /// Removes an embedding, and the rest of its segment if that has become sparse.
     pub(crate) fn remove(&mut self, key: u64) {
         let Some((&first, segment)) = self.segments.range_mut(..=key).next_back() else { return };
         segment.remove(key);
-        if segment.live == 0 {
+        if segment.live == 0 || (segment.inserted >= LARGE && segment.live * SPARSE < segment.inserted) {
             self.segments.remove(&first);
         }
+    }
+
+    /// Whether this key is older than all segments.
+    pub(crate) fn has_dropped(&self, key: u64) -> bool {
+        self.segments.range(..=key).next().is_none()
     }
 
     /// Returns about how much memory it takes.
