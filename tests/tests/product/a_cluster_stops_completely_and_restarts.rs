@@ -108,7 +108,8 @@ fn a_model_that_does_not_fit_is_refused_at_once_and_disturbs_no_later_start() ->
     RealDisk.write_durably(&file, &model_with_context(16_000_000)?)?;
     let name = file.to_str().context("the temporary path is not UTF-8")?;
     let small = ["--coordinators", "1", "--nodes", "1", "--model", name];
-    let refused = run(&[&["up", "--no-example", "--data-dir", path(&dir)?], &small[..]].concat())?;
+    let refused =
+        run(&[&["up", "--no-example", "--port=0", "--data-dir", path(&dir)?], &small[..]].concat())?;
     check_refusal(&refused, 1, &["long version", "lacks 1 of 1 replicas: it needs", "--context N"])?;
 
     let question = ["chat", "What color is the sky?", "--max-tokens", "16", "--json"];

@@ -19,7 +19,7 @@ fn text(path: &Path) -> Result<&str> {
 /// Runs `up` with these options on a new data directory.
 fn up(options: &[&str]) -> Result<std::process::Output> {
     let dir = new_data_dir()?;
-    run(&[&["up", "--no-example", "--data-dir", text(dir.path())?], options].concat())
+    run(&[&["up", "--no-example", "--port=0", "--data-dir", text(dir.path())?], options].concat())
 }
 
 #[test]
@@ -61,7 +61,9 @@ fn the_refusal_of_an_invalid_model_file_names_the_file() -> Result<()> {
 #[tokio::test]
 async fn a_port_in_use_is_named_with_its_purpose() -> Result<()> {
     let dir = new_data_dir()?;
-    let start = |model: &str| run(&["up", "--no-example", "--model", model, "--data-dir", text(dir.path())?]);
+    let start = |model: &str| {
+        run(&["up", "--no-example", "--port=0", "--model", model, "--data-dir", text(dir.path())?])
+    };
     // `up` chooses the ports before it looks for the model.
     check_refusal(&start("no-such-model")?, 1, &[])?;
     let layout: serde_json::Value = serde_json::from_slice(&RealDisk.read(&dir.path().join("layout.json"))?)?;

@@ -109,7 +109,8 @@ impl Layout {
         let mut layout = Self::create(env, shape)?;
         match shape.port {
             Some(port) => layout.choose_port(env, port).await?,
-            None if env.network.reserve(loopback(DEFAULT_API_PORT)).is_ok() => {
+            // A reservation would fail while connections of an earlier cluster are in TIME_WAIT.
+            None if env.network.bind(loopback(DEFAULT_API_PORT)).await.is_ok() => {
                 layout.move_api(DEFAULT_API_PORT);
             }
             // The API keeps its random port, which `up` prints.
