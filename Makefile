@@ -48,7 +48,7 @@ build: ## Build the debug binary and all tests
 	cargo build --workspace --lib --bins --tests --locked
 
 test: ## Install what the tests need, and run them all
-test-rust: ## Only the Rust tests; ARGS goes to cargo-nextest: make test-rust ARGS=gateway
+test-rust: ## Only the Rust tests; ARGS goes to cargo-nextest: make test-rust ARGS=quotas
 test-deployment: ## Only the tests of alerts, dashboards, the Helm chart and Terraform; ARGS goes to pytest
 test test-rust test-deployment: build model test-tools
 	$(PYTHON) -B tests/scripts/run_tests.py $(@:test-%=%) $(ARGS)

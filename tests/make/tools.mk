@@ -23,7 +23,8 @@ PROVIDERS     := $(TOOLS)/providers
 
 model: $(MODEL) ## Fetch the default model for the tests
 
-tools: $(VENV)/installed $(NODE)/installed $(addprefix $(BIN)/,consul kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
+tools: $(VENV)/installed $(addprefix $(BIN)/,kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
+	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul
 
 stores: $(BIN)/postgres $(BIN)/rclone ## Install PostgreSQL and an S3 server
 

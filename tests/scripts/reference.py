@@ -4,7 +4,6 @@
 """
 
 import re
-import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -101,8 +100,8 @@ class Item:
 
 @cache
 def sources() -> list[str]:
-    paths = subprocess.check_output(["git", "ls-files", "*/src/*.rs", ":!tests", ":!chaos"], cwd=ROOT, text=True)
-    return [(ROOT / path).read_text() for path in paths.splitlines()]
+    folders = [folder for folder in ROOT.iterdir() if folder.name not in ("chaos", "target", "tests")]
+    return [path.read_text() for folder in sorted(folders) for path in sorted(folder.glob("**/src/**/*.rs"))]
 
 
 def only(found: list[re.Match[str]], what: str) -> re.Match[str]:

@@ -5,6 +5,9 @@ root=$(realpath -m "$1") model=$(realpath "$2") scripts=$(realpath "$(dirname "$
 shift 2
 repository=$(git -C "$scripts" rev-parse --show-toplevel)
 
+# Outside the checkout, neither .cargo/config.toml nor rust-toolchain.toml applies.
+RUSTUP_TOOLCHAIN=$(cd "$repository" && rustup show active-toolchain | cut -d ' ' -f 1)
+export RUSTUP_TOOLCHAIN
 cd /
 RUSTFLAGS="--cap-lints warn" cargo install --locked --force --git "file://$repository" --root "$root" --target-dir "$root/build" helixflow "$@"
 "$scripts/ask_local_cluster.sh" "$root/bin/helixflow" "$model"
