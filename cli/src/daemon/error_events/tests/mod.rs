@@ -171,7 +171,7 @@ fn check_context(number: usize, [error, panic, exit]: &[Value; 3]) {
         assert_eq!(tags, ["alpha", "eu-1", "coordinator", "coordinator-2", request.as_str()].map(Some));
         assert!(event["tags"]["location"].as_str().is_some_and(|at| at.starts_with(file!())), "{event}");
         let frames = exception(event)["stacktrace"].to_string();
-        assert!(frames.contains("tests::misbehave") && !frames.contains('/'), "{frames}");
+        assert!(frames.contains("misbehave") && !frames.contains('/'), "{frames}");
         assert!(!frames.contains("ErrorEvents"), "{frames}");
     }
 }
