@@ -112,7 +112,7 @@ impl Meter {
             .increment(1);
         metrics::counter!("helixflow_gateway_generated_tokens_total", "model" => model)
             .increment(self.tokens as u64);
-        tracing::debug!(parent: &self.span, outcome, tokens = self.tokens, took = ?(now - self.began), "request has ended");
+        tracing::debug!(parent: &self.span, outcome, tokens = self.tokens, took = ?(now - self.began), "request finished");
     }
 
     fn record(&self, name: &'static str, value: Duration) {
