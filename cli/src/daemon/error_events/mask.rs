@@ -22,8 +22,8 @@ const MAX_ERRNO: i32 = 133;
 /// What is kept beside a mask.
 const PUNCTUATION: [char; 7] = [' ', ':', ';', ',', '.', '(', ')'];
 
-/// The functions by which a log call or a panic gets here.
-const MACHINERY: [&str; 3] = ["Event::dispatch", "rust_begin_unwind", "begin_panic"];
+/// The functions by which a log call or a panic gets here. With line tables, `Event::dispatch` has only its short name.
+const MACHINERY: [&str; 4] = ["Event::dispatch", "tracing_subscriber::", "rust_begin_unwind", "begin_panic"];
 
 /// Fields with free text. Only their known phrases are sent.
 const TEXT_FIELDS: [&str; 7] = ["advice", "cause", "error", "message", "problem", "reason", "warning"];
