@@ -5,13 +5,14 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
     "helixflow/v1/weights.proto",
     "helixflow/v1/telemetry.proto",
     "helixflow/v1/cluster.proto",
+    "helixflow/v1/models.proto",
     "helixflow/v1/raft.proto",
     "helixflow/v1/identity.proto",
     "helixflow/v1/quotas.proto",

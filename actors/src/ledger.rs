@@ -129,8 +129,8 @@ mod tests {
     use helixflow_control::DesiredShard;
     use helixflow_env::disk::MemoryDisk;
     use helixflow_model::{
-        Architecture, Bytes, Epoch, Fence, Generation, Incarnation, LayerRange, ModelId, ModelSource,
-        ModelSpec, ReplicaId, Requirements, ShardAssignment,
+        Bytes, Epoch, Fence, Generation, Incarnation, LayerRange, ModelId, ModelSource, ModelSpec, ReplicaId,
+        Requirements, ShardAssignment,
     };
 
     use super::*;
@@ -207,9 +207,13 @@ mod tests {
             },
             spec: ModelSpec {
                 requires: Requirements::default(),
+                profile: None,
+                files: Vec::new(),
+                quantization: None,
+                aliases: [].into(),
                 id: model,
                 version: "1".to_owned(),
-                architecture: Architecture::Llama,
+                architecture: "llama".parse().expect("a valid name"),
                 layers: 2,
                 context: 64,
                 memory: Bytes(1),

@@ -2,7 +2,7 @@
 #
 #   docker build --file cluster-configs/kubernetes/Dockerfile --tag REGISTRY/helixflow:0.1.0 target/dist
 #
-# The base needs glibc, libgcc and the public certificate authorities, and pip for the models of the catalogue. NVIDIA's runtime adds
+# The base needs glibc, libgcc and the public certificate authorities, and pip only for version 1 of the default model. NVIDIA's runtime adds
 # the driver's libraries. For an attached engine or for AMD's ROCm, name their image with --build-arg BASE=IMAGE.
 ARG BASE=python:3.13-slim-trixie
 FROM ${BASE}

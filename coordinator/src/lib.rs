@@ -18,6 +18,7 @@ mod error;
 mod gauges;
 mod http;
 mod membership_monitor;
+mod models;
 mod offline;
 mod offload;
 mod ports;

@@ -21,6 +21,7 @@ use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
 use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
 use helixflow_proto::v1::identity_service_server::IdentityServiceServer;
+use helixflow_proto::v1::model_service_server::ModelServiceServer;
 use helixflow_proto::v1::placement_service_server::PlacementServiceServer;
 use helixflow_proto::v1::quota_service_server::QuotaServiceServer;
 use helixflow_proto::v1::record_service_server::RecordServiceServer;
@@ -54,7 +55,7 @@ use crate::reconcile::{LastPlan, Reconciler};
 use crate::records::{Audited, Auditor};
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
-use crate::{cluster, digests, http, quotas, records, telemetry};
+use crate::{cluster, digests, http, models, quotas, records, telemetry};
 
 /// How long connections and calls other than requests may take to end when the process stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -446,8 +447,18 @@ impl Tasks {
                 &here,
             ))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
+            .add_service(Offloaded::new(ModelServiceServer::new(self.model_service()), &here))
             .add_service(cluster);
         (routes, for_http)
+    }
+
+    fn model_service(&self) -> models::Service {
+        models::Service {
+            state: self.raft.state(),
+            network: Arc::clone(&self.env.network),
+            hello: Hello::new(self.config.cluster.clone()),
+            region: self.config.region.clone(),
+        }
     }
 }
 

@@ -21,7 +21,7 @@ pub mod weights;
 
 pub use attached::{Dialect, EngineConfig, GUARD_ARGUMENTS, run_engine_guard};
 pub use config::{NodeConfig, Processor};
-pub use describe::{DescribeError, describe, shorten_context};
+pub use describe::{DescribeError, ModelDescription, describe, describe_on_hub};
 pub use device::SimulatedConfig;
 pub use error::NodeError;
 pub use helixflow_actors::{ActorKind, ActorReport, ActorState, CertificateKeeper, Restarts};

@@ -32,6 +32,7 @@ use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
 use crate::gauges::HELP;
+use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
 use crate::shard::{ShardDevices, ShardLoader};
@@ -80,18 +81,13 @@ async fn run_until(
     let http = bind("http", config.http.listen, &env).await?;
     let mut hardware = find_gpus(hardware, &config, &env).await?;
     let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated);
-    let identity = NodeIdentity {
-        cluster: config.cluster.clone(),
-        uuid,
-        region: config.region.clone(),
-        zone: config.zone.clone(),
-        advertise: config.grpc.advertised(grpc.local_addr()),
-        memory: offered_memory(&config, &gpus).await,
-        weight_rate: measure_weight_rate(&config, &gpus).await?,
-        gpus: gpus.all.iter().map(|gpu| traits(gpu.info(), &config.engines)).collect(),
-    };
+    let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
-    let mut actors = NodeActors::start(node_plan(&config, &env, identity, &gpus)).await?;
+    let plan = node_plan(&config, &env, identity, &gpus);
+    let ShardLoader { weights, engines, gpu_memory, .. } = plan.host.as_ref();
+    let inspection = InspectionGrpcService::new(weights.settings.clone(), Arc::clone(engines), *gpu_memory);
+    plan.host.gpus.find_partitioned(&gpus.all).await;
+    let mut actors = NodeActors::start(plan).await?;
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let mut servers = JoinSet::from_iter(registered);
@@ -99,9 +95,13 @@ async fn run_until(
     let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
-    let weights = config.weights_dir();
-    let server =
-        grpc::serve(grpc, config.cluster, env, weights, actors.shards(), actors.gpus(), stop.clone());
+    let services = NodeServices {
+        weights_dir: config.weights_dir(),
+        roster: actors.shards(),
+        gpus: actors.gpus(),
+        inspection,
+    };
+    let server = grpc::serve(grpc, config.cluster, env, services, stop.clone());
     servers.spawn(async { ("grpc", server.await.map_err(Into::into)) });
 
     service::ready();
@@ -206,6 +206,24 @@ fn keep_certificate(
     }))
 }
 
+async fn node_identity(
+    config: &NodeConfig,
+    uuid: String,
+    advertise: String,
+    gpus: &NodeGpus,
+) -> Result<NodeIdentity, NodeError> {
+    Ok(NodeIdentity {
+        cluster: config.cluster.clone(),
+        uuid,
+        region: config.region.clone(),
+        zone: config.zone.clone(),
+        advertise,
+        memory: offered_memory(config, gpus).await,
+        weight_rate: measure_weight_rate(config, gpus).await?,
+        gpus: gpus.all.iter().map(|gpu| traits(gpu.info(), &config.engines)).collect(),
+    })
+}
+
 /// Returns what a model can require of a GPU: its compute features, and the engines that the node has.
 fn traits(gpu: &GpuInfo, engines: &[EngineConfig]) -> GpuTraits {
     let mut traits = device::traits(gpu);
@@ -289,7 +307,7 @@ fn node_plan(
         weights: WeightCache {
             dir: config.weights_dir(),
             limit: config.weights_limit,
-            settings: FetchSettings::default(),
+            settings: FetchSettings::from_environment(),
             peers: PeerNetwork {
                 region: config.region.clone(),
                 network: Arc::clone(&env.network),
@@ -300,7 +318,7 @@ fn node_plan(
         threads: config.threads(),
         gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
-        engines: AttachedEngines::new(config, Arc::clone(&env.network)),
+        engines: Arc::new(AttachedEngines::new(config, Arc::clone(&env.network))),
         gpus: gpus.allocator(),
     };
     NodePlan {

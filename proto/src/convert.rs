@@ -49,6 +49,7 @@ mod requirements;
 mod sampling;
 
 pub use identity::role;
+pub use model_spec::parse_quantization;
 
 /// A message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

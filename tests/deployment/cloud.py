@@ -35,7 +35,7 @@ PACKAGE_URL = "https://downloads.example/helixflow.deb"
 PACKAGE_SHA256 = hashlib.sha256(PACKAGE).hexdigest()
 SCRIPT = "/usr/local/sbin/helixflow-machine"
 PER_BOOT = "/var/lib/cloud/scripts/per-boot/helixflow"
-TOOLS = "bash cut jq mktemp openssl rm sed sha256sum sleep timeout touch uname".split()
+TOOLS = "bash cut jq ln mktemp openssl rm sed sha256sum sleep timeout touch uname".split()
 # Each credential of a role is this and the role.
 CREDENTIAL = "credential-of-"
 
@@ -79,6 +79,10 @@ class Machine:
             "systemctl": f"""[[ $* == "enable --now helixflow-{self.role}" ]] || exit 0
                 touch {self.folder}/enabled
                 timeout {PATIENCE_SECONDS} bash -c 'until [[ -f {self.folder}/started ]]; do sleep 0.1; done' """,
+            # Makes a virtual environment, whose programs are links to this stand-in.
+            "python3": f"""[[ $1 == -m ]] || exit 0
+                {program("mkdir")} -p "$3/bin" {self.folder}/usr/local/bin
+                ln -sf "$0" "$3/bin/pip" && ln -sf "$0" "$3/bin/vllm" """,
             **dict.fromkeys(["apt-get", "dpkg", "nvidia-smi", "rmmod"], ""),
         }
         for name, script in stand_ins.items():

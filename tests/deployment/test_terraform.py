@@ -171,6 +171,7 @@ def test_each_port_is_open_only_to_those_who_need_it(fleet: Path) -> None:
         ("operator_cidrs", ["10.2.0.1"], "Give IPv4 networks"),
         ("node_disk_gb", 8, "from 50 to 2000"),
         ("driver_packages", ["two words"], "names of Ubuntu's packages"),
+        ("vllm_version", "latest; reboot", "a release of vLLM"),
         ("settings", {"nodes": {"threads": "4"}}, "under coordinator or node"),
         ("settings", {"node": {"engines": "['vllm']"}}, "without single quotes"),
         ("settings", {"node": {"http.listen": "0.0.0.0"}}, "an address with a port"),
@@ -213,6 +214,18 @@ def test_daily_upgrades_leave_the_driver_and_the_services_alone(fleet: Path) -> 
     units = ["helixflow-coordinator.service", "helixflow-node.service"]
     script = files["/etc/needrestart/conf.d/helixflow.conf"] + spared
     assert output("perl", "-e", script, "ssh.service", *units).split() == units
+
+
+def test_nodes_install_vllm_once_and_use_it(fleet: Path, tmp_path: Path) -> None:
+    planned = plan(fleet, package_url=PACKAGE_URL, package_sha256=PACKAGE_SHA256, vllm_version="0.35.0")
+    with running_cloud("aws", planned, tmp_path) as running:
+        node = running.machine(NODE)
+        # Without a coordinator, each boot ends after the installation.
+        for _ in range(2):
+            assert "gave up on join_or_found" in node.give_up()
+        assert [node.calls().count(call) for call in ("vllm==0.35.0", "download-kernels")] == [1, 1]
+        assert "ENGINES='[\"vllm\"]'" in (node.folder / "helixflow/settings.env").read_text()
+    assert "ENGINES" not in planned["cloud_init"][FOUNDER]
 
 
 @pytest.fixture(params=CLOUDS)

@@ -4,7 +4,7 @@
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
-        verify-nftables verify-cluster-simulation
+        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -146,6 +146,21 @@ verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-vllm: release model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
 	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture
+
+# The binary that the next two verify, and that of an earlier release. Neither name may come from the environment.
+BINARY := $(RELEASE)
+FROM   :=
+BUILD_BINARY := $(if $(filter $(RELEASE),$(BINARY)),release)
+
+verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
+verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
+
+verify-transformers: $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, predictions, embeddings and reranking with transformers, of which four gigabytes are installed
+	$(TRANSFORMERS)/bin/python tests/scripts/verify_transformers.py $(BINARY)
+
+verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request: make verify-upgrade FROM=older/helixflow
+	$(if $(FROM),,$(error name the binary of an earlier release: make verify-upgrade FROM=older/helixflow))
+	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade.py $(FROM) $(BINARY)
 
 PICTURES := $(CARGO_TARGET_DIR)/page
 

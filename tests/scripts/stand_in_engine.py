@@ -1,8 +1,9 @@
-"""An engine for tests that answers as vLLM does: OpenAI's completions with token ids, in streams.
+"""An engine for tests that answers as vLLM or SGLang does: OpenAI's completions with token ids, in streams.
 
 Its tokens depend on the seed and their position alone, except that it obeys a schema with a constant. In FOLDER, a file
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
-fault. Usage: PORT FOLDER
+fault. The engine notes its sequences and each cache salt there, in the names of files.
+Usage: PORT FOLDER [SEQUENCES [vllm|sglang]]
 """
 
 import json
@@ -14,9 +15,13 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 PORT, FOLDER = int(sys.argv[1]), Path(sys.argv[2])
+SEQUENCES = sys.argv[3] if sys.argv[3:] else "1"
+IS_SGLANG = sys.argv[4:] == ["sglang"]
+# What SGLang's KV cache holds, which is less than the model's context.
+SGLANG_TOKENS = 64
 # Tokens before a fault in the middle of an answer.
 MIDDLE = 20
 # The token of byte 0 in the test's model, and that of the letter `a`.
@@ -39,6 +44,31 @@ def token(seed: int, position: int) -> int:
     return LETTER_A + (mixed >> 8) % 26
 
 
+def logprobs(chosen: int, count: int) -> dict[str, Any]:
+    """Returns the chosen token and the letters after it. SGLang ignores `return_tokens_as_token_ids`."""
+    tokens = [LETTER_A + (chosen - LETTER_A + rank) % 26 for rank in range(max(count, 1))]
+    names = [chr(one - FIRST_BYTE) if IS_SGLANG else f"token_id:{one}" for one in tokens]
+    top = {name: -1.0 - rank for rank, name in enumerate(names)}
+    return {"tokens": names[:1], "token_logprobs": [-1.0], "top_logprobs": [top]}
+
+
+def refusal(request: dict[str, Any]) -> str | None:
+    """Returns what is out of the engine's range."""
+    limited = "repetition_penalty" if IS_SGLANG else "temperature"
+    if request[limited] > 2:
+        return f"{limited} must be in [0, 2], got {request[limited]}."
+    if IS_SGLANG and len(request["prompt"]) + request["max_tokens"] > SGLANG_TOKENS:
+        return "Requested token count exceeds the model's maximum context length."
+    return None
+
+
+def die(cause: str) -> NoReturn:
+    """Ends as vLLM does: the engine's core logs the cause, and the front process a long traceback."""
+    frames = '(APIServer pid=1)   File "vllm/v1/engine/utils.py", line 1, in wait_for_engine_startup\n' * 300
+    end = "RuntimeError: Engine core initialization failed. See root cause above."
+    sys.exit(f"(EngineCore pid=2) ERROR {cause}\n{frames}{end}")
+
+
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
@@ -56,15 +86,22 @@ class Handler(BaseHTTPRequestHandler):
         # Healthy, whatever happens: /health proves nothing.
         known: dict[str, Any] = {
             "/health": {},
-            "/version": {"version": "stand-in"},
             "/v1/models": {"data": [{"id": "served"}]},
         }
+        if IS_SGLANG:
+            known["/server_info"] = {"version": "stand-in", "max_req_len": SGLANG_TOKENS}
+        else:
+            known["/version"] = {"version": "stand-in"}
         self.answer(200 if self.path in known else 404, known.get(self.path, {}))
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path != "/v1/completions" or request["model"] != "served":
             return self.answer(404, {"error": {"message": "no such model"}})
+        if message := refusal(request):
+            error = {"message": message, "code": 400}
+            return self.answer(400, error if IS_SGLANG else {"error": error})
+        (FOLDER / f"salt-{request.get('cache_salt')}").touch()
         if has_fault("too-many-requests"):
             return self.answer(429, {"error": {"message": "too many requests"}})
         if has_fault("unavailable"):
@@ -107,6 +144,8 @@ class Handler(BaseHTTPRequestHandler):
             time.sleep(0.03 if slow.is_set() else 0.005)
             end = "length" if position + 1 == request["max_tokens"] else None
             choice = {"index": 0, "text": "?", "token_ids": [token(seed, position)], "finish_reason": end}
+            if "logprobs" in request:
+                choice["logprobs"] = logprobs(token(seed, position), request["logprobs"])
             self.send(json.dumps({"choices": [choice]}))
         self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
 
@@ -116,7 +155,10 @@ def main() -> None:
     worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
     (FOLDER / f"worker-{worker.pid}").touch()
     if has_fault("die-while-loading"):
-        sys.exit("CUDA out of memory")
+        die("torch.OutOfMemoryError: CUDA out of memory.")
+    if has_fault("small-state-cache"):
+        die("ValueError: Please lower max_num_seqs to at most 3 or increase gpu_memory_utilization.")
+    (FOLDER / f"sequences-{SEQUENCES}").touch()
     if has_fault("never-ready"):
         time.sleep(600)
     if has_fault("port-taken"):

@@ -27,6 +27,8 @@ const POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_millis(400);
 /// The arguments before the data directory. Port 8000 is left to the user.
 pub(crate) const UP: [&str; 4] = ["up", "--no-example", "--port=0", "--data-dir"];
+/// The option for version 1 of the default model: a GGUF file that loads fast, and whose answers many tests know.
+pub const GGUF_MODEL: &str = "--model=smollm2-135m-instruct@1";
 /// Waits until its standard input is closed, which happens when the test process ends, then kills `up` and removes its
 /// data.
 const WATCHDOG: &str = "cat > /dev/null; kill -KILL \"$1\"; rm -rf \"$2\"";
@@ -128,11 +130,26 @@ impl TestCluster {
         Self::start_in(new_data_dir()?, options, &[])
     }
 
-    /// Starts a cluster in this data directory, with these environment variables in addition to the test's own.
+    /// Starts a cluster in this data directory, with these environment variables in addition to the test's own. A new one
+    /// serves [`GGUF_MODEL`], unless the options name another model.
     ///
     /// # Errors
     /// When it does not start; the error contains the output of `up`.
     pub fn start_in(data_dir: TempDir, options: &[&str], variables: &[(&str, &str)]) -> Result<Self> {
+        let has_model = data_dir.path().join("node-1").exists()
+            || options.iter().any(|option| option.starts_with("--model"));
+        Self::start_exactly(
+            data_dir,
+            &[options, if has_model { &[] } else { &[GGUF_MODEL] }].concat(),
+            variables,
+        )
+    }
+
+    /// Starts a cluster as [`Self::start_in`] does, but adds no model to the options.
+    ///
+    /// # Errors
+    /// When it does not start; the error contains the output of `up`.
+    pub fn start_exactly(data_dir: TempDir, options: &[&str], variables: &[(&str, &str)]) -> Result<Self> {
         // After a crash the file still lists the old processes. The cluster counts as ready only once `up` writes it again.
         let _ = std::fs::remove_file(data_dir.path().join("cluster.json"));
         let output =

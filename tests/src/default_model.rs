@@ -1,4 +1,4 @@
-//! The default model for tests: its file, its vocabulary, and the texts of `data/texts` as tokens.
+//! The default model of tests, which is version 1 in the catalogue: its file, its vocabulary, and the texts of `data/texts` as tokens.
 
 use std::path::Path;
 

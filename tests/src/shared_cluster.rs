@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, anyhow};
 
-use crate::cluster::{TestCluster, UP};
+use crate::cluster::{GGUF_MODEL, TestCluster, UP};
 use crate::program::stdout_of;
 use crate::{binary, model_file};
 
@@ -72,6 +72,8 @@ impl SharedCluster {
             let mut detach = Command::new("sh");
             detach.args(["-c", DETACH, "sh", &runner.to_string()]).arg(&folder);
             detach.arg(binary()?).args(UP).arg(&data_dir).args(self.options);
+            detach
+                .args(self.options.iter().all(|option| !option.starts_with("--model")).then_some(GGUF_MODEL));
             // The runner kills the process group of a test that fails to end.
             std::fs::write(&pid_file, stdout_of(detach.process_group(0).stdin(Stdio::null()).output()?)?)?;
         }

@@ -5,7 +5,7 @@ use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{
     Batch, BatchRow, Compute, Hyperparameters, Input, Output, PAGE_POSITIONS, PageId,
 };
-use helixflow_engine::gguf::GgufFile;
+use helixflow_engine::tensors::TensorSource;
 use helixflow_model::TokenId;
 
 use crate::rows::Rows;
@@ -15,9 +15,9 @@ use crate::rows::Rows;
 ///
 /// # Errors
 /// When the model cannot be loaded, or the sequence exceeds its context.
-pub fn logits(file: &GgufFile, options: &CpuOptions, tokens: &[TokenId]) -> Result<Rows> {
-    let layers = Hyperparameters::read(file)?.all_layers();
-    let mut model = CpuModel::load(file, layers, options, &mut |_, _| {})?;
+pub fn logits(source: &dyn TensorSource, options: &CpuOptions, tokens: &[TokenId]) -> Result<Rows> {
+    let layers = Hyperparameters::read(source)?.all_layers();
+    let mut model = CpuModel::load(source, layers, options, &mut |_, _| {})?;
     let pages = u32::try_from(tokens.len().div_ceil(PAGE_POSITIONS)).context("the sequence is too long")?;
     let table: Vec<PageId> = (0..pages).map(PageId).collect();
     let rows: Vec<BatchRow> = tokens

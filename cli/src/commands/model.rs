@@ -2,28 +2,26 @@
 
 mod list;
 mod rollout;
+mod source;
 mod store;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::bail;
 use clap::ValueHint;
-use helixflow_checkpoints::is_store_address;
 use helixflow_env::config::expand_path;
-use helixflow_model::{ModelId, ModelSource, ModelSpec, engine_feature};
-use helixflow_node::weights::{
-    self, Catalogue, DownloadedFile, FetchProgress, FetchSettings, ModelDescription,
-};
-use helixflow_node::{describe, shorten_context};
+use helixflow_model::{ModelId, ModelSpec};
+use helixflow_node::weights::{self, FetchProgress, FetchSettings};
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{AddModelRequest, RemoveModelRequest, ScaleModelRequest};
+use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest, RemoveModelRequest, ScaleModelRequest};
 use tokio::sync::watch;
 
 use self::rollout::Rollout;
+use self::source::{DescribedModel, Source};
+pub(crate) use self::source::{describe_for_cluster, find, newest, quantization_parser};
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target, runtime};
-use crate::context::environment::user_dir;
 use crate::context::interrupt::Interrupt;
 use crate::output::exit_code::INTERRUPTED;
 use crate::output::progress::follow_fetch;
@@ -46,9 +44,9 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Download a model file, verify it and print its path
+    /// Download a model, verify it and print the path of its file or folder
     Fetch {
-        /// Model id, as shown by `helixflow model list`
+        /// OWNER/NAME on Hugging Face, or ID[@VERSION] from `helixflow model list`; an id alone means its GGUF file
         id: String,
         /// Target folder, created if missing; the file is also linked there as ID.gguf
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
@@ -161,48 +159,6 @@ pub(crate) enum Command {
     },
 }
 
-/// The model that a command adds.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Source {
-    /// Model id, as shown by `helixflow model list`; a GGUF file or a folder with safetensors, which the nodes read from the same
-    /// path; the address of either on huggingface.co; or an address printed by `helixflow model push`
-    #[arg(value_name = "ID|FILE|ADDRESS", value_hint = ValueHint::FilePath)]
-    model: String,
-    /// Model name in requests [default: the model's id, or the name of the file]
-    #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
-    name: Option<ModelId>,
-    /// Maximum context length in tokens; set it if the model's full context does not fit in memory
-    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
-    context: Option<u32>,
-    /// Inference engine for the model, by its name in the nodes' configuration [default: each node's first engine, else the
-    /// built-in engine]
-    #[arg(long, value_name = "NAME")]
-    engine: Option<String>,
-}
-
-impl Source {
-    async fn find(self) -> anyhow::Result<ModelDescription> {
-        let ModelDescription { mut spec, chunks } = find(&self.model).await?;
-        if let Some(context) = self.context.filter(|context| *context < spec.context) {
-            shorten_context(&mut spec, context);
-        }
-        if let Some(engine) = &self.engine {
-            ensure!(
-                engine != "built-in",
-                "omit --engine: the built-in engine runs every model that no node's `engines` claim"
-            );
-            spec.requires.features.insert(engine_feature(engine)?);
-            spec.version = format!("{}-{engine}", spec.version);
-        }
-        // Nodes on other machines cannot read the copy of a file that the hub has too.
-        if spec.sources.iter().any(|source| matches!(source, ModelSource::Hf { .. })) {
-            spec.sources.retain(|source| !matches!(source, ModelSource::Path(_)));
-        }
-        spec.id = self.name.unwrap_or(spec.id);
-        Ok(ModelDescription { spec, chunks })
-    }
-}
-
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::List { json, store: Some(store), .. } => runtime()?.block_on(store::list(&store, json))?,
@@ -212,15 +168,20 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Pull { address, to } => {
             return runtime()?
-                .block_on(async { fetch(&store::find_stored(&address).await?.spec, &to).await });
+                .block_on(async { fetch(&store::find_stored(&address).await?.model.spec, &to).await });
         }
         Command::Fetch { id, to } => {
-            return runtime()?.block_on(fetch(Catalogue::embedded()?.get(&id)?, &to));
+            return runtime()?
+                .block_on(async { fetch(&newest(find(&id, None).await?, true)?.model.spec, &to).await });
         }
         Command::Add { source, replicas, regions, max_staleness, dry_run, target } => {
             let session = target.open()?;
-            let mut model = session.wait(source.find())?;
-            model.spec.replicas = replicas;
+            let request = DescribeModelRequest {
+                replicas: Some(replicas),
+                regions: regions.clone(),
+                ..Default::default()
+            };
+            let model = session.wait(source.describe(&session.client, request))?;
             add(&session, model, regions, max_staleness, dry_run)?;
         }
         Command::Scale { id, replicas, version, dry_run, target } => {
@@ -228,9 +189,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Rollout { source, traffic, replicas, target } => {
             let session = target.open()?;
-            let ModelDescription { spec, chunks } = session.wait(source.find())?;
-            let chunks = chunks.into_iter().map(Into::into).collect();
-            return rollout::run(&session, &Rollout { spec: spec.into(), chunks, replicas, traffic });
+            let request = DescribeModelRequest { replicas, replaces_versions: true, ..Default::default() };
+            let DescribedModel { spec, chunks } = session.wait(source.describe(&session.client, request))?;
+            return rollout::run(&session, &Rollout { spec, chunks, replicas, traffic });
         }
         Command::Rollback { id, target } => return rollout::roll_back(&target.open()?, &id),
         Command::Remove { id, version, dry_run, target } => {
@@ -242,15 +203,14 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
 fn add(
     session: &ClusterConnection,
-    ModelDescription { spec, chunks }: ModelDescription,
+    DescribedModel { spec, chunks }: DescribedModel,
     regions: Vec<String>,
     max_staleness_s: Option<u32>,
     dry_run: bool,
 ) -> anyhow::Result<()> {
     let (id, version) = (spec.id.clone(), spec.version.clone());
-    let chunks = chunks.into_iter().map(Into::into).collect();
     let request =
-        AddModelRequest { model: Some(spec.into()), regions, chunks, max_staleness_s, ..Default::default() };
+        AddModelRequest { model: Some(spec), regions, chunks, max_staleness_s, ..Default::default() };
     if dry_run {
         return plan::dry_run(session, vec![Change::AddModel(request)]);
     }
@@ -304,50 +264,10 @@ fn served_versions(
     Ok(versions)
 }
 
-/// Finds a model in the catalogue or in an object store, or describes a GGUF file, which is downloaded if it is on the Hugging Face hub.
-pub(crate) async fn find(name: &str) -> anyhow::Result<ModelDescription> {
-    if name.starts_with("hf:") || name.starts_with("https:") {
-        return find_on_hub(name).await;
-    }
-    if is_store_address(name) {
-        return store::find_stored(name).await;
-    }
-    let file = expand_path(name).map_err(anyhow::Error::msg)?;
-    // A file is known by its content, so its name may end with anything.
-    let is_file = file.exists() || name.contains('/') || name.ends_with(".gguf");
-    match Catalogue::embedded()?.get(name) {
-        Ok(known) => Ok(ModelDescription { spec: known.clone(), chunks: Vec::new() }),
-        Err(_) if is_file => describe_file(&file).await,
-        Err(unknown) => Err(unknown.into()),
-    }
-}
-
-async fn describe_file(file: &Path) -> anyhow::Result<ModelDescription> {
-    let (progress, latest) = watch::channel(FetchProgress::default());
-    let name = file.file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    Ok(follow_fetch(&name, latest, describe(file, &progress)).await?)
-}
-
-fn cache_dir() -> anyhow::Result<PathBuf> {
-    user_dir("XDG_CACHE_HOME", ".cache").context("there is no home directory for the file: set HOME")
-}
-
-async fn find_on_hub(address: &str) -> anyhow::Result<ModelDescription> {
-    let dir = cache_dir()?;
-    let (progress, latest) = watch::channel(FetchProgress::default());
-    let settings = FetchSettings::default();
-    let fetch = weights::fetch_hub_file(address, &dir, &settings, &progress);
-    let DownloadedFile { path, id, source } = follow_fetch("model file", latest, fetch).await?;
-    let mut model = describe_file(&path).await?;
-    model.spec.id = id;
-    model.spec.sources.push(source);
-    Ok(model)
-}
-
 async fn fetch(model: &ModelSpec, folder: &Path) -> anyhow::Result<ExitCode> {
     let mut interrupt = Interrupt::listen()?;
     let (progress, latest) = watch::channel(FetchProgress::default());
-    let settings = FetchSettings::default();
+    let settings = FetchSettings::from_environment();
     let fetch = weights::fetch(model, folder, &settings, &progress);
     tokio::select! {
         path = follow_fetch(model.id.as_str(), latest, fetch) => {

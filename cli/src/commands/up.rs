@@ -8,6 +8,7 @@ mod progress;
 mod replicas;
 mod start;
 mod supervisor;
+pub(crate) mod wanted;
 mod welcome;
 
 use std::io;
@@ -22,12 +23,8 @@ use helixflow_chaos::cluster_file::ClusterFile;
 use helixflow_env::Env;
 use helixflow_env::disk::Lock;
 use helixflow_env::net::Tls;
-use helixflow_model::{Bytes, ModelSpec, Region};
-use helixflow_node::weights::{self, Catalogue, FetchProgress, FetchSettings};
-use helixflow_node::{
-    CertificateKeeper, EngineConfig, NodeConfig, Processor, SimulatedConfig, shorten_context,
-};
-use tokio::sync::watch;
+use helixflow_model::{Bytes, Quantization, Region};
+use helixflow_node::{CertificateKeeper, EngineConfig, NodeConfig, Processor, SimulatedConfig};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::commands::model;
@@ -35,14 +32,13 @@ use crate::context::data_dir::{DataDir, DataDirOption};
 use crate::context::endpoint;
 use crate::context::interrupt::Interrupt;
 use crate::output::exit_code::INTERRUPTED;
-use crate::output::progress::follow_fetch;
 use crate::output::terminal;
 use crate::output::terminal::{OutputClosed, message};
 use certificates::LocalAuthority;
 use configs::NodeOptions;
 use layout::{ClusterShape, Layout};
-use replicas::WantedModel;
 use supervisor::Supervisor;
+use wanted::{ModelOptions, WantedModel};
 
 /// Maximum number of coordinators, and of nodes, on one machine.
 const MAX_PROCESSES: i64 = 64;
@@ -68,13 +64,16 @@ pub(crate) struct Args {
     /// 8000 if it is free]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Model to serve: an id from `helixflow model list`, or a GGUF file [default: the cluster's models; for a new cluster
-    /// the catalogue's default]
-    #[arg(long, value_name = "ID|FILE", value_hint = ValueHint::FilePath)]
+    /// Model to serve: OWNER/NAME[@REVISION] or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model
+    /// list`; a GGUF file; or a folder with safetensors [default: the cluster's models; for a new cluster the catalogue's default]
+    #[arg(long, value_name = "MODEL", value_hint = ValueHint::FilePath)]
     model: Option<String>,
-    /// Maximum context length in tokens; set it if the model's full context does not fit in memory
+    /// Maximum context length in tokens [default: the longest that fits in memory]
     #[arg(long, value_name = "TOKENS", requires = "model", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
+    /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
+    #[arg(long, value_name = "FORMAT", requires = "model", value_parser = model::quantization_parser())]
+    quantize: Option<Quantization>,
     #[command(flatten)]
     data_dir: DataDirOption,
     /// Device for the built-in engine; `emulated` runs the GPU kernels on the CPU, slowly [default: the previous value,
@@ -150,7 +149,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let layout = Layout::open(&env, &dir, &shape).await?;
     layout.check_ports(&env).await?;
     let model = tokio::select! {
-        model = wanted_model(&args, is_new, &dir, &layout) => model?,
+        model = wanted_model(&args, is_new, &dir, &layout, &engines) => model?,
         () = interrupt.requested() => {
             message("interrupted while fetching the model; run the command again to resume");
             return Ok(ExitCode::from(INTERRUPTED));
@@ -241,33 +240,19 @@ async fn wanted_model(
     is_new: bool,
     dir: &DataDir,
     layout: &Layout,
+    engines: &[EngineConfig],
 ) -> anyhow::Result<Option<WantedModel>> {
     if args.model.is_none() && !is_new {
         return Ok(None);
     }
-    let mut spec =
-        fetch_model(args.model.as_deref(), dir, args.replicas.map_or(layout.nodes.len(), usize::from))
-            .await?;
-    if let Some(context) = args.context.filter(|context| *context < spec.context) {
-        shorten_context(&mut spec, context);
-    }
-    Ok(Some(WantedModel { spec, has_context: args.context.is_some() }))
-}
-
-/// Finds a model, fetches its file if necessary, and plans its replicas.
-pub(crate) async fn fetch_model(
-    name: Option<&str>,
-    dir: &DataDir,
-    replicas: usize,
-) -> anyhow::Result<ModelSpec> {
-    let catalogue = Catalogue::embedded()?;
-    let mut model = model::find(name.unwrap_or(catalogue.default_model().as_str())).await?.spec;
-    model.replicas = u32::try_from(replicas)?;
-    let (progress, latest) = watch::channel(FetchProgress::default());
-    let (folder, settings) = (dir.models(), FetchSettings::default());
-    let fetch = weights::fetch(&model, &folder, &settings, &progress);
-    follow_fetch(model.id.as_str(), latest, fetch).await?;
-    Ok(model)
+    let options = ModelOptions {
+        name: args.model.as_deref(),
+        context: args.context,
+        quantization: args.quantize,
+        replicas: args.replicas.map_or(layout.nodes.len(), usize::from),
+        engines,
+    };
+    WantedModel::fetch(options, dir).await.map(Some)
 }
 
 /// The simulated GPUs of every node: as before, unless an option changes them.

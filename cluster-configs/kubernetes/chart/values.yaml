@@ -111,7 +111,7 @@ sentry:
   # A Secret with this region's DSN under the key `dsn`.
   secretName: ""
 
-# Added to all pods: a proxy, a file system with models, a public certificate.
+# Added to all pods: HF_TOKEN, HTTPS_PROXY, a file system with models, a public certificate.
 env: []
 volumes: []
 volumeMounts: []

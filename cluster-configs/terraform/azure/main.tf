@@ -30,6 +30,7 @@ module "fleet" {
   operator_cidrs  = var.operator_cidrs
   node_disk_gb    = var.node_disk_gb
   driver_packages = var.driver_packages
+  vllm_version    = var.vllm_version
   settings        = var.settings
 
   store_script = file("${path.module}/store.sh")

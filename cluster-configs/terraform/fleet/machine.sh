@@ -21,6 +21,7 @@ declare -A TOKEN_USES=([coordinator]=50 [node]=5000 [operator]=20)
 CONFIG=/etc/helixflow/$ROLE.toml
 CERTIFICATE=/var/lib/helixflow/$ROLE/certificate.pem
 INSTALLED=/etc/helixflow/installed
+VLLM=/usr/local/lib/vllm
 export DEBIAN_FRONTEND=noninteractive
 
 fail() {
@@ -99,6 +100,16 @@ install_packages() {
   touch "$INSTALLED"
 }
 
+# The link comes last, so it marks a complete installation. Triton compiles a Python extension when vLLM starts.
+install_vllm() {
+  umask 022
+  apt_get install build-essential python3-dev python3-venv
+  python3 -m venv "$VLLM"
+  "$VLLM/bin/pip" install --no-cache-dir "vllm==$VLLM_RELEASE"
+  "$VLLM/bin/vllm" download-kernels
+  ln --symbolic --force "$VLLM/bin/vllm" /usr/local/bin/vllm
+}
+
 # A node that was off for longer than its certificate was valid joins again. A coordinator returns by itself.
 is_member() {
   [[ -f $CONFIG ]] && { [[ $ROLE == coordinator ]] || openssl x509 -noout -checkend 0 -in "$CERTIFICATE" >/dev/null; }
@@ -172,6 +183,7 @@ store_tokens_if_leader() {
 
 boot() {
   if [[ ! -f $INSTALLED ]]; then retry install_packages; fi
+  if [[ -n $VLLM_RELEASE && ! -e /usr/local/bin/vllm ]]; then retry install_vllm; fi
   if ! is_member; then retry join_or_found; fi
   # The founder has the id 1, and no predecessor.
   if [[ $ROLE == coordinator && $(own_id) != 1 ]]; then retry remove_predecessor; fi

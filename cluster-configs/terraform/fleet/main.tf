@@ -75,15 +75,18 @@ locals {
     PACKAGE_URL        = var.package_url
     PACKAGE_SHA256     = var.package_sha256
     DRIVER_PACKAGES    = machine.role == "node" ? join(" ", var.driver_packages) : ""
+    VLLM_RELEASE       = machine.role == "node" ? var.vllm_version : ""
     IDENTITY           = var.identities[machine.role]
     SECRET_coordinator = var.secrets.coordinator
     SECRET_node        = var.secrets.node
     SECRET_operator    = var.secrets.operator
   } }
 
+  engines = { for key in ["engines"] : key => jsonencode(["vllm"]) if var.vllm_version != "" }
+
   # The quotes keep Azure's zone "1" a string.
   overrides = { for name, machine in local.machines : name => {
-    for key, value in merge({ for key in ["zone"] : key => jsonencode(machine.zone) if machine.role == "node" }, lookup(var.settings, machine.role, {})) :
+    for key, value in merge({ for key in ["zone"] : key => jsonencode(machine.zone) if machine.role == "node" }, { for key, value in local.engines : key => value if machine.role == "node" }, lookup(var.settings, machine.role, {})) :
     "HELIXFLOW_CONFIG__${upper(replace(key, ".", "__"))}" => value
   } }
 

@@ -155,6 +155,18 @@ variable "driver_packages" {
   }
 }
 
+variable "vllm_version" {
+  description = "The release of vLLM that nodes install from PyPI and use as their engine; none by default."
+  type        = string
+  default     = ""
+  nullable    = false
+
+  validation {
+    condition     = can(regex("^([0-9]+[.][0-9a-z.]+)?$", var.vllm_version))
+    error_message = "Give a release of vLLM, such as 0.35.0."
+  }
+}
+
 variable "settings" {
   description = "Keys of coordinator.toml and node.toml, such as { node = { processor = \"gpu\" } }. A dot follows the name of a table; lists are strings of TOML."
   type        = map(map(string))

@@ -5,16 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use hnsw_stable::{Cosine, CosineQi8, Hnsw, HnswConfig, InMemoryQi8VectorStore, InMemoryVectorStore, Qi8Ref};
+use hnsw_stable::{Hnsw, HnswConfig, InMemoryQi8VectorStore, InMemoryVectorStore};
 
 use crate::CacheError;
+use crate::distance::{ByteCosine, FloatCosine, QuantizedEmbedding, normalize};
 
 /// The neighbours of a node in the graph; twice as many on its lowest level.
 const CONNECTIVITY: usize = 16;
 /// The candidates that an insertion keeps.
 const EF_CONSTRUCTION: usize = 128;
 /// The candidates that a search keeps in each segment.
-const EF_SEARCH: usize = 96;
+const EF_SEARCH: usize = 48;
 /// The capacity of the first segments. Later ones get half the size of the index, so that a search visits few of them.
 const MIN_CAPACITY: usize = 64;
 /// A segment takes no more embeddings once its capacity is this many times what a new one would get. So the memory of a burst is freed.
@@ -47,22 +48,12 @@ struct Segment {
 }
 
 enum Graph {
-    Quantized(Hnsw<u64, CosineQi8>, InMemoryQi8VectorStore),
-    Plain(Hnsw<u64, Cosine>, InMemoryVectorStore<f32>),
+    Quantized(Hnsw<u64, ByteCosine>, InMemoryQi8VectorStore),
+    Plain(Hnsw<u64, FloatCosine>, InMemoryVectorStore<f32>),
 }
 
 fn failed(error: impl std::fmt::Display) -> CacheError {
     CacheError::Index(error.to_string())
-}
-
-/// Uses the whole range of a byte. The cosine does not depend on the scale.
-fn quantize(embedding: &[f32]) -> Vec<i8> {
-    let largest = embedding.iter().fold(f32::MIN_POSITIVE, |largest, value| largest.max(value.abs()));
-    embedding.iter().map(|value| (value / largest * 127.0).round() as i8).collect()
-}
-
-const fn unscaled(data: &[i8]) -> Qi8Ref<'_> {
-    Qi8Ref { data, scale: 1.0, zero_point: 0 }
 }
 
 impl Segment {
@@ -73,9 +64,9 @@ impl Segment {
             .ef_search(EF_SEARCH)
             .label_operation_locks(1);
         let graph = if is_quantized {
-            Graph::Quantized(Hnsw::new(CosineQi8, config), InMemoryQi8VectorStore::new(dimensions, capacity))
+            Graph::Quantized(Hnsw::new(ByteCosine, config), InMemoryQi8VectorStore::new(dimensions, capacity))
         } else {
-            Graph::Plain(Hnsw::new(Cosine::new(), config), InMemoryVectorStore::new(dimensions, capacity))
+            Graph::Plain(Hnsw::new(FloatCosine, config), InMemoryVectorStore::new(dimensions, capacity))
         };
         Self { graph, capacity, inserted: 0, live: 0 }
     }
@@ -83,8 +74,10 @@ impl Segment {
     fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
         self.inserted += 1;
         match &self.graph {
-            Graph::Quantized(graph, vectors) => graph.insert(vectors, key, unscaled(&quantize(embedding))),
-            Graph::Plain(graph, vectors) => graph.insert(vectors, key, embedding),
+            Graph::Quantized(graph, vectors) => {
+                graph.insert(vectors, key, QuantizedEmbedding::new(embedding).view())
+            }
+            Graph::Plain(graph, vectors) => graph.insert(vectors, key, normalize(embedding).as_slice()),
         }
         .map_err(failed)?;
         self.live += 1;
@@ -134,11 +127,12 @@ impl VectorIndex {
     /// Returns the key of the nearest embedding, with their cosine similarity.
     pub(crate) fn nearest(&self, embedding: &[f32]) -> Result<Option<(u64, f32)>, CacheError> {
         self.check(embedding)?;
-        let (quantized, mut hits) = (quantize(embedding), Vec::new());
+        let (quantized, normalized, mut hits) =
+            (QuantizedEmbedding::new(embedding), normalize(embedding), Vec::new());
         for segment in self.segments.values() {
             let found = match &segment.graph {
-                Graph::Quantized(graph, vectors) => graph.search(vectors, unscaled(&quantized), 1, None),
-                Graph::Plain(graph, vectors) => graph.search(vectors, embedding, 1, None),
+                Graph::Quantized(graph, vectors) => graph.search(vectors, quantized.view(), 1, None),
+                Graph::Plain(graph, vectors) => graph.search(vectors, normalized.as_slice(), 1, None),
             };
             hits.extend(found.map_err(failed)?);
         }

@@ -9,6 +9,7 @@
 #![cfg_attr(not(feature = "qdrant"), expect(unused_variables, reason = "only Qdrant needs them"))]
 
 mod config;
+mod distance;
 mod index;
 mod memory;
 #[cfg(feature = "qdrant")]

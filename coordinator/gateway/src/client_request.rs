@@ -6,7 +6,7 @@ use helixflow_model::{Fence, ModelId, ReplicaId, TenantId};
 use helixflow_policy::routing::PrefixHashes;
 use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{GenerateResponse, ShardGenerateRequest, TokenIds};
+use helixflow_proto::v1::{GenerateResponse, Sampling, ShardGenerateRequest, TokenIds};
 use tonic::{Request, Status};
 
 use super::channels::NodeChannel;
@@ -84,6 +84,8 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
 pub(super) struct Received {
     generated: Vec<TokenIds>,
     extends_prompt: bool,
+    /// What the first replica took from the model's defaults.
+    default_sampling: Option<Sampling>,
     pub(super) numerics_class: String,
     pub(super) version: Option<String>,
     /// The replica that probably still has these tokens in its cache.
@@ -96,6 +98,7 @@ impl Received {
         Self {
             generated: transcript.generated(),
             extends_prompt: transcript.extends_prompt(),
+            default_sampling: start.default_sampling.clone(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
             earlier: None,
@@ -122,10 +125,12 @@ impl ClientRequest {
         channel: NodeChannel,
         fence: Fence,
         incarnation: u64,
-        Received { generated, extends_prompt, numerics_class, .. }: Received,
+        Received { generated, extends_prompt, default_sampling, numerics_class, .. }: Received,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
+            // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
+            sampling: default_sampling.filter(|_| self.message.unset_sampling.is_some()),
             generated,
             numerics_class,
             extends_prompt,

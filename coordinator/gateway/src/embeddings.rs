@@ -1,4 +1,4 @@
-//! Embedding requests: sends texts to a replica of the model. If that replica is lost, another one embeds the rest.
+//! Embedding and rerank requests: sends texts to a replica of the model. If that replica is lost, another one computes the rest.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use helixflow_model::{NodeId, ReplicaId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::{
-    EmbedResponse, EmbedStart, Embedding, ShardEmbedRequest, ShardEmbedResponse, TokenIds, Usage,
+    EmbedResponse, EmbedStart, Embedding, ShardEmbedRequest, ShardEmbedResponse, Usage,
 };
 use prost::Message;
 use tokio::time::Instant;
@@ -30,34 +30,39 @@ use crate::request_error::RequestError;
 
 /// The most replicas that a request may lose.
 const MAX_LOSSES: usize = 3;
-/// Its name in OpenTelemetry.
-const OPERATION: &str = "embeddings";
+/// The value of `truncate_prompt_tokens` that stands for the model's context length.
+pub(super) const TRUNCATE_TO_CONTEXT: i32 = -1;
 
 impl Dispatch {
-    /// Returns the embeddings of texts, or of their tokens, in their order.
+    /// Returns the embeddings of texts, or of their tokens, in their order. Those of a reranker are its logits.
     pub(super) async fn embed(
         &self,
         target: Target,
-        texts: Vec<String>,
-        tokens: Vec<TokenIds>,
+        message: ShardEmbedRequest,
         context: &CallContext,
         salt: u64,
     ) -> Result<Response<EmbedResponse>, RequestError> {
-        let (message, footprint) =
-            (ShardEmbedRequest { texts, tokens, ..Default::default() }, Footprint::default());
+        if message.truncate_prompt_tokens < TRUNCATE_TO_CONTEXT {
+            let text =
+                "truncate_prompt_tokens must be a number of tokens, or -1 for the model's context length";
+            return Err(RequestError::invalid("truncate_prompt_tokens", text));
+        }
+        // The name of the operation in metrics and records.
+        let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
+        let footprint = Footprint::default();
         let usage = self.recorder.records_usage().then(|| {
             let (id, snapshot) = (usage_id(context, &target, &message, salt), self.current.load());
             RequestUsage::begin(
                 &self.recorder,
                 id,
-                OPERATION,
+                operation,
                 context,
                 &target,
                 &snapshot.state,
                 footprint.clone(),
             )
         });
-        let mut meter = Meter::begin(OPERATION, self.current.load().label(&target.model), usage);
+        let mut meter = Meter::begin(operation, self.current.load().label(&target.model), usage);
         let response = self.embed_admitted(target, message, context, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         response
@@ -158,8 +163,11 @@ impl Dispatch {
         lost_replicas: &[ReplicaId],
     ) -> Result<(EmbedStart, EmbeddingReplica), RequestError> {
         let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
-        let tokens =
-            message.texts.iter().map(|text| text_tokens(text)).chain(ids).fold(0, u32::saturating_add);
+        let query = message.rerank.as_ref().map_or(0, |rerank| text_tokens(&rerank.query));
+        let texts = message.texts.iter().map(|text| text_tokens(text).saturating_add(query));
+        let tokens = texts.chain(ids).fold(0, u32::saturating_add);
+        // A node that ignores the options refuses a text beyond the context, but would return wrong values for these.
+        let needs_options = message.rerank.is_some() || message.truncate_prompt_tokens > 0;
         let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
             let in_flight = snapshot.count_request(candidate, tokens, footprint);
             let (fence, incarnation) = (candidate.fence, snapshot.incarnation());
@@ -168,6 +176,9 @@ impl Dispatch {
             async move {
                 let mut rest = channel.call([message, &own], context).await.map_err(from_older_node)?;
                 let start = rest.try_next().await?.and_then(|first| first.start).ok_or_else(|| lost(node))?;
+                if needs_options && !start.knows_options {
+                    return Err(earlier_release("truncation and reranking"));
+                }
                 let mut replica = EmbeddingReplica { id, node, rest, timer, _in_flight: in_flight };
                 replica.timer.restart(true);
                 Ok((start, replica))
@@ -182,7 +193,12 @@ fn from_older_node(error: Status) -> Status {
     if error.code() != Code::Unimplemented || Reason::of(&error).is_some() {
         return error;
     }
-    let text = "the node runs an earlier release without embeddings: update it, and send the request again";
+    earlier_release("embeddings")
+}
+
+fn earlier_release(feature: &str) -> Status {
+    let text =
+        format!("the node runs an earlier release without {feature}: update it, and send the request again");
     status(Reason::NoReplica, text)
 }
 

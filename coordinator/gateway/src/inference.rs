@@ -1,10 +1,10 @@
-//! The native gRPC inference service: Generate, Chat, Resume, Tokenize, Embed. It validates and routes requests, and leaves
-//! tokenizing to the nodes.
+//! The native gRPC inference service: Generate, Chat, Resume, Tokenize, Embed, Rerank. It validates and routes requests, and
+//! leaves tokenizing to the nodes.
 
 use std::sync::Arc;
 
 use helixflow_env::Env;
-use helixflow_model::{ModelId, Sampling, StreamId};
+use helixflow_model::{Sampling, StreamId};
 use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_request::Prompt;
@@ -13,8 +13,9 @@ use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
     ChatPrompt, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    ResumeRequest, Sampling as WireSampling, ShardGenerateRequest, ShardTokenizeRequest, StreamStart,
-    TokenizeRequest, TokenizeResponse,
+    RerankRequest, RerankResponse, ResumeRequest, Sampling as WireSampling, ShardEmbedRequest,
+    ShardGenerateRequest, ShardTokenizeRequest, StreamStart, TokenizeRequest, TokenizeResponse,
+    UnsetSampling,
 };
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
@@ -22,10 +23,15 @@ use tonic::{Extensions, Request, Response, Status};
 use super::client_request::{AfterLoss, ClientRequest, Target, prefix_hashes};
 use super::dispatch::Dispatch;
 use super::footprint::Footprint;
+use super::model_name::ModelName;
 use super::request_log::RequestLog;
+use super::rerank;
 use super::stream::{NativeStream, Relay};
 use super::transcript::Transcript;
 use crate::request_error::RequestError;
+
+/// The temperature of an HTTP request for which neither the client nor the model has one, as OpenAI defines it.
+const HTTP_TEMPERATURE: f32 = 1.0;
 
 /// Serves clients of `helixflow.v1`.
 #[derive(Clone)]
@@ -45,6 +51,7 @@ impl Inference {
         prompt: ClientPrompt,
         context: &CallContext,
     ) -> Result<Relay, RequestError> {
+        let target = self.dispatch.resolve(&prompt.model, context).await?;
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
             None => (self.env.random.next_u64(), self.env.random.next_u64()),
@@ -55,7 +62,7 @@ impl Inference {
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             ..Default::default()
         };
-        let request = prompt.into_request(&stream, context, &self.dispatch.log)?;
+        let request = prompt.into_request(target, &stream, context, &self.dispatch.log)?;
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices)).await
     }
@@ -67,17 +74,45 @@ impl Inference {
         context: &CallContext,
         idempotency: Option<u128>,
     ) -> Result<Response<EmbedResponse>, RequestError> {
+        let EmbedRequest { model, version, texts, tokens, truncate_prompt_tokens } = request;
+        let message = ShardEmbedRequest { texts, tokens, truncate_prompt_tokens, ..Default::default() };
+        self.embed_texts(&ModelName { name: model, version }, message, context, idempotency).await
+    }
+
+    /// Returns documents in the order of their relevance, and what is left of the client's quotas.
+    pub(super) async fn run_rerank(
+        &self,
+        request: RerankRequest,
+        context: &CallContext,
+        idempotency: Option<u128>,
+    ) -> Result<Response<RerankResponse>, RequestError> {
+        let top_n = request.top_n;
+        let (model, message) = rerank::read(request)?;
+        let logits = self.embed_texts(&model, message, context, idempotency).await;
+        let (quota_headers, logits, extensions) = logits.map_err(rerank::rename_input)?.into_parts();
+        Ok(Response::from_parts(quota_headers, rerank::rank(logits, top_n)?, extensions))
+    }
+
+    async fn embed_texts(
+        &self,
+        model: &ModelName,
+        message: ShardEmbedRequest,
+        context: &CallContext,
+        idempotency: Option<u128>,
+    ) -> Result<Response<EmbedResponse>, RequestError> {
         let salt = idempotency.map_or_else(|| self.env.random.next_u64(), |key| key as u64);
-        let EmbedRequest { model, version, texts, tokens } = request;
-        self.dispatch.embed(target(model, version, "")?, texts, tokens, context, salt).await
+        let target = self.dispatch.resolve(model, context).await?;
+        self.dispatch.embed(target, message, context, salt).await
     }
 }
 
 /// What a client wants to have continued or answered.
 pub(super) struct ClientPrompt {
-    pub(super) target: Target,
+    pub(super) model: ModelName,
     pub(super) prompt: ShardPrompt,
     pub(super) sampling: Option<WireSampling>,
+    /// The parameters for which the model's defaults replace those in `sampling`.
+    pub(super) unset_sampling: Option<UnsetSampling>,
     pub(super) seed: Option<u64>,
     /// What the answer must match; any text if empty.
     pub(super) json_schema: String,
@@ -88,34 +123,63 @@ pub(super) struct ClientPrompt {
 
 impl ClientPrompt {
     /// One with the default parameters.
-    pub(super) fn new(target: Target, prompt: ShardPrompt) -> Self {
+    pub(super) fn new(model: ModelName, prompt: ShardPrompt) -> Self {
         let (json_schema, after_loss) = (String::new(), AfterLoss::default());
-        Self { target, prompt, sampling: None, seed: None, json_schema, after_loss, idempotency: None }
+        Self {
+            model,
+            prompt,
+            sampling: None,
+            unset_sampling: None,
+            seed: None,
+            json_schema,
+            after_loss,
+            idempotency: None,
+        }
+    }
+
+    /// One of the HTTP API, where a parameter that is left out takes the model's default.
+    pub(super) fn with_model_defaults(
+        model: String,
+        prompt: ShardPrompt,
+        mut sampling: WireSampling,
+    ) -> Self {
+        let unset = UnsetSampling {
+            temperature: sampling.temperature.is_none(),
+            top_k: sampling.top_k.is_none(),
+            top_p: sampling.top_p.is_none(),
+            min_p: sampling.min_p.is_none(),
+            repetition_penalty: sampling.repetition_penalty.is_none(),
+        };
+        sampling.temperature.get_or_insert(HTTP_TEMPERATURE);
+        let model = ModelName::any_version(model);
+        Self { sampling: Some(sampling), unset_sampling: Some(unset), ..Self::new(model, prompt) }
     }
 
     /// Returns the request for a stream with this id, seed and time.
     fn into_request(
         self,
+        target: Target,
         stream: &StreamStart,
         context: &CallContext,
         log: &RequestLog,
     ) -> Result<ClientRequest, RequestError> {
         let sampling = Sampling::try_from(self.sampling.unwrap_or_default())
             .map_err(|error| RequestError::invalid(error.field, error.to_string()))?;
-        let prefix = prefix_hashes(&self.target.model, &context.tenant, &self.prompt);
+        let prefix = prefix_hashes(&target.model, &context.tenant, &self.prompt);
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
             prompt: Some(self.prompt),
             sampling: Some(sampling.into()),
+            unset_sampling: self.unset_sampling,
             seed: stream.seed,
             render_time_unix_ms: stream.render_time_unix_ms,
             json_schema: self.json_schema,
             ..Default::default()
         };
-        let record = log.begin(&context.request_id, self.target.model.as_str());
+        let record = log.begin(&context.request_id, target.model.as_str());
         Ok(ClientRequest {
             record,
-            target: self.target,
+            target,
             message,
             prefix,
             context: context.clone(),
@@ -131,7 +195,7 @@ impl TryFrom<GenerateRequest> for ClientPrompt {
 
     fn try_from(request: GenerateRequest) -> Result<Self, RequestError> {
         let GenerateRequest { model, version, adapter, prompt, sampling, seed } = request;
-        let target = target(model, version, &adapter)?;
+        check_adapter(&adapter)?;
         let prompt = match prompt {
             Some(Prompt::Text(text)) if !text.is_empty() => ShardPrompt::Text(text),
             Some(Prompt::Tokens(tokens)) if !tokens.ids.is_empty() => ShardPrompt::Tokens(tokens),
@@ -142,7 +206,7 @@ impl TryFrom<GenerateRequest> for ClientPrompt {
                 ));
             }
         };
-        Ok(Self { sampling, seed, ..Self::new(target, prompt) })
+        Ok(Self { sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
     }
 }
 
@@ -151,7 +215,7 @@ impl TryFrom<ChatRequest> for ClientPrompt {
 
     fn try_from(request: ChatRequest) -> Result<Self, RequestError> {
         let ChatRequest { model, version, adapter, messages, sampling, seed } = request;
-        let target = target(model, version, &adapter)?;
+        check_adapter(&adapter)?;
         if messages.is_empty() {
             return Err(RequestError::invalid(
                 "messages",
@@ -159,7 +223,7 @@ impl TryFrom<ChatRequest> for ClientPrompt {
             ));
         }
         let prompt = ShardPrompt::Chat(ChatPrompt { messages });
-        Ok(Self { sampling, seed, ..Self::new(target, prompt) })
+        Ok(Self { sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
     }
 }
 
@@ -199,8 +263,13 @@ impl InferenceService for Inference {
             let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text).into());
         }
-        let request =
-            ClientPrompt { after_loss, ..prompt }.into_request(&start, &context, &self.dispatch.log)?;
+        let target = self.dispatch.resolve(&prompt.model, &context).await?;
+        let request = ClientPrompt { after_loss, ..prompt }.into_request(
+            target,
+            &start,
+            &context,
+            &self.dispatch.log,
+        )?;
         if choices.len() != request.choices() as usize {
             return Err(RequestError::invalid(
                 "choices",
@@ -218,7 +287,7 @@ impl InferenceService for Inference {
     ) -> Result<Response<TokenizeResponse>, Status> {
         let TokenizeRequest { model, version, text, parse_special } = std::mem::take(request.get_mut());
         let context = CallContext::of(&request)?;
-        let target = target(model, version, "")?;
+        let target = self.dispatch.resolve(&ModelName { name: model, version }, context).await?;
         let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
         Ok(Response::new(self.dispatch.tokenize(&target, &request, context).await?))
     }
@@ -236,6 +305,12 @@ impl InferenceService for Inference {
         let context = CallContext::of(&request)?.clone();
         let idempotency = idempotency(&request, &context);
         Ok(self.run_embedding(request.into_inner(), &context, idempotency).await?)
+    }
+
+    async fn rerank(&self, request: Request<RerankRequest>) -> Result<Response<RerankResponse>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let idempotency = idempotency(&request, &context);
+        Ok(self.run_rerank(request.into_inner(), &context, idempotency).await?)
     }
 }
 
@@ -255,14 +330,10 @@ fn answer(relay: Relay) -> Response<NativeStream> {
     Response::from_parts(quota_headers, relay.for_native_client(), extensions)
 }
 
-/// Reads the model that a request names.
-pub(super) fn target(model: String, version: String, adapter: &str) -> Result<Target, RequestError> {
-    if !adapter.is_empty() {
-        let message = format!("unsupported adapter {adapter:?}: leave the field empty");
-        let refusal = RequestError::invalid("adapter", message);
-        return Err(RequestError { reason: Reason::UnknownAdapter, ..refusal });
+fn check_adapter(adapter: &str) -> Result<(), RequestError> {
+    if adapter.is_empty() {
+        return Ok(());
     }
-    let model = ModelId::new(model).map_err(|error| RequestError::invalid("model", error.to_string()))?;
-    let version = (!version.is_empty()).then_some(version);
-    Ok(Target { model, version, numerics_class: String::new() })
+    let message = format!("unsupported adapter {adapter:?}: leave the field empty");
+    Err(RequestError { reason: Reason::UnknownAdapter, ..RequestError::invalid("adapter", message) })
 }

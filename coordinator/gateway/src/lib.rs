@@ -9,7 +9,8 @@
 //!             ├─ hedging      picks a replica from the snapshot and calls its node, with retries and hedged requests
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
 //! semantic_cache              answers a request with the cached answer to a similar one
-//! embeddings                  has texts embedded by a replica
+//! embeddings, rerank          have texts embedded, or documents scored, by a replica
+//! model_name                  resolves an id or an alias to a model
 //! quotas                      admits a request within the rate limits of its tenant
 //! telemetry                   the latest report of each node
 //! request_log                 what was decided for the latest requests
@@ -51,6 +52,7 @@ mod hedging;
 mod http_api;
 mod inference;
 mod meter;
+mod model_name;
 mod open_inference;
 mod own_requests;
 pub mod quotas;
@@ -60,6 +62,7 @@ mod replica_stream;
 mod replies;
 mod request_error;
 mod request_log;
+mod rerank;
 mod routes;
 mod semantic_cache;
 mod server;

@@ -4,9 +4,10 @@ use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
 /// The services that reflection lists.
-pub(super) const SERVED: [&str; 7] = [
+pub(super) const SERVED: [&str; 8] = [
     "helixflow.v1.InferenceService",
     "helixflow.v1.ClusterService",
+    "helixflow.v1.ModelService",
     "helixflow.v1.TelemetryService",
     "inference.GRPCInferenceService",
     "grpc.health.v1.Health",

@@ -222,7 +222,10 @@ fn scope(
     let is_chat = matches!(message.prompt, Some(Prompt::Chat(_)));
     let names =
         (state.identity(), &context.tenant, revision, &target.model, &target.version, versions, is_chat);
-    let (names, sampling) = (format!("{names:?}"), message.sampling.as_ref().map(Message::encode_to_vec));
+    // The model's defaults for these parameters are in its files, which the versions' hashes cover.
+    let unset = message.unset_sampling.map(|unset| format!("{unset:?}")).unwrap_or_default();
+    let (names, sampling) =
+        (format!("{names:?}{unset}"), message.sampling.as_ref().map(Message::encode_to_vec));
     let mut parts =
         vec![names.as_bytes(), sampling.as_deref().unwrap_or_default(), message.json_schema.as_bytes()];
     parts.extend(instructions.iter().map(|instruction| instruction.content.as_bytes()));

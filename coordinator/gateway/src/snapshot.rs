@@ -316,13 +316,13 @@ impl Snapshot {
 
     /// Returns the error of a request that no replica can take.
     pub(super) fn no_replica_error(&self, why: &NoReplica) -> RequestError {
-        if self.incarnation() > 0 {
-            return refusal::no_replica(why);
-        }
-        RequestError::new(
-            Reason::NoReplica,
-            "this coordinator belongs to no cluster yet: try another one, or again in a moment",
-        )
+        self.without_cluster_error().unwrap_or_else(|| refusal::no_replica(why))
+    }
+
+    /// Returns the error of every request while this coordinator belongs to no cluster.
+    pub(super) fn without_cluster_error(&self) -> Option<RequestError> {
+        let text = "this coordinator belongs to no cluster yet: try another one, or again in a moment";
+        (self.incarnation() == 0).then(|| RequestError::new(Reason::NoReplica, text))
     }
 
     /// Returns the model as a metrics label. Names that clients invent never become labels.

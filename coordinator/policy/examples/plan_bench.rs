@@ -15,9 +15,7 @@ use std::error::Error;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use helixflow_model::{
-    Architecture, Bytes, ClusterId, Incarnation, ModelId, ModelSpec, NodeId, Region, Requirements,
-};
+use helixflow_model::{Bytes, ClusterId, Incarnation, ModelId, ModelSpec, NodeId, Region, Requirements};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::state::{Capacity, ClusterState, Command, CommandOutcome, NodeHealth, NodeUuid};
 
@@ -75,7 +73,7 @@ fn fleet(seed: u64, load: u64) -> Outcome<ClusterState> {
         let spec = ModelSpec {
             id: ModelId::new(format!("model-{model}"))?,
             version: "1".to_owned(),
-            architecture: Architecture::Llama,
+            architecture: "llama".parse()?,
             layers: 80,
             context: 8192,
             memory: Bytes(random.range(4, 160) << 30),
@@ -84,8 +82,12 @@ fn fleet(seed: u64, load: u64) -> Outcome<ClusterState> {
             sources: Vec::new(),
             replicas: u32::try_from(load * random.range(1, 30))?,
             requires: Requirements::default(),
+            profile: None,
+            files: Vec::new(),
+            quantization: None,
+            aliases: [].into(),
         };
-        apply(&mut state, Command::AddModel { spec })?;
+        apply(&mut state, Command::AddVersion { spec, settings: Some(Box::default()) })?;
     }
     Ok(state)
 }

@@ -9,6 +9,7 @@
 pub mod check;
 pub mod failover;
 pub mod heat;
+pub mod model_setup;
 pub mod placement;
 pub mod quotas;
 pub mod routing;

@@ -7,8 +7,8 @@ use helixflow_model::{ClusterId, Incarnation};
 use helixflow_policy::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
-use super::codec::{CodecError, Record, decode, encode};
-use super::record::StateRecord;
+use super::codec::{CodecError, FixedRecord, decode, encode};
+use super::record::{PayloadFormat, StateRecord};
 
 /// The first bytes of the file.
 const MAGIC: &[u8] = b"helixflow backup\n";
@@ -20,7 +20,7 @@ struct BackupRecord {
     state: Vec<u8>,
 }
 
-impl Record for BackupRecord {
+impl FixedRecord for BackupRecord {
     const NAME: &'static str = "backup";
     const VERSION: u8 = 1;
 }
@@ -65,7 +65,8 @@ impl Backup {
         if self.state.identity().is_none() {
             return Err(BackupError::NoCluster);
         }
-        let state = encode(&StateRecord(self.state.clone()))?;
+        // The command line decodes the backups that it takes, and may be older than every coordinator.
+        let state = StateRecord::encode_as(&self.state, PayloadFormat::Legacy)?;
         let mut bytes = MAGIC.to_vec();
         bytes.extend(encode(&BackupRecord { taken_unix_ms: self.taken_unix_ms, state })?);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

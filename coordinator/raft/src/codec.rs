@@ -1,7 +1,7 @@
 //! Encodes and decodes records: a version byte, then bincode.
 //!
 //! Only our own record types are encoded, never openraft's: their layout changes between its releases. Only this file
-//! depends on bincode.
+//! depends on bincode. Commands and states are payloads inside a record; `record::payload` has their formats.
 
 use bincode::enc::write::SizeWriter;
 use serde::Serialize;
@@ -11,22 +11,47 @@ use serde::de::DeserializeOwned;
 /// allocates no more.
 const MAX_RECORD_BYTES: usize = 256 << 20;
 
-/// A type that is stored or sent, with the version of its layout.
-pub(crate) trait Record: Serialize + DeserializeOwned + 'static {
+/// Room for most log entries, so that encoding one allocates once.
+const USUAL_BYTES: usize = 512;
+
+/// A type that is stored or sent.
+pub(crate) trait Record: Sized + 'static {
+    /// Encodes the version byte and the record.
+    fn encode(&self) -> Result<Vec<u8>, CodecError>;
+
+    /// Decodes a record. Bytes that are left over are an error.
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError>;
+}
+
+/// A record with a single layout: its fields by position. To change a stored one, implement [`Record`] instead, with a [`Layout`]
+/// for each version, and keep bytes of the old one in the tests.
+pub(crate) trait FixedRecord: Serialize + DeserializeOwned + 'static {
     /// Its name, for error messages.
     const NAME: &'static str;
-    /// The version of its layout. If a stored layout changes, raise it, and let [`decode`] still read the old version:
-    /// keep the old layout as a type that never changes, and bytes of it in the tests. A field that it lacks gets a
-    /// default that does not depend on when a snapshot was made, so that all coordinators have the same state.
+    /// The version of its layout.
     const VERSION: u8;
+}
 
-    /// Rewrites an encoded record, so that builds that only know an earlier version can read it, if it needs nothing newer.
-    fn write_for_older_builds(&self, _bytes: &mut Vec<u8>) {}
-
-    /// Returns the current layout of a record that was encoded in this earlier version; `None` for an unknown version.
-    fn upgrade(_version: u8, _body: &[u8]) -> Option<Vec<u8>> {
-        None
+impl<T: FixedRecord> Record for T {
+    fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        // These carry whole batches and snapshots: counting first is faster than growing the vector repeatedly.
+        let mut size = SizeWriter::default();
+        let _ = bincode::serde::encode_into_writer(self, &mut size, config());
+        let bytes = Vec::with_capacity(size.bytes_written.min(MAX_RECORD_BYTES) + 1);
+        Layout { name: T::NAME, version: T::VERSION }.encode_into(bytes, self)
     }
+
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Layout { name: T::NAME, version: T::VERSION }.decode(bytes)
+    }
+}
+
+/// One version of a record.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
+    /// The name of the record, for error messages.
+    pub(crate) name: &'static str,
+    pub(crate) version: u8,
 }
 
 /// Bytes that are not a valid record, or a record that is too large.
@@ -86,42 +111,48 @@ fn config() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<MAX_RECORD_BYTES>()
 }
 
-/// The encoded size of a value, in bytes.
-pub(crate) fn size(value: &impl Serialize) -> usize {
-    let mut size = SizeWriter::default();
-    // Counting cannot fail; if it did, the value would be refused as too large.
-    bincode::serde::encode_into_writer(value, &mut size, config()).map_or(usize::MAX, |()| size.bytes_written)
+impl Layout {
+    /// Whether encoded bytes have this version.
+    pub(crate) fn is_of(self, bytes: &[u8]) -> bool {
+        bytes.first() == Some(&self.version)
+    }
+
+    /// Encodes the version byte and the body.
+    pub(crate) fn encode(self, body: &impl Serialize) -> Result<Vec<u8>, CodecError> {
+        self.encode_into(Vec::with_capacity(USUAL_BYTES), body)
+    }
+
+    fn encode_into(self, mut bytes: Vec<u8>, body: &impl Serialize) -> Result<Vec<u8>, CodecError> {
+        bytes.push(self.version);
+        bincode::serde::encode_into_std_write(body, &mut bytes, config())
+            .map_err(|source| CodecError::Encode { name: self.name, source: Box::new(source) })?;
+        Ok(bytes)
+    }
+
+    /// Decodes the body of a record of this version.
+    pub(crate) fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, CodecError> {
+        let Self { name, version: known } = self;
+        let (&found, body) = bytes.split_first().ok_or(CodecError::Empty { name })?;
+        if found != known {
+            return Err(CodecError::Version { name, found, known });
+        }
+        let (record, read) = bincode::serde::decode_from_slice(body, config())
+            .map_err(|source| CodecError::Decode { name, source: Box::new(source) })?;
+        match body.len() - read {
+            0 => Ok(record),
+            count => Err(CodecError::Trailing { name, count }),
+        }
+    }
 }
 
-/// Encodes the version byte and the record.
+/// Encodes a record.
 pub(crate) fn encode<T: Record>(record: &T) -> Result<Vec<u8>, CodecError> {
-    // Counting the size first is faster than growing the vector repeatedly.
-    let mut bytes = Vec::with_capacity(size(record).saturating_add(1).min(MAX_RECORD_BYTES));
-    bytes.push(T::VERSION);
-    bincode::serde::encode_into_std_write(record, &mut bytes, config())
-        .map_err(|source| CodecError::Encode { name: T::NAME, source: Box::new(source) })?;
-    record.write_for_older_builds(&mut bytes);
-    Ok(bytes)
+    record.encode()
 }
 
-/// Decodes a record. Bytes that are left over are an error.
+/// Decodes a record.
 pub(crate) fn decode<T: Record>(bytes: &[u8]) -> Result<T, CodecError> {
-    let (&found, body) = bytes.split_first().ok_or(CodecError::Empty { name: T::NAME })?;
-    if found != T::VERSION {
-        let body = T::upgrade(found, body);
-        let unknown = CodecError::Version { name: T::NAME, found, known: T::VERSION };
-        return decode_body(&body.ok_or(unknown)?);
-    }
-    decode_body(body)
-}
-
-fn decode_body<T: Record>(body: &[u8]) -> Result<T, CodecError> {
-    let (record, read) = bincode::serde::decode_from_slice(body, config())
-        .map_err(|source| CodecError::Decode { name: T::NAME, source: Box::new(source) })?;
-    match body.len() - read {
-        0 => Ok(record),
-        count => Err(CodecError::Trailing { name: T::NAME, count }),
-    }
+    T::decode(bytes)
 }
 
 #[cfg(test)]
@@ -136,7 +167,7 @@ mod tests {
         number: u64,
         text: String,
     }
-    impl Record for Sample {
+    impl FixedRecord for Sample {
         const NAME: &'static str = "sample";
         const VERSION: u8 = 3;
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helixflow_env::WallClock;
 use helixflow_model::{CoordinatorId, FeatureLevel, UnixMillis};
-use helixflow_policy::state::{ClusterState, Coordinator, Proposal};
+use helixflow_policy::state::{ClusterState, Coordinator, NAMED_FIELDS, Proposal};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::raft::{ReadPolicy, WriteResponse};
@@ -20,7 +20,7 @@ use super::disk_space::DiskSpace;
 use super::group_commit::{Forwarder, GroupCommit};
 use super::network::{FrameError, MemberIdentity, Peers};
 use super::platform::{Platform, Raft};
-use super::record::{ReadIndexReply, UnreadableEntry, WriteAnswer, WriteRecord};
+use super::record::{LoggedWrite, PayloadFormat, ReadIndexReply, UnreadableEntry, WriteAnswer, WriteRecord};
 use super::status::{RaftRole, RaftStatus};
 use super::types::{Member, TypeConfig};
 
@@ -65,7 +65,7 @@ impl<R: Platform> Group<R> {
         stream_ended: watch::Sender<()>,
     ) -> Self {
         let commit = GroupCommit::new(raft.clone());
-        let forwarder = Forwarder::new(Arc::clone(&local.peers));
+        let forwarder = Forwarder::new(Arc::clone(&local.peers), state.clone());
         let (leader_contact, unreadable, misdirected) =
             (Mutex::default(), watch::Sender::new(None), Mutex::default());
         Self { local, raft, state, leader_contact, unreadable, misdirected, commit, forwarder, stream_ended }
@@ -201,7 +201,8 @@ impl<R: Platform> Group<R> {
             return Ok(refusal);
         }
         let stamp = UnixMillis(u64::try_from(self.local.clock.now_unix_ms()).unwrap_or(0));
-        Ok(match self.commit.write(Proposal { stamp, write, command }).await? {
+        let write = LoggedWrite { proposal: Proposal { stamp, write, command }, format: self.entry_format() };
+        Ok(match self.commit.write(write).await? {
             Ok(WriteResponse { log_id, response: Some(outcome) }) => {
                 WriteAnswer::Applied { index: log_id.index, outcome }
             }
@@ -211,6 +212,14 @@ impl<R: Platform> Group<R> {
             // Only entries without a command are applied without an outcome.
             Ok(_) | Err(_) => WriteAnswer::Unknown,
         })
+    }
+
+    /// Returns the newest format that every member reads, and every coordinator that is admitted and about to become one.
+    fn entry_format(&self) -> PayloadFormat {
+        match self.member_below(NAMED_FIELDS) {
+            Some(_) => PayloadFormat::Legacy,
+            None => PayloadFormat::of(&self.state.borrow()),
+        }
     }
 
     /// Returns why a command that needs this feature level cannot be appended. A refusal takes every acknowledged
@@ -235,7 +244,7 @@ impl<R: Platform> Group<R> {
 
     /// Returns the member with the lowest feature level, if that is below `needed`. A member that is not registered yet
     /// counts as having the lowest one. One that is being removed does not count: it would block the command that finishes its removal.
-    fn member_below(&self, needed: FeatureLevel) -> Option<(CoordinatorId, FeatureLevel)> {
+    pub(super) fn member_below(&self, needed: FeatureLevel) -> Option<(CoordinatorId, FeatureLevel)> {
         let metrics = self.raft.metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
         let state = self.state.borrow();

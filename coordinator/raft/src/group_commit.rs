@@ -8,25 +8,28 @@ use std::sync::Arc;
 
 use futures::{FutureExt, TryStreamExt, stream};
 use helixflow_model::CoordinatorId;
-use helixflow_policy::state::Proposal;
+use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use openraft::errors::Fatal;
 use openraft::raft::WriteResult;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::batches::Batches;
-use super::codec::size;
 use super::deadlines::WRITE_DEADLINE;
 use super::network::{Peer, PeerClient, Peers, is_undelivered};
 use super::platform::{Platform, Raft};
-use super::record::{ForwardedWrite, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord};
+use super::record::{
+    ForwardedWrite, LoggedWrite, PayloadFormat, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord,
+    command_size,
+};
 use super::types::{Member, TypeConfig};
 
 /// The result of a write; an error where Raft has stopped.
 type LocalResult<R> = Result<WriteResult<TypeConfig<R>>, Fatal<TypeConfig<R>>>;
 
 /// Appends the writes of this coordinator to its log in batches.
-pub(super) struct GroupCommit<R: Platform>(Batches<Proposal, LocalResult<R>>);
+pub(super) struct GroupCommit<R: Platform>(Batches<LoggedWrite, LocalResult<R>>);
 
 impl<R: Platform> GroupCommit<R> {
     /// Starts batching on the current runtime.
@@ -38,9 +41,9 @@ impl<R: Platform> GroupCommit<R> {
     }
 
     /// Appends a write where this coordinator leads, and waits until it is applied.
-    pub(super) async fn write(&self, proposal: Proposal) -> LocalResult<R> {
-        let bytes = size(&proposal);
-        self.0.submit(proposal, bytes).await.unwrap_or(Err(Fatal::Stopped))
+    pub(super) async fn write(&self, write: LoggedWrite) -> LocalResult<R> {
+        let bytes = command_size(&write.proposal.command);
+        self.0.submit(write, bytes).await.unwrap_or(Err(Fatal::Stopped))
     }
 }
 
@@ -49,12 +52,13 @@ type LeaderBatches = Arc<Batches<ForwardedWrite, WriteAnswer>>;
 /// Forwards writes to leaders elsewhere in batches.
 pub(super) struct Forwarder {
     peers: Arc<Peers>,
+    state: watch::Receiver<Arc<ClusterState>>,
     leaders: Mutex<BTreeMap<CoordinatorId, LeaderBatches>>,
 }
 
 impl Forwarder {
-    pub(super) fn new(peers: Arc<Peers>) -> Self {
-        Self { peers, leaders: Mutex::default() }
+    pub(super) fn new(peers: Arc<Peers>, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self { peers, state, leaders: Mutex::default() }
     }
 
     /// Forwards a write to `leader`, and waits for its outcome.
@@ -65,7 +69,7 @@ impl Forwarder {
         write: WriteRecord,
         context: &CallContext,
     ) -> WriteAnswer {
-        let bytes = size(&write);
+        let bytes = command_size(&write.command);
         let write = ForwardedWrite::new(context, write);
         self.batches(leader, member).submit(write, bytes).await.unwrap_or(WriteAnswer::Unknown)
     }
@@ -73,19 +77,23 @@ impl Forwarder {
     fn batches(&self, leader: CoordinatorId, member: &Member) -> LeaderBatches {
         let start = || {
             let peer = Arc::new(self.peers.peer(leader, member));
-            Arc::new(Batches::new(move |writes| send(Arc::clone(&peer), writes).flatten_stream()))
+            let state = self.state.clone();
+            Arc::new(Batches::new(move |writes| {
+                let format = PayloadFormat::of(&state.borrow());
+                send(Arc::clone(&peer), ProposeMessage { writes, format }).flatten_stream()
+            }))
         };
         Arc::clone(self.leaders.lock().entry(leader).or_insert_with(start))
     }
 }
 
 /// Sends a batch to the leader. The outcomes come in the order of the writes.
-async fn send(peer: Arc<Peer>, writes: Vec<ForwardedWrite>) -> stream::Iter<std::vec::IntoIter<WriteAnswer>> {
-    let count = writes.len();
+async fn send(peer: Arc<Peer>, message: ProposeMessage) -> stream::Iter<std::vec::IntoIter<WriteAnswer>> {
+    let count = message.writes.len();
     let propose = |mut client: PeerClient, frame| async move { client.propose(frame).await };
     // Each caller waits until its own deadline; none has a later one by default.
-    let answers = match peer.call(&ProposeMessage { writes }, WRITE_DEADLINE, propose).await {
-        Ok(ProposeReply { answers }) => answers,
+    let answers = match peer.call(&message, WRITE_DEADLINE, propose).await {
+        Ok(ProposeReply { answers, .. }) => answers,
         Err(status) if is_undelivered(&status) => vec![WriteAnswer::NotLeader { leader: None }; count],
         Err(status) => {
             tracing::debug!(%status, count, "the outcome of forwarded writes is unknown");

@@ -20,14 +20,13 @@ use tonic::Status;
 use tracing::Instrument;
 
 use super::bootstrap::{BootstrapError, bootstrap};
-use super::codec::size;
 use super::describe::{CoordinatorIdentity, describe, identify};
 use super::group::Group;
 use super::leader_call::{change_membership, confirm_read, propose};
 use super::log::Scrubber;
 use super::membership_change::{GroupStatus, MembershipChange};
 use super::platform::Platform;
-use super::record::{UnreadableEntry, WriteRecord};
+use super::record::{UnreadableEntry, WriteRecord, command_size};
 use super::results::{AppliedWrite, Consistency, MembershipChangeError, ProposeError, ReadError, ReadResult};
 use super::scrub::scrub;
 use super::status::RaftStatus;
@@ -204,7 +203,7 @@ impl Handle {
 
     async fn write(&self, write: WriteRecord, context: CallContext) -> Result<AppliedWrite, ProposeError> {
         let permit = Arc::clone(&self.proposals).try_acquire_owned().map_err(|_| ProposeError::QueueFull)?;
-        let bytes = size(&write);
+        let bytes = command_size(&write.command);
         if bytes > MAX_COMMAND_BYTES {
             return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
         }

@@ -150,10 +150,24 @@ impl<R: Platform> LeaderCall for WriteCall<'_, R> {
 }
 
 impl<R: Platform> WriteCall<'_, R> {
+    /// Returns why the write cannot be forwarded. A leader below its level could not decode it, and would drop the whole batch.
+    async fn check_level(&self) -> Option<WriteAnswer> {
+        let needed = self.write.command.level();
+        self.group.member_below(needed)?;
+        // The registration of an upgraded member may not be applied here yet.
+        if !matches!(timeout_at(self.deadline, confirm_read(self.group, self.context)).await, Ok(Ok(()))) {
+            return Some(WriteAnswer::NotLeader { leader: None });
+        }
+        self.group.member_below(needed).map(|(by, level)| WriteAnswer::LevelTooLow { needed, by, level })
+    }
+
     async fn forward(&self, leader: CoordinatorId) -> WriteAnswer {
         let Some(member) = self.group.member(leader) else {
             return WriteAnswer::NotLeader { leader: None };
         };
+        if let Some(refusal) = self.check_level().await {
+            return refusal;
+        }
         let forwarded = self.group.forwarder().write(leader, &member, self.write.clone(), self.context);
         tokio::select! {
             biased;

@@ -153,15 +153,16 @@ impl<R: Platform> RaftService for Server<R> {
 
     async fn propose(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
         let open = self.open::<ProposeMessage>(request.get_ref())?;
+        let ProposeMessage { writes, format } = open.record;
         // In parallel, so that they share a batch of the log.
-        let writes = open.record.writes.into_iter().map(|forwarded| {
+        let writes = writes.into_iter().map(|forwarded| {
             let ForwardedWrite { request_id, traceparent, write } = forwarded;
             let span = tracing::info_span!("write", %request_id);
             set_parent(&span, traceparent.as_deref());
             self.group.write(write).instrument(span)
         });
         let answers = try_join_all(writes).await.map_err(stopped)?;
-        Ok(Response::new(self.identity().reply(open.from, &ProposeReply { answers })?))
+        Ok(Response::new(self.identity().reply(open.from, &ProposeReply { answers, format })?))
     }
 
     async fn read_index(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {

@@ -74,8 +74,8 @@ impl StateMachine {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(proposal) => {
-                Some(Arc::make_mut(&mut self.state).apply(entry.log_id.index, proposal))
+            EntryPayload::Normal(write) => {
+                Some(Arc::make_mut(&mut self.state).apply(entry.log_id.index, write.proposal))
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -7,10 +7,12 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use helixflow_model::CoordinatorId;
-use helixflow_policy::state::{CommandOutcome, Proposal};
+use helixflow_policy::state::CommandOutcome;
 use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_id_adv};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
+
+use super::record::LoggedWrite;
 
 /// A term and its leader, ordered by both (openraft's default). Of two candidates in one term the one with the higher
 /// id also gets the votes that the other one has, so a split vote costs no second election. A term may therefore have
@@ -21,7 +23,7 @@ pub(crate) type LogId = openraft::LogId<LeaderId>;
 /// A vote as it is stored and sent.
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 /// The content of an entry.
-pub(crate) type Payload = EntryPayload<Proposal, CoordinatorId, Member>;
+pub(crate) type Payload = EntryPayload<LoggedWrite, CoordinatorId, Member>;
 /// A log entry.
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 /// Voters and learners, with their addresses.
@@ -56,7 +58,7 @@ pub(crate) struct Member {
 pub(crate) struct TypeConfig<R>(PhantomData<fn() -> R>);
 
 impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
-    type D = Proposal;
+    type D = LoggedWrite;
     /// `None` for entries that hold no command.
     type R = Option<CommandOutcome>;
     type NodeId = CoordinatorId;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Architecture, ModelId, ModelSpec, NodeId, Region, RegionStatus};
+use helixflow_model::{ModelId, ModelSpec, NodeId, Region, RegionStatus};
 use helixflow_policy::state::{Command, Traffic, VersionSettings};
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::planned_change::Change;
@@ -22,24 +22,8 @@ pub(super) fn add_model(request: AddModelRequest) -> Result<Command, Status> {
     let chunks = chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?;
     Ok(Command::AddVersion {
         spec,
-        settings: VersionSettings { regions, traffic, chunks, max_staleness_s }.into(),
+        settings: Some(VersionSettings { regions, traffic, chunks, max_staleness_s }.into()),
     })
-}
-
-/// Returns the command with which coordinators of the first release add the same model; `None` if they cannot, since they
-/// know neither its settings nor its architecture. Without the chunks, nodes fetch its file whole.
-pub(super) fn as_first_release(addition: &Command) -> Option<Command> {
-    match addition {
-        Command::AddVersion { spec, settings }
-            if settings.regions.is_empty()
-                && settings.traffic == Traffic::ALL
-                && settings.max_staleness_s.is_none()
-                && spec.architecture == Architecture::Llama =>
-        {
-            Some(Command::add(spec.clone()))
-        }
-        _ => None,
-    }
 }
 
 /// Returns the command that changes a model's number of replicas.

@@ -9,9 +9,7 @@ use futures::stream::BoxStream;
 use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{
-    Bytes, ClusterId, CoordinatorId, FeatureLevel, GpuTraits, Incarnation, NodeId, Region,
-};
+use helixflow_model::{Bytes, ClusterId, CoordinatorId, GpuTraits, Incarnation, NodeId, Region};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, MAX_COORDINATORS, NodeUuid, SESSION_TTL,
@@ -123,26 +121,6 @@ impl Service {
         }
     }
 
-    /// Returns the error for a coordinator below this feature level, if there is one.
-    fn member_below(&self, needed: FeatureLevel) -> Option<ProposeError> {
-        let state = self.state.borrow();
-        let (by, member) = state.coordinators().iter().find(|(_, member)| member.level < needed)?;
-        Some(ProposeError::LevelTooLow { needed, by: *by, level: member.level })
-    }
-
-    /// Writes a command that a leader of the first release could not decode.
-    async fn write_setting(
-        &self,
-        write: Option<v1::WriteId>,
-        command: Command,
-        context: CallContext,
-    ) -> Result<AppliedWrite, Status> {
-        match self.member_below(command.level()) {
-            Some(error) => Err(error.into()),
-            None => self.write_once(write, command, context).await,
-        }
-    }
-
     /// Writes a command; exactly once if the request has a write id.
     async fn write_once(
         &self,
@@ -155,10 +133,6 @@ impl Service {
             None => self.write(command, context).await,
         }
     }
-}
-
-fn is_level_too_low(status: &Status) -> bool {
-    Reason::of(status).as_deref() == Some(Reason::LevelTooLow.as_str())
 }
 
 #[tonic::async_trait]
@@ -266,22 +240,7 @@ impl ClusterService for Service {
     ) -> Result<Response<AddModelResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let write = request.write;
-        let addition = changes::add_model(request)?;
-        // A coordinator of the first release does not record which version is the newest. As the leader, it could not even
-        // decode the command.
-        let older = self.member_below(addition.level());
-        let first_release = changes::as_first_release(&addition);
-        let applied = match (older, first_release) {
-            (Some(error), None) => return Err(error.into()),
-            (Some(_), Some(older)) => self.write_once(write, older, context).await?,
-            (None, older) => match self.write_once(write, addition, context.clone()).await {
-                Err(error) if is_level_too_low(&error) => {
-                    self.write_once(write, older.ok_or(error)?, context).await?
-                }
-                applied => applied?,
-            },
-        };
+        let applied = self.write_once(request.write, changes::add_model(request)?, context).await?;
         Ok(Response::new(AddModelResponse { epoch: applied.index }))
     }
 
@@ -311,7 +270,7 @@ impl ClusterService for Service {
     ) -> Result<Response<SetTrafficResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let applied = self.write_setting(request.write, changes::set_traffic(request)?, context).await?;
+        let applied = self.write_once(request.write, changes::set_traffic(request)?, context).await?;
         Ok(Response::new(SetTrafficResponse { epoch: applied.index }))
     }
 
@@ -321,7 +280,7 @@ impl ClusterService for Service {
     ) -> Result<Response<SetSchedulingResponse>, Status> {
         let context = context(&request)?;
         let request = request.into_inner();
-        let applied = self.write_setting(request.write, changes::set_scheduling(request)?, context).await?;
+        let applied = self.write_once(request.write, changes::set_scheduling(request)?, context).await?;
         Ok(Response::new(SetSchedulingResponse { epoch: applied.index }))
     }
 
@@ -332,7 +291,7 @@ impl ClusterService for Service {
         let context = context(&request)?;
         let request = request.into_inner();
         let write = request.write;
-        let applied = self.write_setting(write, changes::set_region_status(request)?, context).await?;
+        let applied = self.write_once(write, changes::set_region_status(request)?, context).await?;
         Ok(Response::new(SetRegionStatusResponse { epoch: applied.index }))
     }
 

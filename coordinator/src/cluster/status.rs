@@ -168,7 +168,7 @@ mod tests {
     use std::sync::Arc;
 
     use helixflow_gateway::telemetry::fixtures::{replica, report, reports_of};
-    use helixflow_model::{Architecture, Bytes, Incarnation, ModelId, Region, Requirements, ShardPhase};
+    use helixflow_model::{Bytes, Incarnation, ModelId, Region, Requirements, ShardPhase};
     use helixflow_policy::state::{Capacity, Command, NodeUuid};
     use helixflow_raft::{Consistency, RaftRole};
 
@@ -236,9 +236,13 @@ mod tests {
         for (index, version) in (3..).zip(["b", "c", "a"]) {
             let spec = ModelSpec {
                 requires: Requirements::default(),
+                profile: None,
+                files: Vec::new(),
+                quantization: None,
+                aliases: [].into(),
                 id: ModelId::new("m").expect("a valid name"),
                 version: version.to_owned(),
-                architecture: Architecture::Llama,
+                architecture: "llama".parse().expect("a valid name"),
                 layers: 4,
                 context: 128,
                 memory: Bytes(1),
@@ -247,7 +251,7 @@ mod tests {
                 sources: Vec::new(),
                 replicas: 1,
             };
-            state.apply(index, Command::AddVersion { spec, settings: Box::default() });
+            state.apply(index, Command::AddVersion { spec, settings: Some(Box::default()) });
         }
         let versions = models(&state).into_iter().filter_map(|status| Some(status.model?.version));
         assert_eq!(versions.collect::<Vec<_>>(), ["b", "c", "a"]);

@@ -8,6 +8,7 @@ use helixflow_gateway::telemetry::Telemetry;
 use helixflow_model::{ClusterId, CoordinatorId, FeatureLevel, Incarnation, Region, RequestId};
 use helixflow_policy::state::{Command, Coordinator, FEATURE_LEVEL};
 use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::cluster_service_server::ClusterService;
 use helixflow_proto::v1::{AddModelRequest, ModelSpec};
@@ -56,20 +57,20 @@ async fn start_alone(env: &Env) -> (Handle, Coordinator) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_model_is_added_while_members_of_the_first_release_are_in_the_group() {
+async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded() {
     let env = Env::simulated(1);
     let (raft, registration) = start_alone(&env).await;
     let plan = LeaderPlan::new(raft.clone(), watch::channel(None).1, &env, cluster());
     let (reports, advice) = (Telemetry::default().watch(), watch::channel(None).1);
     let (lease, clock) = (Timings::default().node_lease, Arc::clone(&env.wall_clock));
     let service = Service::new(cluster(), reports, plan, advice, lease, clock, CancellationToken::new());
-    let add_at = async |level, version: &str| {
+    let add_at = async |level, architecture: &str| {
         let coordinator = Coordinator { level, ..registration.clone() };
         raft.propose(Command::RegisterCoordinator { id: US, coordinator }, context()).await.expect("a write");
         let model = ModelSpec {
             id: "m".to_owned(),
-            version: version.to_owned(),
-            architecture: "llama".to_owned(),
+            version: architecture.to_owned(),
+            architecture: architecture.to_owned(),
             layers: 1,
             context: 1,
             sha256: "0".repeat(64),
@@ -77,14 +78,9 @@ async fn a_model_is_added_while_members_of_the_first_release_are_in_the_group() 
         };
         let mut request = Request::new(AddModelRequest { model: Some(model), ..Default::default() });
         request.extensions_mut().insert(context());
-        service.add_model(request).await.expect("a model");
-        let state = raft.state().borrow().clone();
-        state.models().keys().map(|key| state.added(key).0 > 0).collect::<Vec<_>>()
+        service.add_model(request).await.map(drop).map_err(|status| Reason::of(&status))
     };
-    assert_eq!(
-        add_at(FeatureLevel(3), "1").await,
-        [false],
-        "only a later release records which version is the newest"
-    );
-    assert_eq!(add_at(FEATURE_LEVEL, "2").await, [false, true]);
+    assert_eq!(add_at(FeatureLevel(4), "qwen3").await, Ok(()));
+    assert_eq!(add_at(FeatureLevel(4), "gpt_oss").await, Err(Some(Reason::LevelTooLow.as_str().to_owned())));
+    assert_eq!(add_at(FEATURE_LEVEL, "gpt_oss").await, Ok(()));
 }

@@ -112,7 +112,7 @@ async fn a_log_entry_of_an_unknown_version_stops_a_coordinator_with_an_error_tha
     let refused = leader.append(futures::stream::iter([frame])).await.err();
     assert_eq!(refused.and_then(|e| Reason::of(&e)).as_deref(), Some("DRAINING"));
     let error = cluster.wait_for_exit_text(1).await;
-    for part in ["entry 7 of term 9", "has format 99, but this build reads 2", "use the build that wrote it"]
+    for part in ["entry 7 of term 9", "has format 99, but this build reads 3", "use the build that wrote it"]
     {
         assert!(error.contains(part), "{error}");
     }

@@ -1,6 +1,6 @@
 //! The HTTP client for model hubs, token issuers and attached engines. It uses the real network, even in a simulation.
 //!
-//! It follows no redirect and uses no proxy: each caller decides which addresses it trusts. Only connecting has a timeout.
+//! It follows no redirect and uses no proxy unless asked: each caller decides which addresses it trusts. Only connecting has a timeout.
 
 use std::error::Error;
 use std::io;
@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Limited};
 use reqwest::redirect::Policy;
+use reqwest::{NoProxy, Proxy};
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -31,17 +32,26 @@ pub struct HttpClient(reqwest::Client);
 impl HttpClient {
     /// Returns a client that trusts Mozilla's root certificates, and those in the file that `SSL_CERT_FILE` names.
     pub fn with_public_roots(connect_timeout: Duration) -> io::Result<Self> {
-        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout)
+        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, None)
+    }
+
+    /// Returns the same client, which sends HTTPS requests through this proxy, except to the hosts in `NO_PROXY`.
+    pub fn with_proxy(connect_timeout: Duration, proxy: &str) -> io::Result<Self> {
+        // The error of the library may contain the proxy's password.
+        let proxy = Proxy::https(proxy).map_err(|_| io::Error::other("the proxy's address is not a URL"))?;
+        let proxy = proxy.no_proxy(NoProxy::from_env());
+        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, Some(proxy))
     }
 
     /// Returns a client for `http://` URLs, which trusts no certificate.
     pub fn plaintext(connect_timeout: Duration) -> io::Result<Self> {
         let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let tls = tls.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        Self::new(tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth(), connect_timeout)
+        let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        Self::new(tls, connect_timeout, None)
     }
 
-    fn new(tls: ClientConfig, connect_timeout: Duration) -> io::Result<Self> {
+    fn new(tls: ClientConfig, connect_timeout: Duration, proxy: Option<Proxy>) -> io::Result<Self> {
         let client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .http1_only()
@@ -51,7 +61,12 @@ impl HttpClient {
             .connect_timeout(connect_timeout)
             // The default would end the connection to an engine that is too busy to read a long prompt.
             .tcp_user_timeout(None);
-        client.build().map(Self).map_err(io::Error::other)
+        proxy
+            .into_iter()
+            .fold(client, reqwest::ClientBuilder::proxy)
+            .build()
+            .map(Self)
+            .map_err(io::Error::other)
     }
 
     /// Sends a request, and returns the response once its headers have arrived. Dropping the body cancels the request.

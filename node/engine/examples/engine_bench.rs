@@ -61,7 +61,7 @@ fn costs(file: &GgufFile, kernels: KernelSet) -> String {
     let own_head = file.find_tensor("output.weight").is_some();
     let (mut bytes, mut layers, mut head) = (0, 0, 0);
     for (name, info) in file.tensors() {
-        let products = if info.dimensions.len() > 1 { info.dimensions[0] * info.rows() } else { 0 };
+        let products = if info.dimensions.len() > 1 { info.dimensions.iter().product::<usize>() } else { 0 };
         match (name, own_head) {
             ("token_embd.weight", true) => continue,
             ("token_embd.weight", false) | ("output.weight", _) => head += products,

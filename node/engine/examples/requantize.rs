@@ -21,8 +21,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let file = GgufFile::open(Path::new(model))?;
     let mut writer = GgufWriter::new();
     writer.metadata_of(&read(Path::new(model))?, file.tensors().map(|(name, _)| name));
-    for (name, info) in file.tensors() {
-        let (_, bytes) = file.tensor(name)?;
+    for (name, _) in file.tensors() {
+        let (info, bytes) = file.tensor(name)?;
         if info.kind == TensorType::Q4_1 {
             let mut values = vec![0.0; info.dimensions[0] * info.rows()];
             dequantize(info.kind as u32, bytes, &mut values);

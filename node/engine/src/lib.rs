@@ -1,4 +1,4 @@
-//! The inference engine: GGUF files, kernels, KV cache, continuous batching and sampling.
+//! The inference engine: model files, kernels, KV cache, continuous batching and sampling.
 //!
 //! The trait [`compute::Compute`] separates two halves: scheduling, sampling and KV page accounting above, the
 //! computation of layers below. The crate does not depend on text, gRPC or the cluster.
@@ -10,8 +10,10 @@ mod kernels;
 pub mod kv;
 mod memory;
 mod priority;
+pub mod safetensors;
 pub mod sampling;
 pub mod schedule;
+pub mod tensors;
 
 pub use engine::{
     Embedder, EmbeddingHandle, EmbeddingSink, Engine, EngineOptions, EngineProgress, EngineStartError,

@@ -14,6 +14,7 @@ use super::client::Events;
 use super::dialect::{Dialect, EngineEvent};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
+use super::token_names::TokenNames;
 use super::traffic::Traffic;
 
 /// What happens next in a choice.
@@ -27,6 +28,7 @@ pub(super) enum Step {
 pub(super) struct ChoiceOptions {
     pub(super) dialect: Dialect,
     pub(super) partial: Arc<PartialTokens>,
+    pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
     /// Alternatives that the client wants for each token.
     pub(super) logprobs: Option<u32>,
@@ -74,7 +76,8 @@ impl ChoiceReader {
                 self.state.end()?;
                 continue;
             };
-            let event = self.state.options.dialect.read(&data, self.state.options.logprobs)?;
+            let options = &self.state.options;
+            let event = options.dialect.read(&data, options.logprobs, &options.names)?;
             self.state.add(event)?;
         }
     }
@@ -160,6 +163,7 @@ mod tests {
         ChoiceState::new(ChoiceOptions {
             dialect: Dialect::Completions,
             partial: Arc::new(PartialTokens::default()),
+            names: Arc::default(),
             traffic: Arc::new(Traffic::new(1)),
             logprobs: None,
             ends: vec![END],

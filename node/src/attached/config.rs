@@ -7,12 +7,11 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{Architecture, ModelId, ModelSpec};
+use helixflow_model::{ModelId, ModelTask};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::dialect::Dialect;
-use crate::weights::is_folder;
 
 /// The most sequences that an engine may compute at a time.
 const MAX_SEQUENCES: u32 = 4096;
@@ -26,6 +25,8 @@ const DEFAULT_START_LIMIT_S: u32 = 900;
 const DEFAULT_STALL_LIMIT_S: u32 = 120;
 /// The most GPUs of a machine.
 const MAX_GPUS: usize = 64;
+/// The KV cache in tokens that placement counts for a replica, unless the context is longer.
+const MIN_SHARED_KV_TOKENS: u64 = 16_384;
 /// The longest limit: a day.
 const MAX_LIMIT_S: u32 = 86_400;
 
@@ -40,6 +41,9 @@ pub struct EngineConfig {
     /// The program and its arguments, with placeholders in braces. Empty for an engine that is already running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
+    /// Arguments that are appended to the command for an embedding model.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub embedding_arguments: Vec<String>,
     /// Environment variables for the program, in addition to those of the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -100,9 +104,9 @@ const fn default_stall_limit() -> u32 {
 /// What the placeholders of a command stand for.
 #[derive(Debug, Clone)]
 pub(super) struct Placeholders {
-    /// The model's file.
+    /// The model's GGUF file or folder.
     pub(super) model: String,
-    /// The model's id.
+    /// The model's name at the engine.
     pub(super) name: String,
     pub(super) port: u16,
     pub(super) context: u32,
@@ -111,7 +115,18 @@ pub(super) struct Placeholders {
     pub(super) gpus: usize,
 }
 
+/// Returns the name under which an engine that the node starts serves a model. SGLang reserves `:` for LoRA adapters, and an
+/// argument that begins with `-` would be an option.
+pub(super) fn served_name(id: &ModelId) -> String {
+    let name = id.as_str().replace(':', "-");
+    if name.starts_with('-') { format!("model{name}") } else { name }
+}
+
 impl Placeholders {
+    fn kv_tokens(&self) -> u64 {
+        u64::from(self.context) * u64::from(self.sequences)
+    }
+
     /// Replaces each placeholder in an argument, or returns the name of one that does not exist. Other braces stay, as in JSON.
     fn fill(&self, argument: &str) -> Result<String, String> {
         let (mut filled, mut rest) = (String::with_capacity(argument.len()), argument);
@@ -133,8 +148,9 @@ impl Placeholders {
                 "port" => filled.push_str(&self.port.to_string()),
                 "context" => filled.push_str(&self.context.to_string()),
                 "sequences" => filled.push_str(&self.sequences.to_string()),
-                "kv_tokens" => {
-                    let tokens = u64::from(self.context) * u64::from(self.sequences);
+                "kv_tokens" => filled.push_str(&self.kv_tokens().to_string()),
+                "shared_kv_tokens" => {
+                    let tokens = self.kv_tokens().min(MIN_SHARED_KV_TOKENS.max(self.context.into()));
                     filled.push_str(&tokens.to_string());
                 }
                 "threads" => filled.push_str(&self.threads.to_string()),
@@ -178,12 +194,9 @@ impl EngineConfig {
         Ok(engines)
     }
 
-    /// Returns whether the engine serves a model that names none. Unless it has a list of models, these are those that it can read. A GGUF
-    /// file with embeddings must be in the list, since the engine has to be started for them.
-    pub(super) fn serves(&self, model: &ModelSpec) -> bool {
-        let reads_folders = self.dialect == Dialect::Completions;
-        let is_read = reads_folders == is_folder(&model.sources) && model.architecture != Architecture::Bert;
-        self.models.contains(&model.id) || (self.models.is_empty() && is_read)
+    /// Returns whether the command has a placeholder, which is given with its braces.
+    pub(super) fn has_placeholder(&self, placeholder: &str) -> bool {
+        self.command.iter().any(|argument| argument.contains(placeholder))
     }
 
     pub(super) fn stall_limit(&self) -> Duration {
@@ -194,9 +207,10 @@ impl EngineConfig {
         Duration::from_secs(self.start_limit_s.into())
     }
 
-    /// Returns the command with its placeholders filled in, or the name of an unknown one.
-    pub(super) fn command(&self, values: &Placeholders) -> Result<Vec<String>, String> {
-        self.command.iter().map(|argument| values.fill(argument)).collect()
+    /// Returns the command for a model with its placeholders filled in, or the name of an unknown one.
+    pub(super) fn command(&self, task: ModelTask, values: &Placeholders) -> Result<Vec<String>, String> {
+        let appended = if task == ModelTask::Embed { self.embedding_arguments.as_slice() } else { &[] };
+        self.command.iter().chain(appended).map(|argument| values.fill(argument)).collect()
     }
 
     fn problem(&self) -> Option<String> {
@@ -228,13 +242,13 @@ impl EngineConfig {
             threads: 1,
             gpus: 1,
         };
-        if let Err(unknown) = self.command(&any) {
+        if let Err(unknown) = self.command(ModelTask::Embed, &any) {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
-                 {{sequences}}, {{kv_tokens}}, {{threads}} and {{gpus}}"
+                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}} and {{gpus}}"
             ));
         }
-        if !command.is_empty() && !command.iter().any(|argument| argument.contains("{port}")) {
+        if !command.is_empty() && !self.has_placeholder("{port}") {
             return Some(format!("{name}.command: {{port}} is missing: the engine must listen on that port"));
         }
         if !(1..=MAX_SEQUENCES).contains(sequences) {
@@ -282,19 +296,52 @@ mod tests {
         check_engines(&[engine]).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
+    fn values(context: u32) -> Placeholders {
+        let (model, name) = ("/m.gguf".to_owned(), "m".to_owned());
+        Placeholders { model, name, port: 81, context, sequences: 4, threads: 2, gpus: 1 }
+    }
+
+    fn known_command(name: &str, task: ModelTask, context: u32) -> String {
+        let engines = EngineConfig::known(name).expect("an engine");
+        engines[0].command(task, &values(context)).expect("known placeholders").join(" ")
+    }
+
+    #[test]
+    fn known_engines_are_told_of_an_embedding_model_and_get_no_flag_that_some_models_refuse() {
+        for (name, flag) in
+            [("llama-server", "--embeddings"), ("sglang", "--is-embedding"), ("vllm", "--runner pooling")]
+        {
+            assert!(known_command(name, ModelTask::Embed, 512).contains(flag), "{name}");
+            let command = known_command(name, ModelTask::Generate, 512);
+            for unwanted in [flag, "--trust-remote-code", "--enable-deterministic-inference"] {
+                assert!(!command.contains(unwanted), "{command}");
+            }
+        }
+    }
+
+    #[test]
+    fn llama_server_reserves_no_more_kv_cache_than_placement_counts() {
+        use helixflow_model::{Bytes, KvProfile, ModelProfile};
+
+        let profile = ModelProfile { kv: KvProfile::dense(Bytes(1)), ..ModelProfile::default() };
+        for context in [1024, 8192, 131_072] {
+            let tokens = profile.memory(context).0.min(4 * u64::from(context));
+            let command = known_command("llama-server", ModelTask::Generate, context);
+            assert!(command.contains(&format!("--kv-unified --ctx-size {tokens} ")), "{command}");
+        }
+    }
+
+    #[test]
+    fn every_model_id_becomes_a_name_that_engines_accept() {
+        let names = ["Qwen/Qwen3-8B", "unsloth/Qwen3-8B-GGUF:Q4_K_M", "--help"]
+            .map(|id| served_name(&id.parse().expect("an id")));
+        assert_eq!(names, ["Qwen/Qwen3-8B", "unsloth/Qwen3-8B-GGUF-Q4_K_M", "model--help"]);
+    }
+
     #[test]
     fn placeholders_are_filled_in_and_other_braces_stay() {
         let engine: EngineConfig = toml::from_str(ENGINE).expect("an engine");
-        let values = Placeholders {
-            model: "/m.gguf".to_owned(),
-            name: "m".to_owned(),
-            port: 81,
-            context: 8192,
-            sequences: 4,
-            threads: 2,
-            gpus: 1,
-        };
-        let command = engine.command(&values).expect("known placeholders");
+        let command = engine.command(ModelTask::Generate, &values(8192)).expect("known placeholders");
         let expected = ["llama-server", "-m", "/m.gguf", "--port", "81", "--json", r#"{"a": {"b": 1}}"#];
         assert_eq!(command, expected);
         assert_eq!(problem(ENGINE), "");
@@ -324,6 +371,7 @@ mod tests {
             ("{port}", "8080", "{port} is missing"),
             ("{model}", "{file}", "unknown placeholder {file}: use one of {model}"),
             ("sequences = 4", "sequences = 0", "sequences: 0 is not in the range 1 to 4096"),
+            ("sequences = 4", "embedding_arguments = [\"{pool}\"]", "unknown placeholder {pool}"),
             ("sequences = 4", "start_limit_s = 0", "start_limit_s: 0 is not"),
             ("sequences = 4", "stall_limit_s = 0", "stall_limit_s: 0 is not"),
             ("sequences = 4", "address = \"127.0.0.1:80\"", "either a command"),

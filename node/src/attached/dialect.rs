@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::error::{EngineError, error_text};
+use super::token_names::TokenNames;
 
 /// The path for embeddings.
 pub(super) const EMBEDDINGS: &str = "/v1/embeddings";
@@ -33,6 +35,10 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) seed: u64,
     /// The tokens that end the answer, unless the request ignores them.
     pub(super) ends: &'a [TokenId],
+    /// Keeps the tenant's cached prefixes from other tenants.
+    pub(super) salt: CacheSalt,
+    /// Whether no other tenant has used the engine, so that a prefix cache without salts is safe.
+    pub(super) is_only_tenant: bool,
 }
 
 /// What an engine has sent.
@@ -77,11 +83,12 @@ impl Dialect {
         Ok(answer.data.into_iter().map(|entry| normalized(entry.embedding)).collect())
     }
 
-    /// Returns the path that tells the engine's version, and the name of the field.
-    pub(super) const fn version(self) -> (&'static str, &'static str) {
+    /// Returns the paths at which engines of this dialect describe themselves, and the field with the version.
+    pub(super) const fn info_paths(self) -> (&'static [&'static str], &'static str) {
         match self {
-            Self::LlamaServer => ("/props", "build_info"),
-            Self::Completions => ("/version", "version"),
+            Self::LlamaServer => (&["/props"], "build_info"),
+            // Those of vLLM and of SGLang.
+            Self::Completions => (&["/version", "/server_info"], "version"),
         }
     }
 
@@ -106,13 +113,13 @@ impl Dialect {
 
     /// Returns the body of a request.
     pub(super) fn body(self, request: &ChoiceRequest<'_>) -> Value {
-        let ChoiceRequest { model, prompt, sampling, max_tokens, seed, ends } = request;
+        let ChoiceRequest { model, prompt, sampling, max_tokens, seed, ends, salt, is_only_tenant } = request;
         let prompt: Vec<u32> = prompt.iter().map(|token| token.0).collect();
         match self {
             Self::LlamaServer => json!({
                 "prompt": prompt,
                 "stream": true,
-                "cache_prompt": true,
+                "cache_prompt": is_only_tenant,
                 "n_predict": max_tokens,
                 // With all bits set, the engine would choose a seed.
                 "seed": (seed & u64::from(u32::MAX >> 1)),
@@ -136,6 +143,7 @@ impl Dialect {
                     "stream": true,
                     "stream_options": { "include_usage": true },
                     "return_token_ids": true,
+                    "cache_salt": format!("{:032x}", salt.0),
                     "max_tokens": max_tokens,
                     "min_tokens": sampling.min_tokens,
                     // Signed at the engine.
@@ -171,20 +179,28 @@ impl Dialect {
     }
 
     /// Reads an event. `logprobs` is how many alternatives the client wants.
-    pub(super) fn read(self, data: &[u8], logprobs: Option<u32>) -> Result<EngineEvent, EngineError> {
+    pub(super) fn read(
+        self,
+        data: &[u8],
+        logprobs: Option<u32>,
+        names: &TokenNames,
+    ) -> Result<EngineEvent, EngineError> {
         let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         if data == b"[DONE]" {
             return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
         }
         let value: Value = serde_json::from_slice(data).map_err(unreadable)?;
         if let Some(error) = value.get("error").filter(|error| !error.is_null()) {
-            return Err(EngineError::Failed(error_text(error)));
+            // vLLM checks some parameters only after the stream has begun.
+            let is_refusal = error.get("code").and_then(Value::as_u64) == Some(400);
+            let text = error_text(error);
+            return Err(if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) });
         }
         let alternatives = logprobs.unwrap_or(0) as usize;
         match self {
             Self::LlamaServer => LlamaEvent::deserialize(value).map_err(unreadable)?.into_event(alternatives),
             Self::Completions => {
-                CompletionsEvent::deserialize(value).map_err(unreadable)?.into_event(alternatives)
+                CompletionsEvent::deserialize(value).map_err(unreadable)?.into_event(alternatives, names)
             }
         }
     }
@@ -293,6 +309,9 @@ struct CompletionsChoice {
 
 #[derive(Deserialize)]
 struct CompletionsLogprobs {
+    /// The names of the chosen tokens.
+    #[serde(default)]
+    tokens: Vec<String>,
     #[serde(default)]
     token_logprobs: Vec<Option<f32>>,
     #[serde(default)]
@@ -310,7 +329,7 @@ struct PromptDetails {
 }
 
 impl CompletionsEvent {
-    fn into_event(self, alternatives: usize) -> Result<EngineEvent, EngineError> {
+    fn into_event(self, alternatives: usize, names: &TokenNames) -> Result<EngineEvent, EngineError> {
         let cached = self.usage.and_then(|usage| usage.prompt_tokens_details?.cached_tokens);
         let Some(choice) = self.choices.into_iter().next() else {
             return Ok(EngineEvent { cached, ..EngineEvent::default() });
@@ -329,27 +348,30 @@ impl CompletionsEvent {
             return Err(EngineError::Failed(text.to_owned()));
         }
         let ids = choice.token_ids.unwrap_or_default();
-        let logprobs = |index: usize| -> Option<Logprobs> {
-            let all = choice.logprobs.as_ref()?;
-            let chosen = (*all.token_logprobs.get(index)?)?;
-            Some(Logprobs { chosen, top: top_tokens(all.top_logprobs.get(index), alternatives) })
+        let with_logprobs = |(index, id): (usize, u32)| {
+            let all = choice.logprobs.as_ref();
+            (TokenId(id), all.and_then(|all| all.of(index, TokenId(id), alternatives, names)))
         };
-        let tokens =
-            ids.iter().enumerate().map(|(index, token)| (TokenId(*token), logprobs(index))).collect();
+        let tokens = ids.into_iter().enumerate().map(with_logprobs).collect();
         Ok(EngineEvent { tokens, cached, finish, ..EngineEvent::default() })
     }
 }
 
-/// Returns the likeliest tokens, which the engine names `token_id:5`.
-fn top_tokens(top: Option<&Option<BTreeMap<String, f32>>>, alternatives: usize) -> Vec<(TokenId, f32)> {
-    let named = top.and_then(Option::as_ref).into_iter().flatten();
-    let token = |(name, logprob): (&String, &f32)| {
-        Some((TokenId(name.strip_prefix("token_id:")?.parse().ok()?), *logprob))
-    };
-    let mut tokens: Vec<(TokenId, f32)> = named.filter_map(token).collect();
-    tokens.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    tokens.truncate(alternatives);
-    tokens
+impl CompletionsLogprobs {
+    /// Returns the log-probabilities of `token`, which is at `index` of the event, and of the likeliest tokens in its place.
+    fn of(&self, index: usize, token: TokenId, alternatives: usize, names: &TokenNames) -> Option<Logprobs> {
+        let chosen = (*self.token_logprobs.get(index)?)?;
+        let identify = |(name, logprob): (&String, &f32)| {
+            // Several tokens may have this text, but the id of the chosen one is known.
+            let is_chosen = self.tokens.get(index) == Some(name) && *logprob == chosen;
+            Some((if is_chosen { token } else { names.find(name)? }, *logprob))
+        };
+        let named = self.top_logprobs.get(index).and_then(Option::as_ref).into_iter().flatten();
+        let mut top: Vec<(TokenId, f32)> = named.filter_map(identify).collect();
+        top.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+        top.truncate(alternatives);
+        Some(Logprobs { chosen, top })
+    }
 }
 
 #[cfg(test)]
@@ -357,7 +379,7 @@ mod tests {
     use super::*;
 
     fn read(dialect: Dialect, data: &str) -> Result<EngineEvent, String> {
-        dialect.read(data.as_bytes(), Some(1)).map_err(|error| error.to_string())
+        dialect.read(data.as_bytes(), Some(1), &TokenNames::default()).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -399,6 +421,32 @@ mod tests {
     }
 
     #[test]
+    fn alternatives_that_sglang_names_by_their_text_are_identified() {
+        let names: TokenNames = [(&b"a"[..], TokenId(1)), (&b"b"[..], TokenId(2))].into_iter().collect();
+        let data = br#"{"choices":[{"text":"a","token_ids":[5],"logprobs":
+            {"tokens":["a"],"token_logprobs":[-0.5],"top_logprobs":[{"a":-0.5,"b":-1.0}]}}]}"#;
+        let event = Dialect::Completions.read(data, Some(2), &names).expect("an event");
+        let logprobs = Logprobs { chosen: -0.5, top: vec![(TokenId(5), -0.5), (TokenId(2), -1.0)] };
+        assert_eq!(event.tokens, [(TokenId(5), Some(logprobs))]);
+    }
+
+    #[test]
+    fn a_request_cannot_use_the_cached_prefixes_of_another_tenant() {
+        let request = ChoiceRequest {
+            model: "m",
+            prompt: &[TokenId(1)],
+            sampling: &Sampling::default(),
+            max_tokens: 1,
+            seed: 0,
+            ends: &[],
+            salt: CacheSalt(0xab),
+            is_only_tenant: false,
+        };
+        assert_eq!(Dialect::Completions.body(&request)["cache_salt"], format!("{}ab", "0".repeat(30)));
+        assert_eq!(Dialect::LlamaServer.body(&request)["cache_prompt"], false);
+    }
+
+    #[test]
     fn embeddings_are_read_in_the_order_of_the_texts_and_scaled() {
         let read =
             |data: Value| Dialect::read_embeddings(json!({ "data": data }), 2).map_err(|e| e.to_string());
@@ -422,6 +470,7 @@ mod tests {
     fn an_error_inside_a_stream_is_a_failure() {
         for (data, complaint) in [
             (r#"{"error":{"message":"EngineCore died"}}"#, "EngineCore died"),
+            (r#"{"error":{"message":"bad schema","code":400}}"#, "refuses the request: bad schema"),
             (r#"{"error":"no memory"}"#, "no memory"),
             (r#"{"choices":[{"token_ids":[],"finish_reason":"abort"}]}"#, "abort"),
             (r#"{"choices":[{"text":"a","finish_reason":null}]}"#, "no token ids"),

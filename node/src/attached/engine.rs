@@ -16,7 +16,9 @@ use super::client::EngineClient;
 use super::dialect::{ChoiceRequest, Dialect, EMBEDDINGS};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
+use super::prefix_isolation::PrefixIsolation;
 use super::process::EngineProcess;
+use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
 use crate::shard::{
     AttachedOptions, Backend, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest,
@@ -29,6 +31,10 @@ const MAX_TEXTS_PER_CALL: usize = 64;
 const MAX_TOKENS_PER_CALL: usize = 4096;
 /// How often the engine's metrics are read.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The parameters that have the same name at the engine, which may allow a smaller range.
+const PARAMETERS: [&str; 7] =
+    ["temperature", "repetition_penalty", "top_p", "top_k", "min_p", "min_tokens", "max_tokens"];
 
 /// The steps of a choice.
 type Steps = BoxStream<'static, Result<Step, EngineError>>;
@@ -56,6 +62,8 @@ pub(super) struct Calls {
     /// The model's name at the engine.
     pub(super) model: String,
     pub(super) partial: Arc<PartialTokens>,
+    pub(super) names: Arc<TokenNames>,
+    pub(super) isolation: Arc<PrefixIsolation>,
     pub(super) traffic: Arc<Traffic>,
     /// Those of this request.
     pub(super) options: Arc<AttachedOptions>,
@@ -84,7 +92,9 @@ impl Backend for AttachedEngine {
             return Err(generates_nothing());
         }
         self.check_process()?;
-        let vocab_size = self.calls.partial.vocab_size as usize;
+        // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
+        let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
+        let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
         let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
         limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
         if let Some(field) = self.calls.dialect.unsupported(&request.sampling) {
@@ -246,7 +256,7 @@ impl Calls {
 
     /// Returns the steps of one choice, which begins with the first call for a step.
     fn choice(&self, context: usize, request: &Request, number: u32) -> Steps {
-        let Request { prompt, generated, sampling, seed, eos, .. } = request;
+        let Request { prompt, generated, sampling, seed, eos, salt, .. } = request;
         let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
         let earlier = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
         let (appended, repeated) =
@@ -266,6 +276,8 @@ impl Calls {
             max_tokens,
             seed: choice_seed(*seed, number),
             ends: eos,
+            salt: *salt,
+            is_only_tenant: self.isolation.admit(*salt),
         });
         if let Some(schema) = &self.options.json_schema {
             let (field, value) = self.dialect.schema_field(schema);
@@ -274,6 +286,7 @@ impl Calls {
         let options = ChoiceOptions {
             dialect: self.dialect,
             partial: Arc::clone(&self.partial),
+            names: Arc::clone(&self.names),
             traffic: Arc::clone(&self.traffic),
             logprobs: sampling.logprobs,
             ends: if sampling.ignore_eos { Vec::new() } else { eos.clone() },
@@ -361,22 +374,39 @@ const fn choice_seed(seed: u64, number: u32) -> u64 {
     seed.wrapping_add((number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Returns the status for the client, or for the gateway, which asks another replica. `field` is what an engine may refuse.
+/// Returns the status for the client, or for the gateway, which asks another replica. `field` is blamed for a refusal that
+/// names no parameter.
 fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status {
     let text = error.to_string();
     match error {
         // With tokens, a gateway takes a full queue for that of a client that does not read.
         EngineError::Busy(_) if !is_continued => status(Reason::QueueFull, text),
         EngineError::Busy(_) | EngineError::Failed(_) => status(Reason::NoReplica, text),
-        EngineError::Refused(_) => invalid_argument(field, text),
+        EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } => status(Reason::CannotResume, text),
     }
 }
 
+/// Returns the parameter that an engine's message, such as "temperature must be in [0, 2]", is about.
+fn refused_parameter(message: &str) -> Option<&'static str> {
+    PARAMETERS.into_iter().find(|name| message.contains(&format!("{name} must ")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_names_the_parameter_that_is_out_of_the_engines_range() {
+        for (message, parameter) in [
+            ("400 Bad Request: temperature must be in [0, 2], got 3.0.", Some("temperature")),
+            ("repetition_penalty must be in (0, 2] (1.0 = no penalty), got 3.0.", Some("repetition_penalty")),
+            ("the schema's property temperature has no type", None),
+        ] {
+            assert_eq!(refused_parameter(message), parameter);
+        }
+    }
 
     #[test]
     fn a_call_has_a_bounded_number_of_texts_and_of_tokens() {

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! config     which engines a node has
+//! selection  which of them runs a model; pure
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
 //! process    an engine's process, from the node's side
+//! engine_log why an engine has ended
 //! error      why an engine did not compute a request
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
@@ -20,11 +22,16 @@ mod client;
 mod config;
 mod dialect;
 mod engine;
+mod engine_log;
 mod error;
 mod guard;
 mod launch;
 mod partial_tokens;
+mod prefix_isolation;
 mod process;
+mod search_path;
+mod selection;
+mod token_names;
 mod traffic;
 
 pub use config::EngineConfig;
@@ -32,3 +39,4 @@ pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
 pub use guard::{GUARD_ARGUMENTS, run_engine_guard};
 pub(crate) use launch::{AttachedEngines, EngineShardFiles};
+pub(crate) use selection::EngineChoice;

@@ -17,8 +17,9 @@ pub(super) struct PartialTokens {
 impl PartialTokens {
     pub(super) fn new(tokenizer: &Tokenizer) -> Self {
         let mut tokens = Self::default();
-        while let Ok(bytes) = tokenizer.token_bytes(TokenId(tokens.vocab_size)) {
-            tokens.add(TokenId(tokens.vocab_size), bytes);
+        while tokenizer.text(TokenId(tokens.vocab_size)).is_some() {
+            let token = TokenId(tokens.vocab_size);
+            tokens.add(token, tokenizer.token_bytes(token).unwrap_or_default());
             tokens.vocab_size += 1;
         }
         tokens

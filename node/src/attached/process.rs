@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,21 +12,18 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::engine_log::EngineLog;
 use crate::device::DriverProgram;
 
 /// How often the length of the log is checked.
 const LOG_CHECK: Duration = Duration::from_secs(10);
-/// How many of the log's last lines are in the reason for an engine's end.
-const LAST_LINES: usize = 3;
-/// The most characters of these lines.
-const LAST_CHARACTERS: usize = 400;
 /// Signals have exit codes from here on.
 const SIGNAL_CODES: i32 = 128;
 
 /// The program to start.
 pub(super) struct EngineCommand {
     pub(super) arguments: Vec<String>,
-    pub(super) environment: Vec<(String, String)>,
+    pub(super) environment: Vec<(String, OsString)>,
     pub(super) log: PathBuf,
 }
 
@@ -60,6 +57,7 @@ impl EngineProcess {
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
+        let log = EngineLog::begin(log);
         let child = Command::new(&guard.path)
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
@@ -91,7 +89,7 @@ impl Drop for EngineProcess {
 
 async fn supervise(
     mut guard: Child,
-    log: PathBuf,
+    mut log: EngineLog,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
     stopping: Stopping,
@@ -107,7 +105,7 @@ async fn supervise(
                 // That takes seconds: the guard kills what does not end.
                 break guard.wait().await;
             }
-            _ = check.tick() => drop(disk::rotate_log(&log)),
+            _ = check.tick() => log.rotate(),
         }
     };
     reason.send_replace(Some(description(status, &log)));
@@ -115,19 +113,13 @@ async fn supervise(
     stopping.0.send_modify(|count| *count -= 1);
 }
 
-/// Describes an end that nobody has ordered, with the log's last lines.
-fn description(status: io::Result<ExitStatus>, log: &Path) -> String {
+/// Describes an end that nobody has ordered, with its cause from the log.
+fn description(status: io::Result<ExitStatus>, log: &EngineLog) -> String {
     let how = match status.map(|status| status.code()) {
         Ok(Some(code)) if code > SIGNAL_CODES => format!("was killed by signal {}", code - SIGNAL_CODES),
         Ok(Some(code)) => format!("ended with exit code {code}"),
         Ok(None) => "was killed together with its guard".to_owned(),
         Err(error) => format!("was lost: {error}"),
     };
-    let text = disk::read_tail(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let last = lines.get(lines.len().saturating_sub(LAST_LINES)..).unwrap_or_default().join(" | ");
-    let last: String =
-        last.chars().rev().take(LAST_CHARACTERS).collect::<Vec<_>>().into_iter().rev().collect();
-    format!("{how}; its log {} ends with: {last}", log.display())
+    format!("{how}; {}", log.explain())
 }

@@ -1,12 +1,18 @@
 //! GPU allocation: assigns each replica to the GPUs with the most free memory, avoiding hot or draining ones.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use futures::future::join_all;
+use helixflow_actors::Gpu;
 use helixflow_engine::Throttle;
 use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Requirements};
 
 use super::simulated::{GpuPace, SimulatedGpu};
+
+/// Time limit for the reading that shows the partitions of a GPU.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A GPU, and the memory that its replicas use.
 #[derive(Clone)]
@@ -16,6 +22,8 @@ struct SharedGpu {
     /// The model of a simulated GPU, whose clock sets the replicas' pace.
     simulated: Option<Arc<SimulatedGpu>>,
     used: Arc<AtomicU64>,
+    /// Whether it has several MIG instances or AMD compute partitions. Its id then selects one of them at most.
+    is_partitioned: Arc<AtomicBool>,
 }
 
 /// Assigns replicas to the GPUs of a node.
@@ -33,11 +41,34 @@ pub(crate) struct DeviceAllocation {
 impl DeviceAllocator {
     /// Creates an allocator of idle GPUs, the simulated ones with their model.
     pub(crate) fn new(gpus: impl IntoIterator<Item = (GpuId, GpuTraits, Option<Arc<SimulatedGpu>>)>) -> Self {
-        let idle = |(gpu, traits, simulated)| SharedGpu { gpu, traits, simulated, used: Arc::default() };
+        let idle = |(gpu, traits, simulated)| SharedGpu {
+            gpu,
+            traits,
+            simulated,
+            used: Arc::default(),
+            is_partitioned: Arc::default(),
+        };
         Self(gpus.into_iter().map(idle).collect())
     }
 
-    /// Allocates memory on the `count` least used GPUs, preferring those that meet the requirements and accept new
+    /// Reads which GPUs are partitioned. Call it before the GPUs' actors start, which must get every later reading.
+    pub(crate) async fn find_partitioned(&self, gpus: &[Arc<dyn Gpu>]) {
+        let readings = join_all(gpus.iter().map(|gpu| tokio::time::timeout(READ_TIMEOUT, gpu.read()))).await;
+        for (gpu, reading) in gpus.iter().zip(readings) {
+            if matches!(reading, Ok(Ok(reading)) if reading.devices.len() > 1) {
+                self.mark_partitioned(&gpu.info().gpu);
+            }
+        }
+    }
+
+    /// Records that a GPU is partitioned.
+    pub(crate) fn mark_partitioned(&self, gpu: &GpuId) {
+        if let Some(known) = self.0.iter().find(|known| known.gpu == *gpu) {
+            known.is_partitioned.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Allocates memory on the `count` least used GPUs, preferring whole ones that meet the requirements and accept new
     /// shards. Allocates fewer if the node has too few GPUs of that kind; returns `None` if it has no GPUs.
     pub(crate) fn allocate(
         &self,
@@ -48,7 +79,8 @@ impl DeviceAllocator {
     ) -> Option<DeviceAllocation> {
         let load = |known: &&SharedGpu| {
             let used = known.used.load(Ordering::Relaxed);
-            (!requires.is_met_by(&known.traits), !takes_shards(&known.gpu), used)
+            let is_partitioned = known.is_partitioned.load(Ordering::Relaxed);
+            (!requires.is_met_by(&known.traits), is_partitioned, !takes_shards(&known.gpu), used)
         };
         let mut least_used: Vec<&SharedGpu> = self.0.iter().collect();
         least_used.sort_by_key(load);
@@ -76,6 +108,11 @@ impl DeviceAllocation {
     /// Returns the GPUs.
     pub(crate) fn gpus(&self) -> Vec<GpuId> {
         self.all().map(|known| known.gpu.clone()).collect()
+    }
+
+    /// Returns one of the GPUs that is partitioned.
+    pub(crate) fn partitioned(&self) -> Option<&GpuId> {
+        self.all().find(|known| known.is_partitioned.load(Ordering::Relaxed)).map(|known| &known.gpu)
     }
 
     /// Returns the compute features of the first one.
@@ -155,5 +192,17 @@ mod tests {
         assert_eq!(allocator.allocate(&any, 3, Bytes(1), |_| true).expect("the GPUs").gpus().len(), 2);
         let large = allocator.allocate(&any, 1, Bytes(100), |_| true).expect("a GPU");
         assert!([allocate(), allocate(), allocate()].iter().all(|small| small.gpus() != large.gpus()));
+    }
+
+    #[test]
+    fn a_partitioned_gpu_is_allocated_only_if_the_whole_ones_do_not_suffice() {
+        let [divided, whole] = ["GPU-0", "GPU-1"].map(|id| GpuId::new(id).expect("a valid name"));
+        let traits = GpuTraits { kind: DeviceKind::Nvidia, features: BTreeSet::new() };
+        let allocator =
+            DeviceAllocator::new([&divided, &whole].map(|gpu| (gpu.clone(), traits.clone(), None)));
+        allocator.mark_partitioned(&divided);
+        let allocate = |count| allocator.allocate(&Requirements::default(), count, Bytes(1), |_| true);
+        let allocations = [1, 1, 2].map(|count| allocate(count).expect("GPUs"));
+        assert_eq!(allocations.each_ref().map(DeviceAllocation::partitioned), [None, None, Some(&divided)]);
     }
 }

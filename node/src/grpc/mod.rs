@@ -1,6 +1,7 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and read
-//! model files.
+//! model files; coordinators call it to inspect models.
 
+mod inspection;
 mod pipeline;
 mod service;
 mod weights;
@@ -15,6 +16,7 @@ use helixflow_env::net::grpc::{incoming, server};
 use helixflow_model::{ClusterId, RequestId};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
+use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
 use helixflow_proto::v1::weight_service_server::WeightServiceServer;
@@ -22,6 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard};
+pub(crate) use inspection::InspectionGrpcService;
 use pipeline::PipelineGrpcService;
 use service::ShardGrpcService;
 use weights::WeightGrpcService;
@@ -31,16 +34,23 @@ const MAX_MESSAGE_BYTES: usize = 8 << 20;
 /// Maximum concurrent calls on one connection: all that one gateway serves.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
 
+/// What a node's services answer from.
+pub(crate) struct NodeServices {
+    pub(crate) weights_dir: PathBuf,
+    pub(crate) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(crate) gpus: GpuWatch,
+    pub(crate) inspection: InspectionGrpcService,
+}
+
 /// Serves until `stop` is cancelled and the last stream has ended.
 pub(crate) async fn serve(
     listener: Listener,
     cluster: ClusterId,
     env: Env,
-    weights_dir: PathBuf,
-    roster: watch::Receiver<ShardTable<NodeShard>>,
-    gpus: GpuWatch,
+    services: NodeServices,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
+    let NodeServices { weights_dir, roster, gpus, inspection } = services;
     let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
@@ -55,6 +65,7 @@ pub(crate) async fn serve(
         .add_service(service)
         .add_service(pipeline)
         .add_service(WeightServiceServer::new(WeightGrpcService::new(weights_dir)))
+        .add_service(InspectionServiceServer::new(inspection))
         .serve_with_incoming_shutdown(incoming(listener), stop.cancelled_owned())
         .await
 }

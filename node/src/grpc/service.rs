@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
-use helixflow_model::{NumericsClass, Sampling, StreamId, TokenId};
+use helixflow_model::{ModelTask, NumericsClass, Sampling, StreamId, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::shard::{
-    EmbeddingStream, NodeShard, Prompt, ResponseStream, Texts, ValidatedRequest, read_schema,
+    EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, ValidatedRequest, read_schema,
 };
 
 /// The gRPC service that gateways call.
@@ -45,7 +45,7 @@ impl ShardService for ShardGrpcService {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let shard = shard.engine()?.generating()?;
+        let shard = shard.engine()?.for_task(ModelTask::Generate)?;
         let generated = generated_tokens(&request, &shard.numerics())?;
         let stream_id = StreamId::new(request.stream_id)
             .map_err(|error| invalid_argument("stream_id", error.to_string()))?;
@@ -57,6 +57,7 @@ impl ShardService for ShardGrpcService {
             generated,
             extends_prompt: request.extends_prompt,
             sampling,
+            unset_sampling: request.unset_sampling.unwrap_or_default(),
             json_schema: read_schema(&request.json_schema)?,
             seed: request.seed,
             tenant: context.tenant,
@@ -93,10 +94,10 @@ impl ShardService for ShardGrpcService {
         request: Request<v1::ShardEmbedRequest>,
     ) -> Result<Response<EmbeddingStream>, Status> {
         let deadline = CallContext::of(&request)?.deadline;
-        let v1::ShardEmbedRequest { fence, incarnation, texts, tokens } = request.into_inner();
-        let shard = self.shard(fence, incarnation)?;
-        let texts = Texts::from_proto(texts, tokens)?;
-        with_deadline(deadline, shard.engine()?.embed(texts, deadline)).await.map(Response::new)
+        let request = request.into_inner();
+        let shard = self.shard(request.fence, request.incarnation)?;
+        let input = EmbeddingInput::from_proto(request)?;
+        with_deadline(deadline, shard.engine()?.embed(input, deadline)).await.map(Response::new)
     }
 }
 

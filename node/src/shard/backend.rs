@@ -5,7 +5,7 @@ use std::time::Duration;
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_engine::schedule::{Request, RequestRefusal};
 use helixflow_engine::{Engine, EngineProgress, Sink, SubmitError, TextRefusal};
-use helixflow_model::{LoadReport, TokenId};
+use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -59,6 +59,11 @@ pub(crate) trait Backend: Send + Sync {
         false
     }
 
+    /// Returns whether [`Self::embed`] gives the logit of a reranker, as an embedding with one value.
+    fn can_rerank(&self) -> bool {
+        false
+    }
+
     /// Starts to compute the embeddings of texts. A health check is let in while the engine is full.
     fn embed(
         &self,
@@ -66,7 +71,7 @@ pub(crate) trait Backend: Send + Sync {
         _: EmbeddingSender,
         _is_check: bool,
     ) -> Result<RunningRequest, Status> {
-        Err(invalid_argument("model", "the model does not support embeddings: use an embedding model"))
+        Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
     }
 
     /// Returns the present load.
@@ -149,18 +154,35 @@ pub(super) fn submit_status(error: &SubmitError) -> Status {
 
 /// Returns the gRPC status for a text that the model cannot embed.
 pub(crate) fn text_status(refusal: &TextRefusal) -> Status {
-    let reason = match refusal {
-        TextRefusal::TooLong { .. } => Reason::PromptTooLong,
-        TextRefusal::Empty { .. } | TextRefusal::UnknownToken { .. } => Reason::InvalidParameter,
-    };
-    invalid_argument_because(reason, "input", refusal.to_string())
+    match refusal {
+        TextRefusal::TooLong { .. } => {
+            let text = format!("{refusal}, or set truncate_prompt_tokens to -1");
+            invalid_argument_because(Reason::PromptTooLong, "input", text)
+        }
+        TextRefusal::Empty { .. } | TextRefusal::UnknownToken { .. } => {
+            invalid_argument("input", refusal.to_string())
+        }
+    }
 }
 
 /// Returns the gRPC status for a request to generate, sent to a model that only computes embeddings.
 pub(crate) fn generates_nothing() -> Status {
-    let text =
-        "the model only computes embeddings: call Embed or POST /v1/embeddings, or use a generative model";
-    invalid_argument("model", text)
+    wrong_task(ModelTask::Embed, ModelTask::Generate)
+}
+
+/// Returns the gRPC status for a request that needs a model with another task.
+pub(super) fn wrong_task(model: ModelTask, request: ModelTask) -> Status {
+    let (does, calls) = match model {
+        ModelTask::Generate => ("generates text", "Chat or POST /v1/chat/completions"),
+        ModelTask::Embed => ("computes embeddings", "Embed or POST /v1/embeddings"),
+        ModelTask::Rerank => ("reranks documents", "Rerank or POST /v1/rerank"),
+    };
+    let needed = match request {
+        ModelTask::Generate => "a generative model",
+        ModelTask::Embed => "an embedding model",
+        ModelTask::Rerank => "a reranker",
+    };
+    invalid_argument("model", format!("the model only {does}: call {calls}, or use {needed}"))
 }
 
 /// Returns the gRPC status for a request that can never run.
@@ -175,5 +197,24 @@ pub(crate) fn refusal_status(refusal: &RequestRefusal) -> Status {
         RequestRefusal::WrongContinuation { .. } => invalid_argument("generated", text),
         RequestRefusal::TooLarge { .. } => invalid_argument("max_tokens", text),
         RequestRefusal::Sampling(error) => invalid_argument(error.field, text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_for_another_task_learns_the_route_of_the_model() {
+        for (model, request, route) in [
+            (ModelTask::Rerank, ModelTask::Embed, "/v1/rerank"),
+            (ModelTask::Rerank, ModelTask::Generate, "/v1/rerank"),
+            (ModelTask::Embed, ModelTask::Rerank, "/v1/embeddings"),
+            (ModelTask::Generate, ModelTask::Rerank, "/v1/chat/completions"),
+        ] {
+            let refusal = wrong_task(model, request);
+            assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+            assert!(refusal.message().contains(route), "{refusal}");
+        }
     }
 }

@@ -1,12 +1,11 @@
-//! The embedding backend: loads the built-in engine for an embedding model and serves a replica with it.
+//! The embedding backend: serves a replica of an embedding model or a reranker with the built-in engine.
 
 use std::time::Duration;
 
-use helixflow_actors::ShardStatusText;
-use helixflow_engine::compute::cpu::{Encoder, NUMERICS_CLASS};
+use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_engine::schedule::Request;
-use helixflow_engine::{Embedder, EngineProgress, KernelSet};
-use helixflow_model::{Bytes, LoadReport, ModelSpec, TokenId};
+use helixflow_engine::{Embedder, EngineProgress};
+use helixflow_model::{LoadReport, TokenId};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
 
@@ -14,28 +13,6 @@ use super::backend::{
     AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, generates_nothing,
     submit_status,
 };
-use super::load_error::ModelLoadError;
-use super::text::ModelText;
-use crate::weights::ShardFiles;
-
-/// Reads a whole model into memory, and its tokenizer.
-pub(super) fn load(
-    files: &ShardFiles,
-    spec: &ModelSpec,
-    threads: usize,
-    notes: &ShardStatusText,
-) -> Result<(Encoder, ModelText), ModelLoadError> {
-    let file = files.open()?;
-    let text = ModelText::read(file.metadata())?;
-    let mut progress =
-        |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)));
-    let encoder = Encoder::load(&file, threads, KernelSet::best(), &mut progress)?;
-    let (actual, expected) = (encoder.parameters().num_hidden_layers, spec.layers);
-    if actual != expected {
-        return Err(ModelLoadError::LayerCount { actual, expected });
-    }
-    Ok((encoder, text))
-}
 
 impl Backend for Embedder {
     fn numerics(&self) -> &str {
@@ -60,6 +37,10 @@ impl Backend for Embedder {
     }
 
     fn only_embeds(&self) -> bool {
+        true
+    }
+
+    fn can_rerank(&self) -> bool {
         true
     }
 

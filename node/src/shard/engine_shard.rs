@@ -9,7 +9,7 @@ use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
 use helixflow_engine::schedule::Request;
-use helixflow_model::{GpuId, LoadReport, NumericsClass, Sampling, TenantId, TokenId, Usage};
+use helixflow_model::{GpuId, LoadReport, ModelTask, NumericsClass, Sampling, TenantId, TokenId, Usage};
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
@@ -19,9 +19,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::{AttachedOptions, Backend, generates_nothing};
+use super::backend::{AttachedOptions, Backend, wrong_task};
 use super::choice::Choice;
-use super::embedding::{self, EmbeddingStream, Texts};
+use super::embedding::{self, EmbeddingStream};
+use super::embedding_input::EmbeddingInput;
 use super::health_check::HealthCheck;
 use super::replica_metrics::ReplicaMetrics;
 use super::schema;
@@ -54,6 +55,8 @@ pub(crate) struct ValidatedRequest {
     pub(crate) generated: Vec<Vec<TokenId>>,
     pub(crate) extends_prompt: bool,
     pub(crate) sampling: Sampling,
+    /// The parameters that the client has left to the model.
+    pub(crate) unset_sampling: v1::UnsetSampling,
     /// What the text of each choice must match; any text if there is none.
     pub(crate) json_schema: Option<Value>,
     pub(crate) seed: u64,
@@ -73,8 +76,8 @@ impl EngineShard {
         text: ModelText,
         gpu: Option<DeviceAllocation>,
     ) -> Result<Self, ShardError> {
-        let first = text.tokenizer.bos().unwrap_or_default();
-        let health_check = HealthCheck::start(engine.as_ref(), first).await?;
+        let health_check =
+            HealthCheck::start(engine.as_ref(), probe_prompt(&text, assignment.spec.task())).await?;
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
         let text = Arc::new(text);
         Ok(Self {
@@ -104,19 +107,30 @@ impl EngineShard {
         (replica.model.to_string(), replica.version.clone())
     }
 
-    /// Returns this shard, unless its model only computes embeddings.
-    pub(crate) fn generating(&self) -> Result<&Self, Status> {
-        if self.engine.only_embeds() { Err(generates_nothing()) } else { Ok(self) }
+    /// Returns this shard, unless its model has another task.
+    pub(crate) fn for_task(&self, wanted: ModelTask) -> Result<&Self, Status> {
+        let task = match self.assignment.spec.task() {
+            ModelTask::Rerank if !self.engine.can_rerank() => {
+                let text = "the model is a reranker, and attached engines do not rerank: serve it with the built-in engine";
+                return Err(invalid_argument("model", text));
+            }
+            ModelTask::Rerank => ModelTask::Rerank,
+            // An attached engine may embed with an architecture that usually generates.
+            _ if self.engine.only_embeds() => ModelTask::Embed,
+            _ => ModelTask::Generate,
+        };
+        if task == wanted { Ok(self) } else { Err(wrong_task(task, wanted)) }
     }
 
-    /// Starts to compute embeddings and returns the stream of them.
+    /// Starts to compute embeddings, or the logits of a reranker, and returns the stream of them.
     pub(crate) async fn embed(
         &self,
-        texts: Texts,
+        input: EmbeddingInput,
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
-        let texts = texts.tokenize(&self.text, self.context()).await?;
-        let (count, tokens) = (texts.len(), embedding::count_tokens(&texts));
+        self.for_task(input.task())?;
+        let texts = input.tokenize(&self.text, self.context()).await?;
+        let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
         let unknown = self.text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
@@ -125,13 +139,14 @@ impl EngineShard {
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         self.metrics.record_usage(&Usage { prompt: prompt_tokens, ..Usage::default() });
         let (model, model_version) = self.model();
-        let start = v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens };
+        let start =
+            v1::EmbedStart { model, model_version, prompt_tokens, has_unknown_tokens, knows_options: true };
         Ok(embedding::messages(start, count, receiver, deadline, request))
     }
 
     /// Submits a request to the engine and returns the stream of its responses.
-    pub(crate) async fn submit(&self, request: ValidatedRequest) -> Result<ResponseStream, Status> {
-        let start = self.stream_start(&request);
+    pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
+        let start = self.begin_stream(&mut request);
         let constraints = self.constraints(&request).await?;
         let ValidatedRequest {
             prompt,
@@ -197,7 +212,11 @@ impl EngineShard {
         choices.map_err(|error| invalid_argument("generated", error.to_string()))
     }
 
-    fn stream_start(&self, request: &ValidatedRequest) -> v1::StreamStart {
+    /// Applies the model's default sampling, and returns the first message.
+    fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
+        // A continuation has the parameters with which its stream began, also if that was on a node that knows no defaults.
+        let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
+        let default_sampling = self.text.sampling.apply(unset, &mut request.sampling);
         let fence = self.assignment.fence();
         let (model, model_version) = self.model();
         v1::StreamStart {
@@ -213,6 +232,7 @@ impl EngineShard {
             replica: fence.replica.0,
             generation: fence.generation.0,
             cached: false,
+            default_sampling,
         }
     }
 }
@@ -220,8 +240,11 @@ impl EngineShard {
 impl RunningShard for EngineShard {
     fn numerics(&self) -> NumericsClass {
         // The file has the weights, the vocabulary and the chat template.
-        let file = &self.assignment.spec.sha256;
-        NumericsClass(format!("{}-{}", self.engine.numerics(), file.get(..FILE_DIGITS).unwrap_or(file)))
+        let spec = &self.assignment.spec;
+        let file = spec.sha256.get(..FILE_DIGITS).unwrap_or(&spec.sha256);
+        let quantization =
+            spec.quantization.map(|format| format!("-{}", format.as_str())).unwrap_or_default();
+        NumericsClass(format!("{}-{file}{quantization}", self.engine.numerics()))
     }
 
     fn load(&self) -> LoadReport {
@@ -266,6 +289,12 @@ impl Drop for EngineShard {
             tokio::task::spawn_blocking(move || engine.shut_down());
         }
     }
+}
+
+/// Returns the shortest input that the model takes: a token, or a query and a document for a reranker.
+fn probe_prompt(text: &ModelText, task: ModelTask) -> Vec<TokenId> {
+    let pair = (task == ModelTask::Rerank).then(|| text.tokenizer.encode_input("a", Some("a"), None));
+    pair.and_then(Result::ok).unwrap_or_else(|| vec![text.tokenizer.bos().unwrap_or_default()])
 }
 
 /// Returns the SHA-256 of the token ids as little-endian integers.

@@ -5,7 +5,7 @@ use std::process::Command;
 use helixflow_engine::EngineOptions;
 use helixflow_engine::compute::gpu::{GpuModel, measure_weight_rate};
 use helixflow_engine::compute::{Limits, LoadError, LocalLayers, OutputLayer, Pipeline};
-use helixflow_engine::gguf::GgufFile;
+use helixflow_engine::tensors::TensorSource;
 use helixflow_gpu::{ComputeApi, DeviceProcess, Emulation, GpuError};
 use helixflow_model::{Bytes, DeviceKind, LayerRange};
 
@@ -83,7 +83,7 @@ impl ShardDevices {
     /// Loads an equal share of the layers onto each. `limits` are those that all shards of a split replica have.
     pub(super) fn load(
         &self,
-        file: &GgufFile,
+        source: &dyn TensorSource,
         layers: LayerRange,
         output: OutputLayer,
         mut limits: Limits,
@@ -100,7 +100,7 @@ impl ShardDevices {
             let output = if gpu > 0 && output == OutputLayer::Here { OutputLayer::Elsewhere } else { output };
             let (device, own) =
                 (Box::new(self.start(gpu as usize)?), LayerRange { first: cut(gpu), end: cut(gpu + 1) });
-            ranges.push(Box::new(GpuModel::load(device, file, own, output, limits, progress)?));
+            ranges.push(Box::new(GpuModel::load(device, source, own, output, limits, progress)?));
         }
         Pipeline::join(ranges).ok_or(LoadError::Option {
             option: "layers",

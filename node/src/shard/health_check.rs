@@ -49,15 +49,15 @@ impl From<ProbeError> for ShardError {
 /// Checks the health of one engine.
 pub(super) struct HealthCheck {
     /// The prompt of a probe.
-    token: TokenId,
+    prompt: Vec<TokenId>,
     last_progress: Mutex<(EngineProgress, Instant)>,
 }
 
 impl HealthCheck {
     /// Probes an engine that was just started.
-    pub(super) async fn start(engine: &dyn Backend, token: TokenId) -> Result<Self, ShardError> {
-        probe(engine, token, STARTUP_PROBE_TOKENS).await?;
-        Ok(Self { token, last_progress: Mutex::new((engine.progress(), Instant::now())) })
+    pub(super) async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ShardError> {
+        probe(engine, &prompt, STARTUP_PROBE_TOKENS).await?;
+        Ok(Self { prompt, last_progress: Mutex::new((engine.progress(), Instant::now())) })
     }
 
     /// Fails when the engine has stopped, or makes no progress and does not answer a probe.
@@ -68,7 +68,7 @@ impl HealthCheck {
         if self.idle_time(engine.progress()) < PROBE_INTERVAL {
             return Ok(());
         }
-        probe(engine, self.token, IDLE_PROBE_TOKENS).await?;
+        probe(engine, &self.prompt, IDLE_PROBE_TOKENS).await?;
         self.idle_time(engine.progress());
         Ok(())
     }
@@ -84,17 +84,18 @@ impl HealthCheck {
 }
 
 /// Lets the engine compute a little, and discards the result.
-async fn probe(engine: &dyn Backend, token: TokenId, tokens: u32) -> Result<(), ProbeError> {
+async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<(), ProbeError> {
     let refused = |status: Status| ProbeError::Refused(status.message().to_owned());
     let (handle, end) = if engine.only_embeds() {
         let (sender, mut embeddings) = mpsc::channel(1);
-        let handle = engine.embed(vec![vec![token]], sender, true).map_err(refused)?;
+        let handle = engine.embed(vec![prompt.to_vec()], sender, true).map_err(refused)?;
         (handle, async move { embeddings.recv().await.map(|embedding| embedding.map(drop)) }.boxed())
     } else {
         let (done, end) = oneshot::channel();
         let sink = Box::new(ProbeSink(Some(done)));
-        let handle =
-            engine.submit(probe_request(token, tokens), AttachedOptions::default(), sink).map_err(refused)?;
+        let handle = engine
+            .submit(probe_request(prompt, tokens), AttachedOptions::default(), sink)
+            .map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
     let (limit, before) = (engine.stall_limit(), engine.progress());
@@ -111,9 +112,9 @@ async fn probe(engine: &dyn Backend, token: TokenId, tokens: u32) -> Result<(), 
 }
 
 /// Returns a request for a few tokens.
-fn probe_request(token: TokenId, tokens: u32) -> Request {
+fn probe_request(prompt: &[TokenId], tokens: u32) -> Request {
     Request {
-        prompt: vec![token],
+        prompt: prompt.to_vec(),
         generated: Vec::new(),
         sampling: Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() },
         constraints: Vec::new(),

@@ -12,10 +12,8 @@ use crate::weights::FetchError;
 pub(super) enum ModelLoadError {
     #[error("the model's file cannot be used")]
     File(#[from] FetchError),
-    #[error(
-        "the model is a folder, which the built-in engine does not read; add it with --engine, or use its GGUF file"
-    )]
-    Folder,
+    #[error("the model has no tokenizer.json, so it cannot be served; choose a copy of it that has one")]
+    NoTokenizer,
     #[error("the model cannot be loaded")]
     Load(#[from] LoadError),
     #[error("the model's tokenizer cannot be used")]

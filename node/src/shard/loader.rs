@@ -6,11 +6,11 @@ use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
-use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError};
-use helixflow_model::{Architecture, Bytes, LayerRange};
+use helixflow_engine::tensors::TensorSource;
+use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
+use helixflow_model::{Bytes, LayerRange, ModelSpec, ModelTask};
 use tokio::sync::watch;
 
-use super::embedder;
 use super::engine_shard::EngineShard;
 use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
@@ -21,7 +21,7 @@ use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
-use crate::weights::{FetchProgress, FetchStage, ShardFiles, WeightCache};
+use crate::weights::{FetchProgress, FetchStage, OpenModel, ShardFiles, WeightCache};
 
 /// Loads shards with the resources that this machine gives them.
 pub(crate) struct ShardLoader {
@@ -33,7 +33,7 @@ pub(crate) struct ShardLoader {
     /// `None` for the size in the model's description.
     pub(crate) kv_memory: Option<Bytes>,
     /// The engines that can compute in place of the built-in one.
-    pub(crate) engines: AttachedEngines,
+    pub(crate) engines: Arc<AttachedEngines>,
     /// Assigns shards to GPUs.
     pub(crate) gpus: DeviceAllocator,
 }
@@ -47,6 +47,10 @@ impl ShardHost for ShardLoader {
         assignment: &DesiredShard,
         notes: &ShardStatusText,
     ) -> Result<ShardFiles, ShardError> {
+        let spec = &assignment.spec;
+        if spec.has_safetensors() && !spec.files.iter().any(|file| file.path == "tokenizer.json") {
+            return Err(ModelLoadError::NoTokenizer.into());
+        }
         let (progress, latest) = watch::channel(FetchProgress::default());
         let mut assignment = assignment.clone();
         if self.engines.find(&assignment)?.is_some() {
@@ -76,7 +80,7 @@ impl ShardHost for ShardLoader {
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
-        if assignment.spec.architecture == Architecture::Bert {
+        if assignment.spec.task() != ModelTask::Generate {
             let (encoder, text) = self.load_encoder(assignment.clone(), weights, notes.clone()).await?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
@@ -124,10 +128,10 @@ impl ShardLoader {
         gpu: Option<DeviceAllocation>,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
-        let model = weights.whole_file().to_owned();
-        let text = background::run(move || {
-            let file = weights.open()?;
-            Ok::<_, ModelLoadError>(ModelText::read(file.metadata())?)
+        let model = weights.path().to_owned();
+        let text = background::run(move || match &weights {
+            ShardFiles::Folder(folder) => Ok(ModelText::from_folder(&folder.small_files()?)?),
+            gguf => read_text(&gguf.open()?),
         });
         let text = text.await.ok_or(ModelLoadError::Panicked)??;
         let files = EngineShardFiles { assignment, model, text: &text, gpu: gpu.as_ref() };
@@ -135,7 +139,7 @@ impl ShardLoader {
         Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, gpu).await?)))
     }
 
-    /// Reads a model that computes embeddings into memory, and its tokenizer.
+    /// Reads a model that computes embeddings or scores into memory, and its tokenizer.
     async fn load_encoder(
         &self,
         assignment: DesiredShard,
@@ -143,7 +147,7 @@ impl ShardLoader {
         notes: ShardStatusText,
     ) -> Result<(Encoder, ModelText), ModelLoadError> {
         let threads = self.threads;
-        let load_task = background::run(move || embedder::load(&weights, &assignment.spec, threads, &notes));
+        let load_task = background::run(move || load_encoder(&weights, &assignment.spec, threads, &notes));
         load_task.await.ok_or(ModelLoadError::Panicked)?
     }
 
@@ -194,19 +198,14 @@ fn load(
     notes: &ShardStatusText,
 ) -> Result<(Box<dyn LocalLayers>, Option<ModelText>), ModelLoadError> {
     let (spec, layers) = (&assignment.spec, assignment.replica.layers);
-    if files.whole_file().is_dir() {
-        return Err(ModelLoadError::Folder);
-    }
-    let file = files.open()?;
-    let hyper = Hyperparameters::read(&file)?;
-    if hyper.num_hidden_layers != spec.layers {
-        return Err(ModelLoadError::LayerCount { actual: hyper.num_hidden_layers, expected: spec.layers });
-    }
+    let model = files.open()?;
+    let hyper = Hyperparameters::read(tensors(&model))?;
+    check_layers(hyper.num_hidden_layers, spec)?;
     let is_first = layers.first == 0;
-    let text = is_first.then(|| ModelText::read(file.metadata())).transpose()?;
+    let text = is_first.then(|| read_text(&model)).transpose()?;
     let pages = match kv_memory {
         Some(memory) => kv_pages(&hyper, layers, memory),
-        None => kv_pages(&hyper, hyper.all_layers(), Bytes(spec.memory.0.saturating_sub(spec.size.0))),
+        None => kv_pages(&hyper, hyper.all_layers(), spec.kv_memory()),
     };
     let options = CpuOptions { threads, pages, ..CpuOptions::default() };
     let output = match (is_first, layers.end == spec.layers) {
@@ -214,13 +213,48 @@ fn load(
         (true, false) => OutputLayer::Here,
         (false, _) => OutputLayer::Elsewhere,
     };
-    let mut progress =
-        |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)));
-    let model = match devices {
-        Some(devices) => devices.load(&file, layers, output, options.limits(), &mut progress)?,
-        None => Box::new(CpuModel::load_with(&file, layers, output, &options, &mut progress)?),
+    let (tensors, mut progress) = (tensors(&model), loading_progress(notes));
+    let layers = match devices {
+        Some(devices) => devices.load(tensors, layers, output, options.limits(), &mut progress)?,
+        None => Box::new(CpuModel::load_with(tensors, layers, output, &options, &mut progress)?),
     };
-    Ok((model, text))
+    Ok((layers, text))
+}
+
+fn load_encoder(
+    files: &ShardFiles,
+    spec: &ModelSpec,
+    threads: usize,
+    notes: &ShardStatusText,
+) -> Result<(Encoder, ModelText), ModelLoadError> {
+    let model = files.open()?;
+    let text = read_text(&model)?;
+    let encoder = Encoder::load(tensors(&model), threads, KernelSet::best(), &mut loading_progress(notes))?;
+    check_layers(encoder.parameters().num_hidden_layers, spec)?;
+    Ok((encoder, text))
+}
+
+fn tensors(model: &OpenModel) -> &dyn TensorSource {
+    match model {
+        OpenModel::Gguf(file) => file,
+        OpenModel::Safetensors(model, _) => model.as_ref(),
+    }
+}
+
+fn read_text(model: &OpenModel) -> Result<ModelText, ModelLoadError> {
+    Ok(match model {
+        OpenModel::Gguf(file) => ModelText::read(file.metadata())?,
+        OpenModel::Safetensors(_, small) => ModelText::from_folder(small)?,
+    })
+}
+
+fn check_layers(actual: u32, spec: &ModelSpec) -> Result<(), ModelLoadError> {
+    let expected = spec.layers;
+    if actual == expected { Ok(()) } else { Err(ModelLoadError::LayerCount { actual, expected }) }
+}
+
+fn loading_progress(notes: &ShardStatusText) -> impl FnMut(u64, u64) {
+    |done, total| notes.set(format!("loading the weights: {} of {}", Bytes(done), Bytes(total)))
 }
 
 /// Returns how many KV pages of these layers fit into the memory; at least one, since the engine cannot serve without any.

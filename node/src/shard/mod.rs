@@ -6,8 +6,10 @@
 //! engine_shard       a loaded model: engine, tokenizer, health check
 //! backend            the built-in engine, or an attached one
 //! gpu                puts the built-in engine's layers on GPUs
-//! embedder           the built-in engine for models that compute embeddings
-//! embedding          a request for embeddings
+//! embedder           the built-in engine for embedding models and rerankers
+//! embedding          a request for embeddings or relevance scores
+//! embedding_input    turns its texts into token ids, and truncates them
+//! default_sampling   the sampling parameters that a model recommends
 //! prompt             turns a request's prompt into token ids
 //! schema             structured output: allows only tokens that match a JSON schema
 //! slow_work          threads for CPU-heavy work that would delay other requests
@@ -19,8 +21,10 @@
 
 mod backend;
 mod choice;
+mod default_sampling;
 mod embedder;
 mod embedding;
+mod embedding_input;
 mod engine_shard;
 mod gpu;
 mod health_check;
@@ -42,7 +46,8 @@ pub(crate) use backend::{
     AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, generates_nothing,
     refusal_status, text_status,
 };
-pub(crate) use embedding::{EmbeddingStream, Texts};
+pub(crate) use embedding::EmbeddingStream;
+pub(crate) use embedding_input::EmbeddingInput;
 pub(crate) use engine_shard::ValidatedRequest;
 pub(crate) use gpu::ShardDevices;
 pub(crate) use health_check::PROBE_PRIORITY;

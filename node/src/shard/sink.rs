@@ -190,11 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_token_ends_the_stream_with_an_internal_error() {
+    fn a_padding_token_beyond_the_vocabulary_has_no_text() {
         let (mut sink, mut receiver, _) = sink(2);
-        assert_eq!(sink.emit(token(0, 5)), SinkResponse::Disconnected);
-        let status = receiver.try_recv().expect("a last message").expect_err("an error");
-        assert_eq!(Reason::of(&status).as_deref(), Some("INTERNAL"));
+        assert_eq!(sink.emit(token(0, 5)), SinkResponse::Continue);
+        let message = receiver.try_recv().expect("a message").expect("no error");
+        let Some(Event::Chunk(chunk)) = message.event else { panic!("no chunk") };
+        assert_eq!((chunk.token_ids, chunk.text), (vec![5], String::new()));
     }
 
     #[test]

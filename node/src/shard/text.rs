@@ -1,12 +1,17 @@
-//! The tokenizer and the chat template of a model, read from its GGUF file.
+//! The tokenizer and the chat template of a model, read from its GGUF file or its Hugging Face folder.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 
 use helixflow_engine::gguf::{GgufError, Metadata};
 use helixflow_model::TokenId;
-use helixflow_text::{ChatTemplate, TokenType, Tokenizer, UnknownTokenType, Vocabulary, VocabularyError};
+use helixflow_text::{
+    ChatTemplate, HuggingFaceError, TokenType, Tokenizer, UnknownTokenType, Vocabulary, VocabularyError,
+    chat_template,
+};
 
+use super::default_sampling::DefaultSampling;
 use super::schema::SchemaCompiler;
 
 /// The tokenizer and the chat template of one model.
@@ -14,6 +19,8 @@ pub(crate) struct ModelText {
     pub(crate) tokenizer: Arc<Tokenizer>,
     /// Or why the model serves plain prompts only.
     pub(crate) template: Result<ChatTemplate, String>,
+    /// For the sampling parameters that a request leaves unset.
+    pub(crate) sampling: DefaultSampling,
     pub(super) schemas: SchemaCompiler,
 }
 
@@ -28,17 +35,37 @@ pub(crate) enum TextError {
     TokenType(#[from] UnknownTokenType),
     #[error("the vocabulary cannot be used")]
     Vocabulary(#[from] VocabularyError),
+    #[error(transparent)]
+    HuggingFace(#[from] HuggingFaceError),
+}
+
+impl TextError {
+    /// Returns whether a folder has no `tokenizer.json`, as opposed to a damaged one.
+    pub(crate) const fn is_missing_tokenizer(&self) -> bool {
+        matches!(self, Self::HuggingFace(error) if error.is_missing_tokenizer())
+    }
 }
 
 impl ModelText {
-    /// Reads the vocabulary and the chat template. What is wrong with them but does not prevent their use is logged.
+    /// Reads the vocabulary, the chat template and the default sampling of a GGUF file.
     pub(crate) fn read(metadata: Metadata<'_>) -> Result<Self, TextError> {
         let vocabulary = vocabulary(metadata)?;
         let tokenizer = Tokenizer::new(&vocabulary)?;
+        Ok(Self::new(tokenizer, vocabulary.chat_template.as_deref(), DefaultSampling::from_gguf(metadata)))
+    }
+
+    /// Reads the same from the small files of a Hugging Face folder, by their paths.
+    pub(crate) fn from_folder(files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+        let tokenizer = Tokenizer::from_hugging_face(files)?;
+        Ok(Self::new(tokenizer, chat_template(files).as_deref(), DefaultSampling::from_folder(files)))
+    }
+
+    /// Logs what is wrong with the tokenizer or the template but does not prevent the model's use.
+    fn new(tokenizer: Tokenizer, template: Option<&str>, sampling: DefaultSampling) -> Self {
         for warning in tokenizer.warnings() {
             tracing::warn!(warning, "the model's vocabulary has a non-fatal problem");
         }
-        let source = vocabulary.chat_template.as_deref().filter(|source| !source.trim().is_empty());
+        let source = template.filter(|source| !source.trim().is_empty());
         let template = match source.map(|source| ChatTemplate::new(source, &tokenizer)) {
             None => Err("this model has no chat template; call Generate with a text prompt".to_owned()),
             Some(template) => template.map_err(|error| {
@@ -47,7 +74,7 @@ impl ModelText {
                 format!("{error}{cause}")
             }),
         };
-        Ok(Self { template, tokenizer: Arc::new(tokenizer), schemas: SchemaCompiler::default() })
+        Self { template, tokenizer: Arc::new(tokenizer), sampling, schemas: SchemaCompiler::default() }
     }
 }
 

@@ -51,6 +51,7 @@ pub(super) fn make_room(
         // A process that downloads the file holds its lock.
         let Ok(_lock) = RealDisk.lock(&WeightPaths::new(dir, &file.hash).lock) else { continue };
         files::remove(&file.path)?;
+        files::remove(&WeightPaths::new(dir, &file.hash).checksum)?;
         tracing::info!(file = %file.path.display(), size = %Bytes(file.size), "evicting least recently used weights");
         excess = excess.saturating_sub(file.size);
     }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use helixflow_actors::with_causes;
 use helixflow_checkpoints::StoreError;
 use helixflow_engine::gguf::GgufError;
+use helixflow_engine::safetensors::SafetensorsError;
 use helixflow_model::{Bytes, ModelId};
 use http::StatusCode;
 use tonic::Code;
 
-use super::folder::FolderError;
+use super::selection::SelectionError;
 use super::source::InvalidSource;
 
 /// A model's file could not be fetched.
@@ -20,6 +21,9 @@ pub enum FetchError {
     /// The model's SHA-256 is malformed; nothing was downloaded.
     #[error("model {0}: its sha256 is not 64 lower-case hexadecimal digits; correct it in the catalogue")]
     InvalidHash(ModelId),
+    /// The path of one of the model's files leaves its folder; nothing was downloaded.
+    #[error("model {0} has a file whose path is not valid; add the model again")]
+    InvalidPath(ModelId),
     /// A source of the model has no known form; nothing was downloaded.
     #[error("model {0} has a source that cannot be used; correct it in the catalogue")]
     InvalidSource(ModelId, #[source] InvalidSource),
@@ -40,7 +44,7 @@ pub enum FetchError {
     /// The file's checksum is not the one in the catalogue. The file was removed.
     #[error(
         "the file has SHA-256 {actual} instead of {expected}, and was removed; \
-         retry, and if the error persists, correct the catalogue or the source"
+         retry, and if the error persists, the source has changed: add the model again"
     )]
     HashMismatch {
         /// The value in the catalogue.
@@ -49,7 +53,7 @@ pub enum FetchError {
         actual: String,
     },
     /// The file's size is not the one in the catalogue. The file was removed.
-    #[error("the file has {actual} bytes instead of {expected}; correct the catalogue or the source")]
+    #[error("the file has {actual} bytes instead of {expected}; the source has changed: add the model again")]
     SizeMismatch {
         /// The value in the catalogue.
         expected: u64,
@@ -89,16 +93,27 @@ pub enum FetchError {
         idle_timeout: Duration,
     },
     /// The host could not be reached.
-    #[error("cannot connect to {host}; check the network, then start again")]
+    #[error("cannot connect to {host}; check the network and HTTPS_PROXY, then start again")]
     Unreachable {
         /// The host.
         host: String,
         /// The error of the HTTP client or of pip.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// Encryption is impossible.
-    #[error("cannot set up TLS; report this")]
-    Tls(#[source] std::io::Error),
+    /// The HTTP client cannot be created.
+    #[error("cannot set up HTTPS; check HTTPS_PROXY and SSL_CERT_FILE")]
+    Client(#[source] std::io::Error),
+    /// The token cannot be sent.
+    #[error("the Hugging Face token contains invalid characters; check HF_TOKEN or the token file")]
+    MalformedToken,
+    /// The hub refused a request.
+    #[error("cannot read https://huggingface.co/{repo}: {refusal}")]
+    Refused {
+        /// `OWNER/NAME`.
+        repo: String,
+        /// The reason.
+        refusal: HubRefusal,
+    },
     /// The download was interrupted, and so were its retries. The partial file is kept.
     #[error("the download stopped at {received} of {size} bytes; start again to resume it")]
     Interrupted {
@@ -110,31 +125,24 @@ pub enum FetchError {
         source: InterruptionCause,
     },
     /// The server answered with an error status.
-    #[error("{url} returned {status}; check the source in the catalogue, or add another one")]
+    #[error(
+        "{url} returned {status}; check the model's name, HF_ENDPOINT, and that HF_TOKEN may read the repository"
+    )]
     HttpStatus {
         /// The requested address.
         url: String,
         /// The status.
         status: StatusCode,
     },
-    /// The model is in several files on the hub.
-    #[error("{url} is one of several files of a model; download them all, and add the first one as a file")]
-    SeveralFiles {
-        /// The requested address.
-        url: String,
-    },
-    /// The hub does not tell the SHA-256 of the file.
-    #[error(
-        "{url} is not the address of a model file; copy the URL of a .gguf file's page, like \
-         https://huggingface.co/OWNER/NAME/blob/main/FILE.gguf"
-    )]
-    NotAModel {
+    /// The answer is not that of a hub.
+    #[error("{url} does not answer like the Hugging Face hub; check HF_ENDPOINT")]
+    NotAHub {
         /// The requested address.
         url: String,
     },
     /// The server limits the number of requests, and its limit is reset only after this time.
     #[error(
-        "{url} is rate limiting requests for {} s; start again after that, or add another source to the catalogue",
+        "{url} is rate limiting requests for {} s; start again after that, or set HF_TOKEN for a higher limit",
         .wait.as_secs()
     )]
     RateLimited {
@@ -205,18 +213,29 @@ pub enum FetchError {
     /// The header of a model's file cannot be read.
     #[error("the header of the model's file cannot be used; add the model again")]
     Header(#[source] GgufError),
-    /// A folder is no model that can be served.
-    #[error("{} is not a supported model", .path.display())]
-    Folder {
-        /// The folder.
-        path: PathBuf,
+    /// The length of a safetensors header is impossible.
+    #[error("{file} cannot be used")]
+    SafetensorsHeader {
+        /// Its path in the model's folder.
+        file: String,
         /// What is wrong with it.
-        source: FolderError,
+        source: SafetensorsError,
     },
-    /// The files in a folder are not those that were added.
-    #[error("the files in {} have changed since the model was added; add it again", .path.display())]
+    /// The header of a safetensors file cannot be read, or the engine cannot run the model.
+    #[error(transparent)]
+    Safetensors(#[from] SafetensorsError),
+    /// A folder or repository has no model that can be served.
+    #[error("{folder} cannot be served")]
+    Folder {
+        /// Its path or name.
+        folder: String,
+        /// What is wrong with it.
+        source: SelectionError,
+    },
+    /// A file of a folder is not the one that was added.
+    #[error("{} has changed since the model was added; add the model again", .path.display())]
     FolderChanged {
-        /// The folder.
+        /// The file.
         path: PathBuf,
     },
     /// Python packages give only whole files.
@@ -235,6 +254,34 @@ pub enum FetchError {
     /// The fetch was cancelled, or the process is shutting down.
     #[error("the fetch was cancelled; start again to resume it")]
     Cancelled,
+}
+
+/// Why the hub refused a request. Nodes download models, so the token is theirs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HubRefusal {
+    /// The repository is gated, and there is no token.
+    #[error(
+        "the model is gated. Request access on that page, then set HF_TOKEN for the nodes (or for `helixflow up`), or run \
+         `hf auth login` as their user"
+    )]
+    Gated,
+    /// The repository is gated, and the token's user has no access.
+    #[error("the model is gated, and the user of HF_TOKEN has no access yet; request it on that page")]
+    NotGranted,
+    /// The token is not accepted.
+    #[error(
+        "the token is invalid or has expired; correct HF_TOKEN or the token file of the nodes (or of `helixflow up`)"
+    )]
+    InvalidToken,
+    /// The repository does not exist, or is private.
+    #[error(
+        "there is no such repository, or it is private. Check the name, or set HF_TOKEN for the nodes (or for `helixflow \
+         up`); for a local model, give a path that exists"
+    )]
+    NoRepository,
+    /// The repository has no such revision.
+    #[error("the repository has no such revision; give a branch, tag or commit that it has")]
+    NoRevision,
 }
 
 /// The cause of an interrupted download.
@@ -297,6 +344,7 @@ impl FetchError {
         match self {
             Self::AllSourcesFailed { failures, .. } => failures.iter().all(|(_, error)| error.is_lasting()),
             Self::InvalidHash(_)
+            | Self::InvalidPath(_)
             | Self::InvalidSource(..)
             | Self::SizeMismatch { .. }
             | Self::BadRedirect { .. }
@@ -304,6 +352,12 @@ impl FetchError {
             | Self::PipNotFound { .. }
             | Self::MemberNotFound { .. }
             | Self::Header(_)
+            | Self::Safetensors(_)
+            | Self::SafetensorsHeader { .. }
+            | Self::Client(_)
+            | Self::MalformedToken
+            | Self::Refused { .. }
+            | Self::NotAHub { .. }
             | Self::Folder { .. }
             | Self::FolderChanged { .. }
             | Self::WholeOnly
@@ -313,6 +367,11 @@ impl FetchError {
             Self::File { source, .. } => source.kind() == io::ErrorKind::NotFound,
             _ => false,
         }
+    }
+
+    /// Returns the time for which the server asks to wait.
+    pub(super) fn requested_pause(&self) -> Duration {
+        if let Self::RateLimited { wait, .. } = self { *wait } else { Duration::ZERO }
     }
 
     /// Returns whether the same request may succeed later.

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, Read};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::Disk;
@@ -13,18 +15,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::cache::make_room;
 use super::catalogue::is_sha256;
+use super::downloads::Downloads;
 use super::error::FetchError;
-use super::files::{self, WeightPaths};
+use super::files::{self, Sha256, WeightPaths};
+use super::folder_fetch::{fetch_folder, is_folder};
 use super::holders::fetch_from;
-use super::http_response::HubFile;
-use super::local::{FIRST_PART, model_id};
+use super::hub_client::HubClient;
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
-use super::repository::{self, Repository, repository_of};
 use super::settings::FetchSettings;
-use super::source::{format_source, parse_source, validate_source};
+use super::source::{format_source, validate_source};
 use super::store::fetch_stored;
 use super::{hub, pip};
 use crate::peers::PeerNetwork;
@@ -32,7 +33,7 @@ use crate::peers::PeerNetwork;
 /// Interval at which a process that waits for the lock tries again.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Ensures that `dir` holds a model's file and returns its path. The file has the size and SHA-256 of `spec`.
+/// Ensures that `dir` holds a model's file or folder and returns its path. Each file has the size and SHA-256 in `spec`.
 ///
 /// An existing file is verified and used. Otherwise the sources are tried in order. If several processes fetch into one
 /// directory, one downloads and the others wait. Dropping the future cancels the fetch with its child processes; a
@@ -43,101 +44,19 @@ pub async fn fetch(
     settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<PathBuf, FetchError> {
-    fetch_file(ModelFile::of(spec), dir, settings, progress).await
-}
-
-async fn fetch_file(
-    file: ModelFile,
-    dir: &Path,
-    settings: &FetchSettings,
-    progress: &watch::Sender<FetchProgress>,
-) -> Result<PathBuf, FetchError> {
-    file.check()?;
-    files::create_dir(dir)?;
-    let size = Bytes(file.size);
-    let fetcher = Fetcher { file, dir: dir.to_owned(), settings: settings.clone(), holders: None };
-    run_on_thread(progress, size, move |reporter| async move {
-        match fetcher.folder(None, &reporter).await? {
-            Some(folder) => Ok(folder),
-            None => fetcher.fetch(fetcher.whole_file(reporter)).await,
+    let (fetcher, spec) = (Fetcher::new(spec, dir, settings, None)?, spec.clone());
+    run_on_thread(progress, spec.size, async move |reporter| {
+        if is_folder(&spec) {
+            let downloads = Downloads::new(None, reporter);
+            return Ok(fetch_folder(&fetcher, &spec, None, downloads).await?.path().to_owned());
         }
+        fetcher.fetch(fetcher.whole_file(reporter)).await
     })
     .await
 }
 
-/// A downloaded file of the Hugging Face hub.
-#[derive(Debug)]
-pub struct DownloadedFile {
-    /// Its path on this machine.
-    pub path: PathBuf,
-    /// The model id that its name gives.
-    pub id: ModelId,
-    /// The source of exactly this file.
-    pub source: ModelSource,
-}
-
-/// Downloads a GGUF file of the Hugging Face hub, or a repository with safetensors, given its address.
-pub async fn fetch_hub_file(
-    source: &str,
-    dir: &Path,
-    settings: &FetchSettings,
-    progress: &watch::Sender<FetchProgress>,
-) -> Result<DownloadedFile, FetchError> {
-    let Ok(ModelSource::Hf { repo, revision, file }) = parse_source(source) else {
-        return Err(FetchError::NotAModel { url: source.to_owned() });
-    };
-    if file.is_empty() {
-        return fetch_repository(repo, revision, dir, settings, progress).await;
-    }
-    if file.contains(FIRST_PART) {
-        return Err(FetchError::SeveralFiles { url: source.to_owned() });
-    }
-    let HubFile { size, sha256, commit } =
-        hub::look_up(&hub_url(settings, &repo, &revision, &file), &settings.limits).await?;
-    let id = model_id(file.as_ref())?;
-    let source = ModelSource::Hf { repo, revision: commit, file };
-    let file = ModelFile { id: id.clone(), sha256, size, sources: vec![source.clone()] };
-    let path = fetch_file(file, dir, settings, progress).await?;
-    Ok(DownloadedFile { path, id, source })
-}
-
-async fn fetch_repository(
-    name: String,
-    revision: String,
-    dir: &Path,
-    settings: &FetchSettings,
-    progress: &watch::Sender<FetchProgress>,
-) -> Result<DownloadedFile, FetchError> {
-    files::create_dir(dir)?;
-    let repository = Repository::look_up(&name, &revision, settings).await?;
-    let (commit, total) = (repository.commit.clone(), repository.size());
-    let (dir, settings) = (dir.to_owned(), settings.clone());
-    let fetch = async move |reporter| repository.fetch(&dir, &settings, &reporter).await;
-    let path = run_on_thread(progress, total, fetch).await?;
-    // A name may have a version with a point, which is no ending.
-    let id = model_id(&Path::new(&name).with_added_extension("folder"))?;
-    Ok(DownloadedFile {
-        path,
-        id,
-        source: ModelSource::Hf { repo: name, revision: commit, file: String::new() },
-    })
-}
-
-/// Whether the model is a folder, on this machine or on the hub.
-pub(crate) fn is_folder(sources: &[ModelSource]) -> bool {
-    folder_on_disk(sources).is_some() || repository_of(sources).is_some()
-}
-
-/// Returns the model's folder, if it is one and is on this machine.
-fn folder_on_disk(sources: &[ModelSource]) -> Option<PathBuf> {
-    let path = |source: &ModelSource| match source {
-        ModelSource::Path(path) => Some(PathBuf::from(path)).filter(|path| path.is_dir()),
-        ModelSource::Pypi { .. } | ModelSource::Hf { .. } | ModelSource::Store(_) => None,
-    };
-    sources.iter().find_map(path)
-}
-
 /// What is known of a model's file before it is fetched.
+#[derive(Clone)]
 pub(super) struct ModelFile {
     /// The model, for messages.
     pub(super) id: ModelId,
@@ -147,7 +66,7 @@ pub(super) struct ModelFile {
 }
 
 impl ModelFile {
-    pub(super) fn of(spec: &ModelSpec) -> Self {
+    fn of(spec: &ModelSpec) -> Self {
         let ModelSpec { id, sha256, size, sources, .. } = spec.clone();
         Self { id, sha256, size: size.0, sources }
     }
@@ -163,11 +82,12 @@ impl ModelFile {
 }
 
 /// Fetches the file of a model, or chunks of it.
+#[derive(Clone)]
 pub(super) struct Fetcher {
     pub(super) file: ModelFile,
     pub(super) dir: PathBuf,
     pub(super) settings: FetchSettings,
-    pub(super) holders: Option<Holders>,
+    pub(super) holders: Option<Arc<Holders>>,
 }
 
 /// The nodes that may have the model's file.
@@ -193,11 +113,33 @@ impl Holders {
 }
 
 impl Fetcher {
+    /// Checks a model's description, and creates the directory.
+    pub(super) fn new(
+        spec: &ModelSpec,
+        dir: &Path,
+        settings: &FetchSettings,
+        holders: Option<Holders>,
+    ) -> Result<Self, FetchError> {
+        let file = ModelFile::of(spec);
+        file.check()?;
+        files::create_dir(dir)?;
+        Ok(Self { file, dir: dir.to_owned(), settings: settings.clone(), holders: holders.map(Arc::new) })
+    }
+
     /// Returns the parameters of fetching the whole file.
     pub(super) fn whole_file(&self, reporter: ProgressReporter) -> FetchJob {
         let (sha256, size) = (self.file.sha256.clone(), self.file.size);
         let paths = WeightPaths::new(&self.dir, &sha256);
-        FetchJob { paths, sha256, size, offset: 0, model_size: size, disk_space: size, reporter }
+        FetchJob {
+            paths,
+            sha256,
+            is_range: false,
+            size,
+            offset: 0,
+            model_size: size,
+            disk_space: size,
+            reporter,
+        }
     }
 
     /// Returns the parameters of fetching a chunk, which begins at `offset`.
@@ -207,35 +149,31 @@ impl Fetcher {
         FetchJob { paths, sha256, size, offset, disk_space: size, ..self.whole_file(reporter) }
     }
 
-    /// Returns the model's folder, if it is one, after a check of its files. One on this machine is used where it is, another one is
-    /// downloaded from the hub.
-    pub(super) async fn folder(
-        &self,
-        limit: Option<Bytes>,
-        reporter: &ProgressReporter,
-    ) -> Result<Option<PathBuf>, FetchError> {
-        let expected = &self.file.sha256;
-        if let Some(path) = folder_on_disk(&self.file.sources) {
-            let is_same = files::hash_model(&path, reporter)? == *expected;
-            return if is_same { Ok(Some(path)) } else { Err(FetchError::FolderChanged { path }) };
-        }
-        let Some((name, revision)) = repository_of(&self.file.sources) else { return Ok(None) };
-        // A restart needs no hub.
-        let known = repository::folder(&self.dir, name, revision);
-        files::mark_folder_used(&known);
-        if known.is_dir() && files::hash_model(&known, reporter).is_ok_and(|found| found == *expected) {
-            return Ok(Some(known));
-        }
-        let repository = Repository::look_up(name, revision, &self.settings).await?;
-        let (kept, needed) = repository.missing(&self.dir);
-        make_room(&self.dir, needed, limit, &kept)?;
-        let path = repository.fetch(&self.dir, &self.settings, reporter).await?;
-        let actual = files::hash_model(&path, reporter)?;
-        if actual == *expected {
-            return Ok(Some(path));
-        }
-        files::remove_dir(&path)?;
-        Err(FetchError::HashMismatch { expected: expected.clone(), actual })
+    /// Returns the parameters of fetching a byte range, whose hash is not known.
+    pub(super) fn range(&self, range: &Range<u64>, reporter: ProgressReporter) -> FetchJob {
+        let name = Sha256::of(format!("{} {range:?}", self.file.sha256).as_bytes());
+        let chunk = WeightChunk { size: Bytes(range.end - range.start), sha256: name, layer: None };
+        FetchJob { is_range: true, ..self.chunk(&chunk, range.start, reporter) }
+    }
+
+    /// Returns whether the whole file is on this machine already, unless its checksum turns out to be wrong.
+    pub(super) fn has_whole_file(&self) -> bool {
+        let stored = WeightPaths::new(&self.dir, &self.file.sha256).complete;
+        files::size(&stored) == Some(self.file.size) || self.in_hub_cache().is_some()
+    }
+
+    /// Returns the file in the cache of Hugging Face's libraries, if one of its size is there.
+    fn in_hub_cache(&self) -> Option<PathBuf> {
+        let cache = self.settings.hub_cache.as_ref()?;
+        self.file.sources.iter().find_map(|source| {
+            let ModelSource::Hf { repo, revision, file } = source else { return None };
+            let repo = cache.join(format!("models--{}", repo.replace('/', "--")));
+            let paths = [
+                repo.join("blobs").join(&self.file.sha256),
+                repo.join("snapshots").join(revision).join(file),
+            ];
+            paths.into_iter().find(|path| files::size(path) == Some(self.file.size))
+        })
     }
 
     /// Ensures that the directory holds a file, and returns its path.
@@ -252,10 +190,16 @@ impl Fetcher {
         Ok(job.paths.complete)
     }
 
-    /// Tries the other nodes that may have the file, then the model's sources in their order.
+    /// Tries the Hugging Face cache, the other nodes that may have the file, then the model's sources in their order.
     async fn download(&self, job: &FetchJob) -> Result<(), FetchError> {
+        if let Some(cached) = self.in_hub_cache().filter(|_| !job.is_chunk() && !job.is_range)
+            && files::sha256(&cached, &job.reporter).is_ok_and(|found| found == job.sha256)
+        {
+            return files::link(&files::absolute(&cached)?, &job.paths.complete);
+        }
         let mut failures = Vec::new();
-        if let Some(holders) = &self.holders {
+        // What another node sends could not be verified without a hash.
+        if let Some(holders) = self.holders.as_ref().filter(|_| !job.is_range) {
             for address in holders.candidates(&job.sha256) {
                 let Err(error) = fetch_from(job, &holders.peers, &address, &self.settings.limits).await
                 else {
@@ -299,10 +243,10 @@ impl Fetcher {
 }
 
 /// Links `<model id>.gguf` to a fetched file in its directory, for people and scripts that look for the file by name.
-/// An existing link is replaced. A file of that name stays, and the fetched one's own path is returned.
+/// An existing link is replaced. For a folder, or if a file of that name exists, the fetched path itself is returned.
 pub fn link_by_name(spec: &ModelSpec, fetched: &Path) -> Result<PathBuf, FetchError> {
     let link = fetched.with_file_name(link_name(&spec.id));
-    if link.exists() && !link.is_symlink() {
+    if !spec.files.is_empty() || link.exists() && !link.is_symlink() {
         return Ok(fetched.to_owned());
     }
     files::link(fetched, &link)?;
@@ -323,7 +267,8 @@ fn is_cached(job: &FetchJob) -> Result<bool, FetchError> {
     let file = files::open(path)?;
     files::mark_used(&file);
     let (mut digest, _) = files::hash(&file, path, &job.reporter)?;
-    Ok(digest.finish() == job.sha256)
+    let recorded = job.is_range.then(|| files::read(&job.paths.checksum, 0..64).unwrap_or_default());
+    Ok(digest.finish().as_bytes() == recorded.as_deref().unwrap_or(job.sha256.as_bytes()))
 }
 
 /// Waits for the lock while another process downloads, as long as its files grow. The kernel releases the lock of a
@@ -367,12 +312,9 @@ async fn fetch_source(
             pip::fetch_wheel(job, &format!("{package}=={version}"), member, settings).await
         }
         ModelSource::Hf { repo, revision, file } => {
-            hub::fetch_url(job, &hub_url(settings, repo, revision, file), &settings.limits).await
+            let hub = HubClient::new(settings, repo)?;
+            hub::fetch_url(job, &hub, &hub.file_url(revision, file)).await
         }
         ModelSource::Store(address) => fetch_stored(job, address, earlier).await,
     }
-}
-
-pub(super) fn hub_url(settings: &FetchSettings, repo: &str, revision: &str, file: &str) -> String {
-    format!("{}/{repo}/resolve/{revision}/{file}", settings.hub.trim_end_matches('/'))
 }

@@ -1,8 +1,10 @@
 //! File system helpers of the weights module: names, checksums, scratch directories.
 #![expect(clippy::disallowed_methods, reason = "weights are large files that a simulation never touches")]
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,8 +15,8 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 
 use super::error::FetchError;
-use super::folder::ModelFolder;
 use super::progress::{FetchStage, ProgressReporter};
+use super::source::is_path;
 
 /// Read buffer in bytes: large enough to hide the cost of a system call, small enough for the CPU cache.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -27,13 +29,21 @@ pub(super) struct WeightPaths {
     /// The lock file is never removed: otherwise two processes could lock two files of the same name.
     pub(super) lock: PathBuf,
     pub(super) scratch: PathBuf,
+    /// The checksum of a byte range, which is only known after its download.
+    pub(super) checksum: PathBuf,
 }
 
 impl WeightPaths {
     /// `sha256` must be validated, because file names contain it.
     pub(super) fn new(dir: &Path, sha256: &str) -> Self {
         let path = |extension: &str| dir.join(format!("{sha256}.{extension}"));
-        Self { complete: path("gguf"), partial: path("part"), lock: path("lock"), scratch: path("pip") }
+        Self {
+            complete: path("gguf"),
+            partial: path("part"),
+            lock: path("lock"),
+            scratch: path("pip"),
+            checksum: path("sum"),
+        }
     }
 
     /// Returns the paths of a chunk of a model's file.
@@ -52,15 +62,15 @@ pub(super) struct StoredFile {
     pub(super) age: Duration,
 }
 
-/// Returns the files in a directory. Locks, links and files that vanish meanwhile are left out.
+/// Returns the files in a directory. Locks, checksums, links and files that vanish meanwhile are left out.
 pub(super) fn stored(dir: &Path) -> Result<Vec<StoredFile>, FetchError> {
     let entries = fs::read_dir(dir).map_err(|error| FetchError::file("read", dir, error))?;
     let file = |entry: fs::DirEntry| {
         let (path, metadata) = (entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?);
         let hash = path.file_stem()?.to_str()?.to_owned();
         let age = metadata.modified().ok()?.elapsed().unwrap_or_default();
-        let is_lock = path.extension().is_some_and(|extension| extension == "lock");
-        (!is_lock).then_some(StoredFile { hash, size: metadata.len(), age, path })
+        let is_marker = path.extension().is_some_and(|extension| extension == "lock" || extension == "sum");
+        (!is_marker).then_some(StoredFile { hash, size: metadata.len(), age, path })
     };
     Ok(entries.flatten().filter_map(file).collect())
 }
@@ -69,12 +79,6 @@ pub(super) fn stored(dir: &Path) -> Result<Vec<StoredFile>, FetchError> {
 pub(super) fn mark_used(file: &File) {
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let _ = futimens(file, &Timestamps { last_access: now, last_modification: now });
-}
-
-/// Records that the files in a folder are used, if there is one.
-pub(super) fn mark_folder_used(folder: &Path) {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
-    files.filter_map(|entry| File::open(entry.path()).ok()).for_each(|file| mark_used(&file));
 }
 
 /// A temporary directory that is removed when this is dropped. Leftovers of a killed process are removed first.
@@ -116,20 +120,32 @@ pub(super) fn open(path: &Path) -> Result<File, FetchError> {
     open_plain(path).map_err(|error| FetchError::file("read", path, error))
 }
 
-/// Returns the pieces that a model in several files, or in a folder, is read from as one file; `None` for a single file.
-fn segments(path: &Path) -> Result<Option<Vec<Segment>>, FetchError> {
-    if !path.is_dir() {
-        return Ok(split_file(path)?);
+/// Reads a range of a file, as far as the file is long enough.
+pub(super) fn read(path: &Path, range: Range<u64>) -> Result<Vec<u8>, FetchError> {
+    let (mut file, mut content) = (open(path)?, Vec::new());
+    let read = file.seek(SeekFrom::Start(range.start));
+    let read = read.and_then(|_| file.take(range.end - range.start).read_to_end(&mut content));
+    read.map(|_| content).map_err(|error| FetchError::file("read", path, error))
+}
+
+/// Returns the files in a folder and in its direct sub-folders, by their paths, with their sizes. Links are followed. Hidden files
+/// are left out, and those whose names a model's description cannot contain.
+pub(super) fn list(folder: &Path) -> Result<BTreeMap<String, u64>, FetchError> {
+    let names = |folder: &Path| -> io::Result<Vec<String>> {
+        let names = fs::read_dir(folder)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        Ok(names.filter(|name| is_path(name) && !name.starts_with('.')).collect())
+    };
+    let mut paths = names(folder).map_err(|error| FetchError::file("read", folder, error))?;
+    for name in paths.clone() {
+        paths.extend(names(&folder.join(&name)).into_iter().flatten().map(|inner| format!("{name}/{inner}")));
     }
-    let folder = ModelFolder::read(path);
-    let folder = folder.map_err(|source| FetchError::Folder { path: path.to_owned(), source })?;
-    Ok(Some(folder.segments()))
+    Ok(paths.into_iter().filter_map(|path| Some((path.clone(), size(&folder.join(path))?))).collect())
 }
 
 /// Opens a model's file at an offset. A model in several files is read as one.
 pub(super) fn open_model(path: &Path, offset: u64) -> Result<Box<dyn Read>, FetchError> {
     let failed = |error| FetchError::file("read", path, error);
-    let Some(segments) = segments(path)? else {
+    let Some(segments) = split_file(path)? else {
         let mut file = open(path)?;
         file.seek(SeekFrom::Start(offset)).map_err(failed)?;
         return Ok(Box::new(file));
@@ -159,7 +175,7 @@ pub(super) fn open_model(path: &Path, offset: u64) -> Result<Box<dyn Read>, Fetc
 
 /// Returns the size of a model's file, of all parts together if there are several.
 pub(super) fn model_size(path: &Path) -> Result<u64, FetchError> {
-    let segments = segments(path)?;
+    let segments = split_file(path)?;
     let sum = |segments: Vec<Segment>| segments.iter().map(|segment| segment.size() as u64).sum();
     Ok(segments.map_or_else(|| size(path).unwrap_or(0), sum))
 }
@@ -175,12 +191,18 @@ pub(super) fn open_partial(path: &Path, keep: bool, disk_space: u64) -> Result<F
     opened.map_err(|error| FetchError::write(path, disk_space, error))
 }
 
-/// Makes `link` a symbolic link to `file`, which is in the same directory or in its parent. Replaces an existing link.
+/// Makes `link` a symbolic link to `file`, or replaces it. Within the directory of `file` the link is relative, so that the
+/// directory can be moved or mounted elsewhere.
 pub(super) fn link(file: &Path, link: &Path) -> Result<(), FetchError> {
-    let temporary = link.with_extension(format!("{}.link", std::process::id()));
+    let inside = file.parent().and_then(|dir| link.strip_prefix(dir).ok());
+    let relative = inside.map(|inside| "../".repeat(inside.components().count().saturating_sub(1)));
+    let target = relative
+        .map_or_else(|| file.to_owned(), |up| Path::new(&up).join(file.file_name().unwrap_or_default()));
+    if fs::read_link(link).is_ok_and(|known| known == target) {
+        return Ok(());
+    }
+    let temporary = link.with_added_extension(format!("{}.link", std::process::id()));
     remove(&temporary)?;
-    let name = Path::new(file.file_name().unwrap_or_default());
-    let target = if file.parent() == link.parent() { name.to_owned() } else { Path::new("..").join(name) };
     let created = std::os::unix::fs::symlink(target, &temporary);
     created.and_then(|()| fs::rename(&temporary, link)).map_err(|error| FetchError::file("link", link, error))
 }
@@ -200,7 +222,7 @@ pub(super) fn remove(path: &Path) -> Result<(), FetchError> {
     ignore_missing(fs::remove_file(path)).map_err(|error| FetchError::file("remove", path, error))
 }
 
-pub(super) fn remove_dir(path: &Path) -> Result<(), FetchError> {
+fn remove_dir(path: &Path) -> Result<(), FetchError> {
     ignore_missing(fs::remove_dir_all(path)).map_err(|error| FetchError::file("remove", path, error))
 }
 
@@ -257,6 +279,11 @@ impl Sha256 {
         Self(Context::new(&SHA256))
     }
 
+    /// Returns the hash of these bytes in hexadecimal.
+    pub(super) fn of(bytes: &[u8]) -> String {
+        hex::encode(ring::digest::digest(&SHA256, bytes))
+    }
+
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
@@ -267,21 +294,9 @@ impl Sha256 {
     }
 }
 
-/// Returns the SHA-256 of a model's file or folder.
-pub(super) fn hash_model(path: &Path, reporter: &ProgressReporter) -> Result<String, FetchError> {
-    let (mut digest, mut read) = (Sha256::new(), 0);
-    read_blocks(
-        open_model(path, 0)?,
-        |error| FetchError::file("read", path, error),
-        |block| {
-            reporter.check_cancelled()?;
-            digest.update(block);
-            read += block.len() as u64;
-            reporter.report(FetchStage::Checking, read);
-            Ok(())
-        },
-    )?;
-    Ok(digest.finish())
+/// Returns the SHA-256 of a file.
+pub(super) fn sha256(path: &Path, reporter: &ProgressReporter) -> Result<String, FetchError> {
+    Ok(hash(&open(path)?, path, reporter)?.0.finish())
 }
 
 /// Hashes the rest of a file; returns the hasher and the number of bytes.

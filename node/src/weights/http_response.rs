@@ -1,11 +1,11 @@
-//! Interprets a server's response to a request for a file or the rest of it. Pure.
+//! Interprets the responses of the hub: ranges, redirects, rate limits, refusals and pages. Pure.
 
 use std::time::Duration;
 
-use http::header::{CONTENT_LENGTH, CONTENT_RANGE, DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, DATE, HeaderMap, HeaderName, LINK, RETRY_AFTER};
 use http::{StatusCode, Uri};
 
-use super::catalogue::is_sha256;
+use super::error::HubRefusal;
 
 /// What to do after a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,8 +16,6 @@ pub(super) enum ResponseAction {
     Replace,
     /// Request the whole file: the server does not support the range.
     Restart,
-    /// Follow the redirect; fail where it has no valid target.
-    Redirect(Option<Uri>),
     /// Fail: the server's file has this size instead.
     SizeMismatch(u64),
     /// Fail with the status.
@@ -25,14 +23,8 @@ pub(super) enum ResponseAction {
 }
 
 /// Returns what to do after the response to a request for a file of `size` bytes, from byte `from` on (RFC 9110,
-/// sections 14 and 15). `url` is the address that responded.
-pub(super) fn next_action(
-    status: StatusCode,
-    headers: &HeaderMap,
-    url: &Uri,
-    from: u64,
-    size: u64,
-) -> ResponseAction {
+/// sections 14 and 15).
+pub(super) fn next_action(status: StatusCode, headers: &HeaderMap, from: u64, size: u64) -> ResponseAction {
     match status {
         StatusCode::OK => match header(headers, &CONTENT_LENGTH).and_then(|length| length.parse().ok()) {
             Some(length) if length != size => ResponseAction::SizeMismatch(length),
@@ -44,13 +36,6 @@ pub(super) fn next_action(
             _ => ResponseAction::Restart,
         },
         StatusCode::RANGE_NOT_SATISFIABLE if from > 0 => ResponseAction::Restart,
-        StatusCode::MOVED_PERMANENTLY
-        | StatusCode::FOUND
-        | StatusCode::SEE_OTHER
-        | StatusCode::TEMPORARY_REDIRECT
-        | StatusCode::PERMANENT_REDIRECT => {
-            ResponseAction::Redirect(header(headers, &LOCATION).and_then(|to| resolve(url, to)))
-        }
         _ => ResponseAction::Fail,
     }
 }
@@ -73,22 +58,26 @@ pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     seconds.map(Duration::from_secs).or_else(until_date).or_else(|| until_reset().map(Duration::from_secs))
 }
 
-/// A file on the hub.
-pub(super) struct HubFile {
-    pub(super) size: u64,
-    pub(super) sha256: String,
-    /// The commit that its revision stands for.
-    pub(super) commit: String,
+/// Returns why the hub refused a request, if its response says so. Without a token, it answers 401 both for a private
+/// repository and for one that does not exist.
+pub(super) fn refusal(status: StatusCode, headers: &HeaderMap, has_token: bool) -> Option<HubRefusal> {
+    let code = header(headers, &HeaderName::from_static("x-error-code"));
+    match (status, code) {
+        (StatusCode::UNAUTHORIZED, _) if has_token => Some(HubRefusal::InvalidToken),
+        (_, Some("GatedRepo")) => Some(if has_token { HubRefusal::NotGranted } else { HubRefusal::Gated }),
+        (_, Some("RevisionNotFound")) => Some(HubRefusal::NoRevision),
+        (StatusCode::UNAUTHORIZED, _) | (_, Some("RepoNotFound")) => Some(HubRefusal::NoRepository),
+        _ => None,
+    }
 }
 
-/// Returns what the hub tells about a large file: in headers of its own where it redirects to another server, else in the usual ones.
-pub(super) fn hub_file(headers: &HeaderMap) -> Option<HubFile> {
-    let header = |name: &str| headers.get(name)?.to_str().ok();
-    let sha256 = header("x-linked-etag").or_else(|| header("etag"))?.trim_matches('"');
-    let size = header("x-linked-size").or_else(|| header("content-length"))?.parse().ok()?;
-    // The tag of a small file is not its SHA-256.
-    let commit = header("x-repo-commit").filter(|_| is_sha256(sha256))?;
-    Some(HubFile { size, sha256: sha256.to_owned(), commit: commit.to_owned() })
+/// Returns the query of the next page of a listing (RFC 8288). The rest of the link is not used, since a mirror may pass on
+/// the hub's own address.
+pub(super) fn next_page(headers: &HeaderMap) -> Option<&str> {
+    let links = headers.get_all(LINK).into_iter().filter_map(|links| links.to_str().ok());
+    let mut links = links.flat_map(|links| links.split('<')).filter_map(|link| link.split_once('>'));
+    let (next, _) = links.find(|(_, parameters)| parameters.replace('"', "").contains("rel=next"))?;
+    next.split_once('?').map(|(_, query)| query)
 }
 
 /// Returns whether the address may be used: HTTPS, or HTTP on this machine.
@@ -138,7 +127,7 @@ mod tests {
         if let Some((name, value)) = header {
             headers.insert(name, HeaderValue::from_str(value).expect("a header"));
         }
-        next_action(status, &headers, &Uri::from_static("https://hub.test/a/b"), from, 100)
+        next_action(status, &headers, from, 100)
     }
 
     #[test]
@@ -173,13 +162,13 @@ mod tests {
 
     #[test]
     fn redirects_are_resolved_against_the_address_that_responded() {
-        let to = |location: &'static str| action(302, Some((LOCATION, location)), 0);
-        let redirect = |target| ResponseAction::Redirect(Some(Uri::from_static(target)));
-        assert_eq!(to("/c?d=e"), redirect("https://hub.test/c?d=e"));
-        assert_eq!(to("//cdn.test/c"), redirect("https://cdn.test/c"));
-        assert_eq!(to("http://cdn.test/c"), redirect("http://cdn.test/c"));
-        assert_eq!(to("c"), ResponseAction::Redirect(None));
-        assert_eq!(action(302, None, 0), ResponseAction::Redirect(None));
+        let to = |location| {
+            resolve(&Uri::from_static("https://hub.test/a/b"), location).map(|uri| uri.to_string())
+        };
+        assert_eq!(to("/c?d=e").as_deref(), Some("https://hub.test/c?d=e"));
+        assert_eq!(to("//cdn.test/c").as_deref(), Some("https://cdn.test/c"));
+        assert_eq!(to("http://cdn.test/c").as_deref(), Some("http://cdn.test/c"));
+        assert_eq!(to("c"), None);
     }
 
     #[test]
@@ -214,8 +203,8 @@ mod tests {
     proptest! {
         #[test]
         fn any_header_is_read_without_a_panic(value in "[ -~]{0,40}", from in 0..200u64) {
-            for status in [200, 206, 302] {
-                for name in [CONTENT_LENGTH, CONTENT_RANGE, LOCATION] {
+            for status in [200, 206] {
+                for name in [CONTENT_LENGTH, CONTENT_RANGE] {
                     action(status, Some((name, &value)), from);
                 }
             }

@@ -1,91 +1,62 @@
-//! Describes a model file that the user names with `--model FILE.gguf`.
+//! Identifies a model file on this machine: its id, its hash, and those of its chunks.
 
 use std::path::Path;
 
 use helixflow_engine::gguf::Cut;
-use helixflow_model::{Architecture, Bytes, ModelId, ModelSource, ModelSpec, Requirements, WeightChunk};
-use sha2::Digest;
+use helixflow_model::{Bytes, FolderFile, ModelId, ModelSource, WeightChunk};
 use tokio::sync::watch;
 
 use super::error::FetchError;
 use super::files::{self, Sha256};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
 
-/// The version of a local file is this many digits of its hash.
-const VERSION_DIGITS: usize = 12;
-/// As many digits of a hash keep apart the names that a model id cannot spell.
+/// This many digits of a hash keep apart the names that a model id cannot spell.
 const NAME_DIGITS: usize = 12;
 /// In the name of the first one of several files.
 pub(super) const FIRST_PART: &str = "-00001-of-";
 /// The longest name in bytes that becomes a model id as it is. With a hash, it still fits into one.
 const MAX_NAME_BYTES: usize = 100;
 
-/// Parameters of a model from its GGUF header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ModelParameters {
-    /// The model's architecture.
-    pub architecture: Architecture,
-    /// Number of layers.
-    pub layers: u32,
-    /// Maximum sequence length in tokens.
-    pub context: u32,
-    /// Memory of one replica for weights and KV cache.
-    pub memory: Bytes,
-    /// Desired number of replicas.
-    pub replicas: u32,
-}
-
-/// A model that can be added to a cluster.
+/// The files of a model, and where they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModelDescription {
-    /// The model.
-    pub spec: ModelSpec,
-    /// The chunks of its file, so that each node fetches only its layers; empty if nodes fetch the file whole.
-    pub chunks: Vec<WeightChunk>,
+pub struct ModelWeights {
+    /// The id that their name gives.
+    pub id: ModelId,
+    /// The SHA-256 of the file, or of the list of files.
+    pub sha256: String,
+    /// Their size together.
+    pub size: Bytes,
+    /// Their source.
+    pub source: ModelSource,
+    /// The files of a folder; empty for a single file.
+    pub files: Vec<FolderFile>,
 }
 
-/// Describes a file on this machine as a model. Its id is the file's name as given, also that of a link; its version is the start of its
-/// hash. Its chunks begin at the cuts, unless there are too many.
+/// Identifies a file on this machine. Its id is the file's name as given, also that of a link. Its chunks begin at the cuts,
+/// unless there are too many.
 ///
 /// Reads the whole file once. Dropping the future cancels that.
 pub async fn local_model(
     file: &Path,
-    parameters: ModelParameters,
     cuts: &[Cut],
     progress: &watch::Sender<FetchProgress>,
-) -> Result<ModelDescription, FetchError> {
+) -> Result<(ModelWeights, Vec<WeightChunk>), FetchError> {
     let path = files::absolute(file)?;
-    let (file_to_hash, size) = (path.clone(), Bytes(files::model_size(&path)?));
+    let (source, size) = (ModelSource::Path(text(&path)?.to_owned()), Bytes(files::model_size(&path)?));
     let cuts = if cuts.len() < WeightChunk::MAX_COUNT { cuts.to_vec() } else { Vec::new() };
-    let (sha256, chunks) =
-        run_on_thread(
-            progress,
-            size,
-            move |reporter| async move { hash_chunks(&file_to_hash, &cuts, &reporter) },
-        )
-        .await?;
-    let size = chunks.iter().map(|chunk| chunk.size.0).sum();
-    let id = if path.is_dir() {
-        // Its name has no ending, but often a version with a point. "." has none at all.
-        let named = if file.file_name().is_some() { file } else { &path };
-        model_id(&named.with_added_extension("folder"))?
-    } else {
-        model_id(file)?
-    };
-    let spec = ModelSpec {
-        id,
-        version: sha256.chars().take(VERSION_DIGITS).collect(),
-        architecture: parameters.architecture,
-        layers: parameters.layers,
-        context: parameters.context,
-        memory: parameters.memory,
-        sha256,
-        size: Bytes(size),
-        sources: vec![ModelSource::Path(text(&path)?.to_owned())],
-        replicas: parameters.replicas,
-        requires: Requirements::default(),
-    };
-    Ok(ModelDescription { spec, chunks })
+    let hash = async move |reporter| hash_chunks(&path, &cuts, &reporter);
+    let (sha256, chunks) = run_on_thread(progress, size, hash).await?;
+    let size = Bytes(chunks.iter().map(|chunk| chunk.size.0).sum());
+    Ok((ModelWeights { id: model_id(file)?, sha256, size, source, files: Vec::new() }, chunks))
+}
+
+/// Returns the id of a folder on this machine.
+pub(crate) fn folder_id(folder: &Path) -> Result<ModelId, FetchError> {
+    let path = files::absolute(folder)?;
+    text(&path)?;
+    // Its name has no ending, but often a version with a point. "." has no name at all.
+    let named = if folder.file_name().is_some() { folder } else { &path };
+    model_id(&named.with_added_extension("folder"))
 }
 
 /// Hashes a file, and each chunk of it.
@@ -137,7 +108,7 @@ pub(super) fn model_id(path: &Path) -> Result<ModelId, FetchError> {
     };
     let mut id: String = stem.iter().map(spell).collect();
     if !stem.is_ascii() || stem.len() > MAX_NAME_BYTES {
-        let hash = hex::encode(sha2::Sha256::digest(stem));
+        let hash = Sha256::of(stem);
         id.truncate(MAX_NAME_BYTES);
         id = format!("{id}:{}", hash.get(..NAME_DIGITS).unwrap_or_default());
     }

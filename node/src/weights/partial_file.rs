@@ -16,6 +16,8 @@ use super::progress::{FetchStage, ProgressReporter};
 pub(super) struct FetchJob {
     pub(super) paths: WeightPaths,
     pub(super) sha256: String,
+    /// Whether `sha256` is only a name: the hub has no hashes of byte ranges. Then the checksum is recorded after the download.
+    pub(super) is_range: bool,
     pub(super) size: u64,
     /// Where it begins in the model's file.
     pub(super) offset: u64,
@@ -84,12 +86,14 @@ impl<'j> PartialFile<'j> {
 
     /// Verifies size and checksum, syncs the file to disk and renames it to its final name.
     pub(super) fn finish(mut self) -> Result<PathBuf, FetchError> {
-        let FetchJob { paths, sha256, size, disk_space, .. } = self.job;
+        let FetchJob { paths, sha256, is_range, size, disk_space, .. } = self.job;
         if !self.is_complete() {
             return Err(FetchError::SizeMismatch { expected: *size, actual: self.written });
         }
         let actual = self.digest.finish();
-        if actual != *sha256 {
+        if *is_range {
+            files::write(&paths.checksum, actual.as_bytes())?;
+        } else if actual != *sha256 {
             files::remove(&paths.partial)?;
             return Err(FetchError::HashMismatch { expected: sha256.clone(), actual });
         }

@@ -1,6 +1,8 @@
 //! Progress reports of a fetch, and the thread on which it runs. Only the latest report is kept, so that a slow reader
 //! costs nothing.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use helixflow_model::Bytes;
@@ -49,51 +51,59 @@ pub struct FetchProgress {
 
 /// Reports progress to the caller of a fetch, and detects that the caller has cancelled it.
 #[derive(Clone)]
-pub(super) struct ProgressReporter {
+pub(crate) struct ProgressReporter {
     progress: watch::Sender<FetchProgress>,
     cancellation: CancellationToken,
-    /// The bytes of the files before this one.
-    before: u64,
+    /// The bytes done of this file, and of all files together.
+    own: Arc<AtomicU64>,
+    all: Arc<AtomicU64>,
     total: Bytes,
 }
 
 /// Runs `work` on a thread where it may block. Dropping the future cancels the work with its child processes.
-pub(super) async fn run_on_thread<T, W>(
+pub(crate) async fn run_on_thread<T, E, W>(
     progress: &watch::Sender<FetchProgress>,
     total: Bytes,
     work: impl FnOnce(ProgressReporter) -> W + Send + 'static,
-) -> Result<T, FetchError>
+) -> Result<T, E>
 where
     T: Send + 'static,
-    W: Future<Output = Result<T, FetchError>>,
+    E: From<FetchError> + Send + 'static,
+    W: Future<Output = Result<T, E>>,
 {
     let cancellation = CancellationToken::new();
     let _cancels_work = cancellation.clone().drop_guard();
-    let reporter =
-        ProgressReporter { progress: progress.clone(), cancellation: cancellation.clone(), before: 0, total };
+    let (progress, own, all) = (progress.clone(), Arc::default(), Arc::default());
+    let reporter = ProgressReporter { progress, cancellation: cancellation.clone(), own, all, total };
     let runtime = Handle::current();
     let thread = background::run(move || {
         runtime.block_on(async {
             tokio::select! {
                 // First, because timers cannot be polled while the runtime shuts down.
                 biased;
-                () = cancellation.cancelled() => Err(FetchError::Cancelled),
+                () = cancellation.cancelled() => Err(FetchError::Cancelled.into()),
                 outcome = work(reporter) => outcome,
             }
         })
     });
-    thread.await.unwrap_or(Err(FetchError::Cancelled))
+    thread.await.unwrap_or_else(|| Err(FetchError::Cancelled.into()))
 }
 
 impl ProgressReporter {
     pub(super) fn report(&self, stage: FetchStage, done: u64) {
-        let done = Bytes(self.before.saturating_add(done));
+        let change = done.wrapping_sub(self.own.swap(done, Relaxed));
+        let done = Bytes(self.all.fetch_add(change, Relaxed).wrapping_add(change));
         self.progress.send_replace(FetchProgress { stage, done, total: self.total });
     }
 
-    /// Returns the reporter for the next one of several files.
-    pub(super) fn after(&self, before: u64, total: Bytes) -> Self {
-        Self { before, total, ..self.clone() }
+    /// Returns the reporter for several files that have this size together.
+    pub(super) fn group(&self, total: Bytes) -> Self {
+        Self { all: Arc::default(), total, ..self.part() }
+    }
+
+    /// Returns the reporter for one file of a group.
+    pub(super) fn part(&self) -> Self {
+        Self { own: Arc::default(), ..self.clone() }
     }
 
     /// Returns an error if the fetch was cancelled. Work that blocks calls this before each block of data.

@@ -1,146 +1,90 @@
-//! Downloads a model's repository on the Hugging Face hub as a folder, which attached engines read.
-//!
-//! Large files are stored by their hash, like all weights, and the folder has links to them.
+//! Lists the files of a repository on the Hugging Face hub, with the hashes of the large ones.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
 
-use helixflow_model::{Bytes, ModelId, ModelSource};
+use http::HeaderMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::catalogue::is_sha256;
 use super::error::FetchError;
-use super::fetch::{Fetcher, ModelFile, hub_url};
-use super::files::{self, WeightPaths};
-use super::folder::is_read_by_engines;
-use super::hub;
-use super::progress::ProgressReporter;
-use super::settings::FetchSettings;
-use super::source::is_file_name;
+use super::http_response::next_page;
+use super::hub_client::{HubClient, Wanted};
+use super::source::is_path;
 
-/// The largest list of files, and the largest file without a hash: those are tokenizers and configurations.
-const MAX_SMALL_BYTES: usize = 64 << 20;
+/// Maximum size of an answer of the hub's API.
+const MAX_ANSWER_BYTES: u64 = 64 << 20;
+/// Maximum pages of a listing; each has up to a thousand files.
+const MAX_PAGES: usize = 100;
 
-/// The files of a repository at one commit that engines read.
-pub(super) struct Repository {
-    name: String,
-    pub(super) commit: String,
-    files: Vec<RepositoryFile>,
+/// A file of a folder or repository.
+#[derive(Clone, Debug)]
+pub(super) struct ListedFile {
+    pub(super) size: u64,
+    /// Known for large files on the hub.
+    pub(super) sha256: Option<String>,
 }
 
-/// A file, as the hub lists it.
+/// An entry of a listing.
 #[derive(Deserialize)]
-struct RepositoryFile {
+struct Entry {
+    #[serde(rename = "type")]
+    kind: String,
     path: String,
+    #[serde(default)]
     size: u64,
-    /// Present for large files.
     lfs: Option<LargeFile>,
 }
 
 #[derive(Deserialize)]
 struct LargeFile {
-    /// Its SHA-256.
+    /// Its SHA-256. The hub masks it for callers without access to a gated repository.
     oid: String,
 }
 
-/// What the hub tells of a branch or a tag.
 #[derive(Deserialize)]
 struct Revision {
     /// Its commit.
     sha: String,
 }
 
-/// Returns the repository that a model comes from as a whole, with the commit.
-pub(super) fn repository_of(sources: &[ModelSource]) -> Option<(&str, &str)> {
-    sources.iter().find_map(|source| match source {
-        ModelSource::Hf { repo, revision, file } if file.is_empty() => {
-            Some((repo.as_str(), revision.as_str()))
-        }
-        _ => None,
-    })
+/// Returns the commit that a branch, a tag or a commit stands for.
+pub(super) async fn commit(hub: &HubClient, revision: &str) -> Result<String, FetchError> {
+    let url = hub.api_url(&format!("revision/{}", revision.replace('/', "%2F")));
+    let (_, Revision { sha }) = ask(hub, &url).await?;
+    let is_commit = !sha.is_empty() && sha.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_commit { Ok(sha) } else { Err(FetchError::NotAHub { url }) }
 }
 
-/// Returns the folder of a repository at a commit.
-pub(super) fn folder(dir: &Path, name: &str, commit: &str) -> PathBuf {
-    dir.join(format!("{}@{commit}", name.replace('/', "--")))
-}
-
-impl Repository {
-    /// Asks the hub for the files.
-    pub(super) async fn look_up(
-        name: &str,
-        revision: &str,
-        settings: &FetchSettings,
-    ) -> Result<Self, FetchError> {
-        let address = format!("{}/api/models/{name}", settings.hub.trim_end_matches('/'));
-        let Revision { sha: commit } = ask(&format!("{address}/revision/{revision}"), settings).await?;
-        let url = format!("{address}/tree/{commit}");
-        let mut files: Vec<RepositoryFile> = ask(&url, settings).await?;
-        files.retain(|file| is_read_by_engines(&file.path));
-        let is_safe = |file: &RepositoryFile| {
-            is_file_name(&file.path) && file.lfs.as_ref().is_none_or(|large| is_sha256(&large.oid))
-        };
-        if !is_file_name(&commit) || !files.iter().all(is_safe) {
-            return Err(FetchError::NotAModel { url });
-        }
-        Ok(Self { name: name.to_owned(), commit, files })
-    }
-
-    /// Returns the size of all files together.
-    pub(super) fn size(&self) -> Bytes {
-        Bytes(self.files.iter().map(|file| file.size).sum())
-    }
-
-    /// Returns the hashes of the large files, and the bytes of those that are missing.
-    pub(super) fn missing(&self, dir: &Path) -> (BTreeSet<String>, u64) {
-        let large = || self.files.iter().filter_map(|file| Some((file, file.lfs.as_ref()?)));
-        let is_missing = |(file, large): &(&RepositoryFile, &LargeFile)| {
-            files::size(&WeightPaths::new(dir, &large.oid).complete) != Some(file.size)
-        };
-        let hashes = large().map(|(_, large)| large.oid.clone()).collect();
-        (hashes, large().filter(is_missing).map(|(file, _)| file.size).sum())
-    }
-
-    /// Ensures that the folder has all files, and returns it.
-    pub(super) async fn fetch(
-        &self,
-        dir: &Path,
-        settings: &FetchSettings,
-        reporter: &ProgressReporter,
-    ) -> Result<PathBuf, FetchError> {
-        let folder = folder(dir, &self.name, &self.commit);
-        files::create_dir(&folder)?;
-        let (total, mut done) = (self.size(), 0);
-        for RepositoryFile { path: file, size, lfs } in &self.files {
-            let path = folder.join(file);
-            if let Some(LargeFile { oid }) = lfs {
-                let source = ModelSource::Hf {
-                    repo: self.name.clone(),
-                    revision: self.commit.clone(),
-                    file: file.clone(),
-                };
-                let id = ModelId::new(file.clone()).map_err(|_| self.unusable())?;
-                let file = ModelFile { id, sha256: oid.clone(), size: *size, sources: vec![source] };
-                let fetcher =
-                    Fetcher { file, dir: dir.to_owned(), settings: settings.clone(), holders: None };
-                let stored = fetcher.fetch(fetcher.whole_file(reporter.after(done, total))).await?;
-                files::link(&stored, &path)?;
-            } else if files::size(&path) != Some(*size) {
-                let url = hub_url(settings, &self.name, &self.commit, file);
-                files::write(&path, &hub::read(&url, &settings.limits, MAX_SMALL_BYTES).await?)?;
+/// Returns the files under a folder by their paths in it, except those whose names are not safe on a disk.
+pub(super) async fn list(
+    hub: &HubClient,
+    commit: &str,
+    folder: &str,
+) -> Result<BTreeMap<String, ListedFile>, FetchError> {
+    let (url, prefix) = (hub.api_url(&format!("tree/{commit}")), join(folder, ""));
+    let (mut files, mut query) = (BTreeMap::new(), "recursive=true".to_owned());
+    for _ in 0..MAX_PAGES {
+        let (headers, entries): (_, Vec<Entry>) = ask(hub, &format!("{url}?{query}")).await?;
+        for Entry { kind, path, size, lfs } in entries {
+            if let Some(path) = path.strip_prefix(&prefix).filter(|path| kind == "file" && is_path(path)) {
+                let sha256 = lfs.map(|large| large.oid).filter(|oid| is_sha256(oid));
+                files.insert(path.to_owned(), ListedFile { size, sha256 });
             }
-            done += size;
         }
-        Ok(folder)
+        let Some(next) = next_page(&headers) else { return Ok(files) };
+        next.clone_into(&mut query);
     }
-
-    fn unusable(&self) -> FetchError {
-        FetchError::NotAModel { url: self.name.clone() }
-    }
+    Err(FetchError::NotAHub { url })
 }
 
-async fn ask<T: DeserializeOwned>(url: &str, settings: &FetchSettings) -> Result<T, FetchError> {
-    let answer = hub::read(url, &settings.limits, MAX_SMALL_BYTES).await?;
-    serde_json::from_slice(&answer).map_err(|_| FetchError::NotAModel { url: url.to_owned() })
+/// Returns the path of a file in a repository, given its folder there.
+pub(super) fn join(folder: &str, path: &str) -> String {
+    if folder.is_empty() { path.to_owned() } else { format!("{folder}/{path}") }
+}
+
+async fn ask<T: DeserializeOwned>(hub: &HubClient, url: &str) -> Result<(HeaderMap, T), FetchError> {
+    let (headers, answer) = hub.read(url, Wanted::AtMost(MAX_ANSWER_BYTES)).await?;
+    let answer = serde_json::from_slice(&answer).map_err(|_| FetchError::NotAHub { url: url.to_owned() })?;
+    Ok((headers, answer))
 }

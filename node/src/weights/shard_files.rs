@@ -1,21 +1,25 @@
-//! The files that a shard is loaded from: the whole model file, or the chunks with its layers.
+//! The files that a shard is loaded from: a whole model file, a folder, or the chunks with its layers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use helixflow_control::DesiredShard;
 use helixflow_engine::compute::reads_tensor;
 use helixflow_engine::gguf::GgufFile;
-use helixflow_model::{Bytes, LayerRange, WeightChunk};
+use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
+use helixflow_model::{Bytes, LayerRange, ModelSource, Quantization, WeightChunk};
 use tokio::sync::watch;
 
-use super::cache::make_room;
+use super::downloads::Downloads;
 use super::error::FetchError;
-use super::fetch::{Fetcher, Holders, ModelFile};
+use super::fetch::{Fetcher, Holders};
 use super::files;
-use super::folder::ModelFolder;
+use super::folder::{GGUF_HEADER_SIZES, SmallFiles, is_weights};
+use super::folder_fetch::{fetch_folder, is_folder};
 use super::partial_file::FetchJob;
-use super::progress::{FetchProgress, ProgressReporter, run_on_thread};
+use super::progress::{FetchProgress, run_on_thread};
+use super::selection::MAX_SMALL_BYTES;
 use super::settings::FetchSettings;
 use crate::peers::PeerNetwork;
 
@@ -30,30 +34,90 @@ pub(crate) struct WeightCache {
     pub(crate) peers: PeerNetwork,
 }
 
-/// The files of a shard, each with its offset in the model's file.
+/// The files of a shard.
 #[derive(Debug)]
-pub(crate) struct ShardFiles {
-    size: Bytes,
-    start: PathBuf,
-    others: Vec<(u64, PathBuf)>,
+pub(crate) enum ShardFiles {
+    /// A GGUF file, or the first of its parts.
+    Whole(PathBuf),
+    /// The start of a GGUF file of this size, and further chunks with their offsets.
+    Chunks {
+        size: u64,
+        start: PathBuf,
+        others: Vec<(u64, PathBuf)>,
+    },
+    Folder(FolderFiles),
+}
+
+/// The files of a safetensors model.
+#[derive(Debug)]
+pub(crate) struct FolderFiles {
+    pub(super) path: PathBuf,
+    /// The paths of the model's files in the folder.
+    pub(super) paths: BTreeSet<String>,
+    /// The weights of which the folder has no whole file, by their paths.
+    pub(super) ranges: BTreeMap<String, FileRanges>,
+    pub(super) quantization: Quantization,
+}
+
+/// The header and some byte ranges of a safetensors file.
+#[derive(Debug)]
+pub(super) struct FileRanges {
+    pub(super) size: u64,
+    pub(super) header: PathBuf,
+    pub(super) chunks: Vec<(Range<u64>, PathBuf)>,
+}
+
+/// A model whose tensors can be read, as far as the shard has them.
+pub(crate) enum OpenModel {
+    Gguf(GgufFile),
+    Safetensors(Box<SafetensorsModel>, SmallFiles),
 }
 
 impl ShardFiles {
     /// Returns the model's file or folder, for a shard that has all layers.
-    pub(crate) fn whole_file(&self) -> &Path {
-        &self.start
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::Whole(path) | Self::Chunks { start: path, .. } | Self::Folder(FolderFiles { path, .. }) => {
+                path
+            }
+        }
     }
 
-    /// Opens them as one model file, whose other tensors are missing.
-    pub(crate) fn open(&self) -> Result<GgufFile, FetchError> {
-        if self.start.is_dir() {
-            let folder = ModelFolder::read(&self.start);
-            let folder = folder.map_err(|source| FetchError::Folder { path: self.start.clone(), source })?;
-            return Ok(GgufFile::from_bytes(folder.header)?);
-        }
-        let mut file = GgufFile::open_start(&self.start, position(self.size.0))?;
-        self.others.iter().try_for_each(|(offset, path)| file.add_chunk(position(*offset), path))?;
-        Ok(file)
+    /// Opens them for the built-in engine.
+    pub(crate) fn open(&self) -> Result<OpenModel, FetchError> {
+        Ok(match self {
+            Self::Whole(path) => OpenModel::Gguf(GgufFile::open(path)?),
+            Self::Chunks { size, start, others } => {
+                let mut file = GgufFile::open_start(start, position(*size))?;
+                others.iter().try_for_each(|(offset, path)| file.add_chunk(position(*offset), path))?;
+                OpenModel::Gguf(file)
+            }
+            Self::Folder(folder) => OpenModel::Safetensors(Box::new(folder.open()?), folder.small_files()?),
+        })
+    }
+}
+
+impl FolderFiles {
+    /// Reads the configuration, the tokenizer and the chat template.
+    pub(crate) fn small_files(&self) -> Result<SmallFiles, FetchError> {
+        let paths = self.paths.iter().filter(|path| path.ends_with(".json") || path.ends_with(".jinja"));
+        paths
+            .map(|path| Ok((path.clone(), files::read(&self.path.join(path), 0..MAX_SMALL_BYTES)?)))
+            .collect()
+    }
+
+    pub(super) fn open(&self) -> Result<SafetensorsModel, FetchError> {
+        let open = |name: &String| -> Result<SafetensorsFile, FetchError> {
+            let Some(FileRanges { size, header, chunks }) = self.ranges.get(name) else {
+                return Ok(SafetensorsFile::open(name, &self.path.join(name))?);
+            };
+            let mut file = SafetensorsFile::from_header(name, &files::read(header, 0..*size)?, *size)?;
+            chunks.iter().try_for_each(|(range, path)| file.add_chunk(range.clone(), path))?;
+            Ok(file)
+        };
+        let weights =
+            self.paths.iter().filter(|path| is_weights(path)).map(open).collect::<Result<_, _>>()?;
+        Ok(SafetensorsModel::new(&self.small_files()?, weights, self.quantization)?)
     }
 }
 
@@ -63,82 +127,98 @@ fn position(offset: u64) -> usize {
 }
 
 impl WeightCache {
-    /// Ensures that the directory holds what a shard reads. The chunks are fetched from other nodes that have them, or else from the
-    /// model's sources.
+    /// Ensures that the directory holds what a shard reads. Files and chunks are fetched from other nodes that have them, or else
+    /// from the model's sources.
     pub(crate) async fn fetch(
         &self,
         shard: &DesiredShard,
         progress: &watch::Sender<FetchProgress>,
     ) -> Result<ShardFiles, FetchError> {
-        let file = ModelFile::of(&shard.spec);
-        file.check()?;
-        files::create_dir(&self.dir)?;
-        let holders = Holders::new(self.peers.clone(), shard.replica.holders.clone());
-        let fetcher =
-            Fetcher { file, dir: self.dir.clone(), settings: self.settings.clone(), holders: Some(holders) };
-        let (chunks, layers, limit) = (shard.replica.chunks.clone(), shard.replica.layers, self.limit);
-        run_on_thread(progress, shard.spec.size, move |reporter| async move {
-            if let Some(start) = fetcher.folder(limit, &reporter).await? {
-                return Ok(ShardFiles { size: Bytes(fetcher.file.size), start, others: Vec::new() });
+        let (DesiredShard { spec, replica }, limit) = (shard.clone(), self.limit);
+        let holders = Holders::new(self.peers.clone(), replica.holders);
+        let fetcher = Fetcher::new(&spec, &self.dir, &self.settings, Some(holders))?;
+        let (chunks, layers) = (replica.chunks, replica.layers);
+        run_on_thread(progress, spec.size, async move |reporter| {
+            let (whole, mut downloads) =
+                (fetcher.whole_file(reporter.clone()), Downloads::new(limit, reporter));
+            let is_split = layers.count() < spec.layers;
+            if is_folder(&spec) {
+                return fetch_folder(&fetcher, &spec, is_split.then_some(layers), downloads).await;
             }
-            let whole = fetcher.whole_file(reporter.clone());
-            let size = whole.size;
-            if chunks.is_empty() || files::size(&whole.paths.complete) == Some(size) {
-                make_room(&fetcher.dir, missing([&whole]), limit, &[whole.sha256.clone()].into())?;
-                let start = fetcher.fetch(whole).await?;
-                return Ok(ShardFiles { size: Bytes(size), start, others: Vec::new() });
+            let is_on_hub = spec.sources.iter().all(|source| matches!(source, ModelSource::Hf { .. }));
+            if fetcher.has_whole_file() || chunks.is_empty() && !(is_split && is_on_hub) {
+                return downloads.fetch(&fetcher, whole).await.map(ShardFiles::Whole);
             }
-            fetch_chunks(&fetcher, &chunks, layers, limit, &reporter).await
+            let (start, jobs) = if chunks.is_empty() {
+                fetch_start(&fetcher, &mut downloads).await?
+            } else {
+                fetch_first_chunk(&fetcher, &chunks, &mut downloads).await?
+            };
+            fetch_layers(&fetcher, start, jobs, layers, downloads).await
         })
         .await
     }
 }
 
-async fn fetch_chunks(
+/// Fetches the chunk with the header; returns it with the other chunks.
+async fn fetch_first_chunk(
     fetcher: &Fetcher,
     chunks: &[WeightChunk],
-    layers: LayerRange,
-    limit: Option<Bytes>,
-    reporter: &ProgressReporter,
-) -> Result<ShardFiles, FetchError> {
-    let size = Bytes(fetcher.file.size);
-    let mut end = 0;
-    let mut jobs: Vec<FetchJob> = Vec::with_capacity(chunks.len());
+    downloads: &mut Downloads,
+) -> Result<(PathBuf, Vec<FetchJob>), FetchError> {
+    let (mut end, mut jobs) = (0, Vec::with_capacity(chunks.len()));
     for chunk in chunks {
-        jobs.push(fetcher.chunk(chunk, end, reporter.clone()));
+        jobs.push(fetcher.chunk(chunk, end, downloads.reporter.clone()));
         end = chunk.size.0.saturating_add(end);
     }
-    if end != size.0 || jobs.is_empty() {
-        return Err(FetchError::SizeMismatch { expected: size.0, actual: end });
+    if end != fetcher.file.size {
+        return Err(FetchError::SizeMismatch { expected: fetcher.file.size, actual: end });
     }
+    // Which of them the shard reads is not known yet.
+    downloads.kept = chunks.iter().map(|chunk| chunk.sha256.clone()).collect();
     let first = jobs.remove(0);
-    let mut done = first.size;
-    let all = chunks.iter().map(|chunk| chunk.sha256.clone()).collect();
-    make_room(&fetcher.dir, missing([&first]), limit, &all)?;
-    let mut kept = BTreeSet::from([first.sha256.clone()]);
-    let start = fetcher.fetch(first).await?;
-    let header = GgufFile::open_start(&start, position(size.0))?;
+    let kept = BTreeSet::from([first.sha256.clone()]);
+    let start = downloads.fetch(fetcher, first).await?;
+    downloads.kept = kept;
+    Ok((start, jobs))
+}
+
+/// Fetches the start of a file whose chunks have no hashes, as far as it contains the header; returns it with the other ranges.
+async fn fetch_start(
+    fetcher: &Fetcher,
+    downloads: &mut Downloads,
+) -> Result<(PathBuf, Vec<FetchJob>), FetchError> {
+    let (size, reporter) = (fetcher.file.size, downloads.reporter.clone());
+    let mut ends = GGUF_HEADER_SIZES.into_iter().map(|end| end.min(size)).peekable();
+    let (start, header) = loop {
+        let job = fetcher.range(&(0..ends.next().unwrap_or(size)), reporter.clone());
+        let start = downloads.fetch(fetcher, job).await?;
+        match GgufFile::open_start(&start, position(size)) {
+            Err(error) if error.needs_more_bytes() && ends.peek().is_some() => {}
+            header => break (start, header?),
+        }
+    };
+    let offsets: Vec<u64> = header.cuts().iter().map(|cut| cut.offset as u64).collect();
+    let ranges = offsets.iter().zip(offsets.iter().skip(1).chain([&size])).map(|(first, end)| *first..*end);
+    Ok((start, ranges.map(|range| fetcher.range(&range, reporter.clone())).collect()))
+}
+
+/// Fetches those chunks of a GGUF file that have tensors of these layers.
+async fn fetch_layers(
+    fetcher: &Fetcher,
+    start: PathBuf,
+    mut jobs: Vec<FetchJob>,
+    layers: LayerRange,
+    mut downloads: Downloads,
+) -> Result<ShardFiles, FetchError> {
+    let size = fetcher.file.size;
+    let header = GgufFile::open_start(&start, position(size))?;
     let read = header.tensors().filter(|(name, _)| reads_tensor(layers, name));
     let read: BTreeSet<u64> = read.map(|(_, tensor)| tensor.range.start as u64).collect();
     jobs.retain(|job| read.range(job.offset..job.offset.saturating_add(job.size)).next().is_some());
-
-    kept.extend(jobs.iter().map(|job| job.sha256.clone()));
-    make_room(&fetcher.dir, missing(&jobs), limit, &kept)?;
-    let total = Bytes(done + jobs.iter().map(|job| job.size).sum::<u64>());
-    let mut others = Vec::with_capacity(jobs.len());
-    for job in jobs {
-        let (offset, size) = (job.offset, job.size);
-        let reporter = reporter.after(done, total);
-        others.push((offset, fetcher.fetch(FetchJob { reporter, ..job }).await?));
-        done += size;
-    }
-    Ok(ShardFiles { size, start, others })
-}
-
-/// The bytes of files that are not in the directory yet.
-fn missing<'a>(jobs: impl IntoIterator<Item = &'a FetchJob>) -> u64 {
-    let jobs = jobs.into_iter().filter(|job| files::size(&job.paths.complete) != Some(job.size));
-    jobs.map(|job| job.size.saturating_sub(files::size(&job.paths.partial).unwrap_or(0))).sum()
+    let offsets: Vec<u64> = jobs.iter().map(|job| job.offset).collect();
+    let paths = downloads.fetch_all(jobs.into_iter().map(|job| (fetcher, job)).collect()).await?;
+    Ok(ShardFiles::Chunks { size, start, others: offsets.into_iter().zip(paths).collect() })
 }
 
 #[cfg(test)]
@@ -150,14 +230,12 @@ mod tests {
     use helixflow_engine::gguf::TensorType;
     use helixflow_env::Env;
     use helixflow_gguf_reference::GgufWriter;
-    use helixflow_model::{
-        Architecture, ClusterId, Epoch, Fence, Generation, ModelSource, ReplicaId, ShardAssignment,
-    };
+    use helixflow_model::{ClusterId, Epoch, Fence, Generation, ModelSpec, ReplicaId, ShardAssignment};
     use helixflow_proto::hello::Hello;
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::weights::{ModelDescription, ModelParameters, local_model};
+    use crate::weights::{Catalogue, local_model};
 
     type Ranges = Arc<Mutex<Vec<String>>>;
 
@@ -180,20 +258,15 @@ mod tests {
         (address, ranges)
     }
 
-    async fn describe(file: &[u8], dir: &std::path::Path) -> ModelDescription {
+    async fn describe(file: &[u8], dir: &Path) -> (ModelSpec, Vec<WeightChunk>) {
         let path = dir.join("m.gguf");
         #[expect(clippy::disallowed_methods, reason = "weights are on the real disk")]
         std::fs::write(&path, file).expect("a file");
         let cuts = GgufFile::open(&path).expect("a sound file").cuts();
-        let parameters = ModelParameters {
-            architecture: Architecture::Llama,
-            layers: 3,
-            context: 8,
-            memory: Bytes(0),
-            replicas: 1,
-        };
         let progress = watch::Sender::new(FetchProgress::default());
-        local_model(&path, parameters, &cuts, &progress).await.expect("a model")
+        let (weights, chunks) = local_model(&path, &cuts, &progress).await.expect("a model");
+        let other = Catalogue::embedded().expect("the catalogue").models()[0].clone();
+        (ModelSpec { sha256: weights.sha256, size: weights.size, layers: 3, ..other }, chunks)
     }
 
     #[tokio::test]
@@ -205,7 +278,7 @@ mod tests {
             writer.tensor(name, TensorType::F32 as u32, &[64], &[value; 256]);
         }
         let (file, folder) = (writer.to_bytes(), tempfile::tempdir().expect("a temporary folder"));
-        let ModelDescription { mut spec, chunks } = describe(&file, folder.path()).await;
+        let (mut spec, chunks) = describe(&file, folder.path()).await;
         let (hub, ranges) = start_hub(file.clone()).await;
         let name = |text: &str| text.to_owned();
         spec.sources =
@@ -234,7 +307,7 @@ mod tests {
         };
         let progress = watch::Sender::new(FetchProgress::default());
         let files = cache.fetch(&DesiredShard { replica, spec }, &progress).await.expect("the layers");
-        let shard = files.open().expect("a sound file");
+        let Ok(OpenModel::Gguf(shard)) = files.open() else { panic!("no sound file") };
         assert_eq!(shard.tensor("blk.1.y").expect("its layer").1, [3; 256]);
         assert!(shard.tensor("blk.2.x").is_err());
         let start = file.len() - 5 * 256;

@@ -106,11 +106,6 @@ fn hf_source(text: &str) -> Result<ModelSource, &'static str> {
     Ok(ModelSource::Hf { repo: repo.to_owned(), revision: revision.to_owned(), file: file.to_owned() })
 }
 
-/// Returns whether the text is a name without folders, for a file of the hub.
-pub(super) fn is_file_name(text: &str) -> bool {
-    !text.contains('/') && is_path(text)
-}
-
 /// Returns whether the text starts with a letter or digit and contains only these and the given marks.
 fn is_word(text: &str, marks: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -118,7 +113,7 @@ fn is_word(text: &str, marks: &str) -> bool {
 }
 
 /// Returns whether the text is a relative path without empty, `.` or `..` components.
-fn is_path(text: &str) -> bool {
+pub(super) fn is_path(text: &str) -> bool {
     text.split('/').all(|name| {
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
         plain && !matches!(name, "" | "." | "..")

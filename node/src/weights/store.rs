@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_checkpoints::{Block, PushedModel, Store, TRANSFERS, Uploaded};
 use helixflow_engine::gguf::GgufFile;
+use helixflow_model::{ModelSpec, WeightChunk};
 use tokio::sync::watch;
 
 use super::error::FetchError;
 use super::files;
-use super::local::ModelDescription;
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::{FetchProgress, FetchStage, run_on_thread};
 
@@ -68,7 +68,8 @@ fn copy_from(file: &File, before_end: u64, block: &Block) -> Option<Bytes> {
 
 /// Uploads what a store lacks of a model's file. With `verify` it also replaces what is damaged there.
 pub async fn push(
-    model: &ModelDescription,
+    spec: &ModelSpec,
+    chunks: &[WeightChunk],
     file: &Path,
     store: &Store,
     verify: bool,
@@ -77,8 +78,8 @@ pub async fn push(
     let mut tensors: Vec<u64> =
         GgufFile::open(file)?.tensors().map(|(_, tensor)| tensor.range.start as u64).collect();
     tensors.sort_unstable();
-    let (ModelDescription { spec, chunks }, file, store) = (model.clone(), file.to_owned(), store.clone());
-    run_on_thread(progress, model.spec.size, async move |reporter| {
+    let (spec, chunks, file, store) = (spec.clone(), chunks.to_vec(), file.to_owned(), store.clone());
+    run_on_thread(progress, spec.size, async move |reporter| {
         let open = |offset| Ok(files::open_model(&file, offset)?);
         let model = PushedModel { spec: &spec, chunks: &chunks, tensors: &tensors, open: &open, verify };
         Ok(store.push(&model, |done| reporter.report(FetchStage::Uploading, done)).await?)

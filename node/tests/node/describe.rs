@@ -4,19 +4,20 @@ use helixflow_actors::with_causes;
 use helixflow_engine::gguf::TensorType;
 use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::{ModelSpec, ShardPhase};
+use helixflow_node::describe;
 use helixflow_node::weights::FetchProgress;
-use helixflow_node::{DescribeError, describe};
 use tokio::sync::watch;
 
 use crate::model;
 use crate::test_node::{TestNode, write};
 
-async fn describe_file(content: &[u8]) -> Result<ModelSpec, DescribeError> {
+async fn describe_file(content: &[u8]) -> Result<ModelSpec, String> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     // Nothing depends on the ending.
     let path = folder.path().join("sha256-12ab");
     write(&path, content);
-    describe(&path, &watch::Sender::new(FetchProgress::default())).await.map(|model| model.spec)
+    let described = describe(&path, None, &watch::Sender::new(FetchProgress::default())).await;
+    described.map_err(|error| with_causes(&error))?.model.for_built_in()
 }
 
 #[tokio::test]
@@ -37,7 +38,17 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
             changed(|w| w.tensor("blk.0.attn_q.bias", F32, &[1], &[0; 4])),
             ["blk.0.attn_q.bias", "another model"],
         ),
-        (changed(|w| w.tensor("more", BF16, &[1], &[0; 2])), ["BF16", "use a file in F32"]),
+        (
+            changed(|w| {
+                w.tensor(
+                    "output.weight",
+                    BF16,
+                    &[model::HIDDEN_SIZE, model::VOCABULARY],
+                    &[0; 2].repeat(16_576),
+                )
+            }),
+            ["BF16", "use a file in F32"],
+        ),
         (changed(|w| w.u32("split.count", 2)), ["part 1 of 2", "llama-gguf-split --merge"]),
         (changed(|w| w.tensor("output.weight", F32, &[1], &[0; 4])), ["output.weight", "dimensions"]),
         (
@@ -50,7 +61,7 @@ async fn what_a_node_cannot_load_is_refused_by_both_with_what_would_work() {
         let error = describe_file(&content).await.expect_err(reasons[0]);
         let node = TestNode::start(content, model::LAYERS).await;
         let report = node.coordinator.wait_for_phase(ShardPhase::Failed).await;
-        for message in [with_causes(&error), report.replicas[0].detail.clone()] {
+        for message in [error, report.replicas[0].detail.clone()] {
             assert!(reasons.iter().all(|reason| message.contains(reason)), "{message}");
         }
     }

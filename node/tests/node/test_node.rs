@@ -162,7 +162,7 @@ fn desired_state(
         size_bytes: file.len() as u64,
         sources: vec![v1::ModelSource { source: Some(source) }],
         replicas: 1,
-        requires: None,
+        ..Default::default()
     };
     let mut assignment = v1::Assignment {
         fence: Some(FENCE),

@@ -52,7 +52,8 @@ async fn chunks(file: &[u8]) -> Vec<WeightChunk> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("m.gguf");
     write(&path, file);
-    let described = helixflow_node::describe(&path, &watch::Sender::new(FetchProgress::default())).await;
+    let described =
+        helixflow_node::describe(&path, None, &watch::Sender::new(FetchProgress::default())).await;
     described.expect("a model").chunks
 }
 
@@ -159,10 +160,10 @@ async fn a_model_in_several_files_is_served_like_one() {
         write(&path(part), &writer.to_bytes());
     }
     let progress = watch::Sender::new(FetchProgress::default());
-    let described = helixflow_node::describe(&path(1), &progress).await.expect("a model");
-    assert_eq!(described.spec.id.as_str(), "m");
+    let described = helixflow_node::describe(&path(1), None, &progress).await.expect("a model");
+    assert_eq!(described.model.spec.id.as_str(), "m");
     let node = TestNode::start_in(Env::simulated(1), Vec::new(), |assignment| {
-        assignment.model = Some(described.spec.into());
+        assignment.model = Some(described.model.spec.into());
         assignment.chunks = described.chunks.into_iter().map(Into::into).collect();
     })
     .await;

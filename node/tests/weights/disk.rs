@@ -4,23 +4,15 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
 
 use helixflow_engine::gguf::Cut;
-use helixflow_model::{Architecture, Bytes, ModelId, ModelSource, WeightChunk};
+use helixflow_model::{Bytes, ModelId, ModelSource, WeightChunk};
 use helixflow_node::weights::{
-    Catalogue, FetchError, FetchProgress, FetchStage, ModelParameters, fetch, link_by_name, local_model,
+    Catalogue, FetchError, FetchProgress, FetchStage, fetch, link_by_name, local_model,
 };
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use crate::fixture::{Fixture, hub_source};
 use crate::hub_server::{Behavior, HubServer};
-
-const PARAMETERS: ModelParameters = ModelParameters {
-    architecture: Architecture::Llama,
-    layers: 3,
-    context: 64,
-    memory: Bytes(4_000_000),
-    replicas: 2,
-};
 
 /// Writes the model's file outside the weights directory and returns it as a source.
 fn file_source(fixture: &Fixture) -> ModelSource {
@@ -147,23 +139,19 @@ async fn a_model_described_from_a_file_can_be_fetched() {
     symlink("my model.gguf", &link).expect("a link");
     let file = fixture.path("elsewhere/../elsewhere/my-model.gguf");
     let cuts = [Cut { offset: 1000, layer: Some(2) }];
-    let model = local_model(&file, PARAMETERS, &cuts, &progress).await.expect("the file is read");
-    let spec = model.spec;
-    assert_eq!((spec.id.as_str(), spec.layers, spec.size), ("my-model", 3, Bytes(3_000_000)));
-    assert_eq!(spec.sha256, fixture.sha256());
+    let (model, chunks) = local_model(&file, &cuts, &progress).await.expect("the file is read");
+    assert_eq!((model.id.as_str(), model.size), ("my-model", Bytes(3_000_000)));
+    assert_eq!(model.sha256, fixture.sha256());
     let (first, last) = fixture.weights.split_at(1000);
     let chunk = |bytes: &[u8], layer| WeightChunk {
         layer,
         size: Bytes(bytes.len() as u64),
         sha256: hex::encode(Sha256::digest(bytes)),
     };
-    assert_eq!(model.chunks, [chunk(first, None), chunk(last, Some(2))]);
-    assert!(spec.sha256.starts_with(&spec.version) && spec.version.len() == 12);
-    let fetched = fetch(&spec, &fixture.dir(), &fixture.settings, &progress).await;
-    fixture.assert_fetched(fetched);
+    assert_eq!(chunks, [chunk(first, None), chunk(last, Some(2))]);
+    fixture.assert_fetched(fixture.fetch(vec![model.source]).await);
 
-    let error =
-        local_model(&fixture.path("none.gguf"), PARAMETERS, &[], &progress).await.expect_err("no such file");
+    let error = local_model(&fixture.path("none.gguf"), &[], &progress).await.expect_err("no such file");
     assert!(error.to_string().contains("none.gguf"), "{error}");
 }
 
@@ -177,7 +165,7 @@ async fn files_of_different_names_are_different_models() {
     for name in names {
         let file = fixture.path(&format!("{name}.gguf"));
         fixture.write(&file, b"weights");
-        ids.insert(local_model(&file, PARAMETERS, &[], &progress).await.expect("a model").spec.id);
+        ids.insert(local_model(&file, &[], &progress).await.expect("a model").0.id);
     }
     assert_eq!(ids.len(), names.len(), "{ids:?}");
     assert!(ids.iter().any(|id| id.as_str() == "my-model--2-"), "{ids:?}");

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use helixflow_control::Backoff;
-use helixflow_model::{Architecture, Bytes, ModelId, ModelSource, ModelSpec, Requirements};
+use helixflow_model::{Bytes, ModelId, ModelSource, ModelSpec, Requirements};
 use helixflow_node::weights::{FetchError, FetchLimits, FetchProgress, FetchSettings, fetch};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
@@ -25,7 +25,12 @@ impl Fixture {
         let limits = FetchLimits { retries: 2, backoff, ..FetchLimits::default() };
         Self {
             weights,
-            settings: FetchSettings { hub: String::new(), pip: Vec::new(), limits },
+            settings: FetchSettings {
+                hub: String::new(),
+                pip: Vec::new(),
+                limits,
+                ..FetchSettings::default()
+            },
             folder: tempfile::tempdir().expect("a temporary folder"),
         }
     }
@@ -58,7 +63,7 @@ impl Fixture {
         ModelSpec {
             id: ModelId::new("tiny").expect("a name"),
             version: "1".to_owned(),
-            architecture: Architecture::Llama,
+            architecture: "llama".parse().expect("a valid name"),
             layers: 1,
             context: 8,
             memory: Bytes(self.weights.len() as u64),
@@ -67,6 +72,10 @@ impl Fixture {
             sources,
             replicas: 1,
             requires: Requirements::default(),
+            profile: None,
+            files: Vec::new(),
+            quantization: None,
+            aliases: [].into(),
         }
     }
 

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use helixflow_node::weights::{DownloadedFile, FetchError, FetchProgress, fetch_hub_file};
-use tokio::sync::watch;
+use helixflow_node::weights::FetchError;
 
-use crate::fixture::{Fixture, hub_source, only_failure};
+use crate::fixture::{Fixture, only_failure};
 use crate::hub_server::{Behavior, HubServer};
 
 /// Starts a hub with these behaviors and configures it.
@@ -98,7 +97,7 @@ async fn wrong_bytes_are_refused_and_removed() {
         matches!(&error, FetchError::HashMismatch { expected, .. } if *expected == fixture.sha256()),
         "{error:?}"
     );
-    assert!(error.to_string().contains("correct the catalogue"), "{error}");
+    assert!(error.to_string().contains("add the model again"), "{error}");
     assert!(fixture.leftovers().is_empty() && !fixture.cached_path("gguf").exists());
     assert_eq!(server.ranges(), [None]);
 }
@@ -161,7 +160,10 @@ async fn a_partial_file_is_removed_when_the_size_does_not_match() {
 async fn a_missing_file_is_requested_only_once() {
     let (fixture, server) = hub_with(&[Behavior::Status(404)]).await;
     let error = only_failure(fixture.fetch_from_hub().await);
-    assert!(error.to_string().contains("404") && error.to_string().contains("check the source"), "{error}");
+    assert!(
+        error.to_string().contains("404") && error.to_string().contains("check the model's name"),
+        "{error}"
+    );
     assert_eq!(server.ranges(), [None]);
     assert!(fixture.leftovers().is_empty());
 }
@@ -211,11 +213,6 @@ async fn a_redirect_to_plain_http_on_another_machine_is_refused() {
     let (fixture, _server) = hub_with(&[Behavior::Redirect("http://weights.test/file".to_owned())]).await;
     let error = only_failure(fixture.fetch_from_hub().await);
     assert!(matches!(&error, FetchError::InsecureUrl { url } if url.contains("weights.test")), "{error:?}");
-
-    let mut fixture = fixture;
-    fixture.settings.hub = "http://hub.test".to_owned();
-    let error = only_failure(fixture.fetch_from_hub().await);
-    assert!(matches!(error, FetchError::InsecureUrl { .. }), "{error:?}");
 }
 
 #[tokio::test]
@@ -229,24 +226,4 @@ async fn the_error_names_an_unreachable_hub() {
     assert!(matches!(&error, FetchError::Unreachable { host, .. } if host == "127.0.0.1"), "{error:?}");
     assert!(error.to_string().contains("check the network"), "{error}");
     assert!(fixture.leftovers().is_empty());
-}
-
-#[tokio::test]
-async fn a_file_is_found_by_its_address_and_pinned_to_its_commit() {
-    let fixture = Fixture::new();
-    let behaviors = [Behavior::Describe(fixture.sha256()), Behavior::Serve];
-    let (fixture, server) = hub_with(&behaviors).await;
-    let address = "https://huggingface.co/owner/name/blob/main/folder/tiny.gguf";
-    let progress = watch::Sender::new(FetchProgress::default());
-    let fetched = fetch_hub_file(address, &fixture.dir(), &fixture.settings, &progress).await;
-    let DownloadedFile { path, id, source } = fetched.expect("the file is fetched");
-    assert_eq!((path, id.as_str(), source), (fixture.cached_path("gguf"), "tiny", hub_source()));
-    fixture.assert_fetched(fixture.fetch(vec![]).await);
-    let [asked, downloaded] =
-        ["main", "0123abc"].map(|rev| format!("/owner/name/resolve/{rev}/folder/tiny.gguf"));
-    assert_eq!(server.paths(), [asked, downloaded]);
-
-    let (fixture, _server) = hub_with(&[Behavior::Serve]).await;
-    let missing = fetch_hub_file(address, &fixture.dir(), &fixture.settings, &progress).await;
-    assert!(missing.expect_err("no hash").to_string().contains("is not the address of a model file"));
 }

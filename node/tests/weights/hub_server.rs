@@ -35,8 +35,6 @@ pub(crate) enum Behavior {
     Limited(&'static str),
     /// Redirects to this address.
     Redirect(String),
-    /// Describes a file of this SHA-256 as the hub does for large files, which are on another server.
-    Describe(String),
 }
 
 /// A request's path, and its first byte if it asks for a range.
@@ -126,13 +124,6 @@ async fn response(
         Behavior::Redirect(to) => {
             (format!("HTTP/1.1 302 Found\r\ncontent-length: 0\r\nlocation: {to}"), Vec::new())
         }
-        Behavior::Describe(sha256) => (
-            format!(
-                "HTTP/1.1 302 Found\r\nlocation: /elsewhere\r\nx-repo-commit: 0123abc\r\nx-linked-size: {size}\r\n\
-                 x-linked-etag: \"{sha256}\""
-            ),
-            Vec::new(),
-        ),
         Behavior::IgnoreRange => (whole(size), file.to_vec()),
         Behavior::WrongLength => (whole(size + 1), Vec::new()),
         Behavior::WrongRange => {

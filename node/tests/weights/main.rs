@@ -7,5 +7,4 @@ mod fixture;
 mod hub;
 mod hub_server;
 mod pip;
-mod repository;
 mod sharing;

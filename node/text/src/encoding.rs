@@ -34,11 +34,20 @@ pub type Proceed<'a> = &'a dyn Fn(usize) -> bool;
 pub(crate) struct Output<'a> {
     pub(crate) ids: Vec<TokenId>,
     pub(crate) proceed: Proceed<'a>,
+    /// Encoding stops after the word that reaches this number of tokens, because the rest would be truncated.
+    pub(crate) enough: usize,
 }
 
-impl Output<'_> {
+impl<'a> Output<'a> {
+    pub(crate) fn new(proceed: Proceed<'a>) -> Self {
+        Self { ids: Vec::new(), proceed, enough: usize::MAX }
+    }
+
     pub(crate) fn extend(&mut self, ids: impl IntoIterator<Item = TokenId>) -> Result<(), EncodeError> {
         self.ids.extend(ids);
+        if self.ids.len() >= self.enough {
+            return Err(EncodeError::Stopped(self.ids.len()));
+        }
         self.check(self.ids.len())
     }
 

@@ -1,17 +1,22 @@
 //! Text processing around the engine: tokenizer, chat template, detokenizer, stop strings.
 //!
-//! Everything is built from the vocabulary in the model file ([`Vocabulary`]), so that text processing always matches
-//! the weights. The reference is llama.cpp: the same text gives the same ids, except where a user's text would become
-//! control tokens (see [`EncodeOptions`] and [`ChatPrompt`]).
+//! Everything is built from the model's own files, so that text processing always matches the weights. For a GGUF file
+//! ([`Vocabulary`]) the reference is llama.cpp, for a Hugging Face folder ([`Tokenizer::from_hugging_face`]) it is
+//! transformers: the same text gives the same ids, except where a user's text would become control tokens (see
+//! [`EncodeOptions`] and [`ChatPrompt`]).
 //!
 //! The crate does no IO and uses neither clocks nor random numbers. The engine reads the model file and samples tokens.
 
+mod bpe;
 mod byte_alphabet;
-mod byte_level;
 mod chat;
 mod detokenize;
 mod encoding;
+mod framing;
+mod gguf;
 mod hugging_face;
+mod neighbours;
+mod pre_tokenizer;
 mod sentence_piece;
 mod specials;
 mod token_bytes;
@@ -24,7 +29,7 @@ pub use chat::{
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};
-pub use hugging_face::HuggingFaceError;
+pub use hugging_face::{HuggingFaceError, chat_template};
 pub use token_bytes::UnknownToken;
 pub use tokenizer::{EncodeOptions, Tokenizer};
 pub use vocabulary::{MAX_TOKEN_BYTES, MAX_TOKENS, TokenType, UnknownTokenType, Vocabulary, VocabularyError};

@@ -1,10 +1,6 @@
 //! SentencePiece as in llama.cpp: adjacent symbols are merged while their concatenation is a token, the best score
 //! first and, among equals, the leftmost. Symbols without a token are encoded as byte tokens.
 //!
-//! A merge needs a token that contains both of its neighbours. So the text is cut wherever no token contains the two
-//! characters next to each other, mostly before spaces, and each piece is merged by itself: a long text then needs no
-//! more memory than its tokens, and encoding can stop after any piece.
-//!
 //! The BPE of the `tokenizers` crate gives other results: it ranks pairs instead of merged tokens, so equal scores are
 //! merged in another order, and it replaces characters without a token by bytes before they can merge into a longer
 //! token. Unlike in llama.cpp, merges never form control, unknown or byte tokens: as in SentencePiece itself, `<s>` or
@@ -13,10 +9,11 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashMap;
 use helixflow_model::TokenId;
 
 use crate::encoding::{EncodeError, Output};
+use crate::neighbours::Neighbours;
 use crate::vocabulary::{TokenType, Vocabulary};
 
 /// SentencePiece's character for a space.
@@ -27,8 +24,7 @@ pub(crate) struct SentencePiece {
     /// Only used for lookups: its order does not matter.
     plain: AHashMap<String, (TokenId, f32)>,
     bytes: Vec<TokenId>,
-    /// The characters that stand next to each other in some token.
-    neighbours: AHashSet<(char, char)>,
+    neighbours: Neighbours,
     /// The length of the longest token in bytes.
     longest: usize,
 }
@@ -38,7 +34,6 @@ impl SentencePiece {
     pub(crate) fn new(vocabulary: &Vocabulary, unknown: TokenId) -> Self {
         let mut plain = AHashMap::new();
         let mut bytes = vec![unknown; 256];
-        let mut neighbours = AHashSet::new();
         for (id, text) in (0..).zip(&vocabulary.tokens) {
             let score = vocabulary.scores.get(id as usize).copied().unwrap_or(0.0);
             match vocabulary.token_type(id as usize) {
@@ -52,26 +47,18 @@ impl SentencePiece {
                 }
                 _ if text.is_empty() => {}
                 _ => {
-                    neighbours.extend(text.chars().zip(text.chars().skip(1)));
                     plain.insert(text.clone(), (TokenId(id), score));
                 }
             }
         }
         let longest = plain.keys().map(String::len).max().unwrap_or_default();
-        Self { plain, bytes, neighbours, longest }
+        Self { neighbours: Neighbours::new(plain.keys()), plain, bytes, longest }
     }
 
     /// Appends the tokens of a text whose spaces are escaped.
     pub(crate) fn encode(&self, escaped: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
         output.expect(escaped, self.longest)?;
-        let mut start = 0;
-        for ((_, left), (index, right)) in escaped.char_indices().zip(escaped.char_indices().skip(1)) {
-            if !self.neighbours.contains(&(left, right)) {
-                self.encode_piece(escaped.get(start..index).unwrap_or_default(), output)?;
-                start = index;
-            }
-        }
-        self.encode_piece(escaped.get(start..).unwrap_or_default(), output)
+        self.neighbours.pieces(escaped, |_| true).try_for_each(|piece| self.encode_piece(piece, output))
     }
 
     fn encode_piece(&self, piece: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {

@@ -32,25 +32,28 @@ pub(crate) struct TokenBytes {
     ends: Vec<usize>,
 }
 
+impl FromIterator<Vec<u8>> for TokenBytes {
+    fn from_iter<T: IntoIterator<Item = Vec<u8>>>(tokens: T) -> Self {
+        let mut all = Self { bytes: Vec::new(), ends: Vec::new() };
+        for token in tokens {
+            all.bytes.extend(token);
+            all.ends.push(all.bytes.len());
+        }
+        all
+    }
+}
+
 impl TokenBytes {
     pub(crate) fn new(vocabulary: &Vocabulary, encoding: TextEncoding) -> Self {
         let alphabet = ByteAlphabet::new();
-        let mut token_bytes = Self { bytes: Vec::new(), ends: Vec::with_capacity(vocabulary.tokens.len()) };
-        for (id, text) in vocabulary.tokens.iter().enumerate() {
-            match (vocabulary.token_type(id), encoding) {
-                (TokenType::Control | TokenType::Unknown | TokenType::Unused, _) => {}
-                (TokenType::UserDefined, _) => token_bytes.bytes.extend_from_slice(text.as_bytes()),
-                (TokenType::Byte, _) => token_bytes.bytes.extend(sentence_piece::parse_byte_token(text)),
-                (TokenType::Normal, TextEncoding::ByteLevel) => {
-                    token_bytes.bytes.extend(alphabet.decode(text));
-                }
-                (TokenType::Normal, TextEncoding::SentencePiece) => {
-                    token_bytes.bytes.extend_from_slice(sentence_piece::unescape(text).as_bytes());
-                }
-            }
-            token_bytes.ends.push(token_bytes.bytes.len());
-        }
-        token_bytes
+        let bytes = |(id, text): (usize, &String)| match (vocabulary.token_type(id), encoding) {
+            (TokenType::Control | TokenType::Unknown | TokenType::Unused, _) => Vec::new(),
+            (TokenType::UserDefined, _) => text.clone().into_bytes(),
+            (TokenType::Byte, _) => Vec::from_iter(sentence_piece::parse_byte_token(text)),
+            (TokenType::Normal, TextEncoding::ByteLevel) => alphabet.decode(text),
+            (TokenType::Normal, TextEncoding::SentencePiece) => sentence_piece::unescape(text).into_bytes(),
+        };
+        vocabulary.tokens.iter().enumerate().map(bytes).collect()
     }
 
     pub(crate) fn len(&self) -> usize {

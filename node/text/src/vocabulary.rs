@@ -69,7 +69,8 @@ impl TokenType {
 /// The tokenizer's data in a model file, not yet validated.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Vocabulary {
-    /// `tokenizer.ggml.model`: `gpt2` (byte-level BPE), `llama` (SentencePiece) or `bert` (WordPiece).
+    /// `tokenizer.ggml.model`: `gpt2` (byte-level BPE), `gemma4` (BPE over characters), `llama` (SentencePiece) or
+    /// `bert` (WordPiece).
     pub model: String,
     /// `tokenizer.ggml.pre`: the pre-tokenizer of byte-level BPE; empty for SentencePiece.
     pub pre: String,
@@ -79,7 +80,7 @@ pub struct Vocabulary {
     pub token_types: Vec<TokenType>,
     /// `tokenizer.ggml.scores`: one for each token (SentencePiece); else empty.
     pub scores: Vec<f32>,
-    /// `tokenizer.ggml.merges`: `left right`, best first (byte-level BPE); else empty.
+    /// `tokenizer.ggml.merges`: `left right`, best first (BPE); else empty.
     pub merges: Vec<String>,
     /// `tokenizer.ggml.bos_token_id`: begins a sequence.
     pub bos: Option<TokenId>,
@@ -108,12 +109,13 @@ pub struct Vocabulary {
 pub enum VocabularyError {
     /// The tokenizer model is not among the supported ones.
     #[error(
-        "tokenizer model {0:?} is not supported; use a model whose tokenizer.ggml.model is gpt2, llama or bert"
+        "tokenizer model {0:?} is not supported; use a model whose tokenizer.ggml.model is gpt2, gemma4, llama or bert, or \
+         its Hugging Face repository"
     )]
     UnsupportedModel(String),
     /// The pre-tokenizer is not supported.
     #[error(
-        "pre-tokenizer {0:?} is not supported; use a model whose tokenizer.ggml.pre is llama-bpe, qwen2, smollm or tekken"
+        "pre-tokenizer {0:?} is not supported; add the model from its Hugging Face repository instead of a GGUF file"
     )]
     UnsupportedPre(String),
     /// The vocabulary has no tokens, or more than [`MAX_TOKENS`].

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use helixflow_proto::inference::RepositoryIndexRequest;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::model_service_client::ModelServiceClient;
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
-    AddModelRequest, BootstrapRequest, Consistency, CoordinatorMember, Duty, ModelSpec, PlanRequest,
-    PlanResponse, PlannedChange, RegionStatus, RemoveModelRequest, ScaleModelRequest, SetRegionStatusRequest,
-    SetSchedulingRequest, SetTrafficRequest, StatusRequest, StatusResponse,
+    AddModelRequest, BootstrapRequest, Consistency, CoordinatorMember, DescribeModelRequest,
+    DescribeModelResponse, Duty, ModelSpec, PlanRequest, PlanResponse, PlannedChange, RegionStatus,
+    RemoveModelRequest, ScaleModelRequest, SetRegionStatusRequest, SetSchedulingRequest, SetTrafficRequest,
+    StatusRequest, StatusResponse,
 };
 
 use crate::retry::CallKind;
@@ -56,6 +58,15 @@ impl Client {
     pub async fn bootstrap(&self, raft: Vec<String>) -> Result<Vec<CoordinatorMember>, ClientError> {
         let call = async |channel, request| ClusterServiceClient::new(channel).bootstrap(request).await;
         Ok(self.call(BootstrapRequest { raft }, CallKind::UnnumberedWrite, call).await?.0.members)
+    }
+
+    /// Describes a model by its name on Hugging Face, and chooses its engine and context length. Changes nothing.
+    pub async fn describe_model(
+        &self,
+        request: DescribeModelRequest,
+    ) -> Result<DescribeModelResponse, ClientError> {
+        let call = async |channel, request| ModelServiceClient::new(channel).describe(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
     }
 
     /// Adds a model to serve; returns the log index of the change.

@@ -1,10 +1,10 @@
-//! Inference calls: generate, chat, tokenize, embed, and how a request was routed.
+//! Inference calls: generate, chat, tokenize, embed, rerank, and how a request was routed.
 
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::{
     ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    TokenizeRequest, TokenizeResponse,
+    RerankRequest, RerankResponse, TokenizeRequest, TokenizeResponse,
 };
 
 use crate::retry::CallKind;
@@ -36,6 +36,12 @@ impl Client {
             let client = InferenceServiceClient::new(channel);
             client.max_decoding_message_size(MAX_EMBEDDINGS_BYTES).embed(request).await
         };
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Sorts documents by their relevance to a query.
+    pub async fn rerank(&self, request: RerankRequest) -> Result<RerankResponse, ClientError> {
+        let call = async |channel, request| InferenceServiceClient::new(channel).rerank(request).await;
         Ok(self.call(request, CallKind::ReadOnly, call).await?.0)
     }
 

@@ -151,6 +151,16 @@ name!(
     ModelId, "model"
 );
 name!(
+    /// A model's architecture: `general.architecture` of a GGUF file, or `model_type` of a `config.json`.
+    ArchitectureName, "architecture"
+);
+impl ArchitectureName {
+    /// Returns the name for a model whose files give no valid one.
+    pub fn other() -> Self {
+        Self("other".to_owned())
+    }
+}
+name!(
     /// A GPU: NVML's UUID, `amd-` with the chip's unique id or the bus address, or `simulated-` with a number.
     GpuId, "GPU"
 );

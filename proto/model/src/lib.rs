@@ -7,6 +7,8 @@ mod clock_reasons;
 mod gpu;
 mod identity;
 mod ids;
+mod inspected_model;
+mod model_profile;
 mod model_spec;
 mod placement;
 mod reading;
@@ -21,11 +23,13 @@ pub use clock_reasons::ClockReasons;
 pub use gpu::{Band, ClockControl, DeviceKind, GpuInfo, GpuLimits, SchedulingState};
 pub use identity::{Identity, Peer, Role};
 pub use ids::{
-    ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation, GpuId, Incarnation,
-    InvalidName, KeyId, ModelId, NodeId, Region, ReplicaId, RequestId, Sequence, SessionId, StreamId,
-    TenantId, Zone,
+    ArchitectureName, ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation,
+    GpuId, Incarnation, InvalidName, KeyId, ModelId, NodeId, Region, ReplicaId, RequestId, Sequence,
+    SessionId, StreamId, TenantId, Zone,
 };
-pub use model_spec::{Architecture, ModelSource, ModelSpec, NumericsClass, WeightChunk};
+pub use inspected_model::InspectedModel;
+pub use model_profile::{KvProfile, ModelProfile, ModelTask};
+pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, Quantization, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};
 pub use reading::{
     DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,

@@ -33,6 +33,13 @@ pub fn engine_feature(name: &str) -> Result<DeviceFeature, InvalidName> {
     DeviceFeature::new(format!("{ENGINE}{name}"))
 }
 
+impl GpuTraits {
+    /// Returns the names of the attached engines that can use the GPU.
+    pub fn engines(&self) -> impl Iterator<Item = &str> {
+        self.features.iter().filter_map(|feature| feature.as_str().strip_prefix(ENGINE))
+    }
+}
+
 impl Requirements {
     /// Returns the name of the engine that must compute; `None` if the node decides.
     pub fn engine(&self) -> Option<&str> {

@@ -37,14 +37,15 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 26] = [
-    row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Explain"]),
+const TABLE: [Row; 28] = [
+    row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
     row("grpc.health.v1.Health", ANYBODY, &["Check", "Watch", "List"]),
     row("grpc.reflection.v1.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("grpc.reflection.v1alpha.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("helixflow.v1.ShardService", &[Coordinator], &["Generate", "Tokenize", "Embed"]),
+    row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
     row("helixflow.v1.WeightService", &[Node], &["Read"]),
     row("helixflow.v1.TelemetryService", &[Node], &["Report"]),
@@ -62,6 +63,7 @@ const TABLE: [Row; 26] = [
         "Bootstrap", "AddModel", "ScaleModel", "RemoveModel", "SetTraffic", "SetScheduling", "SetRegionStatus", "Plan", "OpenSession",
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
+    row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join"]),
     row("helixflow.v1.IdentityService", HOLDERS_OF_CERTIFICATES, &["Renew", "WatchTrust"]),
     row("helixflow.v1.IdentityService", &[Operator, Coordinator], &["CreateJoinToken"]),
@@ -118,6 +120,9 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
     if ["/", "/openapi.json"].contains(&path) {
         return Some(ANYBODY);
     }
+    if ["/rerank", "/v2/rerank"].contains(&path) {
+        return Some(CLIENTS);
+    }
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     // The HTTP interface itself knows which paths it has.
     match (service, method) {
@@ -154,6 +159,13 @@ mod tests {
         let known: usize =
             TABLE.iter().filter(|row| !row.service.starts_with("grpc.")).map(|row| row.methods.len()).sum();
         assert_eq!(checked, known, "the table has methods that do not exist");
+    }
+
+    #[test]
+    fn reranking_needs_the_same_permission_at_each_of_its_paths() {
+        for path in ["/v1/rerank", "/v2/rerank", "/rerank", "/helixflow.v1.InferenceService/Rerank"] {
+            assert_eq!(callers(path), Some(CLIENTS), "{path}");
+        }
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Model specifications.
 
-use helixflow_model::{Architecture, Bytes, ModelId, ModelSource, ModelSpec, Requirements, WeightChunk};
+use helixflow_model::{
+    ArchitectureName, Bytes, FolderFile, InspectedModel, KvProfile, ModelId, ModelProfile, ModelSource,
+    ModelSpec, ModelTask, Quantization, Requirements, WeightChunk,
+};
 
 use super::InvalidMessage;
 use crate::v1;
@@ -20,6 +23,10 @@ impl From<ModelSpec> for v1::ModelSpec {
             sources: spec.sources.into_iter().map(Into::into).collect(),
             replicas: spec.replicas,
             requires: (!spec.requires.is_empty()).then(|| spec.requires.into()),
+            profile: spec.profile.map(Into::into),
+            files: spec.files.into_iter().map(Into::into).collect(),
+            quantization: spec.quantization.map_or("", Quantization::as_str).to_owned(),
+            aliases: spec.aliases.into_iter().collect(),
         }
     }
 }
@@ -28,14 +35,8 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::ModelSpec) -> Result<Self, InvalidMessage> {
-        let unknown = || {
-            let known = Architecture::ALL.map(Architecture::as_str).join(", ");
-            InvalidMessage::new(
-                "architecture",
-                format!("must be one of {known}, got {:?}", wire.architecture),
-            )
-        };
-        let architecture = Architecture::from_name(&wire.architecture).ok_or_else(unknown)?;
+        let architecture = ArchitectureName::new(wire.architecture);
+        let architecture = architecture.map_err(|e| InvalidMessage::new("architecture", e))?;
         if wire.version.is_empty() {
             return Err(InvalidMessage::new("version", "must not be empty"));
         }
@@ -52,7 +53,96 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             sources: wire.sources.into_iter().map(ModelSource::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas,
             requires: wire.requires.map_or_else(|| Ok(Requirements::default()), Requirements::try_from)?,
+            profile: wire.profile.map(Into::into),
+            files: wire.files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
+            quantization: parse_quantization(&wire.quantization)?,
+            aliases: wire.aliases.into_iter().collect(),
         })
+    }
+}
+
+impl From<InspectedModel> for v1::InspectedModel {
+    fn from(InspectedModel { spec, built_in, notes }: InspectedModel) -> Self {
+        Self {
+            model: Some(spec.into()),
+            built_in: built_in.clone().ok().flatten().map(Into::into),
+            built_in_refusal: built_in.err().unwrap_or_default(),
+            notes,
+        }
+    }
+}
+
+impl TryFrom<v1::InspectedModel> for InspectedModel {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::InspectedModel) -> Result<Self, InvalidMessage> {
+        let v1::InspectedModel { model, built_in, built_in_refusal, notes } = wire;
+        let spec = model.ok_or_else(|| InvalidMessage::missing("model"))?.try_into()?;
+        let built_in =
+            if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
+        Ok(Self { spec, built_in, notes })
+    }
+}
+
+/// Parses the field `quantization` of a message; `None` if it is empty.
+pub fn parse_quantization(name: &str) -> Result<Option<Quantization>, InvalidMessage> {
+    let unknown = || InvalidMessage::new("quantization", format!("must be none, q8_0 or q4_k, got {name:?}"));
+    (!name.is_empty()).then(|| Quantization::from_name(name).ok_or_else(unknown)).transpose()
+}
+
+impl From<ModelProfile> for v1::ModelProfile {
+    fn from(ModelProfile { task, can_be_split, weights, outside_layers, kv }: ModelProfile) -> Self {
+        let task = match task {
+            ModelTask::Generate => v1::ModelTask::Generate,
+            ModelTask::Embed => v1::ModelTask::Embed,
+            ModelTask::Rerank => v1::ModelTask::Rerank,
+        };
+        Self {
+            task: task.into(),
+            can_be_split,
+            weight_bytes: weights.0,
+            outside_layers_bytes: outside_layers.0,
+            kv_bytes_per_token: kv.per_token.0,
+            kv_bytes_per_window_token: kv.per_window_token.0,
+            window: kv.window,
+            kv_bytes_per_sequence: kv.per_sequence.0,
+        }
+    }
+}
+
+impl From<v1::ModelProfile> for ModelProfile {
+    fn from(wire: v1::ModelProfile) -> Self {
+        Self {
+            task: match wire.task() {
+                v1::ModelTask::Generate => ModelTask::Generate,
+                v1::ModelTask::Embed => ModelTask::Embed,
+                v1::ModelTask::Rerank => ModelTask::Rerank,
+            },
+            can_be_split: wire.can_be_split,
+            weights: Bytes(wire.weight_bytes),
+            outside_layers: Bytes(wire.outside_layers_bytes),
+            kv: KvProfile {
+                per_token: Bytes(wire.kv_bytes_per_token),
+                per_window_token: Bytes(wire.kv_bytes_per_window_token),
+                window: wire.window,
+                per_sequence: Bytes(wire.kv_bytes_per_sequence),
+            },
+        }
+    }
+}
+
+impl From<FolderFile> for v1::FolderFile {
+    fn from(FolderFile { path, size, sha256 }: FolderFile) -> Self {
+        Self { path, size_bytes: size.0, sha256 }
+    }
+}
+
+impl TryFrom<v1::FolderFile> for FolderFile {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::FolderFile) -> Result<Self, InvalidMessage> {
+        check_sha256(&wire.sha256)?;
+        Ok(Self { path: wire.path, size: Bytes(wire.size_bytes), sha256: wire.sha256 })
     }
 }
 
@@ -117,7 +207,7 @@ mod tests {
         ModelSpec {
             id: ModelId::new("m").expect("a valid name"),
             version: "1".to_owned(),
-            architecture: Architecture::Llama,
+            architecture: "llama".parse().expect("a valid name"),
             layers: 30,
             context: 8192,
             memory: Bytes(1 << 28),
@@ -137,6 +227,25 @@ mod tests {
                 vendors: [DeviceKind::Nvidia, DeviceKind::Amd].into(),
                 features: [DeviceFeature::new("fp8").expect("a valid name")].into(),
             },
+            profile: Some(ModelProfile {
+                task: ModelTask::Rerank,
+                can_be_split: true,
+                weights: Bytes(1),
+                outside_layers: Bytes(2),
+                kv: KvProfile {
+                    per_token: Bytes(3),
+                    per_window_token: Bytes(4),
+                    window: 5,
+                    per_sequence: Bytes(6),
+                },
+            }),
+            files: vec![FolderFile {
+                path: "config.json".to_owned(),
+                size: Bytes(7),
+                sha256: "1".repeat(64),
+            }],
+            quantization: Some(Quantization::Q4K),
+            aliases: ["owner/name".to_owned()].into(),
         }
     }
 
@@ -161,7 +270,7 @@ mod tests {
             ModelSpec::try_from(wire).map_err(|e| e.field)
         };
         assert_eq!(convert_with(|w| w.sha256 = "X".repeat(64)), Err("sha256"));
-        assert_eq!(convert_with(|w| w.architecture = "mamba".to_owned()), Err("architecture"));
+        assert_eq!(convert_with(|w| w.architecture = "no name".to_owned()), Err("architecture"));
         assert_eq!(convert_with(|w| w.version.clear()), Err("version"));
     }
 }

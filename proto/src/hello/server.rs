@@ -12,8 +12,9 @@ use tower::{Layer, Service};
 use super::{Handshake, Hello};
 
 /// Services that only processes of the cluster may call. Other services accept calls without a handshake.
-const INTERNAL: [&str; 5] = [
+const INTERNAL: [&str; 6] = [
     "/helixflow.v1.DigestService/",
+    "/helixflow.v1.InspectionService/",
     "/helixflow.v1.PlacementService/",
     "/helixflow.v1.RaftService/",
     "/helixflow.v1.ShardService/",

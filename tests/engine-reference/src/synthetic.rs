@@ -4,9 +4,9 @@
 //! and keys are larger than usual: attention then concentrates on few positions and depends strongly on RoPE (rotary
 //! position embedding). The vocabulary has no tokenizer, which llama.cpp accepts.
 
+use helixflow_engine::compute::Architecture;
 use helixflow_engine::gguf::TensorType;
 use helixflow_gguf_reference::GgufWriter;
-use helixflow_model::Architecture;
 
 /// A multiple of 256, as the K types need.
 const HIDDEN_SIZE: usize = 256;

@@ -107,7 +107,7 @@ fn a_model_that_does_not_fit_is_refused_at_once_and_disturbs_no_later_start() ->
     let file = folder.path().join("long.bin");
     RealDisk.write_durably(&file, &model_with_context(16_000_000)?)?;
     let name = file.to_str().context("the temporary path is not UTF-8")?;
-    let small = ["--coordinators", "1", "--nodes", "1", "--model", name];
+    let small = ["--coordinators", "1", "--nodes", "1", "--model", name, "--context", "16000000"];
     let refused =
         run(&[&["up", "--no-example", "--port=0", "--data-dir", path(&dir)?], &small[..]].concat())?;
     check_refusal(&refused, 1, &["long version", "lacks 1 of 1 replicas: it needs", "--context N"])?;

@@ -1,7 +1,7 @@
 //! When an attached engine fails in any way, clients still get complete answers, `status` names the cause, and the node
 //! restarts the engine.
 //!
-//! The engine is a script that answers as vLLM does and has faults on request.
+//! The engine is a script that answers as vLLM or SGLang does, and has faults on request.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ use helixflow_proto::v1::{GenerateRequest, ModelSpec, Sampling};
 use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
 use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::stream::Answer;
-use helixflow_tests::{python, workspace_root};
+use helixflow_tests::{http, python, workspace_root};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{Instant, timeout};
 
@@ -33,15 +34,15 @@ struct Fleet {
 
 impl Fleet {
     async fn start() -> Result<Self> {
-        Self::start_with(&[]).await
+        Self::start_with("vllm", &[]).await
     }
 
-    async fn start_with(variables: &[(&str, &str)]) -> Result<Self> {
+    async fn start_with(imitated: &str, variables: &[(&str, &str)]) -> Result<Self> {
         let (data_dir, faults) = (new_data_dir()?, tempfile::tempdir()?);
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
         let engine = data_dir.path().join("engine.toml");
-        std::fs::write(&engine, configuration(faults.path())?)?;
+        std::fs::write(&engine, configuration(faults.path(), imitated)?)?;
         let [model, engine] = [&model, &engine].map(|path| path.to_string_lossy().into_owned());
         let options = ["--coordinators", "1", "--nodes", "2", "--model", &model, "--engine", &engine];
         let cluster = TestCluster::start_in(data_dir, &options, variables)?;
@@ -69,6 +70,14 @@ impl Fleet {
             seed: Some(7),
             ..Default::default()
         }
+    }
+
+    /// Sends a completion request with these further fields. Returns the HTTP status and the answer.
+    fn complete(&self, mut request: Value) -> Result<(u16, Value)> {
+        let address = self.cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+        (request["model"], request["prompt"]) = (json!(self.model), json!("a"));
+        let (status, answer) = http::post_json(&address, "/v1/completions", &request.to_string())?;
+        Ok((status, serde_json::from_str(&answer)?))
     }
 
     fn order(&self, fault: &str) -> Result<PathBuf> {
@@ -103,17 +112,24 @@ impl Fleet {
 
     /// Returns the processes that engines have started beside their group.
     fn workers(&self) -> Result<Vec<u32>> {
+        Ok(self.noted("worker-")?.iter().filter_map(|pid| pid.parse().ok()).collect())
+    }
+
+    /// Returns what engines have noted in the names of files with this prefix.
+    fn noted(&self, prefix: &str) -> Result<Vec<String>> {
         let names = std::fs::read_dir(self.faults.path())?.map(|entry| Ok(entry?.file_name()));
         let names: Vec<_> = names.collect::<Result<_>>()?;
-        let pid = |name: &std::ffi::OsString| name.to_str()?.strip_prefix("worker-")?.parse().ok();
-        Ok(names.iter().filter_map(pid).collect())
+        let note = |name: &std::ffi::OsString| Some(name.to_str()?.strip_prefix(prefix)?.to_owned());
+        Ok(names.iter().filter_map(note).collect())
     }
 }
 
-fn configuration(faults: &Path) -> Result<String> {
+fn configuration(faults: &Path, imitated: &str) -> Result<String> {
     let program = [python()?, workspace_root().join("tests/scripts/stand_in_engine.py")];
     let program = program.map(|path| path.to_string_lossy().into_owned());
-    let command = [&program[..], &["{port}".to_owned(), faults.to_string_lossy().into_owned()]].concat();
+    let faults = faults.to_string_lossy();
+    let arguments = ["{port}", &*faults, "{sequences}", imitated].map(str::to_owned);
+    let command = [&program[..], &arguments[..]].concat();
     let engine = serde_json::json!({
         "name": "stand-in",
         "dialect": "completions",
@@ -160,6 +176,34 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
     fleet.order("wedge")?;
     assert_eq!(fleet.read().await?, expected, "an engine is wedged and calls itself healthy");
     eprintln!("the answer of the wedged engine was complete after {:.0?}", began.elapsed());
+    fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
+    for (imitated, limited) in [("vllm", "temperature"), ("sglang", "repetition_penalty")] {
+        let fleet = Fleet::start_with(imitated, &[]).await?;
+        // More tokens than the KV cache of the stand-in for SGLang holds.
+        let (status, answer) = fleet.complete(json!({ "max_tokens": 70, "logprobs": 3 }))?;
+        assert_eq!(status, 200, "{imitated}: {answer}");
+        let alternatives = answer["choices"][0]["logprobs"]["top_logprobs"][0].as_object();
+        assert_eq!(alternatives.map(serde_json::Map::len), Some(3), "{imitated}: {answer}");
+
+        let (status, answer) = fleet.complete(json!({ limited: 3 }))?;
+        assert_eq!((status, answer["error"]["param"].as_str()), (400, Some(limited)), "{answer}");
+        assert_eq!(fleet.noted("salt-")?.len(), 2, "the salts of health probes and of the tenant");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_with_a_small_state_cache_is_started_with_fewer_sequences() -> Result<()> {
+    let fleet = Fleet::start().await?;
+    fleet.order("small-state-cache")?;
+    fleet.order("exit")?;
+    fleet.read().await?;
+    let has_restarted = |_: &TestCluster| fleet.faults.path().join("sequences-3").exists();
+    fleet.cluster.wait_for("an engine with three sequences", has_restarted)?;
     fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())
 }
 
@@ -217,7 +261,8 @@ async fn a_node_with_an_engine_offers_the_memory_of_its_gpus() -> Result<()> {
     std::fs::write(&script, serde_json::json!({ "gpus": [gpu("GPU-0"), gpu("GPU-1")] }).to_string())?;
     let [library, script] = [nvml_stub()?, script].map(|path| path.to_string_lossy().into_owned());
     let fleet =
-        Fleet::start_with(&[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)]).await?;
+        Fleet::start_with("vllm", &[("HELIXFLOW_NVML_LIBRARY", &library), ("HELIXFLOW_NVML_STUB", &script)])
+            .await?;
     let client = fleet.client()?;
     let small = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?;
     // More than one GPU has, and more than any test machine.

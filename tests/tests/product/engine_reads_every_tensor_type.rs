@@ -9,9 +9,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use helixflow_engine::KernelSet;
+use helixflow_engine::compute::Architecture;
 use helixflow_engine::compute::cpu::CpuOptions;
 use helixflow_engine::gguf::{GgufFile, TensorType};
-use helixflow_model::{Architecture, TokenId};
+use helixflow_model::TokenId;
 use helixflow_tests::agreement::relative_difference;
 use helixflow_tests::llamacpp::{self, Job};
 use helixflow_tests::reference::{self, Plain};

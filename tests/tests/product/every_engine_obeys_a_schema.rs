@@ -55,7 +55,7 @@ fn has_two_colours(answer: &Value) -> bool {
 #[test]
 fn attached_engines_get_the_schema() -> Result<()> {
     let arguments = ["{model}", "{port}", "{sequences}", "{kv_tokens}", "{threads}"];
-    let llama = with_engine("llama_server.py", "llama-server", &arguments, MODEL)?;
+    let llama = with_engine("llama_server.py", "llama-server", &arguments, &model_file()?.to_string_lossy())?;
     let colours = answer(&llama, MODEL, &two_colours())?;
     assert!(has_two_colours(&colours), "{colours}");
     drop(llama);

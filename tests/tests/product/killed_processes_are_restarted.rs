@@ -29,7 +29,10 @@ fn is_healthy(cluster: &TestCluster) -> Result<bool> {
         let nodes = status["nodes"].as_array().context("nodes")?;
         let ready =
             nodes.iter().filter(|n| n["health"] == "live" && n["replicas"][0]["phase"] == "ready").count();
-        if ready != 2 || !status["leader"].is_u64() {
+        // A status is a stale read, and a restarted coordinator learns of the leader before it has applied the whole log.
+        let is_placed =
+            status["models"][0]["replicas"].as_array().is_some_and(|replicas| replicas.len() == 2);
+        if ready != 2 || !is_placed || !status["leader"].is_u64() {
             return Ok(false);
         }
     }

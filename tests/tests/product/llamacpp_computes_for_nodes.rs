@@ -40,7 +40,9 @@ fn start() -> Result<TestCluster> {
     std::fs::write(&file, toml::to_string(&serde_json::json!({ "engines": [engine] }))?)?;
     let file = file.to_string_lossy().into_owned();
     let options = ["--coordinators", "1", "--nodes", "2", "--threads", "1", "--engine", &file];
-    let model = ["--model", MODEL, "--context", "1024"];
+    // llama.cpp reads the GGUF version of the model.
+    let gguf = model_file()?.to_string_lossy().into_owned();
+    let model = ["--model", &gguf, "--context", "1024"];
     TestCluster::start_in(data_dir, &[&options[..], &model[..]].concat(), &[])
 }
 

@@ -75,9 +75,17 @@ fn a_rollout_under_load_fails_no_request_and_ends_the_old_version() -> Result<()
     let succeed = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);
     let stop = AtomicBool::new(false);
     let switch = || {
-        let trial = succeed(&["model", "rollout", MODEL, "--context", "1024", "--traffic", "50"])?;
+        let trial = succeed(&[
+            "model",
+            "rollout",
+            "smollm2-135m-instruct@1",
+            "--context",
+            "1024",
+            "--traffic",
+            "50",
+        ])?;
         ensure!(trial.contains("gets 50 % of the requests"), "{trial}");
-        succeed(&["model", "rollout", MODEL, "--context", "1024"])?;
+        succeed(&["model", "rollout", "smollm2-135m-instruct@1", "--context", "1024"])?;
         let rolled_out = Instant::now();
         thread::sleep(Duration::from_secs(1));
         let returning = Instant::now();

@@ -18,7 +18,7 @@ use helixflow_tests::stream::survives_the_death_of_its_node;
 use helixflow_tests::{default_model, workspace_root};
 use helixflow_text::{EncodeOptions, Tokenizer};
 
-const REPOSITORY: &str = "https://huggingface.co/HuggingFaceTB/SmolLM2-135M-Instruct";
+const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
 fn path(variable: &str) -> Result<PathBuf> {
     Ok(std::env::var_os(variable)

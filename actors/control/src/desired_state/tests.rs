@@ -1,6 +1,6 @@
 //! Tests of desired states: stale states are ignored, new generations replace old ones, and unlisted shards stop.
 
-use helixflow_model::{Architecture, Bytes, Generation, LayerRange, ModelId, Requirements};
+use helixflow_model::{Bytes, Generation, LayerRange, ModelId, Requirements};
 use proptest::prelude::*;
 
 use super::*;
@@ -21,9 +21,13 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
         },
         spec: ModelSpec {
             requires: Requirements::default(),
+            profile: None,
+            files: Vec::new(),
+            quantization: None,
+            aliases: [].into(),
             id: model,
             version: "1".to_owned(),
-            architecture: Architecture::Llama,
+            architecture: "llama".parse().expect("a valid name"),
             layers: 2,
             context: 64,
             memory: Bytes(1),

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use crate::commands::up::wanted::{ModelOptions, WantedModel};
 use anyhow::{Context, ensure};
 use clap::ValueHint;
 use futures::{StreamExt, stream};
@@ -16,12 +17,12 @@ use helixflow_chaos::experiment::{
 use helixflow_chaos::target::{LocalCluster, LocalTestbed, prepare_namespace};
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
+use helixflow_node::EngineConfig;
 use serde_json::json;
 use tokio::sync::RwLock;
 
 use super::own_cluster::OwnCluster;
 use super::{named_cluster, report};
-use crate::commands::up;
 use crate::context::data_dir::DataDir;
 use crate::context::endpoint;
 use crate::context::interrupt::unless_interrupted;
@@ -178,6 +179,17 @@ impl RunArgs {
         Ok(found)
     }
 
+    /// Downloads the model once for all runs, which may have no network. An attached engine may need another version of it.
+    async fn fetch_model(&self, env: &Env, shared: &DataDir) -> anyhow::Result<()> {
+        let options = ModelOptions { name: self.model.as_deref(), ..ModelOptions::default() };
+        WantedModel::fetch(options, shared).await?;
+        if let Some(file) = &self.engine {
+            let engines = EngineConfig::load(env.disk.as_ref(), file)?;
+            WantedModel::fetch(ModelOptions { engines: &engines, ..options }, shared).await?;
+        }
+        Ok(())
+    }
+
     async fn run_all(
         &self,
         env: &Env,
@@ -185,7 +197,7 @@ impl RunArgs {
         results: &mut [ExperimentResult],
     ) -> anyhow::Result<()> {
         let shared = DataDir::new(&self.output)?;
-        up::fetch_model(self.model.as_deref(), &shared, 1).await?;
+        self.fetch_model(env, &shared).await?;
         self.enter_namespace().await?;
         let mut runs = Vec::new();
         for (index, experiment) in experiments.iter().enumerate() {

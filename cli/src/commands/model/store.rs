@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use helixflow_checkpoints::{Store, StoredModel};
 use helixflow_model::{Bytes, ModelId, ModelSource};
-use helixflow_node::weights::{self, FetchProgress, FetchSettings, ModelDescription};
+use helixflow_node::ModelDescription;
+use helixflow_node::weights::{self, FetchProgress, FetchSettings};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::{cache_dir, describe_file, find};
+use super::source::{describe_file, find, newest};
+use crate::context::environment::user_dir;
 use crate::output::progress::follow_fetch;
 use crate::output::{terminal, time};
 
@@ -25,7 +27,7 @@ pub(super) async fn find_stored(address: &str) -> anyhow::Result<ModelDescriptio
     let (id, version) = model.split_once('@').map_or((model, None), |(id, version)| (id, Some(version)));
     let spec = store.model(id, version).await?;
     let chunks = store.chunks(&spec.sha256).await?;
-    Ok(ModelDescription { spec, chunks })
+    Ok(ModelDescription { model: spec.into(), chunks })
 }
 
 pub(super) async fn push(
@@ -36,12 +38,14 @@ pub(super) async fn push(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let store = Store::open(store)?;
-    let (mut model, file) = on_this_machine(find(model).await?).await?;
-    model.spec.id = name.unwrap_or(model.spec.id);
-    let (id, version, size) = (&model.spec.id, &model.spec.version, model.spec.size);
+    let (ModelDescription { model, chunks }, file) =
+        on_this_machine(newest(find(model, None).await?, true)?).await?;
+    let mut spec = model.for_built_in().unwrap_or(model.spec);
+    spec.id = name.unwrap_or(spec.id);
+    let (id, version, size) = (&spec.id, &spec.version, spec.size);
     let (progress, latest) = watch::channel(FetchProgress::default());
-    let uploaded =
-        follow_fetch(id.as_str(), latest, weights::push(&model, &file, &store, verify, &progress)).await?;
+    let push = weights::push(&spec, &chunks, &file, &store, verify, &progress);
+    let uploaded = follow_fetch(id.as_str(), latest, push).await?;
     let address = format!("{}#{id}@{version}", store.address());
     if as_json {
         return terminal::line(
@@ -56,21 +60,23 @@ pub(super) async fn push(
 }
 
 /// Returns a model with the chunks of its file, and that file, which is downloaded if it is elsewhere.
-async fn on_this_machine(model: ModelDescription) -> anyhow::Result<(ModelDescription, PathBuf)> {
-    if let Some(ModelSource::Path(path)) = model.spec.sources.first() {
+async fn on_this_machine(description: ModelDescription) -> anyhow::Result<(ModelDescription, PathBuf)> {
+    let spec = &description.model.spec;
+    ensure!(
+        spec.files.is_empty(),
+        "a folder cannot be pushed, only a GGUF file: nodes read a folder from its path or from the hub"
+    );
+    if let Some(ModelSource::Path(path)) = spec.sources.first() {
         let file = PathBuf::from(path);
-        ensure!(
-            !file.is_dir(),
-            "a folder cannot be pushed, only a GGUF file: nodes read a folder from its path or from the hub"
-        );
-        return Ok((model, file));
+        return Ok((description, file));
     }
+    let dir =
+        user_dir("XDG_CACHE_HOME", ".cache").context("there is no home directory for the file: set HOME")?;
     let (progress, latest) = watch::channel(FetchProgress::default());
-    let (dir, settings) = (cache_dir()?, FetchSettings::default());
+    let settings = FetchSettings::from_environment();
     let file =
-        follow_fetch(model.spec.id.as_str(), latest, weights::fetch(&model.spec, &dir, &settings, &progress))
-            .await?;
-    Ok((ModelDescription { chunks: describe_file(&file).await?.chunks, ..model }, file))
+        follow_fetch(spec.id.as_str(), latest, weights::fetch(spec, &dir, &settings, &progress)).await?;
+    Ok((ModelDescription { chunks: describe_file(&file, None).await?.chunks, ..description }, file))
 }
 
 pub(super) async fn list(store: &str, as_json: bool) -> anyhow::Result<()> {

@@ -9,13 +9,6 @@ use helixflow_proto::v1::{
 /// How the coordinators begin the reason that a model does not fit into any node's memory.
 const TOO_LARGE: &str = "it needs ";
 
-/// The model that the user named for this start.
-pub(crate) struct WantedModel {
-    pub(crate) spec: helixflow_model::ModelSpec,
-    /// Whether the user also gave its context length. Otherwise a known version with a shorter one will do.
-    pub(crate) has_context: bool,
-}
-
 /// The state of one model, or of several together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ModelState {
@@ -64,16 +57,6 @@ impl ModelState {
         });
         Self::Failed(reasons.collect::<Vec<_>>().join("\n"))
     }
-}
-
-/// The version of the wanted model that the cluster has already, or else the wanted one.
-pub(crate) fn known_or_new(known: &[ModelSpec], wanted: WantedModel) -> ModelSpec {
-    let WantedModel { spec, has_context } = wanted;
-    let is_same = |known: &&ModelSpec| {
-        let is_same_file = known.id == spec.id.as_str() && known.sha256 == spec.sha256;
-        is_same_file && (known.version == spec.version || !has_context)
-    };
-    known.iter().rfind(is_same).cloned().unwrap_or_else(|| spec.into())
 }
 
 /// The ids of the models with a ready replica.

@@ -1,22 +1,22 @@
 //! Starts the cluster step by step: coordinators, bootstrap, nodes, model, replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
-use helixflow_model::Architecture;
+use helixflow_model::ModelTask;
 use helixflow_proto::v1::{ModelSpec, NodeStatus, ReplicaReport, StatusResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::certificates::LocalAuthority;
-use super::fetch_model;
 use super::layout::Layout;
 use super::progress::{READY, StartProgress, Status};
-use super::replicas::{self, ModelState, WantedModel};
+use super::replicas::{self, ModelState};
 use super::supervisor::Supervisor;
+use super::wanted::{ModelOptions, WantedModel};
 use crate::context::data_dir::DataDir;
 
 /// How often the cluster's status is polled.
@@ -68,8 +68,8 @@ impl From<anyhow::Error> for StepError {
 pub(crate) struct ServedModels {
     /// The ids of those with a ready replica; the one that the user named is the first.
     pub(crate) ready: Vec<String>,
-    /// The ids of those that compute embeddings and generate nothing.
-    pub(crate) only_embed: BTreeSet<String>,
+    /// What each model computes, by its id.
+    pub(crate) tasks: BTreeMap<String, ModelTask>,
     /// Whether requests have to name a model, because the cluster has several.
     pub(crate) are_several: bool,
     /// The cluster's warnings, and why models lack replicas.
@@ -79,7 +79,12 @@ pub(crate) struct ServedModels {
 impl ServedModels {
     /// Returns the ready models that generate text.
     pub(crate) fn generating(&self) -> impl Iterator<Item = &String> {
-        self.ready.iter().filter(|id| !self.only_embed.contains(*id))
+        self.with_task(ModelTask::Generate)
+    }
+
+    /// Returns the ready models with this task.
+    pub(crate) fn with_task(&self, task: ModelTask) -> impl Iterator<Item = &String> {
+        self.ready.iter().filter(move |id| self.tasks.get(*id) == Some(&task))
     }
 }
 
@@ -106,7 +111,7 @@ pub(crate) async fn run(
         supervisor.start(coordinators + number);
         start.run_step(supervisor, start.wait_for_node(coordinators + number, &node.grpc)).await?;
     }
-    let wanted = start.run_step(supervisor, start.add_model(wanted)).await?;
+    let wanted = start.run_step(supervisor, Box::pin(start.add_model(wanted))).await?;
     start.run_step(supervisor, start.wait_for_replicas(wanted.as_ref())).await?;
     start.progress.finish();
     let status = start.any.status().await?;
@@ -114,12 +119,12 @@ pub(crate) async fn run(
     let named = wanted.map(|model| model.id);
     let others = ready.into_iter().filter(|other| Some(other) != named.as_ref());
     let models = || status.models.iter().flat_map(|model| &model.model);
-    let ids: BTreeSet<&str> = models().map(|model| model.id.as_str()).collect();
-    let only_embed = models().filter(|model| model.architecture == Architecture::Bert.as_str());
+    let specs = models().filter_map(|model| helixflow_model::ModelSpec::try_from(model.clone()).ok());
+    let tasks: BTreeMap<String, ModelTask> = specs.map(|spec| (spec.id.to_string(), spec.task())).collect();
     Ok(ServedModels {
         ready: named.iter().cloned().chain(others).collect(),
-        only_embed: only_embed.map(|model| model.id.clone()).collect(),
-        are_several: ids.len() > 1,
+        are_several: tasks.len() > 1,
+        tasks,
         warnings: [status.warnings, status.shortfalls].concat(),
     })
 }
@@ -246,12 +251,12 @@ impl ClusterStart {
         let wanted = match wanted {
             None if !known.is_empty() => return Ok(None),
             None => {
-                let spec = fetch_model(None, &self.dir, self.layout.nodes.len()).await?;
-                WantedModel { spec, has_context: false }
+                let options = ModelOptions { replicas: self.layout.nodes.len(), ..ModelOptions::default() };
+                WantedModel::fetch(options, &self.dir).await?
             }
             Some(wanted) => wanted,
         };
-        let model = replicas::known_or_new(&known, wanted);
+        let model = wanted.describe(&self.any, &known).await?;
         self.any.add_model(model.clone()).await.with_context(|| format!("adding {}", model.id))?;
         // It takes their memory.
         let older = known.iter().filter(|known| known.id == model.id && known.version != model.version);

@@ -4,6 +4,7 @@ use std::fmt::{self, Write};
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
+use helixflow_model::ModelTask;
 use helixflow_proto::v1::{ChatMessage, ChatRequest, Sampling};
 use serde_json::json;
 
@@ -57,7 +58,7 @@ pub(crate) fn banner(
     dir: &DataDir,
     chats: Option<&str>,
 ) -> Result<String, fmt::Error> {
-    let ServedModels { ready, only_embed, are_several, warnings } = served;
+    let ServedModels { ready, are_several, warnings, .. } = served;
     let (program, data_dir) = (program(), data_dir_option(dir));
     let option = |id: &str| if *are_several { format!(" --model {}", shell_word(id)) } else { String::new() };
     let (nodes, coordinators) = (layout.nodes.len(), layout.coordinators.len());
@@ -89,10 +90,8 @@ pub(crate) fn banner(
     if let Some(model) = served.generating().next().map(|id| option(id)) {
         writeln!(text, "  {program} generate{data_dir}{model} --max-tokens 16 \"The capital of France is\"")?;
     }
-    let embeds = ready.iter().find(|id| only_embed.contains(*id));
-    if let (Some(model), Some(first)) = (embeds, layout.coordinators.first()) {
-        let (api, request) = (&first.api, json!({ "model": model, "input": QUESTION }));
-        writeln!(text, "  curl http://{api}/v1/embeddings --json '{request}'")?;
+    if let Some(first) = layout.coordinators.first() {
+        text.extend(encoder_examples(served, &first.api));
     }
     write!(
         text,
@@ -101,6 +100,20 @@ pub(crate) fn banner(
          Ctrl-C stops the cluster. Run the same command to start it again.\n"
     )?;
     Ok(text)
+}
+
+/// A request for the first embedding model and for the first reranker.
+fn encoder_examples(served: &ServedModels, api: &str) -> impl Iterator<Item = String> {
+    let first = |task| served.with_task(task).next();
+    let documents = ["Grass is green.", "The sky is blue."];
+    let embed =
+        first(ModelTask::Embed).map(|model| ("embeddings", json!({ "model": model, "input": QUESTION })));
+    let rerank = first(ModelTask::Rerank)
+        .map(|model| ("rerank", json!({ "model": model, "query": QUESTION, "documents": documents })));
+    embed
+        .into_iter()
+        .chain(rerank)
+        .map(move |(route, body)| format!("  curl http://{api}/v1/{route} --json '{body}'\n"))
 }
 
 fn count(number: usize, noun: &str) -> String {

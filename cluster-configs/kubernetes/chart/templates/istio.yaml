@@ -120,7 +120,7 @@ spec:
               - /grpc.reflection.v1alpha.ServerReflection/*
         - operation:
             ports: ["8000"]
-            paths: [/, /page/*, /openapi.json, /v1/*]
+            paths: [/, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank]
             notPaths: [/v1/status*]
     {{- end }}
     {{- with $istio.operators }}
@@ -130,6 +130,7 @@ spec:
             ports: ["7100"]
             paths:
               - /helixflow.v1.ClusterService/*
+              - /helixflow.v1.ModelService/*
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords

@@ -25,7 +25,7 @@ pub(super) const DEFAULT_MAX_TOKENS: u32 = 2048;
 /// A request for the next message of a conversation.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct ChatRequest {
-    /// The id of a served model.
+    /// The id or an alias of a served model.
     model: String,
     messages: Vec<ChatTurn>,
     /// Sends the answer in pieces, as server-sent events.

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use futures::future::try_join_all;
 use futures::stream::{BoxStream, select_all};
 use futures::{StreamExt, TryStreamExt};
+use helixflow_model::ModelSpec;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{GenerateResponse, TokenIds};
@@ -18,7 +19,7 @@ use super::error::ApiError;
 use super::parameters::{self, SamplingOptions};
 use super::{HttpApi, context, events};
 use crate::answer::Answer;
-use crate::inference::{ClientPrompt, target};
+use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
 use crate::stream::Relay;
 
@@ -30,7 +31,7 @@ const MAX_PROMPTS: usize = 128;
 /// A request to continue a text.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct CompletionRequest {
-    /// The id of a served model.
+    /// The id or an alias of a served model.
     model: String,
     prompt: Prompts,
     /// Sends the answer in pieces, as server-sent events.
@@ -92,7 +93,13 @@ impl CompletionRequest {
         self,
         options: SamplingOptions,
     ) -> Result<(Vec<ClientPrompt>, Vec<String>), RequestError> {
-        let target = target(self.model, String::new(), "")?;
+        // Each prompt gets a copy of the name.
+        if self.model.len() > ModelSpec::MAX_ALIAS_BYTES {
+            return Err(RequestError::invalid(
+                "model",
+                "the model's name is too long: GET /v1/models lists the models",
+            ));
+        }
         let schema = self.response_format.and_then(ResponseFormat::into_schema);
         let json_schema = schema.map(|schema| schema.to_string()).unwrap_or_default();
         let seed = options.seed();
@@ -110,10 +117,9 @@ impl CompletionRequest {
         };
         let echoed = if echoes { prompts.iter().map(echo).collect::<Result<_, _>>()? } else { Vec::new() };
         let request = |prompt| ClientPrompt {
-            sampling: Some(sampling.clone()),
             seed,
             json_schema: json_schema.clone(),
-            ..ClientPrompt::new(target.clone(), prompt)
+            ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())
         };
         Ok((prompts.into_iter().map(request).collect(), echoed))
     }

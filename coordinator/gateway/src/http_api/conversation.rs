@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::inference::{ClientPrompt, target};
+use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
 
 /// The members of a schema that its references point into.
@@ -124,10 +124,9 @@ impl Conversation {
         let schema = self.restrict(tool_use, form)?;
         let tools = self.tools.iter().map(|tool| tool.function.name.clone()).collect();
         let request = ClientPrompt {
-            sampling: Some(sampling),
             seed,
             json_schema: schema.map(|schema| schema.to_string()).unwrap_or_default(),
-            ..ClientPrompt::new(target(model, String::new(), "")?, self.into_prompt()?)
+            ..ClientPrompt::with_model_defaults(model, self.into_prompt()?, sampling)
         };
         Ok((request, tools))
     }

@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use super::completions::Prompts;
 use super::error::ApiError;
+use super::truncation::{self, Truncate};
 use super::{HttpApi, context, parameters};
 use crate::request_error::RequestError;
 
 /// A request for the embeddings of texts.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct EmbeddingsRequest {
-    /// The id of a served model that computes embeddings.
+    /// The id or an alias of a served model that computes embeddings.
     model: String,
     input: Prompts,
     #[serde(default)]
@@ -25,6 +26,11 @@ pub(super) struct EmbeddingsRequest {
     /// The length of the embeddings, which is that of the model's.
     #[serde(default)]
     dimensions: Option<usize>,
+    /// Truncates each text to this many tokens; -1 for the model's context length.
+    #[serde(default)]
+    truncate_prompt_tokens: Option<i32>,
+    #[serde(default)]
+    truncate: Option<Truncate>,
 }
 
 /// How an embedding is written.
@@ -89,7 +95,9 @@ impl EmbeddingsRequest {
             Prompts::Tokens(ids) => (Vec::new(), vec![tokens(ids)]),
             Prompts::Lists(lists) => (Vec::new(), lists.into_iter().map(tokens).collect()),
         };
-        EmbedRequest { model: self.model, texts, tokens, ..Default::default() }
+        let truncate_prompt_tokens =
+            truncation::prompt_tokens(self.truncate_prompt_tokens, self.truncate).unwrap_or(0);
+        EmbedRequest { model: self.model, texts, tokens, truncate_prompt_tokens, ..Default::default() }
     }
 }
 

@@ -20,7 +20,7 @@ use crate::request_error::RequestError;
 /// A request for the next message of a conversation.
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct MessagesRequest {
-    /// The id of a served model.
+    /// The id or an alias of a served model.
     model: String,
     messages: Vec<Message>,
     /// What the model is told before the conversation.

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! chat, completions, messages   one interface each: its request becomes a prompt, its answer JSON or events
-//! embeddings                    vectors of texts
+//! embeddings, rerank            vectors of texts, and documents by their relevance
+//! truncation                    what these two do with a text that is too long
 //! models                        what is served
 //! status                        the cluster, for operators
 //! page                          shows it to people, and lets them chat
@@ -31,8 +32,10 @@ mod openapi;
 mod page;
 mod parameters;
 mod reply;
+mod rerank;
 mod status;
 mod tools;
+mod truncation;
 
 use std::sync::Arc;
 
@@ -83,6 +86,9 @@ impl HttpApi {
             .route("/v1/completions", post(completions::create))
             .route("/v1/messages", post(messages::create))
             .route("/v1/embeddings", post(embeddings::create))
+            .route("/v1/rerank", post(rerank::create))
+            .route("/v2/rerank", post(rerank::create))
+            .route("/rerank", post(rerank::create))
             .route("/v1/models", get(models::list))
             .route("/openapi.json", get(async || Json(openapi::document())))
             .route("/v1/models/{*id}", get(models::find))

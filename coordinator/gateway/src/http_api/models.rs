@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use helixflow_model::ModelId;
+use helixflow_model::{ModelId, ModelSpec, ModelTask};
 use helixflow_policy::state::ModelKey;
 use helixflow_proto::error::Reason;
 use schemars::JsonSchema;
@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::HttpApi;
 use super::error::ApiError;
+use crate::model_name::ModelName;
 use crate::request_error::RequestError;
 use crate::snapshot::Snapshot;
 
@@ -25,8 +26,13 @@ pub(super) struct ModelObject {
     owned_by: &'static str,
     /// The context length in tokens, as vLLM names it.
     max_model_len: Option<u32>,
-    /// As GGUF files name it; `bert` computes embeddings and generates nothing.
-    architecture: Option<&'static str>,
+    /// As the model's files name it.
+    architecture: Option<String>,
+    /// `generate`, `embed` or `rerank`.
+    #[schemars(with = "Option<String>")]
+    task: Option<ModelTask>,
+    /// Other names by which it can be requested.
+    aliases: Vec<String>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -36,7 +42,7 @@ pub(super) struct ModelList {
 }
 
 pub(super) async fn list(State(api): State<HttpApi>) -> Json<ModelList> {
-    let data = models(&api.current.load()).into_values().collect();
+    let data = models(&api.current.load(), None).into_values().collect();
     Json(ModelList { object: "list", data })
 }
 
@@ -48,26 +54,34 @@ pub(super) async fn find(
         let text = format!("model {id:?} is not served: GET /v1/models lists the models");
         ApiError::from(RequestError::new(Reason::UnknownModel, text))
     };
-    let model = ModelId::new(id.clone()).map_err(|_| unknown())?;
-    models(&api.current.load()).remove(&model).map(Json).ok_or_else(unknown)
+    let snapshot = api.current.load();
+    let target = ModelName::any_version(id.clone()).resolve(&snapshot).map_err(|_| unknown())?;
+    models(&snapshot, target.version.as_deref()).remove(&target.model).map(Json).ok_or_else(unknown)
 }
 
-/// Returns each model with the context length of its newest version.
-fn models(snapshot: &Snapshot) -> BTreeMap<ModelId, ModelObject> {
+/// Describes each model by this version, or else by its newest one.
+fn models(snapshot: &Snapshot, version: Option<&str>) -> BTreeMap<ModelId, ModelObject> {
     let mut models = BTreeMap::new();
-    for served in snapshot.table.served() {
+    for served in snapshot.table.served().filter(|served| version.is_none_or(|name| served.version == name)) {
         let id = served.model;
         let key = ModelKey { id: id.clone(), version: served.version.to_owned() };
         let spec = snapshot.state.models().get(&key);
-        let (object, owned_by) = ("model", "helixflow");
-        models.entry(id.clone()).or_insert(ModelObject {
+        let model = models.entry(id.clone()).or_insert_with(|| ModelObject {
             id: id.to_string(),
-            object,
+            object: "model",
             created: 0,
-            owned_by,
+            owned_by: "helixflow",
             max_model_len: spec.map(|spec| spec.context),
-            architecture: spec.map(|spec| spec.architecture.as_str()),
+            architecture: spec.map(|spec| spec.architecture.to_string()),
+            task: spec.map(ModelSpec::task),
+            aliases: Vec::new(),
         });
+        // Those of older versions work as long as these are served.
+        for alias in spec.iter().flat_map(|spec| &spec.aliases) {
+            if !model.aliases.contains(alias) {
+                model.aliases.push(alias.clone());
+            }
+        }
     }
     models
 }

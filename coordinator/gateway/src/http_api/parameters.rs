@@ -32,10 +32,11 @@ const WITHOUT_EFFECT: [&str; 14] = [
     "verbosity",
 ];
 
-/// How tokens are chosen, and when to stop.
+/// How tokens are chosen, and when to stop. The model may have its own defaults for `temperature`, `top_p`, `top_k`, `min_p` and
+/// `repetition_penalty`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 pub(super) struct SamplingOptions {
-    /// 0 always takes the most likely token; 1 by default.
+    /// 0 always takes the most likely token. The default is the model's, or else 1.
     temperature: Option<f32>,
     /// Keeps only the most likely tokens, with this probability together.
     top_p: Option<f32>,
@@ -76,7 +77,7 @@ impl SamplingOptions {
             Some(Stop::Several(texts)) => texts,
         };
         Sampling {
-            temperature: Some(self.temperature.unwrap_or(1.0)),
+            temperature: self.temperature,
             // Clients write -1 for all tokens.
             top_k: self.top_k.map(|count| u32::try_from(count).unwrap_or(0)),
             top_p: self.top_p,

@@ -1,6 +1,5 @@
 //! Server metadata, model metadata and the repository index, from the routing table.
 
-use helixflow_model::ModelId;
 use helixflow_policy::routing::{RoutingTable, ServedVersion};
 use helixflow_proto::error::Reason;
 use helixflow_proto::inference::model_metadata_response::TensorMetadata;
@@ -11,7 +10,10 @@ use helixflow_proto::inference::{
 };
 
 use super::reply::{LOGPROBS_OUTPUT, TEXT_OUTPUT};
+use crate::client_request::Target;
+use crate::model_name::ModelName;
 use crate::request_error::RequestError;
+use crate::snapshot::Snapshot;
 
 /// Extensions of the protocol that are fully supported: request parameters. Of the model repository there is only the index.
 const EXTENSIONS: [&str; 1] = ["parameters"];
@@ -43,16 +45,16 @@ pub(super) fn server() -> ServerMetadataResponse {
 }
 
 /// A model that is not served is not ready, which clients poll for while it is being added.
-pub(super) fn ready(table: &RoutingTable, request: ModelReadyRequest) -> ModelReadyResponse {
-    let served = find(table, request.name, &request.version).unwrap_or_default();
+pub(super) fn ready(snapshot: &Snapshot, request: ModelReadyRequest) -> ModelReadyResponse {
+    let served = find(snapshot, request.name, request.version).unwrap_or_default();
     ModelReadyResponse { ready: served.iter().any(|version| version.ready > 0) }
 }
 
 pub(super) fn model(
-    table: &RoutingTable,
+    snapshot: &Snapshot,
     request: ModelMetadataRequest,
 ) -> Result<ModelMetadataResponse, RequestError> {
-    let served = find(table, request.name.clone(), &request.version)?;
+    let served = find(snapshot, request.name.clone(), request.version)?;
     let tensors =
         |list: &[(&str, &str)]| list.iter().map(|(name, datatype)| tensor(name, datatype)).collect();
     Ok(ModelMetadataResponse {
@@ -80,18 +82,18 @@ pub(super) fn index(table: &RoutingTable, only_ready: bool) -> RepositoryIndexRe
 }
 
 /// Returns the named version of a model, or all versions.
-fn find<'a>(
-    table: &'a RoutingTable,
-    name: String,
-    version: &str,
-) -> Result<Vec<ServedVersion<'a>>, RequestError> {
-    let model = ModelId::new(name).map_err(|error| RequestError::invalid("name", error.to_string()))?;
-    let matches = |served: &ServedVersion<'_>| {
-        *served.model == model && (version.is_empty() || served.version == version)
+fn find(snapshot: &Snapshot, name: String, version: String) -> Result<Vec<ServedVersion<'_>>, RequestError> {
+    let in_name = |error: RequestError| RequestError {
+        field: error.field.as_ref().map(|_| "name".to_owned()),
+        ..error
     };
-    let found: Vec<_> = table.served().filter(matches).collect();
+    let Target { model, version, .. } = ModelName { name, version }.resolve(snapshot).map_err(in_name)?;
+    let matches = |served: &ServedVersion<'_>| {
+        *served.model == model && version.as_ref().is_none_or(|version| served.version == version)
+    };
+    let found: Vec<_> = snapshot.table.served().filter(matches).collect();
     if found.is_empty() {
-        let suffix = if version.is_empty() { String::new() } else { format!(" at version {version}") };
+        let suffix = version.map(|version| format!(" at version {version}")).unwrap_or_default();
         let message = format!("model {model} is not served here{suffix}: RepositoryIndex lists the models");
         return Err(RequestError::new(Reason::UnknownModel, message));
     }

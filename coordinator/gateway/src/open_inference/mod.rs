@@ -111,7 +111,7 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelReadyRequest>,
     ) -> Result<Response<ModelReadyResponse>, Status> {
-        Ok(Response::new(metadata::ready(&self.current.load().table, request.into_inner())))
+        Ok(Response::new(metadata::ready(&self.current.load(), request.into_inner())))
     }
 
     async fn server_metadata(
@@ -125,7 +125,7 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelMetadataRequest>,
     ) -> Result<Response<ModelMetadataResponse>, Status> {
-        Ok(Response::new(metadata::model(&self.current.load().table, request.into_inner())?))
+        Ok(Response::new(metadata::model(&self.current.load(), request.into_inner())?))
     }
 
     async fn model_infer(

@@ -1,6 +1,5 @@
 //! Converts the events of a native stream to replies: the text, and the other outputs that a request asked for.
 
-use helixflow_model::ModelId;
 use helixflow_proto::inference::infer_parameter::ParameterChoice;
 use helixflow_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use helixflow_proto::inference::model_infer_response::InferOutputTensor;
@@ -35,7 +34,7 @@ pub(super) struct Replies {
 
 impl Replies {
     pub(super) fn new(
-        model: &ModelId,
+        model: &str,
         id: String,
         inputs: Inputs,
         has_logprobs: bool,
@@ -45,7 +44,7 @@ impl Replies {
         if inputs.echo {
             answer.choice(0).text.clone_from(&inputs.text);
         }
-        Self { model: model.to_string(), id, inputs, has_logprobs, empty_final, answer }
+        Self { model: model.to_owned(), id, inputs, has_logprobs, empty_final, answer }
     }
 
     /// Processes the next message and returns the replies that are ready.
@@ -206,8 +205,7 @@ mod tests {
     use super::*;
 
     fn replies(inputs: Inputs, has_logprobs: bool, empty_final: bool) -> Vec<(String, bool, usize)> {
-        let model = ModelId::new("m").expect("a valid name");
-        let mut replies = Replies::new(&model, "7".to_owned(), inputs, has_logprobs, empty_final);
+        let mut replies = Replies::new("m", "7".to_owned(), inputs, has_logprobs, empty_final);
         let chunk = |text: &str| {
             let logprobs = vec![TokenLogprobs::default()];
             Event::Chunk(TokenChunk { text: text.to_owned(), logprobs, ..Default::default() })

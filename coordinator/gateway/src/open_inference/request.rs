@@ -10,13 +10,13 @@ use helixflow_proto::v1::shard_generate_request::Prompt;
 use super::parameters::Parameters;
 use super::reply::{Replies, check_requested};
 use super::tensors::{self, Inputs};
-use crate::client_request::Target;
-use crate::inference::{ClientPrompt, Inference, target};
+use crate::inference::{ClientPrompt, Inference};
+use crate::model_name::ModelName;
 use crate::request_error::RequestError;
 
 /// A valid request.
 pub(super) struct InferRequest {
-    target: Target,
+    model: ModelName,
     id: String,
     inputs: Inputs,
     parameters: Parameters,
@@ -31,8 +31,8 @@ pub(super) fn read(request: ModelInferRequest) -> Result<InferRequest, RequestEr
         parameters.set_typed(&name, parameter)?;
     }
     check_requested(&request.outputs, &inputs, &parameters)?;
-    let target = target(request.model_name, request.model_version, "")?;
-    Ok(InferRequest { target, id: request.id, inputs, parameters })
+    let model = ModelName { name: request.model_name, version: request.model_version };
+    Ok(InferRequest { model, id: request.id, inputs, parameters })
 }
 
 impl InferRequest {
@@ -51,12 +51,12 @@ impl InferRequest {
         inference: &Inference,
         context: &CallContext,
     ) -> Result<impl Stream<Item = Result<ModelInferResponse, RequestError>> + use<>, RequestError> {
-        let Self { target, id, inputs, parameters } = self;
+        let Self { model, id, inputs, parameters } = self;
         let context = parameters.context(context);
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
-        let mut replies = Replies::new(&target.model, id, inputs, sampling.logprobs.is_some(), empty_final);
-        let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(target, prompt) };
+        let mut replies = Replies::new(&model.name, id, inputs, sampling.logprobs.is_some(), empty_final);
+        let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
         let relay = inference.run(prompt, &context).await?;
         let convert = move |message| stream::iter(replies.process(message).into_iter().map(Ok));
         Ok(relay.map_ok(convert).try_flatten())

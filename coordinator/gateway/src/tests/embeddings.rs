@@ -1,7 +1,9 @@
-//! Tests of embedding requests: result order, failover to another replica, and rejections.
+//! Tests of embedding requests: result order, failover to another replica, truncation, and rejections.
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{EmbedRequest, EmbedResponse};
+use http::StatusCode;
+use serde_json::json;
 use tonic::{Code, Status};
 
 use super::TestGateway;
@@ -45,4 +47,37 @@ async fn a_request_ends_when_all_replicas_are_lost_or_refuse() {
     let refused = embed(&gateway, &["a"]).await.expect_err("a refusal");
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert_eq!(gateway.nodes[0].embedded(), [1], "it is not asked again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn texts_are_truncated_only_on_request() {
+    let gateway = TestGateway::start([Behavior::Answer(&[])]).await;
+    for (name, value, expected) in [
+        ("truncate", json!(null), Some(0)),
+        ("truncate", json!(true), Some(-1)),
+        ("truncate", json!("END"), Some(-1)),
+        ("truncate", json!("NONE"), Some(0)),
+        ("truncate", json!("START"), None),
+        ("truncate_prompt_tokens", json!(-1), Some(-1)),
+        ("truncate_prompt_tokens", json!(7), Some(7)),
+        ("truncate_prompt_tokens", json!(-2), None),
+    ] {
+        let request = json!({"model": "m", "input": "a", name: value});
+        let (status, body) = gateway.call_http("/v1/embeddings", Some(request)).await;
+        let sent = status.is_success().then(|| gateway.nodes[0].last_embedded().truncate_prompt_tokens);
+        assert_eq!(sent, expected, "{name}: {value}");
+        assert!(sent.is_some() || body["error"]["param"] == name, "{body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_of_the_previous_release_embeds_unless_it_would_ignore_a_limit() {
+    let gateway = TestGateway::start([Behavior::Answer(&[])]).await;
+    gateway.nodes[0].downgrade();
+    for (tokens, expected) in
+        [(0, StatusCode::OK), (-1, StatusCode::OK), (7, StatusCode::SERVICE_UNAVAILABLE)]
+    {
+        let request = json!({"model": "m", "input": "a", "truncate_prompt_tokens": tokens});
+        assert_eq!(gateway.call_http("/v1/embeddings", Some(request)).await.0, expected);
+    }
 }

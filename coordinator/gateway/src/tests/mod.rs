@@ -4,13 +4,16 @@
 mod bad_input;
 mod cancellation;
 mod deadlines;
+mod default_sampling;
 mod embeddings;
 mod failover;
 mod health;
+mod model_names;
 mod moves;
 mod node;
 mod open_inference;
 mod regions;
+mod rerank;
 mod resume;
 mod slow_clients;
 mod usage;
@@ -18,12 +21,14 @@ mod usage;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use axum::body::{Body, to_bytes};
 use helixflow_env::Env;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_model::{
-    Architecture, Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange,
-    LoadReport, ModelId, ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId,
-    Requirements, ShardPhase, ShardReport,
+    Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange, LoadReport, ModelId,
+    ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId, Requirements, ShardPhase,
+    ShardReport,
 };
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
@@ -33,10 +38,13 @@ use helixflow_proto::context::{ContextLayer, ContextService, Trust};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::{GenerateRequest, GenerateResponse};
 use helixflow_records::{Recorder, RecordsConfig};
+use http::StatusCode;
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -47,9 +55,9 @@ use tonic::{Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use tower::Layer;
+use tower::{Layer, ServiceExt};
 
-use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup};
+use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference};
 use crate::quotas::Quotas;
 use crate::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
@@ -71,6 +79,7 @@ struct TestGateway {
     address: String,
     channel: Channel,
     routes: GatewayRoutes,
+    http: Router,
     recorder: Recorder,
     writer: JoinSet<()>,
 }
@@ -134,7 +143,7 @@ impl TestGateway {
             stop: stop.clone(),
         });
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
-        let requests = gateway.requests();
+        let (requests, http) = (gateway.requests(), http_router(&gateway, &env));
         let (address, server) = serve(&env, &gateway).await;
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
@@ -149,6 +158,7 @@ impl TestGateway {
             address,
             channel,
             routes,
+            http,
             recorder,
             writer,
         }
@@ -204,10 +214,30 @@ impl TestGateway {
         collect(self.client().generate(request).await?.into_inner()).await
     }
 
+    /// Calls the HTTP API: POST with a body, else GET.
+    async fn call_http(&self, path: &str, body: Option<Value>) -> (StatusCode, Value) {
+        let request = match body {
+            Some(body) => http::Request::post(path)
+                .header(http::header::CONTENT_TYPE, "application/json")
+                .body(Body::from(body.to_string())),
+            None => http::Request::get(path).body(Body::empty()),
+        };
+        let service = context_layer(Trust::Clients).layer(self.http.clone());
+        let (head, body) = service.oneshot(request.expect("a request")).await.expect("a reply").into_parts();
+        let body = to_bytes(Body::new(body), usize::MAX).await.expect("a body");
+        (head.status, serde_json::from_slice(&body).expect("JSON"))
+    }
+
     /// Returns the number of requests that all nodes have received.
     fn request_count(&self) -> usize {
         self.nodes.iter().map(FakeNode::request_count).sum()
     }
+}
+
+fn http_router(gateway: &Gateway, env: &Env) -> Router {
+    let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
+    let cluster = ClusterServiceClient::new(Routes::default());
+    HttpApi::new(native, Arc::clone(&gateway.current), gateway.bodies.clone(), cluster).router()
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {
@@ -265,6 +295,11 @@ fn code_and_reason(status: &Status) -> (tonic::Code, String) {
 
 /// Returns the state of a cluster in which node n runs replica n of model `m`.
 fn state(nodes: &[FakeNode]) -> ClusterState {
+    state_with(nodes, spec())
+}
+
+/// The same with another specification of `m`.
+fn state_with(nodes: &[FakeNode], spec: ModelSpec) -> ClusterState {
     let mut state = ClusterState::default();
     let bootstrap = Command::Bootstrap {
         cluster: ClusterId::new("alpha").expect("a valid name"),
@@ -277,7 +312,7 @@ fn state(nodes: &[FakeNode]) -> ClusterState {
         capacity: Capacity { gpus: 1, memory: Bytes(1 << 30) },
     });
     let key = Command::AddStreamKey { secret: StreamSecret([7; 32]), after: Epoch(0) };
-    let others = [Command::AddModel { spec: spec() }, key];
+    let others = [Command::AddVersion { spec, settings: Some(Box::default()) }, key];
     for command in std::iter::once(bootstrap).chain(joins).chain(others) {
         state.apply(state.epoch().0 + 1, command);
     }
@@ -297,9 +332,13 @@ fn state(nodes: &[FakeNode]) -> ClusterState {
 fn spec() -> ModelSpec {
     ModelSpec {
         requires: Requirements::default(),
+        profile: None,
+        files: Vec::new(),
+        quantization: None,
+        aliases: [].into(),
         id: ModelId::new("m").expect("a valid name"),
         version: "1".to_owned(),
-        architecture: Architecture::Llama,
+        architecture: "llama".parse().expect("a valid name"),
         layers: 4,
         context: 128,
         memory: Bytes(1 << 20),

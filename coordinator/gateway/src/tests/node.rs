@@ -17,8 +17,9 @@ use helixflow_proto::hello::HelloLayer;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
-    ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse,
-    ShardGenerateRequest, ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
+    ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, Sampling, ShardEmbedRequest,
+    ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk,
+    TokenizeResponse, Usage,
 };
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -36,6 +37,9 @@ const MAX_MESSAGE: usize = 8 << 20;
 
 /// How long a node takes for each token of [`Behavior::AnswerAtPace`].
 pub(super) const TOKEN_TIME: Duration = Duration::from_millis(20);
+
+/// The default temperature of the model.
+pub(super) const MODEL_TEMPERATURE: f32 = 0.6;
 
 /// How a node answers Generate.
 #[derive(Clone, Debug)]
@@ -77,8 +81,9 @@ pub(super) struct FakeNode {
 struct Activity {
     behavior: Mutex<Behavior>,
     requests: Mutex<Vec<(ShardGenerateRequest, CallContext)>>,
-    /// The number of texts of each request for embeddings.
-    embedded: Mutex<Vec<usize>>,
+    embedded: Mutex<Vec<ShardEmbedRequest>>,
+    /// Whether it ignores the fields that the previous release does not have.
+    is_outdated: Mutex<bool>,
     /// Requests in flight.
     running: watch::Sender<usize>,
     /// Events generated.
@@ -93,6 +98,7 @@ impl FakeNode {
             behavior: Mutex::new(behavior),
             requests: Mutex::default(),
             embedded: Mutex::default(),
+            is_outdated: Mutex::default(),
             running: watch::channel(0).0,
             generated: Mutex::default(),
         });
@@ -129,7 +135,16 @@ impl FakeNode {
 
     /// Returns the number of texts of each request for embeddings.
     pub(super) fn embedded(&self) -> Vec<usize> {
-        self.activity.embedded.lock().clone()
+        self.activity.embedded.lock().iter().map(|request| request.texts.len()).collect()
+    }
+
+    pub(super) fn last_embedded(&self) -> ShardEmbedRequest {
+        self.activity.embedded.lock().last().cloned().expect("a request for embeddings")
+    }
+
+    /// Lets it behave as a node of the previous release.
+    pub(super) fn downgrade(&self) {
+        *self.activity.is_outdated.lock() = true;
     }
 
     pub(super) fn request_count(&self) -> usize {
@@ -155,6 +170,14 @@ impl FakeNode {
 }
 
 struct Service(Arc<Activity>);
+
+impl Service {
+    fn default_sampling(&self, request: &ShardGenerateRequest) -> Option<Sampling> {
+        let is_unset = request.unset_sampling.is_some_and(|unset| unset.temperature);
+        (is_unset && request.generated.is_empty() && !*self.0.is_outdated.lock())
+            .then(|| Sampling { temperature: Some(MODEL_TEMPERATURE), ..Default::default() })
+    }
+}
 
 /// Counts a request in flight until it is dropped.
 struct RunningRequest(Arc<Activity>);
@@ -188,6 +211,7 @@ impl ShardService for Service {
             render_time_unix_ms: request.get_ref().render_time_unix_ms,
             request_id: context.request_id.to_string(),
             seed: request.get_ref().seed,
+            default_sampling: self.default_sampling(request.get_ref()),
             model: "m".to_owned(),
             model_version: "1".to_owned(),
             numerics_class: match request.get_ref().numerics_class.as_str() {
@@ -260,8 +284,8 @@ impl ShardService for Service {
 
     /// Gives each text its length as the embedding. With [`Behavior::BreakOffAfter`], the stream ends after the first.
     async fn embed(&self, request: Request<ShardEmbedRequest>) -> Result<Response<Embeddings>, Status> {
-        let texts = request.into_inner().texts;
-        self.0.embedded.lock().push(texts.len());
+        let texts = request.get_ref().texts.clone();
+        self.0.embedded.lock().push(request.into_inner());
         let count = match *self.0.behavior.lock() {
             Behavior::Refuse(reason) => return Err(status(reason, reason.as_str())),
             Behavior::BreakOffAfter(_) => 1,
@@ -269,6 +293,7 @@ impl ShardService for Service {
         };
         let start = EmbedStart {
             has_unknown_tokens: false,
+            knows_options: !*self.0.is_outdated.lock(),
             model: "m".to_owned(),
             model_version: "1".to_owned(),
             prompt_tokens: texts.iter().map(|text| text.len() as u32).sum(),

@@ -18,7 +18,7 @@ use crate::telemetry::fixtures::gpu;
 const ANSWER: Behavior = Behavior::Answer(&["a", "b"]);
 
 /// Returns the records in the files of these gateways.
-async fn records<const N: usize>(gateways: [&TestGateway; N]) -> Vec<RecordEntry> {
+pub(super) async fn records<const N: usize>(gateways: [&TestGateway; N]) -> Vec<RecordEntry> {
     let request = ReadRecordsRequest::default();
     let entries = interleave(gateways.map(|gateway| gateway.recorder.read_files(&request)).into());
     to_records(entries, request).map(Result::unwrap).collect().await

@@ -61,9 +61,12 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     if state.changed > state.epoch {
         add(invalid_epoch(state.changed));
     }
-    for (key, spec) in &state.models {
+    for (key, spec) in state.models() {
         if *key != ModelKey::of(spec) {
             violations.push(Violation(format!("{key} is stored under the key of another model")));
+        }
+        for alias in spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(&spec.id)) {
+            violations.push(Violation::of(key, format!("its alias {alias} names another model")));
         }
     }
     for (key, added) in &state.added {

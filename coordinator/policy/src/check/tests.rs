@@ -1,5 +1,7 @@
 //! Tests of `check`: violates each invariant once and asserts that `check` finds it.
 
+use std::sync::Arc;
+
 use helixflow_model::{
     Bytes, ClusterId, DeviceFeature, DeviceKind, Epoch, Generation, GpuTraits, Incarnation, KeyId,
     LayerRange, ModelId, ModelSpec, NodeId, Region, ReplicaId, Requirements, TenantId,
@@ -15,7 +17,7 @@ fn spec() -> ModelSpec {
     ModelSpec {
         id: ModelId::new("m").unwrap(),
         version: "1".to_owned(),
-        architecture: helixflow_model::Architecture::Llama,
+        architecture: "llama".parse().expect("a valid name"),
         layers: 4,
         context: 16,
         memory: Bytes(8),
@@ -24,6 +26,10 @@ fn spec() -> ModelSpec {
         sources: Vec::new(),
         replicas: 1,
         requires: Requirements::default(),
+        profile: None,
+        files: Vec::new(),
+        quantization: None,
+        aliases: [].into(),
     }
 }
 
@@ -46,7 +52,7 @@ fn valid_state() -> ClusterState {
         let capacity = Capacity { gpus: 1, memory: Bytes(10) };
         apply(Command::JoinNode { uuid: NodeUuid(uuid), region, advertise: "h:1".to_owned(), capacity });
     }
-    let based_on = apply(Command::AddModel { spec: spec() });
+    let based_on = apply(Command::AddVersion { spec: spec(), settings: Some(Box::default()) });
     let moves = vec![Move::PlaceReplica {
         model: spec().id,
         version: "1".to_owned(),
@@ -123,7 +129,7 @@ fn gpus_with_too_many_features_or_an_unsupported_model_are_found() {
     assert_eq!(many, [format!("node-1: {} entries exceed the limit of {MAX_FEATURES}", MAX_FEATURES + 1)]);
     let unsupported = found(|state| {
         let requires = Requirements { vendors: [DeviceKind::Amd].into(), ..Requirements::default() };
-        state.models.values_mut().for_each(|spec| spec.requires = requires.clone());
+        Arc::make_mut(&mut state.models).values_mut().for_each(|spec| spec.requires = requires.clone());
     });
     assert_eq!(unsupported, ["replica-1: no GPU of node-1 meets its model's requirements"]);
 }
@@ -134,7 +140,10 @@ fn a_missing_generation_model_or_identity_is_found() {
         found(|state| state.replicas.get_mut(&ReplicaId(1)).unwrap().generation = Generation(0)),
         ["replica-1: it has no generation"]
     );
-    assert_eq!(found(|state| state.models.clear()), ["replica-1: its model, m version 1, is not served"]);
+    assert_eq!(
+        found(|state| (state.models, state.added) = Default::default()),
+        ["replica-1: its model, m version 1, is not served"]
+    );
     assert_eq!(
         found(|state| state.identity = None),
         ["the cluster's state: it has members or models before the bootstrap"]
@@ -150,7 +159,7 @@ fn two_nodes_with_one_uuid_are_found() {
 #[test]
 fn a_model_under_the_key_of_another_is_found() {
     let found = found(|state| {
-        for spec in state.models.values_mut() {
+        for spec in Arc::make_mut(&mut state.models).values_mut() {
             spec.version = "2".to_owned();
         }
     });

@@ -154,10 +154,7 @@ impl<'a> FreeCapacity<'a> {
     pub(super) fn shards(&self, key: &ModelKey, spec: &ModelSpec) -> Result<Vec<Shard>, ShortfallReason> {
         match self.best(key, spec) {
             Ok(node) => Ok(vec![Shard { node, layers: LayerRange { first: 0, end: spec.layers } }]),
-            // Only the built-in engine computes parts of a model, and not of every one.
-            Err(reason @ ShortfallReason::NotEnoughMemory { .. })
-                if spec.requires.engine().is_none() && spec.architecture.can_be_split() =>
-            {
+            Err(reason @ ShortfallReason::NotEnoughMemory { .. }) if can_be_split(spec) => {
                 self.split(key, spec).ok_or(reason)
             }
             Err(reason) => Err(reason),
@@ -302,6 +299,11 @@ impl<'a> FreeCapacity<'a> {
     }
 }
 
+/// Only the built-in engine computes parts of a model, and not of every one.
+pub(super) fn can_be_split(spec: &ModelSpec) -> bool {
+    spec.requires.engine().is_none() && spec.effective_profile().can_be_split
+}
+
 /// The middle one of some speeds; 1 if there are none.
 fn median(mut speeds: Vec<u64>) -> u64 {
     let middle = speeds.len() / 2;
@@ -309,9 +311,11 @@ fn median(mut speeds: Vec<u64>) -> u64 {
 }
 
 /// Returns the weights that a token reads: of a layer, and of the output layer, which is the largest chunk outside the layers.
+/// Without chunks it counts as all weights outside them, as it is in a model with tied embeddings.
 fn split_model(memory: ModelMemory, spec: &ModelSpec, settings: &VersionSettings) -> SplitModel {
     let outside = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
-    let output = outside.map(|chunk| chunk.size.0).max().unwrap_or(0);
-    let in_layers = spec.size.0.saturating_sub(memory.outside.0);
+    let output =
+        outside.map(|chunk| chunk.size).max().map_or(memory.outside, |size| size.min(memory.outside)).0;
+    let in_layers = spec.effective_profile().weights.0.saturating_sub(memory.outside.0);
     SplitModel { memory, layer: (in_layers / u64::from(spec.layers.max(1))).max(1), output }
 }

@@ -8,6 +8,7 @@
 //! are all hot receive no shards, and shards are moved away from draining GPUs.
 
 mod capacity;
+mod context_fit;
 mod demand;
 mod drain;
 mod failures;
@@ -17,6 +18,7 @@ mod pipeline;
 mod plan;
 mod planner;
 
+pub use context_fit::{NoContextFits, longest_context};
 pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};
 pub use losses::LossLog;

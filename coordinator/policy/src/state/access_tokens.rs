@@ -27,9 +27,9 @@ const MAX_KEY_BYTES: usize = 8192;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessTokens {
     /// The newest first. Empty until the first token is issued.
-    keys: Vec<SigningKey>,
+    pub(super) keys: Vec<SigningKey>,
     /// The ids of revoked tokens, with the time from which they are refused anyway.
-    revoked: BTreeMap<String, UnixMillis>,
+    pub(super) revoked: BTreeMap<String, UnixMillis>,
 }
 
 /// A key that signs access tokens.

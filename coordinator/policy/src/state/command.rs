@@ -1,9 +1,13 @@
 //! The commands that change the replicated state: the payload of a log entry.
 //!
-//! The order of the variants is part of the log's format: add new ones at the end and remove none. The layout of a
-//! command never changes either. If one of its records grows, add a command with the new layout and a higher
-//! [level](Command::level), as [`Command::AddModelRequiring`] was added. The old command then still works while some
-//! members run an earlier build.
+//! Commands and the state are stored with the names of their fields and variants, so their order is free, but their names must
+//! stay. To extend a command or a record:
+//!
+//! - Give a new field `#[serde(default, skip_serializing_if = "…")]`. Its default must mean what its absence meant.
+//! - Raise [`FEATURE_LEVEL`](super::FEATURE_LEVEL), and return the new level from [`Command::level`] for a command that sets the
+//!   field or has a new variant. A coordinator skips fields that it does not know and would reach another state, so the leader
+//!   appends the command only when every member has the level, and a coordinator below it refuses to decode the entry.
+//! - Follow the compiler's errors in the module `legacy`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,16 +15,14 @@ use std::{
 };
 
 use helixflow_model::{
-    Architecture, Bytes, ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId,
-    ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus, Requirements, SchedulingState, TenantId,
-    UnixMillis,
+    ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId, ModelId, ModelSpec,
+    NodeId, Region, RegionStatus, SchedulingState, TenantId, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
     Capacity, Consumer, Coordinator, Heat, JoinToken, Key, KeyDigest, Month, NodeHealth, NodeUuid,
-    PrivateKey, Reserved, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, VersionSettings,
-    Voting,
+    PrivateKey, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, VersionSettings, Voting,
 };
 
 /// A change, proposed through the log.
@@ -62,11 +64,14 @@ pub enum Command {
         /// Compare and set: the node's [`health_since`](super::Node::health_since) that the decision is based on.
         expected: Epoch,
     },
-    /// Adds a model that runs on any GPU. The same spec again changes nothing.
-    AddModel {
-        /// The model and its number of replicas. Its requirements are not written, and are ignored.
-        #[serde(with = "UnconstrainedSpec")]
+    /// Adds a version of a model and makes it the newest one. A known version keeps its number of replicas and its settings,
+    /// and gains the aliases.
+    AddVersion {
+        /// The model and its number of replicas.
         spec: ModelSpec,
+        /// Where it may run, and which requests it gets. `None` in the entries of the first release, which did not record the
+        /// newest version either.
+        settings: Option<Box<VersionSettings>>,
     },
     /// Changes the number of replicas of a model.
     ScaleModel {
@@ -118,8 +123,6 @@ pub enum Command {
         /// Its id.
         id: KeyId,
     },
-    /// The number of a removed command.
-    Reserved(Reserved),
     /// Registers a new coordinator before it becomes a member of the Raft group. An id that was ever used is refused.
     AdmitCoordinator {
         /// Its id in the Raft group.
@@ -141,11 +144,6 @@ pub enum Command {
     },
     /// Opens a session. Its id is the log index of this entry.
     OpenSession,
-    /// Adds a model that has requirements on the GPUs that run it. The same spec again changes nothing.
-    AddModelRequiring {
-        /// The model and its number of replicas.
-        spec: ModelSpec,
-    },
     /// Records the kinds of a node's GPUs.
     #[strum(serialize = "describe-boards")]
     DescribeGpus {
@@ -158,13 +156,6 @@ pub enum Command {
     RecordHeat {
         /// The new values of at most [`MAX_HEAT_CHANGES`](super::MAX_HEAT_CHANGES) nodes.
         changes: BTreeMap<NodeId, Heat>,
-    },
-    /// Adds a version of a model and makes it the newest one. A known version keeps its number of replicas and its settings.
-    AddVersion {
-        /// The model and its number of replicas.
-        spec: ModelSpec,
-        /// Where it may run, and which requests it gets.
-        settings: Box<VersionSettings>,
     },
     /// Changes which part of a model's requests a version gets.
     SetTraffic {
@@ -276,31 +267,6 @@ pub enum Command {
         /// The tokens since the last record.
         tokens: Vec<(Consumer, u64)>,
     },
-}
-
-/// The layout of a [`ModelSpec`] in [`Command::AddModel`]: without its requirements.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "ModelSpec")]
-struct UnconstrainedSpec {
-    id: ModelId,
-    version: String,
-    architecture: Architecture,
-    layers: u32,
-    context: u32,
-    memory: Bytes,
-    sha256: String,
-    size: Bytes,
-    sources: Vec<ModelSource>,
-    replicas: u32,
-    #[serde(skip)]
-    requires: Requirements,
-}
-
-impl Command {
-    /// The command of earlier releases that adds a model, with or without requirements.
-    pub fn add(spec: ModelSpec) -> Self {
-        if spec.requires.is_empty() { Self::AddModel { spec } } else { Self::AddModelRequiring { spec } }
-    }
 }
 
 /// A step of a placement plan, with its reason.

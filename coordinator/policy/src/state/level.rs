@@ -3,12 +3,12 @@
 //! A member that cannot decode a log entry stops. During a rolling upgrade the leader therefore refuses every command above
 //! the level of the oldest member.
 
-use helixflow_model::{Architecture, CoordinatorId, FeatureLevel, ModelSource};
+use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 
-use super::{ClusterState, Command};
+use super::{ClusterState, Command, legacy::Frozen};
 
-/// The level of this build. Raise it together with a new command, or with a new variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = OPERATOR_SETTINGS;
+/// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
+pub const FEATURE_LEVEL: FeatureLevel = NAMED_FIELDS;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -17,22 +17,20 @@ const FIRST_RELEASE: FeatureLevel = FeatureLevel(3);
 /// The state records which version of a model is the newest, what operators set, keys for streams, the status of regions, and who may
 /// connect. Models have other architectures than `llama`, and object stores as sources.
 const OPERATOR_SETTINGS: FeatureLevel = FeatureLevel(4);
+/// Commands and the state are stored with the names of their fields. Models have any architecture, a profile, files, a quantization
+/// and aliases.
+pub const NAMED_FIELDS: FeatureLevel = FeatureLevel(5);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Self::AddModel { spec } | Self::AddModelRequiring { spec }
-                if spec.architecture != Architecture::Llama
-                    || spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_))) =>
-            {
-                OPERATOR_SETTINGS
-            }
+            Self::AddVersion { spec, settings: None } => level_of_spec(spec),
+            Self::AddVersion { spec, settings: Some(_) } => level_of_spec(spec).max(OPERATOR_SETTINGS),
             Self::Bootstrap { .. }
             | Self::RegisterCoordinator { .. }
             | Self::JoinNode { .. }
             | Self::SetNodeHealth { .. }
-            | Self::AddModel { .. }
             | Self::ScaleModel { .. }
             | Self::RemoveModel { .. }
             | Self::ApplyPlan { .. } => BASE,
@@ -40,16 +38,13 @@ impl Command {
             | Self::RemoveTenant { .. }
             | Self::PutKey { .. }
             | Self::RemoveKey { .. }
-            | Self::Reserved(_)
             | Self::AdmitCoordinator { .. }
             | Self::RemoveCoordinator { .. }
             | Self::SetLeaderRegions { .. }
             | Self::OpenSession
-            | Self::AddModelRequiring { .. }
             | Self::DescribeGpus { .. }
             | Self::RecordHeat { .. } => FIRST_RELEASE,
-            Self::AddVersion { .. }
-            | Self::SetTraffic { .. }
+            Self::SetTraffic { .. }
             | Self::SetScheduling { .. }
             | Self::AddStreamKey { .. }
             | Self::SetRegionStatus { .. }
@@ -69,10 +64,28 @@ impl Command {
     }
 }
 
+fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
+    let is_in_store = spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_)));
+    if spec.to_old().is_none() {
+        NAMED_FIELDS
+    } else if is_in_store || spec.architecture.as_str() != "llama" {
+        OPERATOR_SETTINGS
+    } else if spec.requires.is_empty() {
+        BASE
+    } else {
+        FIRST_RELEASE
+    }
+}
+
 impl ClusterState {
-    /// Whether every coordinator understands all commands of this build.
-    pub(crate) fn is_updated(&self) -> bool {
-        !self.coordinators.is_empty() && self.coordinators.values().all(|known| known.level >= FEATURE_LEVEL)
+    /// The level that every registered coordinator has; the lowest one until one is registered.
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.coordinators.values().map(|known| known.level).min().unwrap_or(BASE)
+    }
+
+    /// Whether every coordinator knows keys for streams and the status of regions.
+    pub(crate) fn knows_operator_settings(&self) -> bool {
+        self.feature_level() >= OPERATOR_SETTINGS
     }
 
     /// The feature level of a coordinator; the lowest one until it is registered.

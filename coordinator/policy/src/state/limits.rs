@@ -6,11 +6,13 @@ pub const MAX_COORDINATORS: usize = 64;
 pub const MAX_LEADER_REGIONS: usize = 16;
 /// Maximum number of regions that a model may be restricted to.
 pub const MAX_MODEL_REGIONS: usize = 64;
-/// Maximum number of nodes that ever joined: at about 320 bytes each, five megabytes of snapshot. Telemetry is
+/// Maximum number of nodes that ever joined: at some hundred bytes each, a few megabytes of snapshot. Telemetry is
 /// measured with ten thousand.
 pub const MAX_NODES: usize = 16_384;
 /// Maximum number of models; each version counts.
 pub const MAX_MODELS: usize = 1024;
+/// Maximum number of files of all models: with the longest paths, fifty megabytes of snapshot.
+pub const MAX_MODEL_FILES: usize = 131_072;
 /// Maximum number of nodes that a node is told to fetch a model's file from.
 pub(super) const MAX_HOLDERS: usize = 16;
 /// Maximum number of replicas of all models: four for each node.
@@ -19,8 +21,8 @@ pub const MAX_REPLICAS: usize = 65_536;
 pub const MAX_SHARDS: usize = 64;
 /// Maximum number of layers of a model; the deepest published models have fewer than 200.
 pub const MAX_LAYERS: u32 = 1024;
-/// Maximum number of moves in one plan: it keeps a log entry under a megabyte. The next plan makes the remaining
-/// moves.
+/// Maximum number of moves in one plan: it keeps a log entry under three megabytes. The next plan makes the
+/// remaining moves.
 pub const MAX_MOVES: usize = 1024;
 /// Maximum length of an address in bytes: a DNS name of 253, a colon and a port.
 pub const MAX_ADDRESS_BYTES: usize = 259;
@@ -40,7 +42,7 @@ pub const MAX_KEYS: usize = 16_384;
 pub const MAX_GPU_KINDS: usize = 16;
 /// Maximum number of features of a GPU, or in a model's requirements.
 pub const MAX_FEATURES: usize = 32;
-/// Maximum number of nodes in one heat record: at some ten bytes each, an entry of a kilobyte. The next record, a
+/// Maximum number of nodes in one heat record: an entry of a few kilobytes. The next record, a
 /// second later, has the remaining ones.
 pub const MAX_HEAT_CHANGES: usize = 128;
 /// Maximum number of sessions: one for each process that writes, and many for benchmarks.

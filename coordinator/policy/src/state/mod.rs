@@ -8,6 +8,7 @@ mod access_tokens;
 mod command;
 mod coordinators;
 mod heat;
+mod legacy;
 mod level;
 mod limits;
 mod members;
@@ -19,14 +20,16 @@ mod proposal;
 mod quotas;
 mod records;
 mod regions;
-mod reserved;
 mod sessions;
 mod settings;
 mod stream_keys;
 mod tenants;
 mod trust;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use helixflow_model::{
     Bytes, CoordinatorId, Epoch, Fence, KeyId, LayerRange, ModelSpec, NodeId, Region, ReplicaId, SessionId,
@@ -37,13 +40,14 @@ use serde::{Deserialize, Serialize};
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use command::{Command, Move, MoveReason};
 pub use heat::{Heat, HeatRecord};
-pub use level::FEATURE_LEVEL;
+pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
+pub use level::{FEATURE_LEVEL, NAMED_FIELDS};
 use limits::MAX_HOLDERS;
 pub use limits::{
     MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_FEATURES, MAX_GPU_KINDS,
-    MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_REGIONS, MAX_MODELS, MAX_MOVES,
-    MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS, MAX_SOURCE_BYTES, MAX_SOURCES, MAX_TENANTS,
-    MAX_USAGES, MAX_VERSION_BYTES,
+    MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_FILES, MAX_MODEL_REGIONS,
+    MAX_MODELS, MAX_MOVES, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS, MAX_SOURCE_BYTES, MAX_SOURCES,
+    MAX_TENANTS, MAX_USAGES, MAX_VERSION_BYTES,
 };
 pub use model_memory::ModelMemory;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
@@ -55,7 +59,6 @@ pub use records::{
     Shard, Voting,
 };
 pub use regions::RegionRecord;
-pub use reserved::Reserved;
 pub use sessions::{CompletedWrite, SESSION_TTL, WriterSession};
 pub use settings::{OperatorSettings, TenantSettings, Traffic, VersionSettings};
 pub use stream_keys::{StreamKey, StreamSecret};
@@ -78,13 +81,32 @@ fn retain<K: Ord + Clone, V: Clone>(map: &mut SharedMap<K, V>, keep: impl Fn(&V)
     }
 }
 
+/// Serializes an `Arc` as its value.
+mod shared {
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, to: S) -> Result<S::Ok, S::Error> {
+        T::serialize(value, to)
+    }
+
+    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Arc<T>, D::Error> {
+        T::deserialize(from).map(Arc::new)
+    }
+}
+
 /// The state of the cluster after the applied log; the default is a cluster before its bootstrap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     pub(crate) identity: Option<ClusterIdentity>,
     pub(crate) coordinators: BTreeMap<CoordinatorId, Coordinator>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) models: BTreeMap<ModelKey, ModelSpec>,
+    /// Shared between copies of the state: a spec may list a thousand files.
+    #[serde(with = "shared")]
+    pub(crate) models: Arc<BTreeMap<ModelKey, ModelSpec>>,
     pub(crate) replicas: BTreeMap<ReplicaId, Replica>,
     /// The number of the last node that joined: ids are never reused.
     pub(crate) last_node: u64,
@@ -106,7 +128,6 @@ pub struct ClusterState {
     pub(crate) sessions: SharedMap<SessionId, WriterSession>,
     /// The latest timestamp of an entry.
     pub(crate) clock: UnixMillis,
-    /// The first release's snapshots end before this field.
     pub(crate) settings: OperatorSettings,
     /// The newest first.
     pub(crate) stream_keys: Vec<StreamKey>,
@@ -150,8 +171,8 @@ impl ClusterState {
                 self.join_node(uuid, region, advertise, capacity)
             }
             Command::SetNodeHealth { node, health, expected } => self.set_node_health(node, health, expected),
-            Command::AddModel { spec } => self.add_unconstrained_model(spec),
-            Command::AddModelRequiring { spec } => self.add_model(spec),
+            Command::AddVersion { spec, settings: Some(settings) } => self.add_version(spec, *settings),
+            Command::AddVersion { spec, settings: None } => self.add_model(spec),
             Command::ScaleModel { model, version, replicas } => {
                 self.scale_model(ModelKey { id: model, version }, replicas)
             }
@@ -163,7 +184,6 @@ impl ClusterState {
             Command::RemoveTenant { tenant } => self.remove_tenant(&tenant),
             Command::PutKey { id, key } => self.put_key(id, key),
             Command::RemoveKey { id } => self.remove_key(&id),
-            Command::Reserved(reserved) => match reserved {},
             Command::AdmitCoordinator { id, coordinator, voting } => {
                 self.admit_coordinator(id, coordinator, voting)
             }
@@ -172,7 +192,6 @@ impl ClusterState {
             Command::OpenSession => self.open_session(),
             Command::DescribeGpus { node, gpus } => self.describe_gpus(node, gpus),
             Command::RecordHeat { changes } => self.record_heat(&changes),
-            Command::AddVersion { spec, settings } => self.add_version(spec, *settings),
             Command::SetTraffic { model, version, traffic } => {
                 self.set_traffic(ModelKey { id: model, version }, traffic)
             }
@@ -248,16 +267,6 @@ impl ClusterState {
     /// it.
     pub fn added(&self, key: &ModelKey) -> Epoch {
         self.added.get(key).copied().unwrap_or(Epoch(0))
-    }
-
-    /// Whether the state has nothing that coordinators of the first release do not know.
-    pub fn needs_only_first_release(&self) -> bool {
-        self.settings == OperatorSettings::default()
-            && self.stream_keys.is_empty()
-            && self.regions.is_empty()
-            && self.trust == ClusterTrust::default()
-            && self.access_tokens == AccessTokens::default()
-            && self.quotas == Quotas::default()
     }
 
     /// What operators set.

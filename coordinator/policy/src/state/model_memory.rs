@@ -11,15 +11,20 @@ pub struct ModelMemory {
     pub layers: u32,
     /// What all layers need together.
     pub in_layers: Bytes,
-    /// What the first shard needs in addition: the embedding and the output layer. 0 where the chunks of the file are not known; then
-    /// every layer counts for a part of it.
+    /// What the first shard needs in addition: the embedding and the output layer. 0 where neither the profile nor the chunks of
+    /// the file tell; then every layer counts for a part of it.
     pub outside: Bytes,
 }
 
 impl ModelMemory {
     fn new(spec: &ModelSpec, settings: &VersionSettings) -> Self {
-        let outside = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
-        let outside = outside.fold(0_u64, |sum, chunk| sum.saturating_add(chunk.size.0)).min(spec.memory.0);
+        let chunks = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
+        // The profile comes first: weights that are quantized while they are loaded need less memory than their chunks.
+        let outside = match spec.effective_profile().outside_layers.0 {
+            0 => chunks.fold(0_u64, |sum, chunk| sum.saturating_add(chunk.size.0)),
+            outside => outside,
+        };
+        let outside = outside.min(spec.memory.0);
         Self { layers: spec.layers, in_layers: Bytes(spec.memory.0 - outside), outside: Bytes(outside) }
     }
 

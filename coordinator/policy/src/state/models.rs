@@ -1,36 +1,63 @@
 //! Applies the commands that add, scale and remove models.
 
-use helixflow_model::{ModelSource, ModelSpec, Requirements};
+use std::{collections::BTreeSet, sync::Arc};
+
+use helixflow_model::{FolderFile, ModelId, ModelSource, ModelSpec};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_LAYERS, MAX_MODELS, MAX_NODES,
-    MAX_SOURCE_BYTES, MAX_SOURCES, MAX_VERSION_BYTES, ModelKey, VersionSettings,
+    ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_LAYERS, MAX_MODEL_FILES, MAX_MODELS,
+    MAX_NODES, MAX_SOURCE_BYTES, MAX_SOURCES, MAX_VERSION_BYTES, ModelKey, VersionSettings,
     members::check_limit,
     outcome::{Field, Resource},
 };
 
 impl ClusterState {
-    /// Adds a model without requirements. The command's bytes have none, so a coordinator that applies the command
-    /// from memory must ignore them too.
-    pub(super) fn add_unconstrained_model(
-        &mut self,
-        spec: ModelSpec,
-    ) -> Result<CommandOutcome, CommandRefusal> {
-        self.add_model(ModelSpec { requires: Requirements::default(), ..spec })
+    /// The model that has this id or alias. No name belongs to two models.
+    pub fn resolve_model(&self, name: &str) -> Option<&ModelId> {
+        let is_named = |spec: &&ModelSpec| spec.id.as_str() == name || spec.aliases.contains(name);
+        self.models.values().find(is_named).map(|spec| &spec.id)
     }
 
-    pub(super) fn add_model(&mut self, spec: ModelSpec) -> Result<CommandOutcome, CommandRefusal> {
+    pub(super) fn add_model(&mut self, mut spec: ModelSpec) -> Result<CommandOutcome, CommandRefusal> {
         check_spec(&spec)?;
         check_replicas(spec.replicas)?;
+        self.check_names(&spec)?;
         let key = ModelKey::of(&spec);
         match self.models.get(&key) {
-            Some(known) if *known == spec => return Ok(CommandOutcome::Unchanged),
-            Some(_) => return Err(CommandRefusal::ModelDiffers { model: key }),
-            None => check_limit(self.models.len(), MAX_MODELS, Resource::Models)?,
+            Some(known) if !is_same_model(known, &spec) => {
+                return Err(CommandRefusal::ModelDiffers { model: key });
+            }
+            Some(known) if spec.aliases.is_subset(&known.aliases) => return Ok(CommandOutcome::Unchanged),
+            Some(known) => {
+                spec = ModelSpec { aliases: &known.aliases | &spec.aliases, ..known.clone() };
+                check_spec(&spec)?;
+            }
+            None => self.check_room_for(&spec)?,
         }
-        self.models.insert(key, spec);
+        Arc::make_mut(&mut self.models).insert(key, spec);
         self.mark_changed();
         Ok(CommandOutcome::Applied)
+    }
+
+    fn check_names(&self, spec: &ModelSpec) -> Result<(), CommandRefusal> {
+        for name in spec.aliases.iter().map(String::as_str).chain([spec.id.as_str()]) {
+            if let Some(model) = self.resolve_model(name).filter(|model| **model != spec.id) {
+                return Err(CommandRefusal::NameTaken { name: name.to_owned(), model: model.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_room_for(&self, spec: &ModelSpec) -> Result<(), CommandRefusal> {
+        check_limit(self.models.len(), MAX_MODELS, Resource::Models)?;
+        let files: usize = self.models.values().chain([spec]).map(|spec| spec.files.len()).sum();
+        if files > MAX_MODEL_FILES {
+            return Err(CommandRefusal::TooMany {
+                resource: Resource::ModelFiles,
+                limit: MAX_MODEL_FILES as u64,
+            });
+        }
+        Ok(())
     }
 
     /// Adds a version of a model, or makes a known one the newest again, which keeps its number of replicas and its settings.
@@ -70,7 +97,7 @@ impl ClusterState {
         replicas: u32,
     ) -> Result<CommandOutcome, CommandRefusal> {
         check_replicas(replicas)?;
-        let Some(spec) = self.models.get_mut(&key) else {
+        let Some(spec) = Arc::make_mut(&mut self.models).get_mut(&key) else {
             return Err(CommandRefusal::UnknownModel { model: key });
         };
         if spec.replicas == replicas {
@@ -82,7 +109,7 @@ impl ClusterState {
     }
 
     pub(super) fn remove_model(&mut self, key: &ModelKey) -> Result<CommandOutcome, CommandRefusal> {
-        if self.models.remove(key).is_none() {
+        if Arc::make_mut(&mut self.models).remove(key).is_none() {
             return Ok(CommandOutcome::Unchanged);
         }
         self.added.remove(key);
@@ -91,6 +118,21 @@ impl ClusterState {
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }
+}
+
+/// Whether two specs describe the same version, apart from their aliases. Earlier releases recorded neither a profile nor files,
+/// knew few architectures and estimated the memory differently, so these count only if both specs have them.
+fn is_same_model(known: &ModelSpec, spec: &ModelSpec) -> bool {
+    let mut spec = ModelSpec { aliases: known.aliases.clone(), ..spec.clone() };
+    if known.profile.is_some() != spec.profile.is_some() {
+        spec.architecture = known.architecture.clone();
+        spec.memory = known.memory;
+        spec.profile = known.profile;
+    }
+    if known.files.is_empty() || spec.files.is_empty() {
+        spec.files.clone_from(&known.files);
+    }
+    *known == spec
 }
 
 /// A node runs at most one replica of a model.
@@ -112,12 +154,35 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
         (is_sha256(&spec.sha256), Field::Sha256),
         (are_sources_valid, Field::Sources),
         (spec.requires.features.len() <= MAX_FEATURES, Field::Requirements),
+        (are_files_valid(&spec.files), Field::Files),
+        (are_aliases_valid(&spec.aliases), Field::Aliases),
     ] {
         if !is_valid {
             return Err(CommandRefusal::InvalidField { field });
         }
     }
     Ok(())
+}
+
+/// Nodes create these files, so no path may leave the model's folder.
+fn are_files_valid(files: &[FolderFile]) -> bool {
+    let mut paths = BTreeSet::new();
+    files.len() <= FolderFile::MAX_COUNT
+        && files.iter().all(|FolderFile { path, sha256, .. }| {
+            is_text(path, FolderFile::MAX_PATH_BYTES)
+                && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
+                && is_sha256(sha256)
+                && paths.insert(path)
+        })
+}
+
+fn are_aliases_valid(aliases: &BTreeSet<String>) -> bool {
+    aliases.len() <= ModelSpec::MAX_ALIASES
+        && aliases.iter().all(|alias| is_text(alias, ModelSpec::MAX_ALIAS_BYTES))
+}
+
+fn is_text(text: &str, max_bytes: usize) -> bool {
+    (1..=max_bytes).contains(&text.len()) && !text.contains(char::is_control)
 }
 
 /// Whether a text is a SHA-256 in lower-case hexadecimal.

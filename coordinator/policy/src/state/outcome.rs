@@ -1,13 +1,14 @@
 //! Command outcomes, returned to the proposer. A session keeps the outcome of its last write, to return it on a retry.
 //!
-//! The order of the variants is part of the state's format: add new ones at the end and remove none.
+//! The names of the variants and their fields are part of the state's format: change and remove none.
 
 use helixflow_model::{
-    Bytes, ClusterId, CoordinatorId, Epoch, Fence, KeyId, NodeId, Region, Role, Sequence, SessionId, TenantId,
+    Bytes, ClusterId, CoordinatorId, Epoch, FeatureLevel, Fence, KeyId, ModelId, NodeId, Region, Role,
+    Sequence, SessionId, TenantId,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{ModelKey, Reserved};
+use super::ModelKey;
 
 /// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,12 +182,6 @@ pub enum CommandRefusal {
         /// The existing key.
         key: KeyId,
     },
-    /// The number of a removed reason.
-    #[error("reserved")]
-    Reserved1(Reserved),
-    /// The number of a removed reason.
-    #[error("reserved")]
-    Reserved2(Reserved),
     /// The id was used by another coordinator before.
     #[error(
         "{id} was used before, and ids are never reused: start the new coordinator with id = {} and an empty data_dir", next.0
@@ -248,6 +243,26 @@ pub enum CommandRefusal {
         /// Its region.
         region: Region,
     },
+    /// The id or an alias of a model would name two models.
+    #[error(
+        "{name} is already a name of the model {model}: add this as a version of {model}, or remove that model first"
+    )]
+    NameTaken {
+        /// The id or alias.
+        name: String,
+        /// The model that has it.
+        model: ModelId,
+    },
+    /// A new coordinator could not read the log.
+    #[error("{id} has feature {level}, but the cluster's log needs {needed}: upgrade it, then add it again")]
+    CoordinatorTooOld {
+        /// The new coordinator.
+        id: CoordinatorId,
+        /// Its level.
+        level: FeatureLevel,
+        /// The level of the cluster.
+        needed: FeatureLevel,
+    },
 }
 
 /// A resource of which the state holds a limited number.
@@ -271,8 +286,6 @@ pub enum Resource {
     Tenants,
     /// API keys.
     Keys,
-    /// The number of a removed resource.
-    Reserved(Reserved),
     /// Sessions of writers.
     Sessions,
     /// Nodes in one heat record.
@@ -287,6 +300,8 @@ pub enum Resource {
     RevokedTokens,
     /// Consumers in one record of their usage.
     Usages,
+    /// Files of all models.
+    ModelFiles,
 }
 
 impl std::fmt::Display for Resource {
@@ -301,7 +316,6 @@ impl std::fmt::Display for Resource {
             Self::Generations => "generations of one replica",
             Self::Tenants => "tenants",
             Self::Keys => "keys",
-            Self::Reserved(reserved) => match *reserved {},
             Self::Sessions => "sessions",
             Self::HeatChanges => "nodes in one heat record",
             Self::Authorities => "certificate authorities",
@@ -309,6 +323,7 @@ impl std::fmt::Display for Resource {
             Self::JoinTokens => "join tokens",
             Self::RevokedTokens => "revoked access tokens",
             Self::Usages => "consumers in one record of usage",
+            Self::ModelFiles => "files of all models",
         })
     }
 }
@@ -356,6 +371,10 @@ pub enum Field {
     AccessToken,
     /// What consumers have used.
     Usage,
+    /// A model's files.
+    Files,
+    /// A model's aliases.
+    Aliases,
 }
 
 impl Field {
@@ -382,6 +401,11 @@ impl Field {
             Self::SigningKey => "at most 8192 bytes",
             Self::AccessToken => "1 to 256 bytes",
             Self::Usage => "names of users with at most 256 bytes",
+            Self::Files => {
+                "at most 1024, each with its own relative path of at most 256 bytes without `..`, and a SHA-256 of 64 \
+                 lower-case hexadecimal digits"
+            }
+            Self::Aliases => "at most 16 for each version, of 1 to 512 bytes without control characters",
         }
     }
 }
@@ -409,6 +433,8 @@ impl std::fmt::Display for Field {
             Self::SigningKey => "signing key",
             Self::AccessToken => "id of the access token",
             Self::Usage => "record of usage",
+            Self::Files => "list of files",
+            Self::Aliases => "list of aliases",
         })
     }
 }

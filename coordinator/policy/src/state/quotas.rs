@@ -101,9 +101,9 @@ impl Month {
 pub(crate) struct Quotas {
     /// Tenants without any are absent.
     pub(crate) tenants: SharedMap<TenantId, TenantQuotas>,
-    month: Month,
+    pub(super) month: Month,
     /// The tokens of the month.
-    used: SharedMap<Consumer, u64>,
+    pub(super) used: SharedMap<Consumer, u64>,
 }
 
 impl ClusterState {

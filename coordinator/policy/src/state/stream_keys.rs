@@ -20,9 +20,9 @@ const MAX_STREAM_KEYS: usize = 3;
 pub struct StreamKey {
     /// The key itself.
     pub secret: StreamSecret,
-    added: Epoch,
+    pub(super) added: Epoch,
     /// By the clock of the state.
-    since: UnixMillis,
+    pub(super) since: UnixMillis,
 }
 
 /// 256 random bits that no message shows.
@@ -42,10 +42,10 @@ impl ClusterState {
         &self.stream_keys
     }
 
-    /// Returns what the next key replaces if one is due: the log index of the newest key, or 0. None is due while a coordinator runs an
-    /// earlier release.
+    /// Returns what the next key replaces if one is due: the log index of the newest key, or 0. None is due while a coordinator runs the
+    /// first release.
     pub fn due_stream_key(&self) -> Option<Epoch> {
-        if !self.is_updated() {
+        if !self.knows_operator_settings() {
             return None;
         }
         let Some(newest) = self.stream_keys.first() else { return Some(Epoch(0)) };

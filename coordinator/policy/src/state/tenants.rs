@@ -85,9 +85,14 @@ impl Serialize for KeyTable {
 
 impl<'de> Deserialize<'de> for KeyTable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let by_id = SharedMap::<KeyId, Key>::deserialize(deserializer)?;
+        SharedMap::deserialize(deserializer).map(Self::from)
+    }
+}
+
+impl From<SharedMap<KeyId, Key>> for KeyTable {
+    fn from(by_id: SharedMap<KeyId, Key>) -> Self {
         let by_digest = by_id.iter().map(|(id, key)| (key.digest, id.clone())).collect();
-        Ok(Self { by_id, by_digest })
+        Self { by_id, by_digest }
     }
 }
 

@@ -26,13 +26,13 @@ const MAX_PEM_BYTES: usize = 8192;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterTrust {
     /// The certificate authorities, the newest first.
-    authorities: Vec<Authority>,
+    pub(super) authorities: Vec<Authority>,
     /// The holders whose certificates are refused, up to this number.
-    revoked: BTreeMap<Identity, u64>,
-    tokens: BTreeMap<KeyDigest, JoinToken>,
+    pub(super) revoked: BTreeMap<Identity, u64>,
+    pub(super) tokens: BTreeMap<KeyDigest, JoinToken>,
     /// The ids of coordinators that have joined and are no members yet.
-    joining: BTreeSet<CoordinatorId>,
-    closed: bool,
+    pub(super) joining: BTreeSet<CoordinatorId>,
+    pub(super) closed: bool,
 }
 
 /// A certificate authority with its private key.
@@ -45,7 +45,7 @@ pub struct Authority {
     /// How long the certificates that it issues are valid, in milliseconds.
     pub certificate_life_ms: u64,
     /// The number of the certificates that were issued when it was added.
-    added: u64,
+    pub(super) added: u64,
     /// When, by the clock of the state.
     pub since: UnixMillis,
 }

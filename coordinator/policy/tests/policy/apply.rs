@@ -1,8 +1,8 @@
 //! Tests of `ClusterState::apply`: accepted commands, refused commands, and invariants.
 
 use crate::support::{
-    add_version, any_log, apply, apply_move, bootstrap, cluster, join, model, place, region, set_health,
-    spec, whole, with_current_epochs,
+    add_version, any_log, apply, apply_move, bootstrap, cluster, join, model, place, region, round_trip,
+    set_health, spec, whole, with_current_epochs,
 };
 use helixflow_model::{
     Bytes, CoordinatorId, Epoch, FeatureLevel, Fence, Generation, LayerRange, NodeId, ReplicaId,
@@ -21,12 +21,6 @@ fn refused(outcome: CommandOutcome) -> CommandRefusal {
         CommandOutcome::Refused { reason } => reason,
         other => panic!("{other:?} was not refused"),
     }
-}
-
-fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
-    let config = bincode::config::standard();
-    let bytes = bincode::serde::encode_to_vec(value, config).unwrap();
-    bincode::serde::decode_from_slice(&bytes, config).unwrap().0
 }
 
 proptest! {
@@ -138,7 +132,7 @@ fn a_lost_node_that_joins_again_stays_lost_until_its_health_is_set() {
 fn a_node_that_rejoins_with_less_memory_loses_its_newest_replicas() {
     let mut state = cluster(&[("a", 10)]);
     for (name, memory) in [("first", 4), ("second", 3), ("third", 3)] {
-        apply(&mut state, Command::AddModel { spec: spec(name, memory, 1) });
+        apply(&mut state, add_version(spec(name, memory, 1)));
         assert_eq!(apply_move(&mut state, place(name, whole(1))), CommandOutcome::Applied);
     }
     apply(&mut state, join(1, "a", 7));
@@ -158,7 +152,7 @@ fn a_health_change_based_on_an_old_epoch_is_refused() {
 #[test]
 fn a_model_is_added_once_and_never_with_two_specifications() {
     let mut state = cluster(&[]);
-    let added = |memory, replicas| Command::AddModel { spec: spec("m", memory, replicas) };
+    let added = |memory, replicas| add_version(spec("m", memory, replicas));
     assert_eq!(apply(&mut state, added(5, 1)), CommandOutcome::Applied);
     assert_eq!(apply(&mut state, added(5, 1)), CommandOutcome::Unchanged);
     assert!(matches!(refused(apply(&mut state, added(6, 1))), CommandRefusal::ModelDiffers { .. }));
@@ -171,7 +165,7 @@ fn an_invalid_specification_is_refused_with_the_name_of_the_field() {
     let mut refuse = |change: fn(&mut helixflow_model::ModelSpec)| {
         let mut invalid = spec("m", 5, 1);
         change(&mut invalid);
-        match refused(apply(&mut state, Command::AddModel { spec: invalid })) {
+        match refused(apply(&mut state, add_version(invalid))) {
             CommandRefusal::InvalidField { field } => field,
             other => panic!("{other}"),
         }
@@ -187,7 +181,7 @@ fn an_invalid_specification_is_refused_with_the_name_of_the_field() {
 #[test]
 fn a_removed_model_loses_its_replicas() {
     let mut state = cluster(&[("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 5, 1) });
+    apply(&mut state, add_version(spec("m", 5, 1)));
     apply_move(&mut state, place("m", whole(1)));
     let remove = Command::RemoveModel { model: model("m"), version: "1".to_owned() };
     assert_eq!(apply(&mut state, remove.clone()), CommandOutcome::Applied);
@@ -198,7 +192,7 @@ fn a_removed_model_loses_its_replicas() {
 #[test]
 fn a_moved_replica_keeps_its_id_and_gets_the_next_generation() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 5, 1) });
+    apply(&mut state, add_version(spec("m", 5, 1)));
     apply_move(&mut state, place("m", whole(1)));
     let fence = Fence { replica: ReplicaId(1), generation: Generation(1) };
     let reason = MoveReason::NodeLost { node: NodeId(1) };
@@ -213,7 +207,7 @@ fn a_moved_replica_keeps_its_id_and_gets_the_next_generation() {
 #[test]
 fn a_plan_is_applied_completely_or_not_at_all() {
     let mut state = cluster(&[("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 6, 2) });
+    apply(&mut state, add_version(spec("m", 6, 2)));
     let moves = vec![place("m", whole(1)), place("m", whole(1))];
     let based_on = state.epoch();
     let reason = refused(apply(&mut state, Command::ApplyPlan { based_on, moves }));
@@ -225,7 +219,7 @@ fn a_plan_is_applied_completely_or_not_at_all() {
 fn a_plan_from_before_the_last_change_or_from_the_future_is_refused() {
     let mut state = cluster(&[("a", 10)]);
     let based_on = state.epoch();
-    apply(&mut state, Command::AddModel { spec: spec("m", 6, 2) });
+    apply(&mut state, add_version(spec("m", 6, 2)));
     for wrong in [based_on, Epoch(99)] {
         let planned = Command::ApplyPlan { based_on: wrong, moves: vec![place("m", whole(1))] };
         assert!(matches!(refused(apply(&mut state, planned)), CommandRefusal::PlanStale { .. }));
@@ -235,7 +229,7 @@ fn a_plan_from_before_the_last_change_or_from_the_future_is_refused() {
 #[test]
 fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 6, 2) });
+    apply(&mut state, add_version(spec("m", 6, 2)));
     let mut refuse = |shards: &[(u64, u32, u32)]| {
         let shard = |&(node, first, end): &(u64, u32, u32)| Shard {
             node: NodeId(node),
@@ -256,7 +250,7 @@ fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
 #[test]
 fn a_replica_split_over_two_nodes_uses_its_share_of_memory_on_each() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 10, 1) });
+    apply(&mut state, add_version(spec("m", 10, 1)));
     let shards = vec![
         Shard { node: NodeId(1), layers: LayerRange { first: 0, end: 1 } },
         Shard { node: NodeId(2), layers: LayerRange { first: 1, end: 4 } },
@@ -270,7 +264,7 @@ fn a_replica_split_over_two_nodes_uses_its_share_of_memory_on_each() {
 #[test]
 fn nothing_is_placed_on_a_lost_node() {
     let mut state = cluster(&[("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 6, 1) });
+    apply(&mut state, add_version(spec("m", 6, 1)));
     set_health(&mut state, 1, NodeHealth::Lost);
     let reason = refused(apply_move(&mut state, place("m", whole(1))));
     assert_eq!(reason, CommandRefusal::NodeLost { node: NodeId(1) });
@@ -291,9 +285,9 @@ fn a_node_uuid_is_parsed_from_its_own_text() {
 fn a_model_may_have_as_many_replicas_as_there_may_be_nodes() {
     let mut state = cluster(&[]);
     let max = MAX_NODES as u32;
-    let too_many = refused(apply(&mut state, Command::add(spec("m", 6, max + 1))));
+    let too_many = refused(apply(&mut state, add_version(spec("m", 6, max + 1))));
     assert_eq!(too_many, CommandRefusal::InvalidField { field: Field::ReplicaCount });
-    assert_eq!(apply(&mut state, Command::add(spec("m", 6, max))), CommandOutcome::Applied);
+    assert_eq!(apply(&mut state, add_version(spec("m", 6, max))), CommandOutcome::Applied);
 }
 
 #[test]
@@ -307,5 +301,5 @@ fn an_unregistered_coordinator_has_the_lowest_level_and_can_always_register() {
     };
     let register = Command::RegisterCoordinator { id: CoordinatorId(1), coordinator };
     assert_eq!((level, register.level()), (FeatureLevel(1), level));
-    assert_eq!(add_version(spec("m", 1, 1)).level(), FEATURE_LEVEL);
+    assert_eq!(add_version(spec("m", 1, 1)).level(), FeatureLevel(4));
 }

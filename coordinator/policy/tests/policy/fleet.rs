@@ -8,16 +8,16 @@ use helixflow_model::{
 };
 use helixflow_policy::{
     routing::{InFlight, NoReplica, PickContext, RoutingTable, TimedReport, pick},
-    state::{ClusterState, Command},
+    state::ClusterState,
 };
 
-use crate::support::{apply, apply_move, cluster, model, place, region, spec, whole};
+use crate::support::{add_version, apply, apply_move, cluster, model, place, region, spec, whole};
 
 /// A state with a replica of model `m` on a node in each of these regions: replica n is on node n.
 pub(crate) fn served(regions: &[&str]) -> ClusterState {
     let nodes: Vec<_> = regions.iter().map(|region| (*region, 10)).collect();
     let mut state = cluster(&nodes);
-    apply(&mut state, Command::AddModel { spec: spec("m", 5, 3) });
+    apply(&mut state, add_version(spec("m", 5, 3)));
     for (node, _) in (1..).zip(regions) {
         apply_move(&mut state, place("m", whole(node)));
     }

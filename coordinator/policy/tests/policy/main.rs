@@ -2,11 +2,15 @@
 #![cfg(test)]
 
 mod apply;
+mod context_fit;
 mod files;
 mod fleet;
 mod group;
 mod heat;
 mod judge;
+mod legacy;
+mod model_setup;
+mod models;
 mod plan;
 mod plan_text;
 mod quotas;

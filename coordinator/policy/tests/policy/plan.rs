@@ -13,7 +13,9 @@ use helixflow_policy::{
 };
 use proptest::prelude::*;
 
-use crate::support::{any_log, apply, cluster, join, model, region, set_health, spec, with_current_epochs};
+use crate::support::{
+    add_version, any_log, apply, cluster, join, model, region, set_health, spec, with_current_epochs,
+};
 
 /// Every node is live, and no replica has failed.
 fn all_live(state: &ClusterState) -> PlacementInputs {
@@ -21,7 +23,7 @@ fn all_live(state: &ClusterState) -> PlacementInputs {
 }
 
 fn add(state: &mut ClusterState, name: &str, memory: u64, replicas: u32) {
-    let outcome = apply(state, Command::AddModel { spec: spec(name, memory, replicas) });
+    let outcome = apply(state, add_version(spec(name, memory, replicas)));
     assert_eq!(outcome, CommandOutcome::Applied);
 }
 

@@ -8,7 +8,7 @@ use helixflow_policy::{
     state::{ClusterState, Command, NodeHealth, VersionSettings},
 };
 
-use crate::support::{apply, cluster, region, register, set_health, set_heat, spec};
+use crate::support::{add_version, apply, cluster, region, register, set_health, set_heat, spec};
 
 /// Makes a plan with the reason for each move, applies it and adds its text.
 fn tell(state: &mut ClusterState, event: &str, text: &mut String) {
@@ -40,9 +40,9 @@ fn plans_say_what_moves_and_why() {
     let only =
         |name, chunks| VersionSettings { regions: [region(name)].into(), chunks, ..Default::default() };
     let large = only("a", vec![chunk(2, None), chunk(12, Some(0))]);
-    apply(&mut state, Command::AddVersion { spec: spec("large", 14, 1), settings: large.into() });
+    apply(&mut state, Command::AddVersion { spec: spec("large", 14, 1), settings: Some(large.into()) });
     tell(&mut state, "a model larger than any node", &mut text);
-    apply(&mut state, Command::AddModel { spec: spec("small", 2, 3) });
+    apply(&mut state, add_version(spec("small", 2, 3)));
     tell(&mut state, "a model with three replicas", &mut text);
     set_heat(&mut state, 3, SchedulingState::Draining, Band::Critical);
     tell(&mut state, "a critical GPU", &mut text);

@@ -9,7 +9,7 @@ use helixflow_policy::{
     state::{ClusterState, Command, CommandOutcome},
 };
 
-use crate::support::{apply, cluster, region, register, spec};
+use crate::support::{add_version, apply, cluster, region, register, spec};
 
 fn set(state: &mut ClusterState, name: &str, status: RegionStatus) -> CommandOutcome {
     apply(state, Command::SetRegionStatus { region: region(name), status, expected: None })
@@ -92,7 +92,7 @@ fn the_leader_leaves_alone_what_an_operator_set_and_what_has_changed() {
 fn other_regions_take_over_the_replicas_of_a_lost_or_evacuated_one() {
     for status in [RegionStatus::Failed, RegionStatus::Evacuating] {
         let mut state = cluster(&[("a", 10), ("a", 10), ("b", 10), ("b", 10)]);
-        apply(&mut state, Command::AddModel { spec: spec("m", 4, 2) });
+        apply(&mut state, add_version(spec("m", 4, 2)));
         assert_eq!(settle(&mut state), [1, 3]);
         set(&mut state, "b", status);
         assert_eq!(settle(&mut state), [1, 2], "{status}");
@@ -104,7 +104,7 @@ fn other_regions_take_over_the_replicas_of_a_lost_or_evacuated_one() {
 #[test]
 fn a_suspected_region_keeps_its_replicas_and_gets_no_new_ones() {
     let mut state = cluster(&[("a", 10), ("b", 10), ("b", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 4, 2) });
+    apply(&mut state, add_version(spec("m", 4, 2)));
     assert_eq!(settle(&mut state), [1, 2]);
     set(&mut state, "b", RegionStatus::Suspect);
     let scale = Command::ScaleModel { model: spec("m", 4, 2).id, version: "1".to_owned(), replicas: 3 };

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::plan::{eligible_nodes, is_draining, is_unhealthy};
-use crate::support::{apply, apply_move, cluster, place, register, set_health, set_heat, spec, whole};
+use crate::support::{
+    add_version, apply, apply_move, cluster, place, register, set_health, set_heat, spec, whole,
+};
 use helixflow_model::{Band, Fence, NodeId, ReplicaId, SchedulingState};
 use helixflow_policy::{
     check::check,
@@ -27,7 +29,7 @@ fn observed(state: &ClusterState, is_ready: impl Fn(ReplicaId) -> bool) -> Place
 }
 
 fn add(state: &mut ClusterState, name: &str, replicas: u32) {
-    assert_eq!(apply(state, Command::AddModel { spec: spec(name, 6, replicas) }), CommandOutcome::Applied);
+    assert_eq!(apply(state, add_version(spec(name, 6, replicas))), CommandOutcome::Applied);
 }
 
 /// Makes a plan, applies it and returns the text of its moves.
@@ -258,7 +260,7 @@ fn a_failed_replacement_that_is_moved_frees_its_memory_for_another_model() {
     plan_and_apply(&mut state, &now);
     set_heat(&mut state, 1, SchedulingState::Quarantined, Band::Hot);
     plan_and_apply(&mut state, &now);
-    assert_eq!(apply(&mut state, Command::AddModel { spec: spec("n", 10, 1) }), CommandOutcome::Applied);
+    assert_eq!(apply(&mut state, add_version(spec("n", 10, 1))), CommandOutcome::Applied);
     let now = failed(&state, 2);
     assert_eq!(
         plan_and_apply(&mut state, &now),
@@ -393,7 +395,7 @@ proptest! {
         replicas in 1..4_u32, events in prop::collection::vec((1..=6_u64, 0..6_u8), 1..16),
     ) {
         let mut state = with_one_model(6, replicas);
-        apply(&mut state, Command::AddModel { spec: spec("n", 10, 1) });
+        apply(&mut state, add_version(spec("n", 10, 1)));
         let mut failures = BTreeSet::new();
         for (node, event) in events {
             apply_event(&mut state, &mut failures, node, event);

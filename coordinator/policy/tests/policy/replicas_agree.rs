@@ -1,7 +1,7 @@
 //! Tests of state machine determinism: all replicas of the state are equal for any log, whether they were restored from a
 //! snapshot or replayed from the log.
 
-use crate::support::{any_command, bootstrap, with_current_epochs};
+use crate::support::{any_command, bootstrap, round_trip, with_current_epochs};
 use helixflow_model::{Sequence, SessionId, UnixMillis};
 use helixflow_policy::check::check;
 use helixflow_policy::state::{ClusterState, Command, Proposal, SESSION_TTL, WriteId};
@@ -37,12 +37,6 @@ fn any_log() -> impl Strategy<Value = Vec<Proposal>> {
         let first = [bootstrap(), Command::OpenSession, Command::OpenSession];
         first.into_iter().map(Proposal::from).chain(log).collect()
     })
-}
-
-fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
-    let config = bincode::config::standard();
-    let bytes = bincode::serde::encode_to_vec(value, config).unwrap();
-    bincode::serde::decode_from_slice(&bytes, config).unwrap().0
 }
 
 proptest! {

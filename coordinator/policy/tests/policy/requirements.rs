@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{apply, apply_move, cluster, place, spec, whole};
+use crate::support::{add_version, apply, apply_move, cluster, place, spec, whole};
 use helixflow_model::{DeviceFeature, DeviceKind, GpuTraits, ModelSpec, NodeId, Requirements};
 use helixflow_policy::{
     check::check,
@@ -40,7 +40,7 @@ fn all_live(state: &ClusterState) -> PlacementInputs {
 #[test]
 fn a_model_is_placed_only_on_supported_gpus_and_the_shortfall_names_the_requirements() {
     let mut state = unsupported();
-    assert_eq!(apply(&mut state, Command::add(demanding())), CommandOutcome::Applied);
+    assert_eq!(apply(&mut state, add_version(demanding())), CommandOutcome::Applied);
     let planned = plan(&state, &all_live(&state));
     assert!(planned.is_empty());
     assert_eq!(planned.shortfalls[0].reason, ShortfallReason::NoSuchGpu { requires: demanding().requires });
@@ -59,7 +59,7 @@ fn a_model_is_placed_only_on_supported_gpus_and_the_shortfall_names_the_requirem
 #[test]
 fn a_plan_that_places_a_model_on_unsupported_gpus_is_refused() {
     let mut state = unsupported();
-    apply(&mut state, Command::add(demanding()));
+    apply(&mut state, add_version(demanding()));
     let refused = CommandOutcome::Refused { reason: CommandRefusal::UnsupportedGpus { node: NodeId(2) } };
     assert_eq!(apply_move(&mut state, place("m", whole(2))), refused);
 }
@@ -68,8 +68,8 @@ fn a_plan_that_places_a_model_on_unsupported_gpus_is_refused() {
 fn a_replica_is_removed_when_its_nodes_gpus_no_longer_support_it() {
     let mut state = cluster(&[("a", 20)]);
     describe(&mut state, 1, DeviceKind::Nvidia, &["fp8"]);
-    apply(&mut state, Command::add(demanding()));
-    apply(&mut state, Command::add(spec("any", 6, 1)));
+    apply(&mut state, add_version(demanding()));
+    apply(&mut state, add_version(spec("any", 6, 1)));
     for name in ["m", "any"] {
         assert_eq!(apply_move(&mut state, place(name, whole(1))), CommandOutcome::Applied);
     }
@@ -78,17 +78,4 @@ fn a_replica_is_removed_when_its_nodes_gpus_no_longer_support_it() {
     let remaining: Vec<_> = state.replicas().values().map(|replica| replica.model.id.as_str()).collect();
     assert_eq!(remaining, ["any"]);
     assert_eq!(check(&state), []);
-}
-
-#[test]
-fn a_model_is_added_with_the_command_that_can_carry_its_requirements() {
-    assert!(matches!(Command::add(spec("m", 6, 1)), Command::AddModel { .. }));
-    assert!(matches!(Command::add(demanding()), Command::AddModelRequiring { .. }));
-}
-
-#[test]
-fn requirements_that_are_not_written_to_the_log_are_not_applied_from_memory_either() {
-    let mut state = cluster(&[]);
-    apply(&mut state, Command::AddModel { spec: demanding() });
-    assert!(state.models().values().all(|spec| spec.requires.is_empty()));
 }

@@ -64,7 +64,7 @@ fn a_replica_that_is_not_ready_is_refused_with_its_phase() {
 #[test]
 fn a_model_without_any_replica_has_none_ready() {
     let mut state = cluster(&[("a", 10)]);
-    apply(&mut state, Command::AddModel { spec: spec("m", 5, 1) });
+    apply(&mut state, add_version(spec("m", 5, 1)));
     let table = table(&state, &BTreeMap::new());
     assert_eq!(picked(&table, "a", 0), Err(NoReplica::NoneReady { model: model("m") }));
 }
@@ -399,7 +399,7 @@ fn the_newest_version_is_the_one_added_last() {
 
 #[test]
 fn without_a_version_the_newest_ready_one_is_used() {
-    let state = with_versions(["9", "10", "11"], |spec| Command::AddModel { spec });
+    let state = with_versions(["9", "10", "11"], |spec| Command::AddVersion { spec, settings: None });
     let mut reports = all_ready(&state);
     reports.insert(NodeId(3), report_with_phase(&state, 3, ShardPhase::Loading));
     let table = table(&state, &reports);

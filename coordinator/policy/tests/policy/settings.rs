@@ -94,8 +94,10 @@ fn an_operator_sets_only_states_that_end_with_another_command() {
 #[test]
 fn a_model_never_runs_outside_its_regions() {
     let mut state = cluster(&[("a", 20), ("b", 20)]);
-    let add =
-        |regions: VersionSettings| Command::AddVersion { spec: spec("m", 6, 2), settings: regions.into() };
+    let add = |regions: VersionSettings| Command::AddVersion {
+        spec: spec("m", 6, 2),
+        settings: Some(regions.into()),
+    };
     assert_eq!(apply(&mut state, add(only_in("b"))), CommandOutcome::Applied);
     assert_eq!(settle(&mut state), ["place m version 1 on node-2: desired replicas: 2"]);
     assert!(matches!(
@@ -116,7 +118,7 @@ fn a_model_never_runs_outside_its_regions() {
 #[test]
 fn for_a_blocked_model_each_node_has_its_own_obstacle() {
     let mut state = cluster(&[("a", 20), ("a", 3), ("a", 20), ("b", 20), ("a", 20)]);
-    apply(&mut state, Command::AddVersion { spec: spec("m", 6, 3), settings: only_in("a").into() });
+    apply(&mut state, Command::AddVersion { spec: spec("m", 6, 3), settings: Some(only_in("a").into()) });
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
     let mut observed = observed(&state);
     observed.live.remove(&NodeId(5));

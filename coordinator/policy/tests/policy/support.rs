@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Architecture, Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, Fence, Generation,
-    GpuTraits, Identity, Incarnation, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region, RegionStatus,
+    Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, Fence, Generation, GpuTraits,
+    Identity, Incarnation, KeyId, LayerRange, ModelId, ModelProfile, ModelSpec, NodeId, Region, RegionStatus,
     ReplicaId, Requirements, Role, SchedulingState, TenantId, UnixMillis, WeightChunk,
 };
 use helixflow_policy::state::{
@@ -33,7 +33,7 @@ pub(crate) fn spec(name: &str, memory: u64, replicas: u32) -> ModelSpec {
     ModelSpec {
         id: model(name),
         version: "1".to_owned(),
-        architecture: Architecture::Llama,
+        architecture: "llama".parse().expect("a valid name"),
         layers: 4,
         context: 2048,
         memory: Bytes(memory),
@@ -42,12 +42,16 @@ pub(crate) fn spec(name: &str, memory: u64, replicas: u32) -> ModelSpec {
         sources: Vec::new(),
         replicas,
         requires: Requirements::default(),
+        profile: None,
+        files: Vec::new(),
+        quantization: None,
+        aliases: [].into(),
     }
 }
 
 /// Adds a version without settings.
 pub(crate) fn add_version(spec: ModelSpec) -> Command {
-    Command::AddVersion { spec, settings: Box::default() }
+    Command::AddVersion { spec, settings: Some(Box::default()) }
 }
 
 pub(crate) fn join(uuid: u128, in_region: &str, memory: u64) -> Command {
@@ -61,6 +65,11 @@ pub(crate) fn join(uuid: u128, in_region: &str, memory: u64) -> Command {
 
 pub(crate) fn bootstrap() -> Command {
     Command::Bootstrap { cluster: ClusterId::new("c1").unwrap(), incarnation: Incarnation(1) }
+}
+
+/// Encodes and decodes a value with the names of its fields, as the log and snapshots do.
+pub(crate) fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
+    rmp_serde::from_slice(&rmp_serde::to_vec_named(value).unwrap()).unwrap()
 }
 
 /// Applies at the next index.
@@ -221,7 +230,7 @@ fn any_settings() -> impl Strategy<Value = VersionSettings> {
 fn any_setting() -> impl Strategy<Value = Command> {
     prop_oneof![
         2 => (any_model_name(), 0..20_u64, 0..5_u32, any_settings()).prop_map(|(name, memory, replicas, settings)| {
-            Command::AddVersion { spec: spec(&name, memory, replicas), settings: settings.into() }
+            Command::AddVersion { spec: spec(&name, memory, replicas), settings: Some(settings.into()) }
         }),
         1 => (any_model_name(), any_traffic()).prop_map(|(name, traffic)| Command::SetTraffic {
             model: model(&name),
@@ -308,7 +317,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             expected: Epoch(expected),
         }),
         3 => (any_model_name(), 0..20_u64, 0..5_u32)
-            .prop_map(|(name, memory, replicas)| Command::AddModel { spec: spec(&name, memory, replicas) }),
+            .prop_map(|(name, memory, replicas)| Command::AddVersion { spec: spec(&name, memory, replicas), settings: None }),
         5 => any_setting(),
         1 => (any_model_name(), 0..6_u32).prop_map(|(name, replicas)| Command::ScaleModel {
             model: model(&name),
@@ -330,7 +339,11 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         1 => Just(Command::OpenSession),
         1 => (any_model_name(), 0..20_u64, 0..5_u32, any_features()).prop_map(|(name, memory, replicas, features)| {
             let requires = Requirements { features, ..Requirements::default() };
-            Command::AddModelRequiring { spec: ModelSpec { requires, ..spec(&name, memory, replicas) } }
+            Command::AddVersion { spec: ModelSpec { requires, ..spec(&name, memory, replicas) }, settings: None }
+        }),
+        1 => (any_model_name(), 0..20_u64, any_model_name()).prop_map(|(name, memory, alias)| {
+            let profile = Some(ModelProfile { outside_layers: Bytes(2), ..ModelProfile::default() });
+            add_version(ModelSpec { profile, aliases: [alias].into(), ..spec(&name, memory, 1) })
         }),
         1 => (1..=FEW, any_features()).prop_map(|(node, features)| Command::DescribeGpus {
             node: NodeId(node),

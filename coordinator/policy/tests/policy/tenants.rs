@@ -145,7 +145,7 @@ fn a_gateway_serves_a_tenant_in_its_regions_and_while_it_is_fresh_enough() {
     for version in ["1", "2"] {
         let spec = ModelSpec { version: version.to_owned(), ..spec("m", 1, 1) };
         let settings = if version == "1" { settings.clone() } else { VersionSettings::default() };
-        apply(&mut state, Command::AddVersion { spec, settings: settings.into() });
+        apply(&mut state, Command::AddVersion { spec, settings: Some(settings.into()) });
     }
     let is_served =
         |state: &ClusterState, tenant: &TenantId, model_id: &str, in_region: &str, age: Option<u64>| {

@@ -9,7 +9,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 use super::{EntryRecord, LogIdRecord, VoteRecord};
-use crate::codec::{CodecError, Record, decode, encode};
+use crate::codec::{CodecError, FixedRecord, decode, encode};
 use crate::types::{Entry, TypeConfig};
 
 /// The entries to append; none in a heartbeat.
@@ -28,7 +28,7 @@ struct EncodedEntry {
     record: Bytes,
 }
 
-impl Record for AppendMessage {
+impl FixedRecord for AppendMessage {
     const NAME: &'static str = "append request";
     const VERSION: u8 = 2;
 }

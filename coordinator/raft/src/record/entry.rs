@@ -1,38 +1,103 @@
 //! Log entries.
 
-use helixflow_policy::state::Proposal;
+use std::fmt;
+
+use helixflow_model::UnixMillis;
+use helixflow_policy::state::{Command, LegacyCommand, Proposal, WriteId};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::LogIdRecord;
 use super::membership::{InvalidMembership, MembershipRecord};
-use crate::codec::Record;
+use super::payload::{Named, PayloadFormat};
+use crate::codec::{CodecError, Layout, Record};
 use crate::types::Entry;
 
+const LEGACY: Layout = Layout { name: "log entry", version: 2 };
+const NAMED: Layout = Layout { version: 3, ..LEGACY };
+
+/// A write in the log, with the format that its leader chose. Every coordinator stores it and sends it on in that format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LoggedWrite {
+    pub(crate) proposal: Proposal,
+    pub(crate) format: PayloadFormat,
+}
+
+impl fmt::Display for LoggedWrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.proposal.fmt(f)
+    }
+}
+
 /// A log entry, as it is stored and sent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntryRecord {
     pub(crate) id: LogIdRecord,
     payload: PayloadRecord,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every entry is a write, and a box would allocate for each"
+)]
 enum PayloadRecord {
     Blank,
-    Proposal(Proposal),
+    Write(LoggedWrite),
     Membership(MembershipRecord),
 }
 
+/// What follows the log id, with a command in the format `C`.
+#[derive(Serialize, Deserialize)]
+enum Body<C> {
+    Blank,
+    Write(UnixMillis, Option<WriteId>, C),
+    Membership(MembershipRecord),
+}
+
+impl EntryRecord {
+    fn new<C>((id, body): (LogIdRecord, Body<C>), format: PayloadFormat, read: fn(C) -> Command) -> Self {
+        let payload = match body {
+            Body::Blank => PayloadRecord::Blank,
+            Body::Write(stamp, write, command) => {
+                let proposal = Proposal { stamp, write, command: read(command) };
+                PayloadRecord::Write(LoggedWrite { proposal, format })
+            }
+            Body::Membership(membership) => PayloadRecord::Membership(membership),
+        };
+        Self { id, payload }
+    }
+}
+
 impl Record for EntryRecord {
-    const NAME: &'static str = "log entry";
-    const VERSION: u8 = 2;
+    fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let body = match &self.payload {
+            PayloadRecord::Blank => Body::Blank,
+            PayloadRecord::Membership(membership) => Body::Membership(membership.clone()),
+            PayloadRecord::Write(LoggedWrite { proposal: Proposal { stamp, write, command }, format }) => {
+                match format.legacy(|| LegacyCommand::of(command)) {
+                    Some(legacy) => Body::Write(*stamp, *write, legacy),
+                    None => return NAMED.encode(&(self.id, Body::Write(*stamp, *write, Named(command)))),
+                }
+            }
+        };
+        LEGACY.encode(&(self.id, body))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Ok(if LEGACY.is_of(bytes) {
+            Self::new::<LegacyCommand>(LEGACY.decode(bytes)?, PayloadFormat::Legacy, Command::from)
+        } else {
+            Self::new(NAMED.decode(bytes)?, PayloadFormat::Named, |Named(command)| command)
+        })
+    }
 }
 
 impl From<Entry> for EntryRecord {
     fn from(entry: Entry) -> Self {
         let payload = match entry.payload {
             EntryPayload::Blank => PayloadRecord::Blank,
-            EntryPayload::Normal(proposal) => PayloadRecord::Proposal(proposal),
+            EntryPayload::Normal(write) => PayloadRecord::Write(write),
             EntryPayload::Membership(membership) => PayloadRecord::Membership(membership.into()),
         };
         Self { id: entry.log_id.into(), payload }
@@ -45,7 +110,7 @@ impl TryFrom<EntryRecord> for Entry {
     fn try_from(record: EntryRecord) -> Result<Self, InvalidMembership> {
         let payload = match record.payload {
             PayloadRecord::Blank => EntryPayload::Blank,
-            PayloadRecord::Proposal(proposal) => EntryPayload::Normal(proposal),
+            PayloadRecord::Write(write) => EntryPayload::Normal(write),
             PayloadRecord::Membership(membership) => EntryPayload::Membership(membership.try_into()?),
         };
         Ok(Self { log_id: record.id.into(), payload })

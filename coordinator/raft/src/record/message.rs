@@ -9,13 +9,13 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use super::{LogIdRecord, SnapshotMetaRecord, VoteRecord};
-use crate::codec::Record;
+use crate::codec::FixedRecord;
 use crate::membership_change::{GroupStatus, MembershipChange, MembershipChangeRefusal};
 use crate::types::TypeConfig;
 
 macro_rules! messages {
     ($($type:ident = $name:literal),* $(,)?) => {
-        $(impl Record for $type {
+        $(impl FixedRecord for $type {
             const NAME: &'static str = $name;
             const VERSION: u8 = 1;
         })*

@@ -1,11 +1,12 @@
 //! Stable storage and wire formats, needed because the layout of openraft's own types changes between its releases.
 //!
-//! Fields are only added at the end, together with a new version.
+//! A record gains a field only with a new version. The commands and states inside records have named fields, and grow without one.
 
 mod append;
 mod entry;
 mod membership;
 mod message;
+mod payload;
 mod propose;
 mod snapshot;
 
@@ -13,17 +14,18 @@ use helixflow_model::CoordinatorId;
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
-use super::codec::Record;
+use super::codec::FixedRecord;
 use super::types::{LeaderId, LogId, Vote};
 
 pub(crate) use append::AppendMessage;
 pub use append::UnreadableEntry;
-pub(crate) use entry::EntryRecord;
+pub(crate) use entry::{EntryRecord, LoggedWrite};
 pub(crate) use membership::StoredMembershipRecord;
 pub(crate) use message::{
     AppendReply, ChangeMessage, ChangeReply, ReadIndexMessage, ReadIndexReply, SnapshotHeader, SnapshotReply,
     TransferMessage, TransferReply, VoteMessage, VoteReply,
 };
+pub(crate) use payload::{PayloadFormat, command_size};
 pub(crate) use propose::{ForwardedWrite, ProposeMessage, ProposeReply, WriteAnswer, WriteRecord};
 pub(crate) use snapshot::{SnapshotMetaRecord, SnapshotRecord, StateRecord};
 
@@ -35,7 +37,7 @@ pub(crate) struct LogIdRecord {
     pub(crate) index: u64,
 }
 
-impl Record for LogIdRecord {
+impl FixedRecord for LogIdRecord {
     const NAME: &'static str = "log id";
     const VERSION: u8 = 1;
 }
@@ -60,7 +62,7 @@ pub(crate) struct VoteRecord {
     committed: bool,
 }
 
-impl Record for VoteRecord {
+impl FixedRecord for VoteRecord {
     const NAME: &'static str = "vote";
     const VERSION: u8 = 1;
 }

@@ -1,11 +1,12 @@
 //! Snapshots: the log position that they cover, and their state.
 
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::{ClusterState, LegacyStateV3, LegacyStateV4};
 use serde::{Deserialize, Serialize};
 
 use super::membership::InvalidMembership;
+use super::payload::{Named, PayloadFormat};
 use super::{LogIdRecord, StoredMembershipRecord};
-use crate::codec::Record;
+use crate::codec::{CodecError, FixedRecord, Layout, Record};
 use crate::types::SnapshotMeta;
 
 /// The last log entry and the membership that a snapshot covers.
@@ -36,37 +37,41 @@ pub(crate) struct SnapshotRecord {
     pub(crate) state: Vec<u8>,
 }
 
-impl Record for SnapshotRecord {
+impl FixedRecord for SnapshotRecord {
     const NAME: &'static str = "snapshot";
     const VERSION: u8 = 1;
 }
 
 /// The cluster's state, as it is stored and sent.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Debug)]
 pub(crate) struct StateRecord(pub(crate) ClusterState);
 
-/// The version that the first release writes. It ends before the operators' settings.
-const FIRST_RELEASE: u8 = 3;
-/// What follows in a state that needs nothing newer: empty collections, a false and a zero.
-const NOTHING_NEWER: [u8; 15] = [0; 15];
+const LEGACY_V3: Layout = Layout { name: "cluster state", version: 3 };
+const LEGACY_V4: Layout = Layout { version: 4, ..LEGACY_V3 };
+const NAMED: Layout = Layout { version: 5, ..LEGACY_V3 };
+
+impl StateRecord {
+    /// Encodes a state; in the legacy format, with the oldest version that holds it.
+    pub(crate) fn encode_as(state: &ClusterState, format: PayloadFormat) -> Result<Vec<u8>, CodecError> {
+        let v3 = || LegacyStateV3::of(state).map(|legacy| LEGACY_V3.encode(&legacy));
+        let v4 = || LegacyStateV4::of(state).map(|legacy| LEGACY_V4.encode(&legacy));
+        format.legacy(|| v3().or_else(v4)).unwrap_or_else(|| NAMED.encode(&Named(state)))
+    }
+}
 
 impl Record for StateRecord {
-    const NAME: &'static str = "cluster state";
-    const VERSION: u8 = 4;
-
-    /// Such a state is written as the first release writes it. So its coordinators can read the snapshots of
-    /// newer ones during an upgrade, when no command that adds any is accepted yet.
-    fn write_for_older_builds(&self, bytes: &mut Vec<u8>) {
-        if self.0.needs_only_first_release() {
-            bytes.truncate(bytes.len().saturating_sub(NOTHING_NEWER.len()));
-            if let Some(version) = bytes.first_mut() {
-                *version = FIRST_RELEASE;
-            }
-        }
+    /// Chooses a format that every coordinator in the state reads, since any of them may be sent the snapshot.
+    fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        Self::encode_as(&self.0, PayloadFormat::of(&self.0))
     }
 
-    fn upgrade(version: u8, body: &[u8]) -> Option<Vec<u8>> {
-        (version == FIRST_RELEASE).then(|| [body, &NOTHING_NEWER].concat())
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Ok(Self(if LEGACY_V3.is_of(bytes) {
+            LEGACY_V3.decode::<LegacyStateV3>(bytes)?.into()
+        } else if LEGACY_V4.is_of(bytes) {
+            LEGACY_V4.decode::<LegacyStateV4>(bytes)?.into()
+        } else {
+            NAMED.decode::<Named<ClusterState>>(bytes)?.0
+        }))
     }
 }

@@ -50,7 +50,8 @@ fn damaged(records: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 
 /// Applies an entry to two replicas with the same state and compares them.
 fn apply_everywhere(state: &ClusterState, entry: EntryRecord) {
-    let Ok(Entry { payload: EntryPayload::Normal(proposal), .. }) = Entry::try_from(entry) else { return };
+    let Ok(Entry { payload: EntryPayload::Normal(write), .. }) = Entry::try_from(entry) else { return };
+    let proposal = write.proposal;
     let (mut one, mut other) = (state.clone(), state.clone());
     let index = state.epoch().0.saturating_add(1);
     assert_eq!(one.apply(index, proposal.clone()), other.apply(index, proposal));
@@ -69,7 +70,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_are_refused_or_decoded(
-        version in 0..5_u8, body in prop::collection::vec(any::<u8>(), 0..200)
+        version in 0..7_u8, body in prop::collection::vec(any::<u8>(), 0..200)
     ) {
         let bytes = [&[version][..], &body].concat();
         decode_and_encode::<EntryRecord>(&bytes);
@@ -84,7 +85,9 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_entry_is_refused_or_applied_equally_on_every_replica(bytes in damaged(golden("entry"))) {
+    fn a_damaged_entry_is_refused_or_applied_equally_on_every_replica(
+        bytes in damaged(["entry", "v4-entry", "v5-entry"].map(golden).concat())
+    ) {
         let StateRecord(state) = decode(&golden_state()).expect("a state");
         if let Ok(entry) = decode::<EntryRecord>(&bytes) {
             apply_everywhere(&state, entry);
@@ -92,7 +95,9 @@ proptest! {
     }
 
     #[test]
-    fn nothing_panics_on_a_damaged_state_that_can_be_decoded(bytes in damaged(vec![golden_state()])) {
+    fn nothing_panics_on_a_damaged_state_that_can_be_decoded(
+        bytes in damaged([vec![golden_state()], golden("v5-state")].concat())
+    ) {
         let Ok(StateRecord(state)) = decode::<StateRecord>(&bytes) else { return Ok(()) };
         check(&state);
         state.assignments(NodeId(1));

@@ -1,4 +1,4 @@
-//! Golden tests of the on-disk formats: log entries, votes, snapshots and backups, byte for byte as the first release writes
+//! Golden tests of the on-disk formats: log entries, votes, snapshots and backups, byte for byte as each release writes
 //! them.
 //!
 //! A difference here makes the data of existing clusters unreadable. A new layout needs a new version of its record, and
@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_env::Env;
 use helixflow_model::{
-    Architecture, Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, FeatureLevel,
-    Fence, Generation, GpuTraits, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId,
-    Region, RegionStatus, ReplicaId, Requirements, SchedulingState, Sequence, SessionId, TenantId,
-    UnixMillis,
+    Band, Bytes, ClusterId, CoordinatorId, DeviceFeature, DeviceKind, Epoch, FeatureLevel, Fence, Generation,
+    GpuTraits, Incarnation, KeyId, LayerRange, ModelId, ModelSource, ModelSpec, NodeId, Region, RegionStatus,
+    ReplicaId, Requirements, SchedulingState, Sequence, SessionId, TenantId, UnixMillis,
 };
 use helixflow_policy::check::check;
 use helixflow_policy::state::{
@@ -25,7 +24,7 @@ use tokio::runtime::Handle as Runtime;
 
 use crate::backup::Backup;
 use crate::codec::{Record, decode, encode};
-use crate::record::{EntryRecord, LogIdRecord, StateRecord, VoteRecord};
+use crate::record::{EntryRecord, LogIdRecord, LoggedWrite, PayloadFormat, StateRecord, VoteRecord};
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::types::{
     DiskId, Entry, LeaderId, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
@@ -41,6 +40,15 @@ pub(super) fn golden(kind: &str) -> Vec<Vec<u8>> {
         u8::from_str_radix(digits, 16).expect("hexadecimal digits")
     };
     lines.map(|(_, digits)| digits.as_bytes().chunks_exact(2).map(byte).collect()).collect()
+}
+
+/// Asserts that these are all golden records of their kinds.
+pub(super) fn assert_golden(records: &[(&str, Vec<u8>)]) {
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let written: String = records.iter().map(|(kind, bytes)| format!("{kind} {}\n", hex(bytes))).collect();
+    let is_compared = |line: &&str| records.iter().any(|(kind, _)| line.split(' ').next() == Some(kind));
+    let expected: String = GOLDEN.lines().filter(is_compared).map(|line| format!("{line}\n")).collect();
+    assert!(written == expected, "written now:\n{written}");
 }
 
 fn region(name: &str) -> Region {
@@ -89,7 +97,7 @@ fn spec(name: &str, requires: Requirements) -> ModelSpec {
     ModelSpec {
         id: ModelId::new(name).expect("a valid name"),
         version: "1".to_owned(),
-        architecture: Architecture::Llama,
+        architecture: "llama".parse().expect("a valid name"),
         layers: 4,
         context: 2048,
         memory: Bytes(300),
@@ -102,10 +110,19 @@ fn spec(name: &str, requires: Requirements) -> ModelSpec {
         ],
         replicas: 2,
         requires,
+        profile: None,
+        files: Vec::new(),
+        quantization: None,
+        aliases: [].into(),
     }
 }
 
-fn demanding() -> ModelSpec {
+/// Adds a model as the first release did.
+fn add_model(spec: ModelSpec) -> Command {
+    Command::AddVersion { spec, settings: None }
+}
+
+pub(super) fn demanding() -> ModelSpec {
     let vendors = [DeviceKind::Nvidia, DeviceKind::Amd].into();
     spec("demanding", Requirements { vendors, features: [fp8()].into() })
 }
@@ -164,9 +181,9 @@ fn models_and_replicas(index: u64) -> Vec<Command> {
     let lost = MoveReason::NodeLost { node: NodeId(3) };
     let drained = MoveReason::GpusDrain { node: NodeId(1) };
     vec![
-        Command::add(spec("plain", Requirements::default())),
-        Command::add(demanding()),
-        Command::add(spec("gone", Requirements::default())),
+        add_model(spec("plain", Requirements::default())),
+        add_model(demanding()),
+        add_model(spec("gone", Requirements::default())),
         Command::RemoveModel { model: model("gone"), version: "1".to_owned() },
         Command::ScaleModel { model: model("plain"), version: "1".to_owned(), replicas: 3 },
         apply_plan(
@@ -205,7 +222,7 @@ fn refused() -> Vec<Command> {
     let everywhere = (1..=MAX_HEAT_CHANGES as u64 + 1).map(|node| (NodeId(node), Heat::default()));
     vec![
         Command::RecordHeat { changes: everywhere.collect() },
-        Command::AddModelRequiring { spec: ModelSpec { context: 0, ..demanding() } },
+        add_model(ModelSpec { context: 0, ..demanding() }),
     ]
 }
 
@@ -223,12 +240,13 @@ fn membership() -> Membership {
 }
 
 /// A log with every kind of entry and every command that coordinators write.
-fn log() -> Vec<Entry> {
+pub(super) fn log() -> Vec<Entry> {
     let mut payloads = vec![Payload::Membership(membership()), Payload::Blank];
     let next = |payloads: &Vec<Payload>| payloads.len() as u64 + 1;
     let write = |index, session: Option<u64>, command| {
         let write = session.map(|id| WriteId { session: SessionId(id), sequence: Sequence(index) });
-        Payload::Normal(Proposal { stamp: UnixMillis(1000 + index), write, command })
+        let proposal = Proposal { stamp: UnixMillis(1000 + index), write, command };
+        Payload::Normal(LoggedWrite { proposal, format: PayloadFormat::Legacy })
     };
     for command in coordinators_and_nodes() {
         payloads.push(write(next(&payloads), None, command));
@@ -262,7 +280,7 @@ fn state_after(log: Vec<Entry>) -> ClusterState {
     let mut state = ClusterState::default();
     let first_refused = log.len() as u64 - refused().len() as u64 + 1;
     for Entry { log_id, payload } in log {
-        let EntryPayload::Normal(proposal) = payload else { continue };
+        let EntryPayload::Normal(LoggedWrite { proposal, .. }) = payload else { continue };
         let outcome = state.apply(log_id.index, proposal);
         let is_accepted = !matches!(outcome, CommandOutcome::Refused { .. } | CommandOutcome::Unchanged);
         let is_as_planned = if log_id.index < first_refused { is_accepted } else { is_refused(&outcome) };
@@ -276,7 +294,7 @@ fn backup() -> Backup {
     Backup { taken_unix_ms: 1_700_000_000_000, state: state_after(log()) }
 }
 
-fn bytes_of<T: Record>(record: &T) -> Vec<u8> {
+pub(super) fn bytes_of<T: Record>(record: &T) -> Vec<u8> {
     encode(record).expect("a small record")
 }
 
@@ -305,10 +323,7 @@ async fn every_record_on_disk_is_written_as_the_first_release_wrote_it() {
     records.push(("log-id", bytes_of(&LogIdRecord::from(log_id(300)))));
     records.push(("snapshot", snapshot_file().await));
     records.push(("backup", backup().to_bytes().expect("a small backup")));
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let written: String = records.iter().map(|(kind, bytes)| format!("{kind} {}\n", hex(bytes))).collect();
-    let expected: String = GOLDEN.lines().filter(|l| !l.starts_with('#')).map(|l| format!("{l}\n")).collect();
-    assert!(written == expected, "written now:\n{written}");
+    assert_golden(&records);
 }
 
 #[test]

@@ -352,6 +352,26 @@ async fn a_refusal_takes_every_acknowledged_registration_into_account() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_have_named_fields_only_once_every_member_reads_them() {
+    let three = Three::bootstrapped().await;
+    three.register(FEATURE_LEVEL).await;
+    // Only the named format spells out the name of a command.
+    let has_named_put = |id: u64| {
+        let (disk, log) = (Env::real().disk, three.folder.path().join(id.to_string()).join("log"));
+        let segment = disk.read(&log.join(format!("{:020}.segment", 1))).expect("the first segment");
+        segment.windows(9).take(1 << 16).any(|window| window == b"PutTenant")
+    };
+    for (level, is_named) in [(FeatureLevel(4), false), (FEATURE_LEVEL, true)] {
+        three.write(1, register(3, level)).await;
+        three.until("the level everywhere", |three| three.all_know(3, level)).await;
+        for id in 1..=3 {
+            assert!(matches!(three.propose(id, None, put("acme")).await, CommandOutcome::Put { .. }));
+        }
+        three.until("the format in every log", |_| (1..=3).all(|id| has_named_put(id) == is_named)).await;
+    }
+}
+
 /// Found by the simulation of a cluster, seeds 26, 37, 42 and 48.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_removal_blocks_no_write_and_can_be_repeated() {

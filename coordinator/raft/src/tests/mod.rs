@@ -5,3 +5,4 @@ mod decoding;
 mod formats;
 mod group;
 mod store;
+mod upgrade;

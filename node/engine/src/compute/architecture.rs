@@ -1,6 +1,48 @@
 //! The supported architectures: which tensors their layers have, and how the rows of queries and keys are packed.
 
-use helixflow_model::Architecture;
+use std::fmt;
+
+/// An architecture that the engine runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Architecture {
+    /// Llama 2 and 3, Mistral, SmolLM.
+    Llama,
+    /// Qwen 2 and 2.5.
+    Qwen2,
+    /// Qwen 3.
+    Qwen3,
+    /// Gemma 3.
+    Gemma3,
+    /// BERT, which embeds or reranks texts: all-MiniLM, BGE, E5, GTE.
+    Bert,
+}
+
+impl Architecture {
+    /// All architectures.
+    pub const ALL: [Self; 5] = [Self::Llama, Self::Qwen2, Self::Qwen3, Self::Gemma3, Self::Bert];
+
+    /// Returns the architecture with this name in GGUF files.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|architecture| architecture.as_str() == name)
+    }
+
+    /// Returns the name, as GGUF files have it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Llama => "llama",
+            Self::Qwen2 => "qwen2",
+            Self::Qwen3 => "qwen3",
+            Self::Gemma3 => "gemma3",
+            Self::Bert => "bert",
+        }
+    }
+}
+
+impl fmt::Display for Architecture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
 
 /// The tensors of every layer.
 const LAYER: [&str; 9] = [
@@ -15,10 +57,10 @@ const LAYER: [&str; 9] = [
     "ffn_down.weight",
 ];
 
-/// Whether a layer of the architecture has this tensor.
-pub(super) fn has_tensor(architecture: Architecture, name: &str) -> bool {
+/// Whether a decoder layer of the architecture has this tensor.
+pub(crate) fn has_tensor(architecture: Architecture, name: &str) -> bool {
     let more: &[&str] = match architecture {
-        Architecture::Llama | Architecture::Other | Architecture::Bert => &[],
+        Architecture::Llama | Architecture::Bert => &[],
         Architecture::Qwen2 => &["attn_q.bias", "attn_k.bias", "attn_v.bias"],
         Architecture::Qwen3 => &["attn_q_norm.weight", "attn_k_norm.weight"],
         Architecture::Gemma3 => &[
@@ -29,12 +71,6 @@ pub(super) fn has_tensor(architecture: Architecture, name: &str) -> bool {
         ],
     };
     LAYER.contains(&name) || more.contains(&name)
-}
-
-/// Whether RoPE rotates dimension `i` with dimension `i + half` of a head. `llama` files have their rows reordered, so that
-/// it rotates neighbours.
-pub(super) const fn rotates_halves(architecture: Architecture) -> bool {
-    !matches!(architecture, Architecture::Llama)
 }
 
 /// The order in which the rows of queries and keys are packed, so that each pair that RoPE rotates stands together.

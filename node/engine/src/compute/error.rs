@@ -2,6 +2,7 @@
 
 use crate::gguf::{GgufError, TensorType};
 use crate::kernels::KernelsUnavailable;
+use crate::safetensors::SafetensorsError;
 
 /// The CPU engine cannot load the model.
 #[derive(Debug, thiserror::Error)]
@@ -9,6 +10,9 @@ pub enum LoadError {
     /// The file is invalid.
     #[error(transparent)]
     Gguf(#[from] GgufError),
+    /// A safetensors file is invalid, or has a tensor that the engine cannot compute with.
+    #[error(transparent)]
+    Safetensors(#[from] SafetensorsError),
     /// The CPU does not support the selected kernels.
     #[error(transparent)]
     Kernels(#[from] KernelsUnavailable),

@@ -1,22 +1,24 @@
-//! Model hyperparameters (hidden size, intermediate size, heads and so on), read from GGUF metadata and validated.
+//! Model hyperparameters (hidden size, intermediate size, heads and so on), and how they are read from GGUF metadata.
 
-use helixflow_model::{Architecture, LayerRange};
+use helixflow_model::LayerRange;
 
-use super::architecture::{PairOrder, rotates_halves};
+use super::architecture::{Architecture, PairOrder};
 use super::rotation::{ROTATION_FACTORS, Rotation, Scaling};
+use super::weights::MemoryLayout;
 use super::{Limits, LoadError, Shape};
 use crate::compute::PAGE_POSITIONS;
-use crate::gguf::{GgufError, GgufFile, Metadata};
-use crate::kernels::{BLOCK, HeadShape, LANES, floats};
+use crate::gguf::{GgufFile, Metadata};
+use crate::kernels::{BLOCK, HeadShape, LANES};
+use crate::tensors::TensorSource;
 
 /// Limits far above those of known models. They prevent overflows with corrupt files.
-pub(super) const MAX_LAYERS: usize = 4096;
-pub(super) const MAX_SIZE: usize = 1 << 22;
-pub(super) const MAX_CONTEXT: usize = 1 << 24;
+pub(crate) const MAX_LAYERS: usize = 4096;
+pub(crate) const MAX_SIZE: usize = 1 << 22;
+pub(crate) const MAX_CONTEXT: usize = 1 << 24;
 /// Head sizes must be multiples of this.
-pub(super) const HEAD_STEP: usize = 8;
+pub(crate) const HEAD_STEP: usize = 8;
 /// Gemma 3: one layer of this many attends to all positions, and the others rotate with this base.
-const GLOBAL_EVERY: u32 = 6;
+const GLOBAL_EVERY: usize = 6;
 const LOCAL_BASE: f32 = 10_000.0;
 /// The layers of Gemma 3 27B, whose queries are scaled by another rule.
 const GEMMA_27B_LAYERS: usize = 62;
@@ -42,24 +44,60 @@ pub struct Hyperparameters {
     pub context: usize,
     /// Number of tokens in the vocabulary.
     pub vocab_size: usize,
-    pub(super) epsilon: f32,
+    pub(crate) epsilon: f32,
     /// Multiplies queries.
-    pub(super) query_scale: f32,
+    pub(crate) query_scale: f32,
     /// The attention of all layers, or that of the global and that of the local ones.
-    pub(super) attention: Vec<Attention>,
+    pub(crate) attention: Vec<Attention>,
+    /// For each layer, whether it has the second entry of [`Self::attention`].
+    pub(crate) is_local: Vec<bool>,
+    /// Whether RoPE rotates dimension `i` with dimension `i + half` of a head. GGUF files of `llama` have their rows reordered, so
+    /// that it rotates neighbours.
+    pub(crate) rotates_halves: bool,
 }
 
 /// What the attention of a layer sees.
 #[derive(Clone, Debug)]
-pub(super) struct Attention {
+pub(crate) struct Attention {
     /// Size of the sliding window, including the row's own position; `None` for no limit.
-    pub(super) window: Option<usize>,
-    pub(super) rotation: Rotation,
+    pub(crate) window: Option<usize>,
+    pub(crate) rotation: Rotation,
 }
 
 impl Hyperparameters {
-    /// Reads and validates the hyperparameters.
-    pub fn read(file: &GgufFile) -> Result<Self, LoadError> {
+    /// Reads and validates the hyperparameters. Needs no tensor data.
+    pub fn read(source: &dyn TensorSource) -> Result<Self, LoadError> {
+        source.hyperparameters()
+    }
+
+    /// Reads the hyperparameters together with Llama 3's scaling, which GGUF stores as a tensor of factors.
+    pub(super) fn load(source: &dyn TensorSource) -> Result<Self, LoadError> {
+        let mut hyper = Self::read(source)?;
+        if let (Some(factors), Some(global)) =
+            (hyper.factors(&MemoryLayout::new(source))?, hyper.attention.first_mut())
+        {
+            let is_valid = factors.iter().all(|factor| *factor > 0.0);
+            require(
+                is_valid,
+                "a factor of rope_freqs.weight",
+                "not a positive number",
+                "finite and above zero",
+            )?;
+            global.rotation.set_factors(factors);
+        }
+        Ok(hyper)
+    }
+
+    /// Returns the tensor of RoPE factors, if the model has one.
+    pub(super) fn factors(&self, layout: &MemoryLayout<'_>) -> Result<Option<Vec<f32>>, LoadError> {
+        layout
+            .source
+            .contains(ROTATION_FACTORS)
+            .then(|| layout.vector(ROTATION_FACTORS, self.pairs()))
+            .transpose()
+    }
+
+    pub(crate) fn from_gguf(file: &GgufFile) -> Result<Self, LoadError> {
         refuse_part(file.metadata())?;
         let architecture = read_architecture(file.metadata())?;
         if architecture == Architecture::Bert {
@@ -68,28 +106,25 @@ impl Hyperparameters {
         let keys = Keys { metadata: file.metadata(), architecture };
         let layers = keys.size("block_count", 1, MAX_LAYERS)?;
         let hidden_size = keys.size("embedding_length", BLOCK, MAX_SIZE)?;
-        let num_attention_heads = keys.size("attention.head_count", 1, MAX_SIZE)?;
-        let head_dim = head_dim(keys, hidden_size, num_attention_heads)?;
-        let is_largest_gemma = architecture == Architecture::Gemma3 && layers == GEMMA_27B_LAYERS;
-        let query_size = if is_largest_gemma { hidden_size / num_attention_heads } else { head_dim };
+        let heads = keys.size("attention.head_count", 1, MAX_SIZE)?;
+        let head_dim = head_dim(keys, hidden_size, heads)?;
+        let is_gemma = architecture == Architecture::Gemma3;
+        let query_size = if is_gemma && layers == GEMMA_27B_LAYERS { hidden_size / heads } else { head_dim };
         let hyper = Self {
             architecture,
             num_hidden_layers: u32::try_from(layers).unwrap_or(u32::MAX),
             hidden_size,
             intermediate_size: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
-            num_attention_heads,
-            num_key_value_heads: keys.size_or(
-                "attention.head_count_kv",
-                1,
-                num_attention_heads,
-                num_attention_heads,
-            )?,
+            num_attention_heads: heads,
+            num_key_value_heads: keys.size_or("attention.head_count_kv", 1, heads, heads)?,
             head_dim,
             context: keys.size("context_length", 1, MAX_CONTEXT)?,
             vocab_size: vocab_size(file)?,
             epsilon: epsilon(keys, "attention.layer_norm_rms_epsilon")?,
             query_scale: 1.0 / (query_size as f32).sqrt(),
-            attention: attention(file, keys, head_dim)?,
+            attention: attention(keys, head_dim)?,
+            is_local: (1..=layers).map(|number| is_gemma && !number.is_multiple_of(GLOBAL_EVERY)).collect(),
+            rotates_halves: architecture != Architecture::Llama,
         };
         hyper.validate(keys)?;
         Ok(hyper)
@@ -159,22 +194,23 @@ impl Hyperparameters {
 
     /// Returns the index in [`Self::attention`] of a layer's attention.
     pub(super) fn attention_of(&self, layer: u32) -> usize {
-        let is_local = self.architecture == Architecture::Gemma3 && layer % GLOBAL_EVERY != GLOBAL_EVERY - 1;
-        usize::from(is_local)
+        usize::from(self.is_local.get(layer as usize) == Some(&true))
+    }
+
+    fn pairs(&self) -> usize {
+        self.attention.first().map_or(0, |attention| attention.rotation.pairs())
     }
 
     /// Returns the order in which the rows of queries and keys are packed; `None` for that of the file.
     pub(super) fn pair_order(&self) -> Option<PairOrder> {
-        let pairs = self.attention.first().map_or(0, |attention| attention.rotation.pairs());
-        rotates_halves(self.architecture).then_some(PairOrder { head_dim: self.head_dim, pairs })
+        self.rotates_halves.then_some(PairOrder { head_dim: self.head_dim, pairs: self.pairs() })
     }
 }
 
 /// Returns the architecture of a model, if the engine supports it.
-pub(super) fn read_architecture(metadata: Metadata<'_>) -> Result<Architecture, LoadError> {
+pub(crate) fn read_architecture(metadata: Metadata<'_>) -> Result<Architecture, LoadError> {
     let name = metadata.string("general.architecture")?;
-    let known = Architecture::from_name(name).filter(|known| Architecture::ALL.contains(known));
-    known.ok_or_else(|| LoadError::OtherArchitecture { found: name.to_owned() })
+    Architecture::from_name(name).ok_or_else(|| LoadError::OtherArchitecture { found: name.to_owned() })
 }
 
 /// The metadata of an architecture.
@@ -230,18 +266,21 @@ pub(super) fn require(
     if holds { Ok(()) } else { Err(refusal()) }
 }
 
+/// Returns what the head size of a decoder must be a multiple of, as a number and in words.
+pub(crate) const fn head_step(architecture: Architecture) -> (usize, &'static str) {
+    match architecture {
+        // The norm of a head adds in sixteen partial sums.
+        Architecture::Qwen3 | Architecture::Gemma3 => (LANES, "a multiple of 16"),
+        Architecture::Llama | Architecture::Qwen2 | Architecture::Bert => (HEAD_STEP, "a multiple of 8"),
+    }
+}
+
 fn head_dim(keys: Keys<'_>, hidden_size: usize, num_attention_heads: usize) -> Result<usize, LoadError> {
     const KEY: &str = "attention.key_length";
     let head_dim = keys.size_or(KEY, 1, MAX_SIZE, hidden_size / num_attention_heads)?;
     let value_size = keys.size_or("attention.value_length", 1, MAX_SIZE, head_dim)?;
     let key = keys.name(KEY);
-    // The norm of a head adds in sixteen partial sums.
-    let (step, expected) = match keys.architecture {
-        Architecture::Llama | Architecture::Qwen2 => (HEAD_STEP, "a multiple of 8"),
-        Architecture::Qwen3 | Architecture::Gemma3 | Architecture::Other | Architecture::Bert => {
-            (LANES, "a multiple of 16")
-        }
-    };
+    let (step, expected) = head_step(keys.architecture);
     require(head_dim > 0 && head_dim.is_multiple_of(step), key.as_str(), head_dim, expected)?;
     require(
         value_size == head_dim,
@@ -259,9 +298,7 @@ fn head_dim(keys: Keys<'_>, hidden_size: usize, num_attention_heads: usize) -> R
 }
 
 pub(super) fn vocab_size(file: &GgufFile) -> Result<usize, LoadError> {
-    const TENSOR: &str = "token_embd.weight";
-    let missing = || GgufError::MissingTensor { tensor: TENSOR.to_owned() };
-    let rows = file.find_tensor(TENSOR).ok_or_else(missing)?.rows();
+    let rows = file.tensor_info("token_embd.weight")?.rows();
     require(
         (1..=MAX_SIZE).contains(&rows),
         "the vocabulary size",
@@ -278,7 +315,7 @@ pub(super) fn epsilon(keys: Keys<'_>, key: &str) -> Result<f32, LoadError> {
 }
 
 /// Reads window and rotation of all layers; for Gemma 3, first those of the global layers and then those of the local ones.
-fn attention(file: &GgufFile, keys: Keys<'_>, head_dim: usize) -> Result<Vec<Attention>, LoadError> {
+fn attention(keys: Keys<'_>, head_dim: usize) -> Result<Vec<Attention>, LoadError> {
     const DIMENSIONS: &str = "rope.dimension_count";
     const BASE: &str = "rope.freq_base";
     let window = keys.size_or("attention.sliding_window", 0, usize::MAX, 0)?;
@@ -288,7 +325,7 @@ fn attention(file: &GgufFile, keys: Keys<'_>, head_dim: usize) -> Result<Vec<Att
     let pairs = rotated / 2;
     let base = if keys.contains(BASE) { keys.float(BASE)? } else { 10_000.0 };
     require(base.is_finite() && base > 0.0, keys.name(BASE), base, "finite and above zero")?;
-    let scaling = Scaling { linear: linear_factor(keys)?, factors: factors(file, pairs)? };
+    let scaling = Scaling { linear: linear_factor(keys)?, factors: vec![1.0; pairs] };
     let rotation = Rotation::new(pairs, base, &scaling);
     if keys.architecture != Architecture::Gemma3 {
         return Ok(vec![Attention { window, rotation }]);
@@ -312,25 +349,4 @@ fn linear_factor(keys: Keys<'_>) -> Result<f32, LoadError> {
     let factor = keys.float(key)?;
     require(factor.is_finite() && factor > 0.0, keys.name(key), factor, "finite and above zero")?;
     Ok(factor)
-}
-
-/// Llama 3's scaling is stored as a tensor of factors.
-fn factors(file: &GgufFile, pairs: usize) -> Result<Vec<f32>, LoadError> {
-    let (info, bytes) = match file.tensor(ROTATION_FACTORS) {
-        Ok(found) => found,
-        Err(GgufError::MissingTensor { .. }) => return Ok(vec![1.0; pairs]),
-        Err(other) => return Err(other.into()),
-    };
-    if info.dimensions != [pairs] {
-        return Err(LoadError::Dimensions {
-            tensor: ROTATION_FACTORS.to_owned(),
-            kind: info.kind,
-            found: info.dimensions.clone(),
-            expected: vec![pairs],
-        });
-    }
-    let factors = floats(info.kind, bytes, pairs);
-    let is_valid = factors.iter().all(|factor| factor.is_finite() && *factor > 0.0);
-    require(is_valid, "a factor of rope_freqs.weight", "not a positive number", "finite and above zero")?;
-    Ok(factors)
 }

@@ -3,19 +3,20 @@
 //! A scheduler builds a [`Batch`] of rows; a [`Compute`] runs its range of layers over them. A row's result only depends
 //! on its own sequence, not on the batch, the chunk size, page numbers, the number of threads, the split of layers or the device.
 
-mod architecture;
+pub(crate) mod architecture;
 pub mod cpu;
 mod error;
 pub mod gpu;
-mod hyperparameters;
+pub(crate) mod hyperparameters;
 mod pipeline;
-mod rotation;
+pub(crate) mod rotation;
 mod step;
 mod weights;
 
 use helixflow_gpu::GpuError;
 use helixflow_model::{LayerRange, TokenId};
 
+pub use self::architecture::Architecture;
 pub use self::error::LoadError;
 pub use self::hyperparameters::Hyperparameters;
 pub use self::pipeline::Pipeline;

@@ -7,27 +7,35 @@
 pub(super) const ROTATION_FACTORS: &str = "rope_freqs.weight";
 
 /// The scaling of positions for contexts longer than in training.
-pub(super) struct Scaling {
+pub(crate) struct Scaling {
     /// Every angle is divided by this; 1 for none.
-    pub(super) linear: f32,
+    pub(crate) linear: f32,
     /// The frequency of each pair is divided by its factor (Llama 3); all 1 for none.
-    pub(super) factors: Vec<f32>,
+    pub(crate) factors: Vec<f32>,
 }
 
 /// Angle per position of each pair of dimensions.
 #[derive(Clone, Debug)]
-pub(super) struct Rotation {
+pub(crate) struct Rotation {
+    base: f32,
+    linear: f32,
     frequencies: Vec<f64>,
 }
 
 impl Rotation {
     /// Pair `i` of `pairs` rotates by `base^(-i / pairs)` per position, scaled.
-    pub(super) fn new(pairs: usize, base: f32, scaling: &Scaling) -> Self {
+    pub(crate) fn new(pairs: usize, base: f32, scaling: &Scaling) -> Self {
         let frequency = |(pair, factor): (usize, &f32)| {
             let exponent = -(pair as f64) / pairs as f64;
             libm::pow(f64::from(base), exponent) / f64::from(*factor) / f64::from(scaling.linear)
         };
-        Self { frequencies: scaling.factors.iter().take(pairs).enumerate().map(frequency).collect() }
+        let frequencies = scaling.factors.iter().take(pairs).enumerate().map(frequency).collect();
+        Self { base, linear: scaling.linear, frequencies }
+    }
+
+    /// Replaces the factors of the pairs.
+    pub(super) fn set_factors(&mut self, factors: Vec<f32>) {
+        *self = Self::new(self.pairs(), self.base, &Scaling { linear: self.linear, factors });
     }
 
     /// Returns the number of rotated pairs.

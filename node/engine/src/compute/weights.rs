@@ -5,9 +5,10 @@ use helixflow_model::LayerRange;
 use super::architecture::{PairOrder, has_tensor};
 use super::rotation::ROTATION_FACTORS;
 use super::{Hyperparameters, LoadError, OutputLayer};
-use crate::gguf::{GgufError, GgufFile, TensorInfo, layer_tensor};
+use crate::gguf::{GgufError, TensorType, layer_tensor};
 use crate::kernels::{LANES, Needs, PackedMatrix, floats, packed_bytes};
 use crate::memory::Region;
+use crate::tensors::TensorSource;
 
 /// Matrices are aligned to cache lines.
 const ALIGNMENT: usize = 64;
@@ -75,25 +76,27 @@ pub(super) fn needs<'a>(matrices: impl IntoIterator<Item = &'a PackedMatrix>) ->
 impl Weights {
     /// Loads the range. `progress` is called with the packed bytes and their total.
     pub(super) fn load(
-        file: &GgufFile,
+        source: &dyn TensorSource,
         hyper: &Hyperparameters,
         range: LayerRange,
         output: OutputLayer,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
-        let (layout, weights) = Self::plan(file, hyper, range, output)?;
+        let mut layout = MemoryLayout::new(source);
+        let weights = Self::plan(&mut layout, hyper, range, output)?;
         Ok(Self { memory: layout.pack(progress)?, ..weights })
     }
 
-    /// Returns the memory layout of the range, and its weights without their memory. Refuses what cannot be loaded.
-    pub(super) fn plan<'a>(
-        file: &'a GgufFile,
+    /// Adds the range to the layout, and returns its weights without their memory. Refuses what cannot be loaded.
+    pub(super) fn plan(
+        layout: &mut MemoryLayout<'_>,
         hyper: &Hyperparameters,
         range: LayerRange,
         output: OutputLayer,
-    ) -> Result<(MemoryLayout<'a>, Self), LoadError> {
-        refuse_unknown_tensors(file, &MODEL_TENSORS, |tensor| has_tensor(hyper.architecture, tensor))?;
-        let mut layout = MemoryLayout::new(file);
+    ) -> Result<Self, LoadError> {
+        refuse_unknown_tensors(layout.source, &MODEL_TENSORS, |tensor| {
+            has_tensor(hyper.architecture, tensor)
+        })?;
         let layers = (range.first..range.end).map(|layer| layout.layer(hyper, layer));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
         let embedding = if range.first == 0 { Some(layout.embedding(hyper)?) } else { None };
@@ -104,7 +107,7 @@ impl Weights {
             OutputLayer::Elsewhere => false,
         };
         let head = has_head.then(|| layout.head(hyper)).transpose()?;
-        Ok((layout, Self { memory: allocate(0)?, layers, embedding, head, has_last_layer }))
+        Ok(Self { memory: allocate(0)?, layers, embedding, head, has_last_layer })
     }
 }
 
@@ -115,7 +118,7 @@ pub(super) fn allocate(bytes: usize) -> Result<Region<u8>, LoadError> {
 
 /// Refuses a file with tensors that are neither among those outside the layers nor part of a layer.
 pub(super) fn refuse_unknown_tensors(
-    file: &GgufFile,
+    source: &dyn TensorSource,
     outside: &[&str],
     is_in_layer: impl Fn(&str) -> bool,
 ) -> Result<(), LoadError> {
@@ -123,15 +126,15 @@ pub(super) fn refuse_unknown_tensors(
         Some((_, tensor)) => is_in_layer(tensor),
         None => outside.contains(&name),
     };
-    match file.tensors().find(|(name, _)| !known(name)) {
-        Some((name, _)) => Err(LoadError::UnsupportedTensor { tensor: name.to_owned() }),
-        None => Ok(()),
-    }
+    let Some(name) = source.names().into_iter().find(|name| !known(name)) else { return Ok(()) };
+    Err(LoadError::UnsupportedTensor { tensor: source.describe(name)?.stored_name })
 }
 
 /// The memory layout of the matrices, computed before the allocation.
 pub(super) struct MemoryLayout<'a> {
-    file: &'a GgufFile,
+    pub(super) source: &'a dyn TensorSource,
+    /// Whether tensor data is read. If not, all vectors are empty.
+    reads_data: bool,
     pub(super) matrices: Vec<LaidOutMatrix>,
     pub(super) bytes: usize,
 }
@@ -145,8 +148,13 @@ pub(super) struct LaidOutMatrix {
 }
 
 impl<'a> MemoryLayout<'a> {
-    pub(super) fn new(file: &'a GgufFile) -> Self {
-        Self { file, matrices: Vec::new(), bytes: 0 }
+    pub(super) fn new(source: &'a dyn TensorSource) -> Self {
+        Self { source, reads_data: true, matrices: Vec::new(), bytes: 0 }
+    }
+
+    /// Returns a layout that only validates names, types and dimensions, and so works with a file's header alone.
+    pub(super) fn dry_run(source: &'a dyn TensorSource) -> Self {
+        Self { reads_data: false, ..Self::new(source) }
     }
 }
 
@@ -209,30 +217,32 @@ impl MemoryLayout<'_> {
     /// Returns the output matrix, or the embedding if the model shares it.
     fn head(&mut self, hyper: &Hyperparameters) -> Result<Head, LoadError> {
         let norm = self.vector("output_norm.weight", hyper.hidden_size)?;
-        let matrix = match self.file.find_tensor("output.weight") {
-            Some(_) => self.matrix("output.weight", hyper.vocab_size, hyper.hidden_size)?,
-            None => self.embedding(hyper)?,
+        let matrix = if self.source.contains("output.weight") {
+            self.matrix("output.weight", hyper.vocab_size, hyper.hidden_size)?
+        } else {
+            self.embedding(hyper)?
         };
         Ok(Head { norm, matrix })
     }
 
-    fn find(&self, tensor: &str, expected: &[usize]) -> Result<&TensorInfo, LoadError> {
-        let (info, _) = self.file.tensor(tensor)?;
-        if info.dimensions != expected {
+    /// Returns the type of a tensor, unless it has other dimensions.
+    fn find(&self, tensor: &str, expected: &[usize]) -> Result<TensorType, LoadError> {
+        let found = self.source.describe(tensor)?;
+        if found.dimensions != expected {
             return Err(LoadError::Dimensions {
-                tensor: tensor.to_owned(),
-                kind: info.kind,
-                found: info.dimensions.clone(),
+                tensor: found.stored_name,
+                kind: found.kind,
+                found: found.dimensions,
                 expected: expected.to_vec(),
             });
         }
-        Ok(info)
+        if self.reads_data { self.source.loaded_type(tensor) } else { Ok(found.kind) }
     }
 
     /// Returns a vector as floats.
     pub(super) fn vector(&self, tensor: &str, length: usize) -> Result<Vec<f32>, LoadError> {
-        let kind = self.find(tensor, &[length])?.kind;
-        Ok(floats(kind, self.file.finite_tensor(tensor)?, length))
+        let kind = self.find(tensor, &[length])?;
+        Ok(if self.reads_data { floats(kind, &self.source.read(tensor, kind)?, length) } else { Vec::new() })
     }
 
     /// Adds a matrix to the layout.
@@ -256,7 +266,7 @@ impl MemoryLayout<'_> {
         if let Some(known) = self.matrices.iter().find(|known| known.tensor == tensor) {
             return Ok(known.matrix.clone());
         }
-        let kind = self.find(tensor, &[columns, rows])?.kind;
+        let kind = self.find(tensor, &[columns, rows])?;
         let overflow = || GgufError::BadTensor { tensor: tensor.to_owned(), reason: "its size overflows" };
         let start = self.bytes.checked_next_multiple_of(ALIGNMENT).ok_or_else(overflow)?;
         let bytes = packed_bytes(kind, rows, columns).ok_or_else(overflow)?;
@@ -278,10 +288,10 @@ impl MemoryLayout<'_> {
 
     /// Packs one of the matrices into zeroed memory of its size.
     pub(super) fn pack_matrix(&self, one: &LaidOutMatrix, packed: &mut [u8]) -> Result<(), LoadError> {
-        let (raw, matrix) = (self.file.finite_tensor(&one.tensor)?, &one.matrix);
+        let (raw, matrix) = (self.source.read(&one.tensor, one.matrix.kind)?, &one.matrix);
         match one.order {
-            Some(order) => matrix.pack(&order.reorder(raw, raw.len() / matrix.rows.max(1)), packed),
-            None => matrix.pack(raw, packed),
+            Some(order) => matrix.pack(&order.reorder(&raw, raw.len() / matrix.rows.max(1)), packed),
+            None => matrix.pack(&raw, packed),
         }
         Ok(())
     }

@@ -29,8 +29,8 @@ const MAX_REQUESTS: u32 = 256;
 /// The most tokens of all requests together, in 4 MiB; an idle engine takes a request of any length.
 const MAX_TOKENS: usize = 1 << 20;
 
-/// Receives the embeddings of a request in the order of its texts, or why there are no more. Returns whether to continue. Called on
-/// the engine's thread, so it must not block.
+/// Receives the embeddings of a request in the order of its texts, or why there are no more. A cross-encoder's have one
+/// element, the logit. Returns whether to continue. Called on the engine's thread, so it must not block.
 pub type EmbeddingSink = Box<dyn FnMut(Result<Vec<f32>, RequestFailure>) -> bool + Send>;
 
 /// A text that a model can never embed. Texts are counted from 0.

@@ -18,10 +18,6 @@ impl<'a> Cursor<'a> {
         self.offset
     }
 
-    pub(super) fn remaining(&self) -> usize {
-        self.bytes.len() - self.offset
-    }
-
     /// Reads the next `count` bytes.
     pub(super) fn take(&mut self, count: usize, field: &'static str) -> Result<&'a [u8], GgufError> {
         let end = self.offset.checked_add(count).filter(|&end| end <= self.bytes.len());

@@ -22,7 +22,7 @@ impl GgufFile {
     /// Returns where the chunks after the first one begin. The first chunk has the header; each other one has tensors of one layer that
     /// follow each other, or one tensor that belongs to no layer.
     pub fn cuts(&self) -> Vec<Cut> {
-        let cut = |(name, info): (&str, &super::TensorInfo)| Cut {
+        let cut = |(name, info): (&str, &super::TensorEntry)| Cut {
             offset: info.range.start,
             layer: layer_tensor(name).map(|(layer, _)| layer),
         };

@@ -27,6 +27,12 @@ pub enum GgufError {
         /// The offset of the first missing byte.
         offset: u64,
     },
+    /// The header is longer than the first bytes of the file that were given.
+    #[error("the header is longer than the {given} bytes that were read; read more of the file")]
+    IncompleteHeader {
+        /// The number of bytes.
+        given: u64,
+    },
     /// A count exceeds its limit.
     #[error("{count} {field} exceed the limit of {limit}; the file is corrupt, fetch it again")]
     TooMany {
@@ -98,4 +104,11 @@ pub enum GgufError {
         /// The tensor.
         tensor: String,
     },
+}
+
+impl GgufError {
+    /// Returns whether [`super::GgufFile::from_header`] needs more of the file.
+    pub const fn needs_more_bytes(&self) -> bool {
+        matches!(self, Self::IncompleteHeader { .. })
+    }
 }

@@ -1,14 +1,14 @@
 //! A GGUF file: header, metadata, tensor directory, and the bytes of each tensor. The file may consist of chunks, of which only
 //! some are present.
 
-use std::collections::BTreeMap;
-use std::ops::{Deref, Range};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Deref, Range};
 use std::path::Path;
 
 use super::cursor::Cursor;
 use super::metadata::{Metadata, MetadataIndex};
-use super::split_file::{Segment, split_file};
-use super::{GgufError, TensorInfo, TensorType};
+use super::split_file::{JoinedLayout, open_parts};
+use super::{GgufError, TensorEntry, TensorInfo, TensorType};
 use crate::memory::map_file;
 
 /// Maximum number of metadata keys; real files have fewer than a hundred.
@@ -34,10 +34,10 @@ pub struct GgufFile {
     /// Further chunks by their offset in the file.
     chunks: BTreeMap<usize, Chunk>,
     metadata: MetadataIndex,
-    tensors: BTreeMap<String, TensorInfo>,
+    tensors: BTreeMap<String, TensorEntry>,
     /// Where the tensors begin, the size of the file, and the alignment of tensors.
     pub(super) data: usize,
-    pub(super) size: usize,
+    size: usize,
     pub(super) alignment: usize,
 }
 
@@ -51,20 +51,31 @@ impl GgufFile {
     /// Maps the file and reads its header. The file must not be changed while it is open. Of a model in several files, the first one
     /// must be given, and all are mapped.
     pub fn open(path: &Path) -> Result<Self, GgufError> {
-        let Some(segments) = split_file(path)? else { return Self::open_plain(path) };
-        let size = segments.iter().map(Segment::size).sum();
-        let mut segments = segments.into_iter();
-        let Some(Segment::Bytes(header)) = segments.next() else { return Self::open_plain(path) };
-        let mut offset = header.len();
+        match open_parts(path)? {
+            Some((_, parts)) => Self::join(parts),
+            None => Self::open_plain(path),
+        }
+    }
+
+    /// Joins the parts of a model in several files, given in order: the metadata of the first, and the tensors of all. Tensors
+    /// whose bytes a part lacks are missing from the result too.
+    pub fn join(parts: Vec<Self>) -> Result<Self, GgufError> {
+        let JoinedLayout { header, offsets, size } = JoinedLayout::of(&parts)?;
         let mut file = Self::parse(Box::new(header), size)?;
-        for segment in segments {
-            let length = segment.size();
-            if let Segment::Part { path, range } = segment {
-                file.chunks.insert(offset, Chunk { content: map(&path)?, range });
+        for (part, offset) in parts.into_iter().zip(offsets) {
+            let range = part.data_range().start.min(part.start.len())..part.start.len();
+            file.chunks.insert(offset, Chunk { content: part.start, range });
+            for (start, chunk) in part.chunks {
+                let Some(start) = start.checked_sub(part.data) else { continue };
+                file.chunks.insert(offset.saturating_add(start), chunk);
             }
-            offset += length;
         }
         Ok(file)
+    }
+
+    /// Returns the range of the file that follows the header.
+    pub(super) fn data_range(&self) -> Range<usize> {
+        self.data.min(self.size)..self.size
     }
 
     /// Maps one file, whether it is a part of a model or a whole one.
@@ -93,6 +104,18 @@ impl GgufFile {
         Self::parse(Box::new(bytes), size)
     }
 
+    /// Reads the header from the first bytes of a file. If they are too few, the error says [`GgufError::needs_more_bytes`].
+    pub fn from_header(mut bytes: Vec<u8>, file_size: u64) -> Result<Self, GgufError> {
+        let size = usize::try_from(file_size).unwrap_or(usize::MAX);
+        bytes.truncate(size);
+        Self::parse(Box::new(bytes), size).map_err(|error| match error {
+            GgufError::Truncated { offset, .. } if offset < file_size => {
+                GgufError::IncompleteHeader { given: offset }
+            }
+            other => other,
+        })
+    }
+
     fn parse(start: Content, size: usize) -> Result<Self, GgufError> {
         let mut cursor = Cursor::new(&start);
         check_magic(&mut cursor)?;
@@ -117,20 +140,28 @@ impl GgufFile {
     }
 
     /// Returns all tensors by name.
-    pub fn tensors(&self) -> impl Iterator<Item = (&str, &TensorInfo)> {
+    pub fn tensors(&self) -> impl Iterator<Item = (&str, &TensorEntry)> {
         self.tensors.iter().map(|(name, info)| (name.as_str(), info))
     }
 
     /// Returns a tensor's directory entry, or `None`.
-    pub fn find_tensor(&self, name: &str) -> Option<&TensorInfo> {
+    pub fn find_tensor(&self, name: &str) -> Option<&TensorEntry> {
         self.tensors.get(name)
     }
 
-    /// Returns a tensor's directory entry and its bytes.
-    pub fn tensor(&self, name: &str) -> Result<(&TensorInfo, &[u8]), GgufError> {
-        let missing = || GgufError::MissingTensor { tensor: name.to_owned() };
-        let info = self.tensors.get(name).ok_or_else(missing)?;
-        Ok((info, self.bytes(&info.range).ok_or_else(missing)?))
+    /// Describes a tensor from the header alone. Refuses one of a type that is not supported.
+    pub fn tensor_info(&self, name: &str) -> Result<TensorInfo, GgufError> {
+        let entry = self.tensors.get(name).ok_or_else(|| missing(name))?;
+        let kind = TensorType::from_id(entry.type_id)
+            .map_err(|type_name| GgufError::UnsupportedTensorType { tensor: name.to_owned(), type_name })?;
+        Ok(TensorInfo { kind, dimensions: entry.dimensions.clone(), range: entry.range.clone() })
+    }
+
+    /// Returns a tensor of a supported type, and its bytes.
+    pub fn tensor(&self, name: &str) -> Result<(TensorInfo, &[u8]), GgufError> {
+        let info = self.tensor_info(name)?;
+        let bytes = self.bytes(&info.range).ok_or_else(|| missing(name))?;
+        Ok((info, bytes))
     }
 
     /// Returns the bytes of a range that lies in one chunk; `None` if the chunk is not present.
@@ -149,6 +180,10 @@ impl GgufFile {
             _ => Err(GgufError::NonFinite { tensor: name.to_owned() }),
         }
     }
+}
+
+fn missing(tensor: &str) -> GgufError {
+    GgufError::MissingTensor { tensor: tensor.to_owned() }
 }
 
 fn map(path: &Path) -> Result<Content, GgufError> {
@@ -181,7 +216,7 @@ fn alignment(metadata: Metadata<'_>) -> Result<usize, GgufError> {
 }
 
 /// Reads a directory entry; its range is still relative to the data section.
-fn read_tensor(cursor: &mut Cursor<'_>, alignment: usize) -> Result<(String, TensorInfo), GgufError> {
+fn read_tensor(cursor: &mut Cursor<'_>, alignment: usize) -> Result<(String, TensorEntry), GgufError> {
     const WHAT: &str = "the tensor directory";
     let name = cursor.name("a tensor name", MAX_NAME_BYTES)?.to_owned();
     let count = cursor.u32(WHAT)?;
@@ -192,26 +227,27 @@ fn read_tensor(cursor: &mut Cursor<'_>, alignment: usize) -> Result<(String, Ten
     for _ in 0..count {
         dimensions.push(cursor.u64(WHAT)?);
     }
-    let kind = TensorType::from_id(cursor.u32(WHAT)?)
-        .map_err(|type_name| GgufError::UnsupportedTensorType { tensor: name.clone(), type_name })?;
+    let type_id = cursor.u32(WHAT)?;
     let offset = cursor.u64(WHAT)?;
-    match extent(kind, &dimensions, offset, alignment) {
+    match extent(type_id, &dimensions, offset, alignment) {
         Ok(info) => Ok((name, info)),
         Err(reason) => Err(GgufError::BadTensor { tensor: name, reason }),
     }
 }
 
+/// The range of a tensor whose type is not supported is still empty.
 fn extent(
-    kind: TensorType,
+    type_id: u32,
     dimensions: &[u64],
     offset: u64,
     alignment: usize,
-) -> Result<TensorInfo, &'static str> {
+) -> Result<TensorEntry, &'static str> {
     const TOO_LARGE: &str = "its size overflows";
     let sizes: Result<Vec<usize>, _> = dimensions.iter().map(|&size| usize::try_from(size)).collect();
     let sizes = sizes.map_err(|_| TOO_LARGE)?;
     let columns = sizes.first().copied().unwrap_or(1);
-    let row = kind.row_bytes(columns).ok_or("its rows are not whole blocks")?;
+    let row = TensorType::from_id(type_id).map_or(Some(0), |kind| kind.row_bytes(columns));
+    let row = row.ok_or("its rows are not whole blocks")?;
     let rows = sizes.iter().skip(1).try_fold(1_usize, |rows, &size| rows.checked_mul(size));
     let bytes = rows.and_then(|rows| rows.checked_mul(row)).ok_or(TOO_LARGE)?;
     let start = usize::try_from(offset).map_err(|_| TOO_LARGE)?;
@@ -219,12 +255,12 @@ fn extent(
         return Err("its data is not aligned");
     }
     let end = start.checked_add(bytes).ok_or(TOO_LARGE)?;
-    Ok(TensorInfo { kind, dimensions: sizes, range: start..end })
+    Ok(TensorEntry { type_id, dimensions: sizes, range: start..end })
 }
 
 /// Converts the ranges to offsets in the file, checks that they are inside it, and returns where the tensors begin.
 fn resolve_offsets(
-    tensors: &mut BTreeMap<String, TensorInfo>,
+    tensors: &mut BTreeMap<String, TensorEntry>,
     header_end: usize,
     alignment: usize,
     file_bytes: usize,
@@ -233,7 +269,13 @@ fn resolve_offsets(
     let data = header_end.checked_next_multiple_of(alignment).ok_or_else(truncated)?;
     for info in tensors.values_mut() {
         let end = info.range.end.checked_add(data).filter(|&end| end <= file_bytes);
-        info.range = info.range.start + data..end.ok_or_else(truncated)?;
+        let end = end.ok_or_else(truncated)?;
+        info.range = info.range.start + data..end;
+    }
+    let starts: BTreeSet<usize> = tensors.values().map(|info| info.range.start).collect();
+    for info in tensors.values_mut().filter(|info| TensorType::from_id(info.type_id).is_err()) {
+        let next = starts.range((Bound::Excluded(info.range.start), Bound::Unbounded)).next();
+        info.range.end = next.copied().unwrap_or(file_bytes);
     }
     Ok(data)
 }

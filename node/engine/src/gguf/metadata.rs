@@ -45,6 +45,17 @@ impl ValueType {
             Self::String | Self::Array => None,
         }
     }
+
+    /// Decodes a boolean or an integer that is not negative; `None` for any other value.
+    fn unsigned(self, raw: &[u8]) -> Option<u64> {
+        let is_unsigned = match self {
+            Self::Bool | Self::U8 | Self::U16 | Self::U32 | Self::U64 => true,
+            // The sign is the top bit of the last byte.
+            Self::I8 | Self::I16 | Self::I32 | Self::I64 => raw.last().is_some_and(|byte| *byte < 0x80),
+            Self::F32 | Self::F64 | Self::String | Self::Array => false,
+        };
+        is_unsigned.then(|| raw.iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte)))
+    }
 }
 
 /// The type of a value and its position in the file.
@@ -90,8 +101,8 @@ fn read_entry(cursor: &mut Cursor<'_>, kind: ValueType) -> Result<Entry, GgufErr
     const WHAT: &str = "a metadata value";
     let (element, count) = if kind == ValueType::Array {
         let element = ValueType::from_id(cursor.u32(WHAT)?)?;
-        let count = cursor.count("elements of an array", cursor.remaining() as u64)?;
-        (element, count)
+        // Nothing is allocated for the elements, so the end of the bytes is their only limit.
+        (element, cursor.count("elements of an array", u64::MAX)?)
     } else {
         (kind, 1)
     };
@@ -146,18 +157,16 @@ impl<'a> Metadata<'a> {
     /// Returns an integer of any type that is not negative.
     pub fn unsigned(&self, key: &str) -> Result<u64, GgufError> {
         let (entry, bytes) = self.find(key)?;
-        let is_whole = match entry.kind {
-            ValueType::U8 | ValueType::U16 | ValueType::U32 | ValueType::U64 => true,
-            // The sign is the top bit of the last byte.
-            ValueType::I8 | ValueType::I16 | ValueType::I32 | ValueType::I64 => {
-                bytes.last().is_some_and(|byte| *byte < 0x80)
-            }
-            _ => false,
-        };
-        if !is_whole {
-            return Err(wrong(key, entry, "an unsigned integer"));
-        }
-        Ok(bytes.iter().rev().fold(0, |value, byte| (value << 8) | u64::from(*byte)))
+        let value = entry.kind.unsigned(bytes).filter(|_| entry.kind != ValueType::Bool);
+        value.ok_or_else(|| wrong(key, entry, "an unsigned integer"))
+    }
+
+    /// Returns one value or an array, of booleans or of integers of any type that are not negative. Some architectures have
+    /// a value for each layer where others have one for all.
+    pub fn integers(&self, key: &str) -> Result<Vec<u64>, GgufError> {
+        let (entry, bytes) = self.find(key)?;
+        let values = |size| bytes.chunks_exact(size).map(|raw| entry.element.unsigned(raw)).collect();
+        entry.element.fixed_bytes().and_then(values).ok_or_else(|| wrong(key, entry, "unsigned integers"))
     }
 
     /// Returns a 32-bit float.

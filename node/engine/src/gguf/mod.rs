@@ -1,8 +1,8 @@
 //! Reads GGUF files: metadata and tensors.
 //!
 //! Reading untrusted files is safe: the reader never panics, and its allocations are limited by the size of the
-//! header. Values are views into the file, so an unused vocabulary costs nothing. Big-endian files, nested arrays and
-//! some tensor types are not supported.
+//! header. Values are views into the file, so an unused vocabulary costs nothing. Files of any architecture and tensor
+//! type can be opened, since attached engines run them. Big-endian files and nested arrays are not supported.
 
 mod cursor;
 mod cuts;
@@ -18,4 +18,4 @@ pub use error::GgufError;
 pub use file::GgufFile;
 pub use metadata::Metadata;
 pub use split_file::{Segment, split_file};
-pub use tensor::{TensorInfo, TensorType};
+pub use tensor::{TensorEntry, TensorInfo, TensorType};

@@ -38,37 +38,63 @@ impl Segment {
 
 /// Returns the pieces of a model in several files, given its first one; `None` for any other file.
 pub fn split_file(path: &Path) -> Result<Option<Vec<Segment>>, GgufError> {
-    let Some(paths) = part_paths(path) else { return Ok(None) };
-    let parts: Vec<GgufFile> =
-        paths.iter().map(|path| GgufFile::open_plain(path)).collect::<Result<_, _>>()?;
+    let Some((paths, parts)) = open_parts(path)? else { return Ok(None) };
+    let mut segments = vec![Segment::Bytes(JoinedLayout::of(&parts)?.header)];
     let alignment = parts.first().map_or(1, |part| part.alignment);
-    let mut data = Vec::new();
-    let (mut tensors, mut count, mut offset) = (Vec::new(), 0_u64, 0);
     for (path, part) in paths.into_iter().zip(&parts) {
-        for (name, info) in part.tensors() {
-            put_string(&mut tensors, name);
-            tensors.extend((info.dimensions.len() as u32).to_le_bytes());
-            info.dimensions.iter().for_each(|size| tensors.extend((*size as u64).to_le_bytes()));
-            tensors.extend((info.kind as u32).to_le_bytes());
-            tensors.extend(((offset + info.range.start - part.data) as u64).to_le_bytes());
-            count += 1;
-        }
-        let range = part.data.min(part.size)..part.size;
-        offset += range.len();
-        data.push(Segment::Part { path, range });
-        let padding = offset.next_multiple_of(alignment) - offset;
-        offset += padding;
-        data.push(Segment::Bytes(vec![0; padding]));
+        let range = part.data_range();
+        let padding = range.len().next_multiple_of(alignment) - range.len();
+        segments.extend([Segment::Part { path, range }, Segment::Bytes(vec![0; padding])]);
     }
-    let (keys, metadata) = parts.first().map(|part| part.metadata().raw(PART_KEYS)).unwrap_or_default();
-    let mut header = b"GGUF\x03\0\0\0".to_vec();
-    header.extend(count.to_le_bytes());
-    header.extend(keys.to_le_bytes());
-    header.extend(metadata);
-    header.extend(tensors);
-    header.resize(header.len().next_multiple_of(alignment), 0);
-    data.insert(0, Segment::Bytes(header));
-    Ok(Some(data))
+    Ok(Some(segments))
+}
+
+/// The paths of a model's parts, and the opened files.
+type Parts = (Vec<PathBuf>, Vec<GgufFile>);
+
+/// Opens all parts of a model in several files, given its first one; `None` for any other file.
+pub(super) fn open_parts(first: &Path) -> Result<Option<Parts>, GgufError> {
+    let Some(paths) = part_paths(first) else { return Ok(None) };
+    let parts = paths.iter().map(|path| GgufFile::open_plain(path)).collect::<Result<_, _>>()?;
+    Ok(Some((paths, parts)))
+}
+
+/// The file that the parts make together.
+pub(super) struct JoinedLayout {
+    pub(super) header: Vec<u8>,
+    /// Where the data of each part begins.
+    pub(super) offsets: Vec<usize>,
+    pub(super) size: usize,
+}
+
+impl JoinedLayout {
+    pub(super) fn of(parts: &[GgufFile]) -> Result<Self, GgufError> {
+        let first = parts.first().ok_or(GgufError::Corrupt { field: "the number of parts" })?;
+        let too_large = || GgufError::Corrupt { field: "the total size of the parts" };
+        let (mut tensors, mut count, mut offsets, mut end) = (Vec::new(), 0_u64, Vec::new(), 0_usize);
+        for part in parts {
+            let offset = end;
+            let next = offset.checked_add(part.data_range().len());
+            end =
+                next.and_then(|next| next.checked_next_multiple_of(first.alignment)).ok_or_else(too_large)?;
+            for (name, info) in part.tensors() {
+                put_string(&mut tensors, name);
+                tensors.extend((info.dimensions.len() as u32).to_le_bytes());
+                info.dimensions.iter().for_each(|size| tensors.extend((*size as u64).to_le_bytes()));
+                tensors.extend(info.type_id.to_le_bytes());
+                tensors.extend(((offset + (info.range.start - part.data)) as u64).to_le_bytes());
+                count += 1;
+            }
+            offsets.push(offset);
+        }
+        let (keys, metadata) = first.metadata().raw(PART_KEYS);
+        let mut header =
+            [&b"GGUF\x03\0\0\0"[..], &count.to_le_bytes(), &keys.to_le_bytes(), &metadata, &tensors].concat();
+        header.resize(header.len().next_multiple_of(first.alignment), 0);
+        let size = header.len().checked_add(end).ok_or_else(too_large)?;
+        offsets.iter_mut().for_each(|offset| *offset += header.len());
+        Ok(Self { header, offsets, size })
+    }
 }
 
 /// Returns the paths of all parts, if this is the name of the first of several.

@@ -29,7 +29,7 @@ pub enum TensorType {
 }
 
 /// ggml's numbers and names of types that are not supported.
-const REFUSED: [(u32, &str); 20] = [
+const REFUSED: [(u32, &str); 24] = [
     (9, "Q8_1"),
     (10, "Q2_K"),
     (11, "Q3_K"),
@@ -49,7 +49,11 @@ const REFUSED: [(u32, &str); 20] = [
     (28, "F64"),
     (29, "IQ1_M"),
     (30, "BF16"),
+    (34, "TQ1_0"),
+    (35, "TQ2_0"),
     (39, "MXFP4"),
+    (40, "NVFP4"),
+    (41, "Q1_0"),
 ];
 
 impl TensorType {
@@ -149,7 +153,18 @@ impl fmt::Display for TensorType {
     }
 }
 
-/// The validated directory entry of a tensor.
+/// The validated directory entry of a tensor of any type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TensorEntry {
+    /// ggml's number of the type.
+    pub type_id: u32,
+    /// Elements along each dimension, the fastest first: `[columns, rows]` for a matrix.
+    pub dimensions: Vec<usize>,
+    /// The range of its bytes in the file. For a type that is not supported, it ends where the next tensor begins.
+    pub range: Range<usize>,
+}
+
+/// A tensor of a supported type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorInfo {
     /// The type of the elements.

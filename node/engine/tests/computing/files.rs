@@ -1,6 +1,6 @@
 //! Tests of the GGUF reader: round trips, and arbitrary bytes without panics or large allocations.
 
-use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
+use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, EncoderParameters};
 use helixflow_engine::compute::{Batch, Compute, Hyperparameters, Input, Output, PageId};
 use helixflow_engine::gguf::{GgufError, GgufFile, Segment, TensorType, split_file};
 use helixflow_gguf_reference::GgufWriter;
@@ -85,14 +85,52 @@ fn other_file_formats_and_versions_are_refused() {
 }
 
 #[test]
-fn the_error_names_an_unsupported_tensor_type() {
-    let mut bytes = GgufWriter::new().tensor("t", TensorType::Q4_0 as u32, &[32], &[0; 18]).to_bytes();
-    // The directory entry: name length and name, rank, one dimension, then the type.
-    let kind = 24 + 8 + 1 + 4 + 8;
-    for (id, name) in [(10_u8, "Q2_K"), (30, "BF16"), (200, "type 200")] {
-        bytes[kind] = id;
-        let error = GgufFile::from_bytes(bytes.clone()).err().unwrap().to_string();
-        assert!(error.contains(name), "{error}");
+fn a_tensor_of_an_unsupported_type_is_refused_only_when_it_is_needed() {
+    for (id, name) in [(10, "Q2_K"), (30, "BF16"), (200, "type 200")] {
+        let mut writer = small().writer();
+        writer.tensor("output.weight", id, &[32, 20], &[0; 50]).tensor(
+            "rope_freqs.weight",
+            id,
+            &[4],
+            &[0; 8],
+        );
+        let bytes = writer.to_bytes();
+        let file = GgufFile::from_bytes(bytes.clone()).unwrap();
+        let [output, last] =
+            ["output.weight", "rope_freqs.weight"].map(|name| file.find_tensor(name).unwrap().range.clone());
+        assert_eq!((output.end, last.end), (last.start, bytes.len()));
+        assert!(file.cuts().iter().any(|cut| cut.offset == output.start));
+        let error = CpuModel::check(&file).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains("rope_freqs.weight"), "{error}");
+    }
+}
+
+#[test]
+fn integers_are_read_from_one_value_or_from_an_array() {
+    let mut writer = GgufWriter::new();
+    writer.u32("one", 7).boolean("flag", true).signed_integers("each", &[0, 8]);
+    writer.signed_integers("negative", &[1, -1]).floats("floats", &[1.0]).string("text", "1");
+    let file = GgufFile::from_bytes(writer.to_bytes()).unwrap();
+    let integers = |key| file.metadata().integers(key).ok();
+    assert_eq!(["one", "flag", "each"].map(integers), [Some(vec![7]), Some(vec![1]), Some(vec![0, 8])]);
+    assert_eq!(["negative", "floats", "text"].map(integers), [None, None, None]);
+}
+
+#[test]
+fn a_model_is_checked_from_its_header_and_a_shorter_start_asks_for_more() {
+    let mut writer = SyntheticModel { frequency_factors: true, ..small() }.writer();
+    let bytes = writer.strings("tokenizer.ggml.tokens", &["a"; 100]).to_bytes();
+    let start = |length: usize, size: usize| GgufFile::from_header(bytes[..length].to_vec(), size as u64);
+    let length = (0..)
+        .find(|length| !start(*length, bytes.len()).is_err_and(|error| error.needs_more_bytes()))
+        .unwrap();
+    let file = start(length, bytes.len()).unwrap();
+    assert!(!EncoderParameters::fit(&file).unwrap());
+    let layers = CpuModel::check(&file).unwrap().all_layers();
+    let error = CpuModel::load(&file, layers, &options(), &mut |_, _| {}).err().unwrap();
+    assert!(error.to_string().contains("rope_freqs.weight"), "{error}");
+    for (length, size) in [(length, bytes.len() - 64), (100, 100)] {
+        assert!(matches!(start(length, size), Err(GgufError::Truncated { .. })));
     }
 }
 
@@ -214,4 +252,10 @@ fn a_model_in_several_files_is_read_as_one() {
     let joined = GgufFile::from_bytes(segments.iter().flat_map(bytes).collect()).unwrap();
     assert_eq!(joined.tensor("two").unwrap(), file.tensor("two").unwrap());
     assert_eq!(joined.cuts(), file.cuts());
+
+    let header = |whole: Vec<u8>| GgufFile::from_header(whole[..160].to_vec(), whole.len() as u64).unwrap();
+    let headers =
+        GgufFile::join(vec![header(writer(0, "one", &first)), header(writer(1, "two", &second))]).unwrap();
+    assert_eq!(headers.cuts(), file.cuts());
+    assert!(headers.tensor("two").is_err() && GgufFile::join(Vec::new()).is_err());
 }

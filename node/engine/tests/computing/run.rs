@@ -2,7 +2,7 @@
 
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{Batch, BatchRow, Compute, Input, Output, PAGE_POSITIONS, PageId};
-use helixflow_engine::gguf::GgufFile;
+use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{LayerRange, TokenId};
 
 /// Pages per sequence. The pages of the sequences alternate, in reverse order.
@@ -19,8 +19,8 @@ pub(crate) fn options() -> CpuOptions {
     }
 }
 
-pub(crate) fn load(file: &GgufFile, layers: LayerRange, options: &CpuOptions) -> CpuModel {
-    CpuModel::load(file, layers, options, &mut |_, _| {}).unwrap()
+pub(crate) fn load(source: &dyn TensorSource, layers: LayerRange, options: &CpuOptions) -> CpuModel {
+    CpuModel::load(source, layers, options, &mut |_, _| {}).unwrap()
 }
 
 /// Returns the pages of a sequence.
@@ -36,6 +36,11 @@ pub(crate) fn row(sequence: u32, position: usize, token: u32) -> BatchRow {
 
 /// Runs one step on all stages of a model, each a range of its layers. Returns the requested logits.
 pub(crate) fn step(stages: &mut [impl Compute], rows: &[BatchRow]) -> Vec<f32> {
+    output_of_step(stages, rows).logits
+}
+
+/// Runs one step on all stages, and returns the output of the last one.
+pub(crate) fn output_of_step(stages: &mut [impl Compute], rows: &[BatchRow]) -> Output {
     let tables: Vec<Vec<PageId>> = (0..SEQUENCES).map(pages).collect();
     let tables: Vec<&[PageId]> = tables.iter().map(Vec::as_slice).collect();
     let batch = Batch { rows, tables: &tables };
@@ -46,7 +51,7 @@ pub(crate) fn step(stages: &mut [impl Compute], rows: &[BatchRow]) -> Vec<f32> {
         let input = if first { Input::Tokens } else { Input::Hidden(&hidden) };
         stage.forward(&batch, input, &mut output).unwrap();
     }
-    output.logits
+    output
 }
 
 /// Returns the logits of all positions of sequence 0, computed in chunks of `chunk` rows.

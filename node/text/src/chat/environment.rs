@@ -7,9 +7,10 @@ use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
 use minijinja::syntax::SyntaxConfig;
-use minijinja::{Environment, Error, ErrorKind, State};
+use minijinja::value::ValueKind;
+use minijinja::{Environment, Error, ErrorKind, State, Value};
 
-use super::json;
+use super::{json, sorting};
 
 /// The variable that passes the time (seconds since 1970, UTC) to `strftime_now`. Templates are unlikely to use this
 /// name.
@@ -32,9 +33,24 @@ pub(crate) fn environment() -> Result<Environment<'static>, Error> {
     environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
     minijinja_contrib::add_to_environment(&mut environment);
     environment.add_filter("tojson", json::to_json);
+    environment.add_filter("sort", sorting::sort);
+    environment.add_filter("dictsort", sorting::dictsort);
+    environment.add_test("iterable", is_iterable);
+    environment.add_test("sequence", is_sequence);
     environment.add_function("raise_exception", raise_exception);
     environment.add_function("strftime_now", strftime_now);
     Ok(environment)
+}
+
+/// As in Jinja2, none is not iterable. Templates ask this of `tools` before they take its length.
+fn is_iterable(value: &Value) -> bool {
+    !value.is_none() && value.try_iter().is_ok()
+}
+
+/// As in Jinja2, whatever has a length and items is a sequence, also a string or a mapping.
+fn is_sequence(value: &Value) -> bool {
+    matches!(value.kind(), ValueKind::Undefined | ValueKind::String | ValueKind::Seq | ValueKind::Map)
+        || (value.kind() == ValueKind::Iterable && value.len().is_some())
 }
 
 fn raise_exception(message: String) -> Result<String, Error> {

@@ -7,6 +7,8 @@ use std::fmt::Write;
 use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{Error, ErrorKind, State, Value};
 
+use super::sorting::sort_key;
+
 /// Maximum indentation: templates need no more, and a malicious one could request gigabytes.
 const MAX_INDENT: usize = 16;
 /// Maximum depth of lists and mappings in each other, so that a malicious template cannot exhaust the stack.
@@ -71,7 +73,7 @@ impl JsonWriter<'_, '_, '_> {
         }
         let mut items: Vec<Value> = value.try_iter()?.collect();
         if is_map && self.sort_keys {
-            items.sort();
+            items.sort_by_cached_key(|name| sort_key(self.state, name));
         }
         self.json.push(if is_map { '{' } else { '[' });
         for (index, item) in items.iter().enumerate() {

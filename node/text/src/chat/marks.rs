@@ -5,6 +5,9 @@
 //! that occurs in no message. The rendered text is split at control tokens with the marks in place, and then the marks
 //! are removed. A template that removes text from the middle of a content could still join a control token around it;
 //! published templates only use whole contents or trim their ends.
+//!
+//! A marked text no longer equals the template's own words, so no mark is inserted without need: `text` is a part of
+//! `<|endoftext|>`, but can complete that token only in a template that writes `<|endof` before it.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +18,9 @@ use super::prompt::{Message, visit_texts};
 /// Plane 15, for private use. It has more characters than fit into the longest text, so one is always unused.
 const MARKS: std::ops::RangeInclusive<char> = '\u{F0000}'..='\u{FFFFD}';
 
+/// Longer beginnings of a token count as written by every template, which bounds the work on a template's source.
+const MAX_BEGINNING: usize = 48;
+
 /// Returns a character that no message and no tool contains.
 pub(crate) fn unused_mark(messages: &[Message], tools: &[Value]) -> Option<char> {
     let mut used: BTreeSet<char> = BTreeSet::new();
@@ -24,8 +30,37 @@ pub(crate) fn unused_mark(messages: &[Message], tools: &[Value]) -> Option<char>
     MARKS.into_iter().find(|mark| !used.contains(mark))
 }
 
+/// A control token, and the places at which a template could leave it for a content to complete.
+pub(crate) struct ControlText {
+    text: String,
+    /// The byte offsets at which the rest begins.
+    open_ends: Vec<usize>,
+}
+
+/// Returns the control tokens as the template with this source may write them.
+pub(crate) fn control_texts(tokens: &[&str], source: &str) -> Vec<ControlText> {
+    // A literal ends at a quote or a tag, and blanks before a tag may be trimmed.
+    let is_boundary = |character: char| character.is_whitespace() || "'\"{".contains(character);
+    let literal_ends: BTreeSet<&str> = source
+        .split(is_boundary)
+        .flat_map(|word| {
+            word.char_indices().rev().take(MAX_BEGINNING).filter_map(|(start, _)| word.get(start..))
+        })
+        .collect();
+    // Escapes and JSON can write such characters although the source lacks them.
+    let is_open = |beginning: &str| {
+        beginning.len() > MAX_BEGINNING || beginning.contains(is_boundary) || literal_ends.contains(beginning)
+    };
+    let control = |text: &&str| {
+        let ends = text.char_indices().skip(1).map(|(end, _)| end);
+        let open_ends = ends.filter(|end| text.get(..*end).is_some_and(is_open)).collect();
+        ControlText { text: (*text).to_owned(), open_ends }
+    };
+    tokens.iter().map(control).collect()
+}
+
 /// Inserts a mark wherever the content could form one of the `control` texts.
-pub(crate) fn insert_marks<'a>(content: &str, control: impl Iterator<Item = &'a str>, mark: char) -> String {
+pub(crate) fn insert_marks(content: &str, control: &[ControlText], mark: char) -> String {
     let mut positions = BTreeSet::new();
     // Most templates trim contents, so the ends of the trimmed text are checked too.
     let trimmed = content.trim();
@@ -46,12 +81,16 @@ pub(crate) fn insert_marks<'a>(content: &str, control: impl Iterator<Item = &'a 
 }
 
 /// Adds the positions where a mark breaks `token`. `content` starts at byte `base` of the whole text.
-fn find_positions(content: &str, base: usize, token: &str, positions: &mut BTreeSet<usize>) {
-    let mut characters = token.char_indices().skip(1);
-    let Some((second, _)) = characters.next() else { return };
-    // The content starts with the rest of a token that the preceding text may begin.
-    let rests = std::iter::once(second).chain(characters.map(|(start, _)| start));
-    if rests.filter_map(|start| token.get(start..)).any(|rest| is_prefix_of_other(content, rest)) {
+fn find_positions(content: &str, base: usize, control: &ControlText, positions: &mut BTreeSet<usize>) {
+    let token = control.text.as_str();
+    let Some((second, _)) = token.char_indices().nth(1) else { return };
+    // The content starts with the rest of a token that the template may begin. Another content that begins it has a mark.
+    if control
+        .open_ends
+        .iter()
+        .filter_map(|end| token.get(*end..))
+        .any(|rest| is_prefix_of_other(content, rest))
+    {
         positions.insert(base);
     }
     // The content contains the token, or ends with the beginning of it.
@@ -76,7 +115,7 @@ mod tests {
     use super::*;
 
     fn marked(content: &str) -> String {
-        insert_marks(content, ["<|end|>"].into_iter(), '#')
+        insert_marks(content, &control_texts(&["<|end|>"], "<|{{ a }}{{ '<|e' + b }}<|end|>"), '#')
     }
 
     #[test]
@@ -96,7 +135,7 @@ mod tests {
 
     #[test]
     fn other_text_is_unchanged() {
-        for content in ["", "x", "a < b", "<|start|>", "the end", "end of it"] {
+        for content in ["", "x", "a < b", "<|start|>", "the end", "end of it", "d", "> quote"] {
             assert_eq!(marked(content), content);
         }
     }

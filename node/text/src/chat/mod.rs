@@ -8,6 +8,7 @@ mod environment;
 mod json;
 mod marks;
 mod prompt;
+mod sorting;
 mod template;
 mod values;
 

@@ -86,6 +86,12 @@ impl ChatPrompt {
         &self.marked
     }
 
+    /// Returns the byte offsets in [`Self::text`] at which the marks stood.
+    pub(crate) fn mark_offsets(&self) -> Vec<usize> {
+        let marks = self.marked.match_indices(self.mark).enumerate();
+        marks.map(|(earlier, (offset, mark))| offset - earlier * mark.len()).collect()
+    }
+
     pub(crate) fn has_mark(&self, text: &str) -> bool {
         text.contains(self.mark)
     }

@@ -8,8 +8,9 @@ use serde_json::Value as Json;
 
 use super::dialect::translate;
 use super::environment::{TIME_VARIABLE, TemplateException, environment};
-use super::marks;
+use super::marks::{self, ControlText};
 use super::prompt::{ChatPrompt, Message, RenderTime, visit_texts};
+use super::sorting::MARK_VARIABLE;
 use super::values::ChatValues;
 use crate::encoding::MAX_TEXT_BYTES;
 use crate::tokenizer::Tokenizer;
@@ -62,7 +63,7 @@ pub enum ChatError {
     Exhausted,
     /// The template failed.
     #[error(
-        "the model's chat template failed on these messages; change them, or use Generate without a template"
+        "the model's chat template failed on these messages ({0}); change them, or use Generate without a template"
     )]
     Failed(#[source] minijinja::Error),
 }
@@ -70,9 +71,8 @@ pub enum ChatError {
 /// A model's chat template, shared by all requests.
 pub struct ChatTemplate {
     environment: Environment<'static>,
-    control: Vec<String>,
-    bos: String,
-    eos: String,
+    control: Vec<ControlText>,
+    named_tokens: BTreeMap<String, String>,
 }
 
 impl ChatTemplate {
@@ -83,12 +83,10 @@ impl ChatTemplate {
         }
         let mut environment = environment().map_err(ChatError::Syntax)?;
         environment.add_template_owned(TEMPLATE_NAME, translate(source)).map_err(ChatError::Syntax)?;
-        let text = |id| tokenizer.text(id).unwrap_or_default().to_owned();
         Ok(Self {
             environment,
-            control: tokenizer.specials().hidden_texts().map(str::to_owned).collect(),
-            bos: tokenizer.bos().map(text).unwrap_or_default(),
-            eos: tokenizer.eos().map(text).unwrap_or_default(),
+            control: marks::control_texts(&tokenizer.control_texts(), source),
+            named_tokens: tokenizer.named_tokens.clone(),
         })
     }
 
@@ -102,9 +100,8 @@ impl ChatTemplate {
     ) -> Result<ChatPrompt, ChatError> {
         let bytes = validate(messages, tools)?;
         let mark = marks::unused_mark(messages, tools).ok_or(ChatError::TooLong(bytes))?;
-        let control = || self.control.iter().map(String::as_str);
         let marked =
-            ChatValues::new(messages, tools, mark, &|text| marks::insert_marks(text, control(), mark));
+            ChatValues::new(messages, tools, mark, &|text| marks::insert_marks(text, &self.control, mark));
         let rendered = self.render_text(&marked, time)?;
 
         // What the template ignores can change without changing the prompt. No marked text has two marks in a row.
@@ -114,7 +111,9 @@ impl ChatTemplate {
             let values = marked.messages.iter().zip(&changed.messages).zip(messages);
             let values =
                 values.map(|((same, other), message)| if message.role == role { other } else { same });
-            if is_same(ChatValues { messages: values.cloned().collect(), ..marked.clone() }) {
+            if is_same(ChatValues { messages: values.cloned().collect(), ..marked.clone() })
+                && !self.writes_role(role, mark, time)
+            {
                 return Err(ChatError::UnknownRole(role.to_owned()));
             }
         }
@@ -124,17 +123,28 @@ impl ChatTemplate {
         Ok(ChatPrompt::new(rendered, mark))
     }
 
+    /// Returns whether the template writes a message of this role in a simple chat. Some leave it out only in certain
+    /// turns, as Mistral Nemo's does with the system message while it answers a tool.
+    fn writes_role(&self, role: &str, mark: char, time: RenderTime) -> bool {
+        let (probe, user) = (Message::new(role, mark), Message::new("user", "?"));
+        [[probe.clone(), user.clone()], [user, probe]].iter().any(|messages| {
+            let values = ChatValues::new(messages, &[], mark, &str::to_owned);
+            self.render_text(&values, time).is_ok_and(|text| text.contains(mark))
+        })
+    }
+
     fn render_text(&self, chat: &ChatValues, time: RenderTime) -> Result<String, ChatError> {
         // Templates ask whether there are tools, not how many.
         let tools = Some(&chat.tools).filter(|tools| !tools.is_empty());
-        let variables: BTreeMap<&str, Value> = BTreeMap::from([
+        let tokens = self.named_tokens.iter().map(|(name, text)| (name.as_str(), Value::from(text.as_str())));
+        let mut variables: BTreeMap<&str, Value> = tokens.collect();
+        variables.extend([
             ("messages", Value::from(chat.messages.clone())),
             ("add_generation_prompt", Value::from(true)),
-            ("bos_token", Value::from(self.bos.as_str())),
-            ("eos_token", Value::from(self.eos.as_str())),
             ("tools", Value::from(tools.cloned())),
             ("documents", Value::from(())),
             (TIME_VARIABLE, Value::from(time.0)),
+            (MARK_VARIABLE, Value::from(chat.mark)),
         ]);
         let template = self.environment.get_template(TEMPLATE_NAME).map_err(ChatError::Failed)?;
         template.render(variables).map_err(classify_error)

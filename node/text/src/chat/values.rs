@@ -14,6 +14,7 @@ use super::prompt::Message;
 pub(super) struct ChatValues {
     pub(super) messages: Vec<Value>,
     pub(super) tools: Vec<Value>,
+    pub(super) mark: char,
 }
 
 impl ChatValues {
@@ -33,6 +34,7 @@ impl ChatValues {
         Self {
             messages: messages.iter().map(message).collect(),
             tools: tools.iter().map(|tool| value(tool, mark, text)).collect(),
+            mark,
         }
     }
 }

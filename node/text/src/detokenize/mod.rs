@@ -13,6 +13,7 @@ use helixflow_model::TokenId;
 
 use crate::token_bytes::UnknownToken;
 use crate::tokenizer::Tokenizer;
+use crate::vocabulary::MAX_TOKENS;
 use stop::StopStrings;
 use utf8::Utf8Decoder;
 
@@ -61,8 +62,14 @@ impl Detokenizer {
     }
 
     /// Adds the next token. After a stop string no more text is released.
+    ///
+    /// An id beyond the vocabulary has no text: output layers are padded, and such ids do get sampled. Only an id that
+    /// no model has, [`MAX_TOKENS`] or more, is an error.
     pub fn push(&mut self, id: TokenId) -> Result<TextDelta, UnknownToken> {
-        let bytes = self.tokenizer.token_bytes(id)?;
+        let bytes = match self.tokenizer.token_bytes(id) {
+            Err(_) if (id.0 as usize) < MAX_TOKENS => &[],
+            bytes => bytes?,
+        };
         if self.matched_stop.is_none() {
             self.decoder.push(bytes, &mut self.pending);
             self.tokens = self.tokens.saturating_add(1);

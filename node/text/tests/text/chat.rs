@@ -94,6 +94,50 @@ fn strings_have_the_methods_that_templates_use() {
 }
 
 #[test]
+fn values_are_iterable_and_sequences_like_in_jinja2() {
+    for (value, expected) in [
+        ("tools", "False"),
+        ("1", "False"),
+        ("true", "False"),
+        ("c", "True"),
+        ("messages", "True"),
+        ("messages[1:]", "True"),
+        ("messages[0]", "True"),
+        ("missing", "True"),
+    ] {
+        assert_eq!(evaluate(&format!("{value} is iterable"), "x"), expected, "{value}");
+        assert_eq!(evaluate(&format!("{value} is sequence"), "x"), expected, "{value}");
+    }
+}
+
+#[test]
+fn a_word_that_is_part_of_a_control_token_equals_the_templates_own() {
+    assert_eq!(evaluate("c == 'end'", "end"), "True");
+}
+
+#[test]
+fn names_that_could_complete_a_control_token_are_sorted_like_others() {
+    let message =
+        serde_json::json!({ "role": "user", "content": { "zone": 1, "end": 2, "Start": 3, "day": 4 } });
+    let messages = [serde_json::from_value(message).unwrap()];
+    for (source, expected) in [
+        (
+            "{% for name, n in c | dictsort %}<|{{ name }}|>{{ n }}{% endfor %}",
+            "<|day|>4<|end|>2<|Start|>3<|zone|>1",
+        ),
+        (
+            "{% for name in c | sort(reverse=true) %}<|{{ name }}|>{% endfor %}",
+            "<|zone|><|Start|><|end|><|day|>",
+        ),
+        ("<|{{ c | tojson(sort_keys=true) }}", r#"<|{"Start": 3, "day": 4, "end": 2, "zone": 1}"#),
+    ] {
+        let source = format!("{{% set c = messages[0].content %}}{source}");
+        assert_eq!(render(&source, &messages).unwrap(), expected);
+        assert_eq!(control_tokens(&smollm(), &source, &messages), []);
+    }
+}
+
+#[test]
 fn json_is_formatted_like_in_python() {
     assert_eq!(evaluate("c | tojson", "<a> & 'é'\n"), r#""<a> & 'é'\n""#);
     assert_eq!(
@@ -182,6 +226,14 @@ fn a_role_that_the_template_ignores_is_refused() {
     let error = render(source, &messages).unwrap_err();
     assert!(matches!(&error, ChatError::UnknownRole(role) if role == "narrator"), "{error}");
     assert_eq!(render(source, &messages[..1]).unwrap(), "x");
+}
+
+#[test]
+fn a_role_that_the_template_leaves_out_only_in_some_turns_is_accepted() {
+    let source = "{% for m in messages[1:] %}{% if loop.last and m.role == 'user' %}{{ messages[0].content }}\
+                  {% endif %}{{ m.content }}{% endfor %}";
+    let messages = [Message::new("system", "s"), Message::new("user", "u"), Message::new("tool", "t")];
+    assert_eq!(render(source, &messages).unwrap(), "ut");
 }
 
 #[test]

@@ -91,10 +91,11 @@ fn an_empty_stop_string_is_ignored() {
 }
 
 #[test]
-fn an_unknown_token_is_an_error_and_changes_nothing() {
+fn a_padding_token_has_no_text_and_an_impossible_one_is_an_error() {
     let mut detokenizer = Detokenizer::new(smollm(), &strings(&["ab"]), 0);
     assert_eq!(detokenizer.push(byte(b'a')).unwrap().held_back, 1);
-    assert!(detokenizer.push(TokenId(9999)).is_err());
+    assert_eq!(detokenizer.push(TokenId(9999)).unwrap().text, "");
+    assert!(detokenizer.push(TokenId(u32::MAX)).is_err());
     assert_eq!(detokenizer.push(byte(b'b')).unwrap().stop, Some(0));
 }
 

@@ -59,6 +59,19 @@ fn a_whole_text_stands_between_start_and_end_whatever_the_file_says() {
 }
 
 #[test]
+fn a_pair_has_one_separator_between_its_texts_and_is_truncated_to_fit() {
+    let tokenizer = tokenizer(&vocabulary());
+    let input = |second, max_tokens| {
+        let ids = tokenizer.encode_input("hello hello hello", second, max_tokens).unwrap();
+        ids.iter().map(|id| tokenizer.text(*id).unwrap()).collect::<String>()
+    };
+    assert_eq!(input(Some("ab"), None), "[CLS]▁hello▁hello▁hello[SEP]▁ab[SEP]");
+    assert_eq!(input(Some("ab"), Some(6)), "[CLS]▁hello▁hello[SEP]▁ab[SEP]");
+    assert_eq!(input(None, Some(3)), "[CLS]▁hello[SEP]");
+    assert_eq!(input(None, Some(0)), "[CLS][SEP]");
+}
+
+#[test]
 fn case_and_accents_stay_if_the_model_wants_them() {
     let cased = Vocabulary { lowercase: Some(false), ..vocabulary() };
     let texts_of =

@@ -10,7 +10,8 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_server::{InferenceService, InferenceServiceServer};
 use helixflow_proto::v1::{
     ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
-    GenerateResponse, ResumeRequest, StreamEnd, TokenizeRequest, TokenizeResponse,
+    GenerateResponse, RerankRequest, RerankResponse, ResumeRequest, StreamEnd, TokenizeRequest,
+    TokenizeResponse,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Server;
@@ -197,5 +198,9 @@ impl InferenceService for Service {
 
     async fn embed(&self, _: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
         Ok(Response::new(EmbedResponse::default()))
+    }
+
+    async fn rerank(&self, _: Request<RerankRequest>) -> Result<Response<RerankResponse>, Status> {
+        Ok(Response::new(RerankResponse::default()))
     }
 }

@@ -26,7 +26,7 @@ function askForKey(refusal) {
 async function listModels() {
   clearTimeout(retry);
   try {
-    const models = (await (await call("/v1/models")).json()).data.filter(({ architecture }) => architecture !== "bert");
+    const models = (await (await call("/v1/models")).json()).data.filter(({ task }) => (task ?? "generate") === "generate");
     const chosen = model.value;
     model.replaceChildren(...models.map(({ id }) => element("option", { selected: id === chosen }, id)));
     access.hidden = true;

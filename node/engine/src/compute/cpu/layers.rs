@@ -14,13 +14,13 @@
 //! The right column says how the work is divided among the threads. Few rows are prepared by every thread itself, which
 //! costs less than synchronization. The division and the number of threads do not change the result of a row.
 
-use helixflow_model::Architecture;
 use parking_lot::RwLockReadGuard;
 
 use super::barrier::TeamFailed;
 use super::forward_pass::{ForwardPass, Layers, ThreadBuffers};
 use super::strips::{Strips, read};
 use super::team::{Program, TeamMember};
+use crate::compute::Architecture;
 use crate::compute::weights::{Head, LayerWeights, needs};
 use crate::kernels::{
     ActivationRow, Activations, GeluMultiply, LANES, MatMul, PackedMatrix, RmsNorm, SiluMultiply, Write,
@@ -224,11 +224,7 @@ impl ForwardPass<'_> {
                 let gate = &mut own.row(row)[start - columns.start..end - columns.start];
                 match layers.hyper.architecture {
                     Architecture::Gemma3 => layers.kernels.run(GeluMultiply { gate, up }),
-                    Architecture::Llama
-                    | Architecture::Qwen2
-                    | Architecture::Qwen3
-                    | Architecture::Other
-                    | Architecture::Bert => {
+                    Architecture::Llama | Architecture::Qwen2 | Architecture::Qwen3 | Architecture::Bert => {
                         layers.kernels.run(SiluMultiply { gate, up });
                     }
                 }

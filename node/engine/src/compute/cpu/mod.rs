@@ -1,7 +1,7 @@
 //! The CPU backend: computes a model's layers on a thread pool.
 //!
 //! ```text
-//! CpuModel::load   GGUF → hyperparameters → packed weights, KV cache, threads
+//! CpuModel::load   tensor source → hyperparameters → packed weights, KV cache, threads
 //! forward          validate the batch → copy it into a step → every thread runs `layers` → collect the output
 //! ```
 //!
@@ -18,8 +18,8 @@ mod strips;
 mod team;
 mod weight_rate;
 
-pub(crate) use encoder::STEP_TEXTS;
 pub use encoder::{Encoder, EncoderParameters};
+pub(crate) use encoder::{Pooling, STEP_TEXTS};
 use helixflow_model::LayerRange;
 
 use self::barrier::TeamFailed;
@@ -31,9 +31,9 @@ use super::{
     Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
     OutputLayer, Shape, step,
 };
-use crate::compute::weights::Weights;
-use crate::gguf::GgufFile;
+use crate::compute::weights::{MemoryLayout, Weights};
 use crate::kernels::{KernelSet, Kernels};
+use crate::tensors::TensorSource;
 
 /// Must be increased whenever the bits of a result change. A test with golden bits checks this.
 pub const ARITHMETIC_REVISION: u32 = 3;
@@ -81,27 +81,30 @@ pub struct CpuModel {
 }
 
 impl CpuModel {
-    /// Reads the hyperparameters, and refuses a file whose tensors [`Self::load`] would refuse.
-    pub fn check(file: &GgufFile) -> Result<Hyperparameters, LoadError> {
-        let hyper = Hyperparameters::read(file)?;
-        Weights::plan(file, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
+    /// Reads the hyperparameters, and refuses a model whose tensors have names, types or dimensions that [`Self::load`] would
+    /// refuse. Needs no tensor data.
+    pub fn check(source: &dyn TensorSource) -> Result<Hyperparameters, LoadError> {
+        let hyper = Hyperparameters::read(source)?;
+        let mut layout = MemoryLayout::dry_run(source);
+        hyper.factors(&layout)?;
+        Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
         Ok(hyper)
     }
 
     /// Loads a range of layers, and the output layer with the last one. `progress` is called after each matrix with the packed
     /// bytes and their total.
     pub fn load(
-        file: &GgufFile,
+        source: &dyn TensorSource,
         layers: LayerRange,
         options: &CpuOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
-        Self::load_with(file, layers, OutputLayer::WithLastLayer, options, progress)
+        Self::load_with(source, layers, OutputLayer::WithLastLayer, options, progress)
     }
 
     /// Loads a range of layers like [`Self::load`], with the output layer where the caller wants it.
     pub fn load_with(
-        file: &GgufFile,
+        source: &dyn TensorSource,
         layers: LayerRange,
         output: OutputLayer,
         options: &CpuOptions,
@@ -115,9 +118,9 @@ impl CpuModel {
                 expected: "use 1 to 256",
             });
         }
-        let (hyper, limits) = (Hyperparameters::read(file)?, options.limits());
+        let (hyper, limits) = (Hyperparameters::load(source)?, options.limits());
         let shape = hyper.shape(layers, limits)?;
-        let weights = Weights::load(file, &hyper, layers, output, progress)?;
+        let weights = Weights::load(source, &hyper, layers, output, progress)?;
         let cache = Cache::new(&hyper, layers.count(), options.pages)?;
         let program = Layers::new(hyper, kernels, weights, cache, options.threads);
         let team = Team::start(program, options.threads);

@@ -2,11 +2,11 @@
 //! constants.
 
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError, KernelLaunch};
-use helixflow_model::Architecture;
 
 use super::WORD;
 use super::batch::{FEW_INPUTS, MANY_INPUTS, StepSize, Table};
 use super::memory::{DeviceLayer, DeviceModel};
+use crate::compute::Architecture;
 use crate::compute::weights::{LayerWeights, needs};
 use crate::gguf::TensorType;
 use crate::kernels::{CHAIN_COLUMNS, LANES, PackedMatrix, Write, packed_bytes};

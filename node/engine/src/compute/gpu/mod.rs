@@ -18,12 +18,12 @@ use helixflow_model::{Bytes, LayerRange, TokenId};
 
 use self::batch::{StepSize, StepTables};
 use self::memory::DeviceModel;
-use super::weights::Weights;
+use super::weights::{MemoryLayout, Weights};
 use super::{
     Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
     OutputLayer, Shape, TokenDraw, step,
 };
-use crate::gguf::GgufFile;
+use crate::tensors::TensorSource;
 
 /// The most graphs that are kept; the oldest is replaced.
 const MAX_GRAPHS: usize = 128;
@@ -54,15 +54,16 @@ impl GpuModel {
     /// Loads a range of layers. `progress` is called after each matrix with the loaded bytes and their total.
     pub fn load(
         mut device: Box<dyn ComputeDevice>,
-        file: &GgufFile,
+        source: &dyn TensorSource,
         layers: LayerRange,
         output: OutputLayer,
         limits: Limits,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
-        let hyper = Hyperparameters::read(file)?;
+        let hyper = Hyperparameters::load(source)?;
         let shape = hyper.shape(layers, limits)?;
-        let (layout, weights) = Weights::plan(file, &hyper, layers, output)?;
+        let mut layout = MemoryLayout::new(source);
+        let weights = Weights::plan(&mut layout, &hyper, layers, output)?;
         let model = DeviceModel::load(&mut *device, hyper, shape, limits, &layout, weights, progress)?;
         Ok(Self { device, model, graphs: VecDeque::new(), under_way: VecDeque::new() })
     }

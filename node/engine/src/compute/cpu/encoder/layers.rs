@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use helixflow_model::TokenId;
+use helixflow_model::{ModelTask, TokenId};
 use parking_lot::RwLock;
 
 use super::weights::{EncoderLayer, EncoderWeights, Linear, Norm};
@@ -36,6 +36,8 @@ const PARTS: usize = 3;
 pub(super) struct EncoderRow {
     token: TokenId,
     position: usize,
+    /// Whether it belongs to the second text of a pair.
+    is_second: bool,
     /// Index of its text.
     text: usize,
 }
@@ -51,16 +53,20 @@ pub(super) struct EncoderStep {
 }
 
 impl EncoderStep {
-    pub(super) fn fill(&mut self, texts: &[&[TokenId]]) {
+    pub(super) fn fill(&mut self, texts: &[&[TokenId]], task: ModelTask) {
         self.rows.clear();
         self.texts.clear();
         self.pages.clear();
         let mut page = 0;
         for (text, tokens) in texts.iter().enumerate() {
             let start = self.rows.len();
+            // Both texts of a pair end with the separator.
+            let separator = tokens.last().filter(|_| task == ModelTask::Rerank);
+            let first_end = tokens.iter().position(|token| Some(token) == separator);
             self.rows.extend(tokens.iter().enumerate().map(|(position, &token)| EncoderRow {
                 token,
                 position,
+                is_second: first_end.is_some_and(|end| position > end),
                 text,
             }));
             self.texts.push(start..self.rows.len());
@@ -75,7 +81,7 @@ impl EncoderStep {
 pub(super) struct EncoderLayers {
     parameters: EncoderParameters,
     kernels: Kernels,
-    weights: EncoderWeights,
+    pub(super) weights: EncoderWeights,
     pub(super) step: RwLock<EncoderStep>,
     /// The activations of each thread's rows.
     pub(super) hidden: Vec<RwLock<Vec<f32>>>,
@@ -181,7 +187,8 @@ impl EncoderPass<'_> {
         self.local.part.resize(hidden_size, 0.0);
         for (row, out) in self.step.rows[self.own.clone()].iter().zip(hidden.chunks_exact_mut(hidden_size)) {
             weights.tokens.row_part(&weights.memory, row.token.0 as usize, 0..hidden_size, out);
-            for (matrix, index) in [(&weights.token_types, 0), (&weights.positions, row.position)] {
+            let token_type = usize::from(row.is_second).min(weights.token_types.rows - 1);
+            for (matrix, index) in [(&weights.token_types, token_type), (&weights.positions, row.position)] {
                 matrix.row_part(&weights.memory, index, 0..hidden_size, &mut self.local.part);
                 out.iter_mut().zip(&self.local.part).for_each(|(value, part)| *value += part);
             }

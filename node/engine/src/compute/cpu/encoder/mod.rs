@@ -1,10 +1,10 @@
-//! The CPU encoder: computes embeddings with models of the `bert` architecture.
+//! The CPU encoder: computes embeddings, or the scores of a cross-encoder, with models of the `bert` architecture.
 //!
 //! ```text
 //! parameters   dimensions and pooling, read from the metadata
 //! weights      the layers, packed like those of models that generate
 //! layers       the forward pass, which every thread runs for its rows
-//! pooling      the rows of a text → its embedding
+//! pooling      the rows of a text → its embedding or its score
 //! ```
 //!
 //! Attention is bidirectional, so a text is computed whole in one step. There is no cache between steps. The embedding
@@ -19,37 +19,40 @@ use helixflow_model::TokenId;
 
 use self::layers::EncoderLayers;
 pub use self::parameters::EncoderParameters;
+pub(crate) use self::pooling::Pooling;
 use self::weights::EncoderWeights;
 use super::barrier::TeamFailed;
 use super::team::{Team, share};
 use super::{MAX_THREADS, strips};
 use crate::compute::ComputeError;
 use crate::compute::error::LoadError;
-use crate::gguf::GgufFile;
+use crate::compute::weights::MemoryLayout;
 use crate::kernels::{KernelSet, Kernels};
+use crate::tensors::TensorSource;
 
 /// Rows of a step, unless a single text has more: enough that every load of the weights is shared by many.
 const STEP_ROWS: usize = 256;
 /// The most texts of a step. Each has its own pages for keys and values.
 pub(crate) const STEP_TEXTS: usize = 32;
 
-/// A model that computes embeddings.
+/// A model that computes embeddings, or a cross-encoder.
 pub struct Encoder {
     team: Team<EncoderLayers>,
     parameters: EncoderParameters,
 }
 
 impl Encoder {
-    /// Reads the parameters, and refuses a file whose tensors [`Self::load`] would refuse.
-    pub fn check(file: &GgufFile) -> Result<EncoderParameters, LoadError> {
-        let parameters = EncoderParameters::read(file)?;
-        EncoderWeights::plan(file, &parameters)?;
+    /// Reads the parameters, and refuses a model whose tensors have names, types or dimensions that [`Self::load`] would refuse.
+    /// Needs no tensor data.
+    pub fn check(source: &dyn TensorSource) -> Result<EncoderParameters, LoadError> {
+        let parameters = source.encoder_parameters()?;
+        EncoderWeights::plan(&mut MemoryLayout::dry_run(source), &parameters)?;
         Ok(parameters)
     }
 
     /// Loads the model. `progress` is called after each matrix with the packed bytes and their total.
     pub fn load(
-        file: &GgufFile,
+        source: &dyn TensorSource,
         threads: usize,
         kernels: KernelSet,
         progress: &mut dyn FnMut(u64, u64),
@@ -58,8 +61,8 @@ impl Encoder {
         if threads == 0 || threads > MAX_THREADS {
             return Err(LoadError::Option { option: "threads", value: threads, expected: "use 1 to 256" });
         }
-        let parameters = EncoderParameters::read(file)?;
-        let weights = EncoderWeights::load(file, &parameters, progress)?;
+        let parameters = source.encoder_parameters()?;
+        let weights = EncoderWeights::load(source, &parameters, progress)?;
         let program = EncoderLayers::new(parameters.clone(), kernels, weights, threads)?;
         let team = Team::start(program, threads);
         let team = team.map_err(|source| LoadError::Resources { resource: "threads", source })?;
@@ -77,10 +80,12 @@ impl Encoder {
     }
 
     /// Computes the embeddings of texts that fit into one step, each scaled to a length of 1.
+    ///
+    /// For a cross-encoder, a text is a pair, `[CLS] query [SEP] document [SEP]`, and its result has one element: the logit.
     pub fn embed(&mut self, texts: &[&[TokenId]]) -> Result<Vec<Vec<f32>>, ComputeError> {
         self.validate(texts)?;
         let lost = |TeamFailed| ComputeError::Lost;
-        strips::write(&self.team.program().step).map_err(lost)?.fill(texts);
+        strips::write(&self.team.program().step).map_err(lost)?.fill(texts, self.parameters.task);
         self.team.step().map_err(lost)?;
         self.collect().map_err(lost)
     }
@@ -113,11 +118,11 @@ impl Encoder {
             rows.extend_from_slice(&strips::read(hidden)?[..own * hidden_size]);
         }
         let pool = |text: &std::ops::Range<usize>| {
-            pooling::embedding(
-                &rows[text.start * hidden_size..text.end * hidden_size],
-                hidden_size,
-                self.parameters.pooling,
-            )
+            let rows = &rows[text.start * hidden_size..text.end * hidden_size];
+            match &program.weights.classifier {
+                Some(classifier) => pooling::score(&rows[..hidden_size], classifier, &program.weights.memory),
+                None => pooling::embedding(rows, hidden_size, self.parameters.pooling),
+            }
         };
         Ok(step.texts.iter().map(pool).collect())
     }

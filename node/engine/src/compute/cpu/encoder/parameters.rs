@@ -1,19 +1,22 @@
-//! The parameters of an embedding model, read from its metadata and validated.
+//! The parameters of an encoder, and how they are read from GGUF metadata.
 
-use helixflow_model::Architecture;
+use helixflow_model::ModelTask;
 
 use super::pooling::Pooling;
-use crate::compute::LoadError;
 use crate::compute::hyperparameters::{
     HEAD_STEP, Keys, MAX_CONTEXT, MAX_LAYERS, MAX_SIZE, epsilon, read_architecture, refuse_part, require,
     vocab_size,
 };
+use crate::compute::{Architecture, LoadError};
 use crate::gguf::{GgufError, GgufFile};
 use crate::kernels::{BLOCK, HeadShape};
+use crate::tensors::TensorSource;
 
-/// The parameters of a model that computes embeddings.
+/// The parameters of a model that computes embeddings, or of a cross-encoder.
 #[derive(Clone, Debug)]
 pub struct EncoderParameters {
+    /// What it computes: embeddings, or the relevance of a document to a query.
+    pub task: ModelTask,
     /// Number of layers.
     pub num_hidden_layers: u32,
     /// Length of an embedding.
@@ -22,30 +25,35 @@ pub struct EncoderParameters {
     pub context: usize,
     /// Number of tokens in the vocabulary.
     pub vocab_size: usize,
-    pub(super) intermediate_size: usize,
-    pub(super) num_attention_heads: usize,
-    pub(super) epsilon: f32,
-    pub(super) pooling: Pooling,
+    /// Rows of the position embedding: at least [`Self::context`].
+    pub(crate) positions: usize,
+    pub(crate) intermediate_size: usize,
+    pub(crate) num_attention_heads: usize,
+    pub(crate) epsilon: f32,
+    pub(crate) pooling: Pooling,
 }
 
 impl EncoderParameters {
-    /// Returns whether a file has a model that computes embeddings, not one that generates.
-    pub fn fit(file: &GgufFile) -> Result<bool, LoadError> {
-        Ok(read_architecture(file.metadata())? == Architecture::Bert)
+    /// Returns whether a model is an encoder, not one that generates. Needs no tensor data.
+    pub fn fit(source: &dyn TensorSource) -> Result<bool, LoadError> {
+        Ok(source.architecture()? == Architecture::Bert)
     }
 
     /// Reads and validates the parameters.
-    pub(super) fn read(file: &GgufFile) -> Result<Self, LoadError> {
+    pub(crate) fn from_gguf(file: &GgufFile) -> Result<Self, LoadError> {
         refuse_part(file.metadata())?;
         let architecture = read_architecture(file.metadata())?;
         if architecture != Architecture::Bert {
             return Err(LoadError::OtherArchitecture { found: architecture.to_string() });
         }
         let keys = Keys { metadata: file.metadata(), architecture };
+        let context = keys.size("context_length", 1, MAX_CONTEXT)?;
         let parameters = Self {
+            task: ModelTask::Embed,
             num_hidden_layers: u32::try_from(keys.size("block_count", 1, MAX_LAYERS)?).unwrap_or(u32::MAX),
             hidden_size: keys.size("embedding_length", BLOCK, MAX_SIZE)?,
-            context: keys.size("context_length", 1, MAX_CONTEXT)?,
+            context,
+            positions: context,
             vocab_size: vocab_size(file)?,
             intermediate_size: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
             num_attention_heads: keys.size("attention.head_count", 1, MAX_SIZE)?,

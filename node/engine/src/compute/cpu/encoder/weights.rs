@@ -1,11 +1,13 @@
-//! The weights of an embedding model: validated and packed into one memory region.
+//! The weights of an encoder: validated and packed into one memory region.
+
+use helixflow_model::ModelTask;
 
 use super::EncoderParameters;
 use crate::compute::LoadError;
 use crate::compute::weights::{MemoryLayout, allocate, refuse_unknown_tensors};
-use crate::gguf::{GgufFile, TensorInfo};
 use crate::kernels::PackedMatrix;
 use crate::memory::Region;
+use crate::tensors::TensorSource;
 
 /// Matrices and vectors of every layer, each with a weight and a bias.
 const LAYER: [&str; 8] = [
@@ -28,6 +30,8 @@ const MODEL_TENSORS: [&str; 5] = [
     "token_embd_norm.bias",
 ];
 const TOKEN_TYPES: &str = "token_types.weight";
+/// The further tensors of a cross-encoder.
+const CLASSIFIER_TENSORS: [&str; 4] = ["cls.weight", "cls.bias", "cls.output.weight", "cls.output.bias"];
 
 /// A matrix, and what is added to its products.
 pub(super) struct Linear {
@@ -52,52 +56,66 @@ pub(super) struct EncoderLayer {
     pub(super) output_norm: Norm,
 }
 
+/// The head of a cross-encoder.
+pub(super) struct Classifier {
+    pub(super) pooler: Linear,
+    pub(super) output: Linear,
+}
+
 /// All weights of a model.
 pub(super) struct EncoderWeights {
     pub(super) memory: Region<u8>,
     pub(super) tokens: PackedMatrix,
     pub(super) positions: PackedMatrix,
-    /// Only the first one is used: the others mark the second one of two texts.
+    /// The second row marks the second text of a pair.
     pub(super) token_types: PackedMatrix,
     pub(super) norm: Norm,
     pub(super) layers: Vec<EncoderLayer>,
+    pub(super) classifier: Option<Classifier>,
 }
 
 impl EncoderWeights {
     /// Loads the model. `progress` is called with the packed bytes and their total.
     pub(super) fn load(
-        file: &GgufFile,
+        source: &dyn TensorSource,
         parameters: &EncoderParameters,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
-        let (layout, weights) = Self::plan(file, parameters)?;
+        let mut layout = MemoryLayout::new(source);
+        let weights = Self::plan(&mut layout, parameters)?;
         Ok(Self { memory: layout.pack(progress)?, ..weights })
     }
 
-    /// Returns the memory layout, and the weights without their memory. Refuses what cannot be loaded.
-    pub(super) fn plan<'a>(
-        file: &'a GgufFile,
+    /// Adds the model to the layout, and returns its weights without their memory. Refuses what cannot be loaded.
+    pub(super) fn plan(
+        layout: &mut MemoryLayout<'_>,
         parameters: &EncoderParameters,
-    ) -> Result<(MemoryLayout<'a>, Self), LoadError> {
-        refuse_unknown_tensors(file, &MODEL_TENSORS, |tensor| {
+    ) -> Result<Self, LoadError> {
+        let reranks = parameters.task == ModelTask::Rerank;
+        let outside = [&MODEL_TENSORS[..], if reranks { &CLASSIFIER_TENSORS } else { &[] }].concat();
+        refuse_unknown_tensors(layout.source, &outside, |tensor| {
             let name = tensor.strip_suffix(".weight").or_else(|| tensor.strip_suffix(".bias"));
             name.is_some_and(|name| LAYER.contains(&name))
         })?;
-        let EncoderParameters { hidden_size, context, vocab_size, .. } = *parameters;
-        let mut layout = MemoryLayout::new(file);
-        let types = file.find_tensor(TOKEN_TYPES).map_or(1, TensorInfo::rows).max(1);
-        let weights = Self {
+        let EncoderParameters { hidden_size, positions, vocab_size, .. } = *parameters;
+        let types = layout.source.describe(TOKEN_TYPES)?.dimensions.get(1).map_or(1, |rows| *rows.max(&1));
+        Ok(Self {
             memory: allocate(0)?,
             tokens: layout.matrix("token_embd.weight", vocab_size, hidden_size)?,
-            positions: layout.matrix("position_embd.weight", context, hidden_size)?,
+            positions: layout.matrix("position_embd.weight", positions, hidden_size)?,
             token_types: layout.matrix(TOKEN_TYPES, types, hidden_size)?,
-            norm: norm(&layout, "token_embd_norm", hidden_size)?,
+            norm: norm(layout, "token_embd_norm", hidden_size)?,
             layers: (0..parameters.num_hidden_layers)
-                .map(|layer| layer_weights(&mut layout, parameters, layer))
+                .map(|layer| layer_weights(layout, parameters, layer))
                 .collect::<Result<_, _>>()?,
-        };
-        Ok((layout, weights))
+            classifier: reranks.then(|| classifier(layout, hidden_size)).transpose()?,
+        })
     }
+}
+
+fn classifier(layout: &mut MemoryLayout<'_>, hidden_size: usize) -> Result<Classifier, LoadError> {
+    let pooler = linear(layout, "cls", hidden_size, hidden_size)?;
+    Ok(Classifier { pooler, output: linear(layout, "cls.output", 1, hidden_size)? })
 }
 
 fn layer_weights(

@@ -1,4 +1,4 @@
-//! Byte-level BPE: GPT-2's scheme with the supported pre-tokenizers.
+//! BPE of GGUF vocabularies: over bytes as in GPT-2, or over characters as in Gemma 4.
 //!
 //! Text is split into words one at a time, and the `tokenizers` crate merges each. So a long text needs no more memory
 //! than its tokens, and encoding can stop after any word. Special tokens are split off before.
@@ -11,43 +11,10 @@ use tokenizers::{Model, Token};
 
 use crate::byte_alphabet::ByteAlphabet;
 use crate::encoding::{EncodeError, Output};
+use crate::neighbours::Neighbours;
+use crate::pre_tokenizer::{PreTokenizer, split};
+use crate::sentence_piece::escape;
 use crate::vocabulary::{Vocabulary, VocabularyError};
-
-/// Splits off each character that Unicode classifies as a number.
-const DIGIT: &str = r"\p{N}";
-/// GPT-2's pattern, from its published encoder.
-const GPT2: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
-/// Llama 3's pattern, from its published tokenizer. The cases of the contractions are written out as in llama.cpp,
-/// because `(?i)` would also match the long s, U+017F.
-const LLAMA3: &str = r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-/// Qwen 2's pattern: as Llama 3's, but each digit is a word.
-const QWEN2: &str = r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-/// The pattern of Mistral's Tekken as in llama.cpp: a word changes from capital to small letters at most once. Only
-/// ASCII letters are one or the other, and combining marks are no letters.
-const TEKKEN: &str = r"[^\r\n\p{L}\p{N}]?[\p{L}&&[^a-z]]*[\p{L}&&[^A-Z]]+|[^\r\n\p{L}\p{N}]?[\p{L}&&[^a-z]]+[\p{L}&&[^A-Z]]*|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
-
-/// Splits text into words before merging.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PreTokenizer {
-    /// Each pattern splits the pieces of the one before. The last one matches all text.
-    patterns: &'static [&'static str],
-    /// A word that is a token is encoded as it without merging, and prompts begin with a start token.
-    pub(crate) is_llama3_like: bool,
-}
-
-impl PreTokenizer {
-    /// The supported values of `tokenizer.ggml.pre`, with the meaning that they have in llama.cpp.
-    pub(crate) fn from_name(pre: &str) -> Result<Self, VocabularyError> {
-        let (patterns, is_llama3_like): (&[&str], _) = match pre {
-            "smollm" => (&[DIGIT, GPT2], false),
-            "llama-bpe" | "llama3" | "llama-v3" | "falcon3" => (&[LLAMA3], true),
-            "qwen2" | "deepseek-r1-qwen" => (&[QWEN2], false),
-            "tekken" => (&[TEKKEN], true),
-            other => return Err(VocabularyError::UnsupportedPre(other.to_owned())),
-        };
-        Ok(Self { patterns, is_llama3_like })
-    }
-}
 
 /// Encodes plain text. Like llama.cpp, it omits bytes without a token.
 pub(crate) struct ByteLevelBpe {
@@ -66,7 +33,7 @@ impl ByteLevelBpe {
         let merges = merges(vocabulary, &ids)?;
         let model = BPE::builder()
             .vocab_and_merges(ids, merges)
-            .ignore_merges(pre_tokenizer.is_llama3_like)
+            .ignore_merges(pre_tokenizer.ignore_merges)
             .build()
             .map_err(VocabularyError::Library)?;
         let patterns = pre_tokenizer.patterns.iter().map(|pattern| SysRegex::new(pattern));
@@ -76,11 +43,47 @@ impl ByteLevelBpe {
 
     pub(crate) fn encode(&self, text: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
         output.expect(text, self.longest)?;
-        each_word(&self.patterns, text, &mut |word| {
-            let tokens = self.model.tokenize(&self.alphabet.encode(word)).map_err(EncodeError::Library)?;
-            output.extend(tokens.into_iter().map(|Token { id, .. }| TokenId(id)))
+        each_word(&self.patterns, text, &mut |word| merge(&self.model, &self.alphabet.encode(word), output))
+    }
+}
+
+/// Encodes plain text with escaped spaces, line by line. Characters without a token are encoded as byte tokens.
+pub(crate) struct CharacterBpe {
+    model: BPE,
+    lines: SysRegex,
+    neighbours: Neighbours,
+    /// The length of the longest token in bytes.
+    longest: usize,
+}
+
+impl CharacterBpe {
+    pub(crate) fn new(vocabulary: &Vocabulary) -> Result<Self, VocabularyError> {
+        let ids = plain_tokens(vocabulary);
+        let longest = ids.keys().map(String::len).max().unwrap_or_default();
+        let (neighbours, merges) = (Neighbours::new(ids.keys()), merges(vocabulary, &ids)?);
+        let model = BPE::builder().vocab_and_merges(ids, merges).byte_fallback(true).build();
+        let lines = SysRegex::new(r"\n+").map_err(VocabularyError::Library)?;
+        Ok(Self { model: model.map_err(VocabularyError::Library)?, lines, neighbours, longest })
+    }
+
+    pub(crate) fn encode(&self, text: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
+        output.expect(text, self.longest)?;
+        split(&self.lines, &escape(text), &mut |_, line, is_break| {
+            // As in llama.cpp, a run of line breaks that is a token needs no merges.
+            match self.model.token_to_id(line).filter(|_| is_break) {
+                Some(id) => output.extend([TokenId(id)]),
+                None => self
+                    .neighbours
+                    .pieces(line, |_| true)
+                    .try_for_each(|piece| merge(&self.model, piece, output)),
+            }
         })
     }
+}
+
+fn merge(model: &BPE, word: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
+    let tokens = model.tokenize(word).map_err(EncodeError::Library)?;
+    output.extend(tokens.into_iter().map(|Token { id, .. }| TokenId(id)))
 }
 
 type EachWord<'a> = &'a mut dyn FnMut(&str) -> Result<(), EncodeError>;
@@ -88,19 +91,7 @@ type EachWord<'a> = &'a mut dyn FnMut(&str) -> Result<(), EncodeError>;
 /// Calls `each` with the words of a text in order: the matches of each pattern, and the text between them.
 fn each_word(patterns: &[SysRegex], text: &str, each: EachWord<'_>) -> Result<(), EncodeError> {
     let Some((pattern, others)) = patterns.split_first() else { return each(text) };
-    let mut rest = 0;
-    for (start, end) in pattern.find_iter(text) {
-        for piece in [rest..start, start..end].into_iter().filter(|piece| !piece.is_empty()) {
-            each_word(others, text.get(piece).unwrap_or_default(), each)?;
-        }
-        rest = end;
-    }
-    match text.get(rest..) {
-        None | Some("") => Ok(()),
-        // The last pattern matches all text, so the library has given up: it remembers each space of a run.
-        Some(_) if others.is_empty() => Err(EncodeError::TooManySpaces),
-        Some(after) => each_word(others, after, each),
-    }
+    split(pattern, text, &mut |_, piece, _| each_word(others, piece, each))
 }
 
 /// Returns the tokens that plain text may be encoded to. Control tokens are excluded, so that a user's text cannot

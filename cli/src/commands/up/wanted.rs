@@ -1,0 +1,79 @@
+//! The model that `up` is to serve: downloads it before any process starts, and has the started cluster describe it.
+
+use helixflow_client::Client;
+use helixflow_model::Quantization;
+use helixflow_node::weights::{self, Catalogue, FetchProgress, FetchSettings};
+use helixflow_node::{EngineConfig, ModelDescription};
+use helixflow_proto::v1::{DescribeModelRequest, ModelSpec};
+use tokio::sync::watch;
+
+use crate::commands::model;
+use crate::context::data_dir::DataDir;
+use crate::output::progress::follow_fetch;
+
+/// The options of `up` that concern the model.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ModelOptions<'a> {
+    /// The catalogue's default model if `None`.
+    pub(crate) name: Option<&'a str>,
+    pub(crate) context: Option<u32>,
+    pub(crate) quantization: Option<Quantization>,
+    pub(crate) replicas: usize,
+    /// The attached engines of all nodes.
+    pub(crate) engines: &'a [EngineConfig],
+}
+
+/// The model that the user named for this start.
+pub(crate) struct WantedModel {
+    description: ModelDescription,
+    context: Option<u32>,
+    replicas: u32,
+}
+
+impl WantedModel {
+    /// Finds the model, and downloads it unless no engine can run it.
+    pub(crate) async fn fetch(options: ModelOptions<'_>, dir: &DataDir) -> anyhow::Result<Self> {
+        let ModelOptions { name, context, quantization, replicas, engines } = options;
+        let catalogue = Catalogue::embedded()?;
+        let versions = model::find(name.unwrap_or(catalogue.default_model().as_str()), quantization).await?;
+        let is_attached =
+            |version: &ModelDescription| engines.iter().any(|engine| engine.serves(&version.model.spec));
+        let description = match versions.iter().find(|version| is_attached(version)) {
+            Some(version) => version.clone(),
+            None => model::newest(versions, false)?,
+        };
+        if !is_attached(&description) {
+            description.model.for_built_in().map_err(anyhow::Error::msg)?;
+        }
+        let (progress, latest) = watch::channel(FetchProgress::default());
+        let (spec, folder, settings) =
+            (&description.model.spec, dir.models(), FetchSettings::from_environment());
+        follow_fetch(spec.id.as_str(), latest, weights::fetch(spec, &folder, &settings, &progress)).await?;
+        Ok(Self { description, context, replicas: u32::try_from(replicas)? })
+    }
+
+    /// Returns the version of the model that the cluster has already, or else a new one.
+    pub(crate) async fn describe(self, client: &Client, known: &[ModelSpec]) -> anyhow::Result<ModelSpec> {
+        let Self { description, context, replicas } = self;
+        let own = description.model.spec.clone();
+        let is_same = |known: &&ModelSpec| known.id == own.id.as_str() && known.sha256 == own.sha256;
+        let earlier = known.iter().rfind(is_same);
+        // No option has to be repeated, so a shorter context of an earlier start stays.
+        let context = context.or(earlier.map(|earlier| earlier.context));
+        let request = DescribeModelRequest {
+            context,
+            replicas: Some(replicas),
+            replaces_versions: true,
+            ..Default::default()
+        };
+        let spec = model::describe_for_cluster(client, description, request).await?.spec;
+        let is_enough = |known: &&ModelSpec| {
+            let has_engine = known.quantization == spec.quantization
+                || own.quantization.is_none()
+                    && known.quantization.is_empty() == spec.quantization.is_empty();
+            has_engine && known.context == spec.context && known.requires == spec.requires
+        };
+        let known = known.iter().filter(is_same).rfind(is_enough).cloned();
+        Ok(known.map_or_else(|| spec.clone(), |known| ModelSpec { aliases: spec.aliases.clone(), ..known }))
+    }
+}

@@ -1,0 +1,142 @@
+//! The longest context with which a new model fits the free memory of the cluster.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
+
+use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId, Region};
+
+use super::{
+    Obstacle, PlacementInputs, ShortfallReason,
+    capacity::{FreeCapacity, can_be_split},
+    plan,
+};
+use crate::state::{ClusterState, ModelKey, VersionSettings};
+
+/// A shortened context is a multiple of this many tokens.
+const STEP: u32 = 1024;
+/// A context is not shortened below this: less holds no conversation.
+const SHORTEST: u32 = 2048;
+/// From this context on, a replica on one node is worth more than a longer context on several, which is slower.
+const AMPLE: u32 = 32_768;
+/// Maximum number of nodes that a message names.
+const MAX_NAMED_NODES: usize = 8;
+
+/// Why a model fits nowhere, even with its shortest context.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct NoContextFits {
+    /// The shortest context.
+    pub context: u32,
+    /// Why no replica can be placed with it.
+    pub reason: ShortfallReason,
+    /// What keeps each node from taking one; empty if the limit does.
+    pub obstacles: BTreeMap<NodeId, Obstacle>,
+    /// Whether only a single node's memory counts.
+    needs_one_node: bool,
+}
+
+impl fmt::Display for NoContextFits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.reason {
+            ShortfallReason::NotEnoughMemory { needed, free } if self.needs_one_node => write!(
+                f,
+                "even with a context of {} tokens, it needs {needed} on one node, but has room for {free}: \
+                 choose a smaller model or quantization, or start a larger node",
+                self.context
+            ),
+            reason @ ShortfallReason::NotEnoughMemory { .. } => {
+                write!(f, "even with a context of {} tokens, {reason}", self.context)
+            }
+            reason => write!(f, "{reason}"),
+        }?;
+        self.obstacles.iter().take(MAX_NAMED_NODES).try_for_each(|(node, why)| write!(f, "; {node} {why}"))
+    }
+}
+
+/// Returns the longest context with which the planner places the model in `regions` (anywhere if empty): the spec's own, or a
+/// multiple of 1024 from 2048 on, for [`ModelSpec::with_context`].
+///
+/// It leaves room for all requested replicas if any context does, and else for one. A replica on one node is preferred to a split
+/// one if it keeps 32,768 tokens. The memory of versions with the same id and hash counts as free, and with `replaces_versions`
+/// that of all versions of the id. No replica needs more than `limit`.
+pub fn longest_context(
+    state: &ClusterState,
+    observed: &PlacementInputs,
+    spec: &ModelSpec,
+    regions: &BTreeSet<Region>,
+    replaces_versions: bool,
+    limit: Option<Bytes>,
+) -> Result<u32, NoContextFits> {
+    let mut state = state.clone();
+    // Models that wait for the next plan were there first.
+    if let Some(command) = plan(&state, observed).into_command() {
+        state.apply(state.epoch().0.saturating_add(1), command);
+    }
+    let is_replaced =
+        |known: &ModelSpec| known.id == spec.id && (replaces_versions || known.sha256 == spec.sha256);
+    state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
+    // No served model has the empty version, so the trial inherits no replicas and no failures.
+    let key = ModelKey { id: spec.id.clone(), version: String::new() };
+    let settings = VersionSettings { regions: regions.clone(), ..VersionSettings::default() };
+    state.settings.versions.insert_mut(key.clone(), settings);
+    let mut trial = Trial { state, observed, key, spec, limit };
+    let all = if spec.replicas > 1 { trial.longest(spec.replicas).ok() } else { None };
+    all.map_or_else(|| trial.longest(1), Ok)
+}
+
+/// A copy of the state in which the model is placed with one context after another.
+struct Trial<'a> {
+    state: ClusterState,
+    observed: &'a PlacementInputs,
+    key: ModelKey,
+    spec: &'a ModelSpec,
+    limit: Option<Bytes>,
+}
+
+impl Trial<'_> {
+    fn longest(&mut self, replicas: u32) -> Result<u32, NoContextFits> {
+        let whole = self.search(replicas, false);
+        let is_enough = whole.as_ref().is_ok_and(|context| *context >= AMPLE.min(self.spec.context));
+        if is_enough || !can_be_split(self.spec) { whole } else { self.search(replicas, true) }
+    }
+
+    /// A binary search: a shorter context never needs more memory.
+    fn search(&mut self, replicas: u32, may_split: bool) -> Result<u32, NoContextFits> {
+        let own = self.spec.context;
+        match self.place(own, replicas, may_split) {
+            Err(_) if own > SHORTEST => self.place(SHORTEST, replicas, may_split)?,
+            placed => return placed.map(|()| own),
+        }
+        let (mut fits, mut too_long) = (SHORTEST / STEP, own.div_ceil(STEP));
+        while too_long - fits > 1 {
+            let middle = fits.midpoint(too_long);
+            match self.place(middle * STEP, replicas, may_split) {
+                Ok(()) => fits = middle,
+                Err(_) => too_long = middle,
+            }
+        }
+        Ok(fits * STEP)
+    }
+
+    fn place(&mut self, context: u32, replicas: u32, may_split: bool) -> Result<(), NoContextFits> {
+        let mut spec =
+            if context == self.spec.context { self.spec.clone() } else { self.spec.with_context(context) };
+        if let Some(free) = self.limit.filter(|limit| spec.memory > *limit) {
+            let reason = ShortfallReason::NotEnoughMemory { needed: spec.memory, free };
+            return Err(NoContextFits { context, reason, obstacles: BTreeMap::new(), needs_one_node: true });
+        }
+        spec.profile = Some(ModelProfile { can_be_split: may_split, ..spec.effective_profile() });
+        Arc::make_mut(&mut self.state.models).insert(self.key.clone(), spec.clone());
+        let mut capacity = FreeCapacity::of(&self.state, self.observed);
+        for _ in 0..replicas {
+            let shards = capacity.shards(&self.key, &spec).map_err(|reason| {
+                let obstacles = capacity.obstacles(&self.key, &spec);
+                NoContextFits { context, reason, obstacles, needs_one_node: !may_split }
+            })?;
+            capacity.reserve(&self.key, &shards);
+        }
+        Ok(())
+    }
+}

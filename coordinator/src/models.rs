@@ -1,0 +1,208 @@
+//! `ModelService`: describes a model for this cluster. Nodes read the hub, because they have the token and will download the
+//! weights; coordinators know no model formats.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use helixflow_env::Network;
+use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
+use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
+use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
+use helixflow_policy::state::{ClusterState, Node, NodeHealth};
+use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::hello::{Hello, HelloClient};
+use helixflow_proto::v1::describe_model_request::Model;
+use helixflow_proto::v1::inspection_service_client::InspectionServiceClient;
+use helixflow_proto::v1::model_service_server::ModelService;
+use helixflow_proto::v1::{DescribeModelRequest, DescribeModelResponse, FoundEngine, InspectModelRequest};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+/// Time limit for a node to read a model's small files and headers: hundreds of requests to the hub, with their retries.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time limit for a node to name its engine, which it knows from its configuration.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The nodes that are asked in turn, in case some do not answer.
+const MAX_ATTEMPTS: usize = 3;
+/// The different sets of engines whose nodes are asked.
+const MAX_ENGINE_SETS: usize = 16;
+
+/// Serves admins.
+pub(crate) struct Service {
+    pub(crate) state: watch::Receiver<Arc<ClusterState>>,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) hello: Hello,
+    pub(crate) region: Region,
+}
+
+type NodeClient = InspectionServiceClient<HelloClient<Channel>>;
+
+#[tonic::async_trait]
+impl ModelService for Service {
+    async fn describe(
+        &self,
+        request: Request<DescribeModelRequest>,
+    ) -> Result<Response<DescribeModelResponse>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let request = request.into_inner();
+        let (choices, state) = (choices(&request)?, Arc::clone(&self.state.borrow()));
+        let nodes = self.live_nodes(&state, &choices.regions);
+        let model = match request.model {
+            Some(Model::Inspected(model)) => model.try_into()?,
+            Some(Model::Name(name)) => {
+                self.inspect(
+                    &nodes,
+                    InspectModelRequest { name, quantization: request.quantization },
+                    &context,
+                )
+                .await?
+            }
+            None => return Err(invalid_argument("name", "name: give the model's name, such as OWNER/NAME")),
+        };
+        let offers = self.offers(&nodes, &model, &choices, &context).await?;
+        let setup = set_up(&state, &model, &choices, &offers);
+        let ModelSetup { spec, notes } = setup.map_err(|refusal| status(Reason::Refused, refusal))?;
+        Ok(Response::new(DescribeModelResponse { model: Some(spec.into()), notes }))
+    }
+}
+
+impl Service {
+    /// Returns the live nodes in these regions, those of this coordinator's region first.
+    fn live_nodes<'a>(&self, state: &'a ClusterState, regions: &BTreeSet<Region>) -> Vec<&'a Node> {
+        let live = state.nodes().values().filter(|node| node.health == NodeHealth::Live);
+        let mut nodes: Vec<_> =
+            live.filter(|node| regions.is_empty() || regions.contains(&node.region)).collect();
+        nodes.sort_by_key(|node| node.region != self.region);
+        nodes
+    }
+
+    async fn inspect(
+        &self,
+        nodes: &[&Node],
+        message: InspectModelRequest,
+        context: &CallContext,
+    ) -> Result<InspectedModel, Status> {
+        let context = within(context, INSPECT_TIMEOUT);
+        let call = |mut client: NodeClient, request| async move { client.inspect(request).await };
+        let no_node = "no live node can read the model from Hugging Face: start a node, or add it with `helixflow model add`";
+        let answer = self.ask(nodes, message, &context, call).await?;
+        Ok(answer.ok_or_else(|| status(Reason::NoReplica, no_node))?.try_into()?)
+    }
+
+    /// Asks one node for each set of attached engines which of them it would use.
+    async fn offers(
+        &self,
+        nodes: &[&Node],
+        model: &InspectedModel,
+        choices: &ModelChoices,
+        context: &CallContext,
+    ) -> Result<Vec<EngineOffer>, Status> {
+        let mut spec = ModelSpec {
+            id: choices.id.clone().unwrap_or_else(|| model.spec.id.clone()),
+            ..model.spec.clone()
+        };
+        if let Some(name) = &choices.engine {
+            spec = spec.with_engine(name).map_err(|error| invalid_argument("engine", error.to_string()))?;
+        }
+        let mut groups: BTreeMap<(BTreeSet<&str>, Bytes), Vec<&Node>> = BTreeMap::new();
+        for node in nodes.iter().filter(|node| spec.requires.is_met_by_any(&node.gpus)) {
+            let engines: BTreeSet<&str> = node.gpus.iter().flat_map(|gpu| gpu.engines()).collect();
+            if !engines.is_empty() {
+                groups.entry((engines, node.capacity.memory)).or_default().push(node);
+            }
+        }
+        let context = within(context, ENGINE_TIMEOUT);
+        let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
+        let groups = groups.values().take(MAX_ENGINE_SETS);
+        let answers =
+            join_all(groups.map(|nodes| self.ask(nodes, spec.clone().into(), &context, call))).await;
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>();
+        // A node of an earlier release runs such a model as it always has.
+        let answers = if model.spec.files.is_empty() { answers.unwrap_or_default() } else { answers? };
+        Ok(answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect())
+    }
+
+    /// Returns the answer of the first node that can be reached; `None` if none can.
+    async fn ask<M: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        nodes: &[&Node],
+        message: M,
+        context: &CallContext,
+        call: impl Fn(NodeClient, Request<M>) -> F,
+    ) -> Result<Option<R>, Status> {
+        for node in nodes.iter().take(MAX_ATTEMPTS) {
+            let Some(client) = self.client(node) else { continue };
+            let mut request = Request::new(message.clone());
+            attach(context, request.metadata_mut());
+            let answer =
+                timeout_at(context.deadline.unwrap_or_else(Instant::now), call(client, request)).await;
+            let refused = |why| status(Reason::Refused, format!("the node at {} {why}", node.advertise));
+            match answer.unwrap_or_else(|_| Err(Status::cancelled(""))) {
+                Ok(answer) => return Ok(Some(answer.into_inner())),
+                Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    return Err(refused("runs an earlier release: upgrade the nodes first"));
+                }
+                Err(error) if matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded) => {
+                    return Err(refused(
+                        "did not answer in time: check its connection to Hugging Face, and try again",
+                    ));
+                }
+                Err(error) if Reason::of(&error).is_some() => return Err(error),
+                Err(error) => {
+                    tracing::debug!(node = node.advertise, %error, "node cannot be asked about a model");
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn client(&self, node: &Node) -> Option<NodeClient> {
+        let (interval, timeout) = (Duration::from_secs(5), Duration::from_secs(5));
+        let options = ChannelOptions {
+            connect_timeout: Some(Duration::from_secs(2)),
+            keep_alive: Some(KeepAlive { interval, timeout, while_idle: false }),
+            windows: None,
+            server: ExpectedServer::node(node.uuid, &node.region),
+        };
+        let channel = grpc::dial(&self.network, &node.advertise, &options).ok()?;
+        Some(InspectionServiceClient::new(HelloClient::new(channel, self.hello.clone())))
+    }
+}
+
+fn within(context: &CallContext, limit: Duration) -> CallContext {
+    let latest = Instant::now() + limit;
+    CallContext {
+        deadline: Some(context.deadline.map_or(latest, |deadline| deadline.min(latest))),
+        ..context.clone()
+    }
+}
+
+fn offer(FoundEngine { name, refusal, memory_bytes }: FoundEngine) -> EngineOffer {
+    EngineOffer {
+        name,
+        refusal: Some(refusal).filter(|refusal| !refusal.is_empty()),
+        memory: memory_bytes.map(Bytes),
+    }
+}
+
+fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
+    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let id = given(&request.id).map(ModelId::new).transpose();
+    let regions: Result<_, _> = request.regions.iter().map(Region::new).collect();
+    if request.context == Some(0) {
+        return Err(invalid_argument("context", "context: must be at least 1"));
+    }
+    Ok(ModelChoices {
+        id: id.map_err(|error| invalid_argument("id", error.to_string()))?,
+        engine: given(&request.engine),
+        context: request.context,
+        replicas: request.replicas.unwrap_or(1),
+        regions: regions.map_err(|error| invalid_argument("regions", error.to_string()))?,
+        replaces_versions: request.replaces_versions,
+    })
+}

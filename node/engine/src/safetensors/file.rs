@@ -1,0 +1,188 @@
+//! One safetensors file: its validated header, and those byte ranges of it that are on this machine.
+//!
+//! ```text
+//! length of the JSON (8 bytes, little-endian) | JSON: name → dtype, shape, data_offsets | data
+//! ```
+//!
+//! The `safetensors` crate needs the whole file and refuses types that it does not know, so the header is parsed here.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::path::Path;
+
+use memmap2::Mmap;
+use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use super::SafetensorsError;
+use crate::memory::map_file;
+
+/// The size of the length that precedes the JSON.
+const PREFIX_BYTES: u64 = 8;
+/// Maximum length of the JSON, as in the reference implementation.
+const MAX_JSON_BYTES: u64 = 100_000_000;
+
+/// Returns the length of a file's header with its prefix, given the file's first eight bytes.
+pub fn header_length(prefix: [u8; 8], file_size: u64) -> Result<u64, SafetensorsError> {
+    let length = u64::from_le_bytes(prefix);
+    if length > MAX_JSON_BYTES {
+        return Err(SafetensorsError::OversizedHeader { length, limit: MAX_JSON_BYTES });
+    }
+    let needed = PREFIX_BYTES + length;
+    if needed > file_size {
+        Err(SafetensorsError::TruncatedHeader { needed, size: file_size })
+    } else {
+        Ok(needed)
+    }
+}
+
+/// A tensor's entry in the header.
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct StoredTensor {
+    pub(super) dtype: String,
+    /// Elements along each dimension, the slowest first.
+    pub(super) shape: Vec<usize>,
+    /// Counted from the end of the header.
+    data_offsets: [u64; 2],
+}
+
+impl StoredTensor {
+    /// Returns the problem of an entry in a file with so many bytes of data.
+    fn problem(&self, data_bytes: u64) -> Option<&'static str> {
+        let [start, end] = self.data_offsets;
+        let element_bytes = match self.dtype.as_str() {
+            "F64" | "I64" | "U64" => Some(8),
+            "F32" | "I32" | "U32" => Some(4),
+            "BF16" | "F16" | "I16" | "U16" => Some(2),
+            "BOOL" | "I8" | "U8" | "F8_E4M3" | "F8_E5M2" => Some(1),
+            _ => None,
+        };
+        let bytes =
+            |element| self.shape.iter().try_fold(element, |bytes: u64, size| bytes.checked_mul(*size as u64));
+        if start > end {
+            Some("ends before it begins")
+        } else if element_bytes.is_some_and(|element| bytes(element) != Some(end - start)) {
+            Some("has a size that does not match its shape")
+        } else {
+            (end > data_bytes).then_some("ends beyond the end of the file, which is truncated")
+        }
+    }
+}
+
+/// Reads the header entry by entry: a map would hide duplicates, and a `Value` would take many times the header's size.
+struct HeaderVisitor;
+
+impl<'de> Visitor<'de> for HeaderVisitor {
+    type Value = BTreeMap<String, StoredTensor>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a safetensors header")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut tensors = BTreeMap::new();
+        while let Some(name) = map.next_key::<String>()? {
+            if name == "__metadata__" {
+                map.next_value::<IgnoredAny>()?;
+            } else if tensors.insert(name, map.next_value()?).is_some() {
+                return Err(A::Error::custom("a tensor occurs twice"));
+            }
+        }
+        Ok(tensors)
+    }
+}
+
+/// A safetensors file with a validated header.
+#[derive(Debug)]
+pub struct SafetensorsFile {
+    pub(super) name: String,
+    pub(super) tensors: BTreeMap<String, StoredTensor>,
+    header_bytes: u64,
+    size: u64,
+    /// The ranges that are present, each with its offset in the file.
+    chunks: Vec<(u64, Mmap)>,
+}
+
+impl SafetensorsFile {
+    /// Reads the header, which `header` has from the first byte of the file on. No tensor data is present. `name` is the file's path
+    /// inside the model's folder.
+    pub fn from_header(name: &str, header: &[u8], file_size: u64) -> Result<Self, SafetensorsError> {
+        let truncated = |needed| SafetensorsError::TruncatedHeader { needed, size: header.len() as u64 };
+        let (prefix, rest) = header.split_first_chunk().ok_or_else(|| truncated(PREFIX_BYTES))?;
+        let header_bytes = header_length(*prefix, file_size)?;
+        let json =
+            rest.get(..(header_bytes - PREFIX_BYTES) as usize).ok_or_else(|| truncated(header_bytes))?;
+        let mut json = serde_json::Deserializer::from_slice(json);
+        let tensors = json.deserialize_map(HeaderVisitor).and_then(|tensors| json.end().map(|()| tensors));
+        let tensors = tensors.map_err(|source| SafetensorsError::Json { file: name.to_owned(), source })?;
+        let file = Self { name: name.to_owned(), tensors, header_bytes, size: file_size, chunks: Vec::new() };
+        file.validate()?;
+        Ok(file)
+    }
+
+    /// Maps a whole file and reads its header. The file must not be changed while it is open.
+    pub fn open(name: &str, path: &Path) -> Result<Self, SafetensorsError> {
+        let content = map(path)?;
+        let file = Self::from_header(name, &content, content.len() as u64)?;
+        Ok(Self { chunks: vec![(0, content)], ..file })
+    }
+
+    /// Maps a file that holds a byte range of this one. A tensor is present if one chunk holds all of it.
+    pub fn add_chunk(&mut self, range: Range<u64>, path: &Path) -> Result<(), SafetensorsError> {
+        let (content, Range { start, end }) = (map(path)?, range);
+        if end.checked_sub(start) != Some(content.len() as u64) || end > self.size {
+            return Err(SafetensorsError::BadChunk {
+                file: self.name.clone(),
+                path: path.to_owned(),
+                start,
+                end,
+            });
+        }
+        self.chunks.push((start, content));
+        Ok(())
+    }
+
+    /// Returns the file's path inside the model's folder.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn validate(&self) -> Result<(), SafetensorsError> {
+        let mut in_order: Vec<_> = self.tensors.iter().collect();
+        in_order.sort_unstable_by_key(|(_, tensor)| tensor.data_offsets);
+        let mut previous_end = 0;
+        for (name, tensor) in in_order {
+            let [start, end] = tensor.data_offsets;
+            let overlap = (start < previous_end).then_some("overlaps another tensor");
+            if let Some(reason) = tensor.problem(self.size - self.header_bytes).or(overlap) {
+                return Err(self.bad_tensor(name, reason));
+            }
+            previous_end = end;
+        }
+        Ok(())
+    }
+
+    pub(super) fn bad_tensor(&self, tensor: &str, reason: &'static str) -> SafetensorsError {
+        SafetensorsError::BadTensor { file: self.name.clone(), tensor: tensor.to_owned(), reason }
+    }
+
+    /// Returns the range in the file of one of its tensors.
+    pub(super) fn range(&self, tensor: &StoredTensor) -> Range<u64> {
+        let [start, end] = tensor.data_offsets;
+        self.header_bytes + start..self.header_bytes + end
+    }
+
+    /// Returns the bytes of one of its tensors, if they are present.
+    pub(super) fn bytes(&self, tensor: &StoredTensor) -> Option<&[u8]> {
+        let Range { start, end } = self.range(tensor);
+        self.chunks.iter().find_map(|(offset, content)| {
+            let within = |position: u64| usize::try_from(position.checked_sub(*offset)?).ok();
+            content.get(within(start)?..within(end)?)
+        })
+    }
+}
+
+fn map(path: &Path) -> Result<Mmap, SafetensorsError> {
+    map_file(path).map_err(|source| SafetensorsError::Io { path: path.to_owned(), source })
+}

@@ -1,0 +1,194 @@
+//! Finds the cause of an engine's exit in its log.
+//!
+//! The last lines seldom have it: a worker logs the cause, and then the front process ends with a long traceback of its own.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+
+/// How much of the log's end is searched: the tracebacks of dozens of workers.
+const SEARCHED_BYTES: u64 = 1 << 20;
+/// How many of the last lines are shown if the log has no error.
+const LAST_LINES: usize = 3;
+/// The most characters of the log in a status.
+const SHOWN_CHARACTERS: usize = 500;
+
+/// The beginnings of errors that are not Python exceptions: pydantic's details, and those of llama.cpp.
+const ERROR_STARTS: [&str; 3] = ["Value error, ", "error loading model: ", "failed to allocate "];
+/// Parts of lines whose error is harmless, or only follows from another one.
+const NOT_CAUSES: [&str; 8] = [
+    "WARNING",
+    "root cause",
+    "EngineDeadError",
+    "BrokenPipeError",
+    "EOFError",
+    "CancelledError",
+    "Connection closed by peer",
+    "died unexpectedly",
+];
+/// Phrases of errors, in lower case, with the next step for each kind. The first match counts.
+const ADVICE: [(&[&str], &str); 5] = [
+    (
+        &["custom code", "trust_remote_code", "trust-remote-code"],
+        "the model runs its own Python code; if you trust it, add --trust-remote-code to the engine's command",
+    ),
+    (&["max seq len", "max_model_len", "context_length"], "add the model with a shorter --context"),
+    (&["free memory on device"], "stop the other processes on the GPU"),
+    (
+        &[
+            "out of memory",
+            "failed to allocate",
+            "unable to allocate",
+            "not enough memory",
+            "no available memory",
+        ],
+        "add the model with a shorter --context, or raise `gpus` in the engine's configuration",
+    ),
+    (
+        &["unknown model architecture", "are not supported for now", "does not recognize this architecture"],
+        "update the engine",
+    ),
+];
+
+/// The part of a log that one run of an engine writes.
+pub(super) struct EngineLog {
+    path: PathBuf,
+    /// Where the output of this run begins.
+    start: u64,
+}
+
+impl EngineLog {
+    /// Begins a run at the present end of the file.
+    pub(super) fn begin(path: PathBuf) -> Self {
+        let start = path.metadata().map_or(0, |metadata| metadata.len());
+        Self { path, start }
+    }
+
+    /// Keeps the file within its limit.
+    pub(super) fn rotate(&mut self) {
+        // A log that cannot be shortened now is tried again.
+        let _ = helixflow_env::disk::rotate_log(&self.path);
+        if self.path.metadata().is_ok_and(|metadata| metadata.len() < self.start) {
+            self.start = 0;
+        }
+    }
+
+    /// Returns the last error of this run with the next step, or else its last lines.
+    pub(super) fn explain(&self) -> String {
+        let (output, path) = (self.read().unwrap_or_default(), self.path.display());
+        let output = String::from_utf8_lossy(&output);
+        let Some(error) = output.lines().rev().find_map(error_of) else {
+            return format!("its log {path} ends with: {}", last_lines(&output));
+        };
+        let lower = error.to_lowercase();
+        let advice = ADVICE.iter().find(|(phrases, _)| phrases.iter().any(|phrase| lower.contains(phrase)));
+        let advice = advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default();
+        let error: String = error.chars().take(SHOWN_CHARACTERS).collect();
+        format!("{advice}the last error in its log {path} is: {error}")
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a child process writes its log to the real disk")]
+    fn read(&self) -> io::Result<Vec<u8>> {
+        let mut file = File::open(&self.path)?;
+        let length = file.metadata()?.len();
+        file.seek(SeekFrom::Start(self.start.max(length.saturating_sub(SEARCHED_BYTES))))?;
+        let mut bytes = Vec::new();
+        file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+/// Returns the number of sequences that vLLM has room for, if it has ended because a hybrid model's state cache is too small.
+pub(super) fn sequence_limit(explanation: &str) -> Option<u32> {
+    let (_, rest) = explanation.split_once("lower max_num_seqs to at most ")?;
+    rest.split(' ').next()?.parse().ok().filter(|limit| *limit > 0)
+}
+
+/// Returns the error in a line, without the prefix of the logger.
+fn error_of(line: &str) -> Option<&str> {
+    let line = line.trim();
+    if NOT_CAUSES.iter().any(|part| line.contains(part)) {
+        return None;
+    }
+    let exception = || {
+        let end = line.find("Error: ").or_else(|| line.find("Exception: "))?;
+        Some(line[..end].rfind(' ').map_or(0, |space| space + 1))
+    };
+    let start = exception().or_else(|| ERROR_STARTS.iter().find_map(|start| line.find(start)))?;
+    line.get(start..)
+}
+
+fn last_lines(output: &str) -> String {
+    let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let last = lines.get(lines.len().saturating_sub(LAST_LINES)..).unwrap_or_default().join(" | ");
+    last.chars().skip(last.chars().count().saturating_sub(SHOWN_CHARACTERS)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use helixflow_env::disk::open_for_append;
+
+    use super::*;
+
+    /// Explains a run that follows one with another error.
+    fn explain(output: &str) -> String {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("engine.log");
+        let mut file = open_for_append(&path).expect("a log");
+        writeln!(file, "KeyError: 'of an earlier run'").expect("room");
+        let log = EngineLog::begin(path);
+        writeln!(file, "{output}").expect("room");
+        log.explain()
+    }
+
+    fn after_vllm(cause: &str) -> String {
+        let frames = "(APIServer pid=1)   File \"vllm/v1/engine/utils.py\", line 1, in wait\n".repeat(500);
+        explain(&format!(
+            "(EngineCore pid=2) ERROR 01-02 03:04:05 [core.py:1510] {cause}\n\
+             (APIServer pid=1) WARNING 01-02 03:04:06 [a.py:1] ImportError: an optional package\n\
+             {frames}RuntimeError: Engine core initialization failed. See root cause above."
+        ))
+    }
+
+    #[test]
+    fn the_cause_is_found_far_above_the_error_of_the_front_process() {
+        for (cause, advice) in [
+            (
+                "ValueError: To serve at least one request with the model's max seq len (8192)",
+                "add the model with",
+            ),
+            ("ValueError: Free memory on device cuda:0 (1/80 GiB) on startup is less", "stop the other"),
+            (
+                "torch.OutOfMemoryError: CUDA out of memory.",
+                "add the model with a shorter --context, or raise",
+            ),
+            ("Value error, The repository /m contains custom code which must be executed", "the model runs"),
+            ("error loading model: unknown model architecture: 'new'", "update the engine"),
+            ("OSError: [Errno 98] Address already in use", "the last error"),
+        ] {
+            let explanation = after_vllm(cause);
+            assert!(explanation.starts_with(advice), "{explanation}");
+            assert!(explanation.ends_with(&format!(" is: {cause}")), "{explanation}");
+        }
+    }
+
+    #[test]
+    fn a_run_without_an_error_is_explained_by_its_last_lines() {
+        let explanation = explain("a\nb\n\nc\nd");
+        assert!(explanation.ends_with("ends with: b | c | d"), "{explanation}");
+        assert!(explain(&"é".repeat(1 << 20)).chars().count() < 2 * SHOWN_CHARACTERS);
+    }
+
+    #[test]
+    fn the_sequences_that_a_state_cache_holds_are_read() {
+        let limit = |count: u32| {
+            sequence_limit(&after_vllm(&format!(
+                "ValueError: max_num_seqs (256) exceeds available Mamba cache blocks ({count}). Please lower \
+                 max_num_seqs to at most {count} or increase gpu_memory_utilization."
+            )))
+        };
+        assert_eq!([limit(37), limit(0)], [Some(37), None]);
+    }
+}

@@ -1,0 +1,200 @@
+//! Engine selection: decides which of a node's engines runs a model. Pure.
+
+use helixflow_model::{ModelSpec, ModelTask};
+
+use super::config::EngineConfig;
+use super::dialect::Dialect;
+use crate::weights::WeightFormat;
+
+/// The engine with which a node would run a model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EngineChoice {
+    /// `None` for the built-in engine.
+    pub(crate) name: Option<String>,
+    /// Why the engine cannot run the model, with the next step.
+    pub(crate) refusal: Option<String>,
+    /// The GPUs of one replica, if the node starts the engine itself.
+    pub(crate) gpus: Option<usize>,
+}
+
+/// Why the engine that a model requires cannot run it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum EngineRefusal {
+    #[error("this node has no engine {0}: add it to [[engines]] in its configuration")]
+    Unknown(String),
+    #[error("the engine {0} cannot read safetensors: add the model's GGUF file, or choose another engine")]
+    Safetensors(String),
+    #[error(
+        "only the built-in engine quantizes while it loads: add the model without --quantize to run it on {0}"
+    )]
+    Quantization(String),
+    #[error("only the built-in engine runs reranking models: add the model without --engine {0}")]
+    Rerank(String),
+}
+
+/// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
+pub(super) fn select<'a>(
+    engines: &'a [EngineConfig],
+    spec: &ModelSpec,
+) -> Result<Option<&'a EngineConfig>, EngineRefusal> {
+    let Some(name) = spec.requires.engine() else {
+        return Ok(engines.iter().find(|engine| engine.serves(spec)));
+    };
+    let engine = engines.iter().find(|engine| engine.name == name);
+    let engine = engine.ok_or_else(|| EngineRefusal::Unknown(name.to_owned()))?;
+    check(engine, spec).map(|()| Some(engine))
+}
+
+impl EngineConfig {
+    /// Returns whether this engine runs a model that requires none.
+    pub fn serves(&self, spec: &ModelSpec) -> bool {
+        claims(self, spec) && check(self, spec).is_ok()
+    }
+}
+
+/// Describes the result of [`select`].
+pub(super) fn choose(engines: &[EngineConfig], spec: &ModelSpec) -> EngineChoice {
+    match select(engines, spec) {
+        Ok(engine) => EngineChoice {
+            name: engine.map(|engine| engine.name.clone()),
+            refusal: None,
+            gpus: engine.filter(|engine| engine.address.is_none()).map(|engine| engine.gpus),
+        },
+        Err(refusal) => EngineChoice {
+            name: spec.requires.engine().map(str::to_owned),
+            refusal: Some(refusal.to_string()),
+            gpus: None,
+        },
+    }
+}
+
+/// Returns whether an engine is meant for a model that requires none. BERT models are too small to be worth an engine's GPU.
+fn claims(engine: &EngineConfig, spec: &ModelSpec) -> bool {
+    if !engine.models.is_empty() {
+        return engine.models.contains(&spec.id);
+    }
+    let native = match engine.dialect {
+        Dialect::LlamaServer => WeightFormat::Gguf,
+        Dialect::Completions => WeightFormat::Safetensors,
+    };
+    WeightFormat::of(spec) == native && spec.architecture.as_str() != "bert"
+}
+
+/// Checks that an engine can run a model.
+fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
+    // Any other engine has weights of its own, whose format does not matter.
+    let gets_files = engine.has_placeholder("{model}");
+    let is_safetensors = WeightFormat::of(spec) == WeightFormat::Safetensors;
+    if spec.task() == ModelTask::Rerank {
+        Err(EngineRefusal::Rerank(engine.name.clone()))
+    } else if spec.quantization.is_some() {
+        Err(EngineRefusal::Quantization(engine.name.clone()))
+    } else if gets_files && is_safetensors && engine.dialect == Dialect::LlamaServer {
+        Err(EngineRefusal::Safetensors(engine.name.clone()))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use helixflow_model::{
+        Bytes, FolderFile, ModelProfile, ModelSource, Quantization, Requirements, engine_feature,
+    };
+
+    use super::*;
+
+    fn engine(name: &str, dialect: &str, rest: &str) -> EngineConfig {
+        toml::from_str(&format!("name = {name:?}\ndialect = {dialect:?}\n{rest}")).expect("an engine")
+    }
+
+    fn both(rest: &str) -> [EngineConfig; 2] {
+        let rest = format!("command = [\"serve\", \"{{model}}\", \"{{port}}\"]\ngpus = 2\n{rest}");
+        [engine("llama", "llama-server", &rest), engine("vllm", "completions", &rest)]
+    }
+
+    fn spec(architecture: &str, format: WeightFormat) -> ModelSpec {
+        let (file, paths): (&str, &[&str]) = match format {
+            WeightFormat::Gguf => ("model.gguf", &[]),
+            WeightFormat::Safetensors => ("", &["config.json", "model.safetensors"]),
+        };
+        let listed =
+            |path: &&str| FolderFile { path: (*path).to_owned(), size: Bytes(1), sha256: String::new() };
+        ModelSpec {
+            id: "owner/name:Q4_K_M".parse().expect("an id"),
+            version: "1".to_owned(),
+            architecture: architecture.parse().expect("a name"),
+            layers: 1,
+            context: 64,
+            memory: Bytes(2),
+            sha256: String::new(),
+            size: Bytes(2),
+            sources: vec![ModelSource::Hf {
+                repo: "owner/name".to_owned(),
+                revision: "0".repeat(40),
+                file: file.to_owned(),
+            }],
+            replicas: 1,
+            requires: Requirements::default(),
+            profile: None,
+            files: paths.iter().map(listed).collect(),
+            quantization: None,
+            aliases: BTreeSet::new(),
+        }
+    }
+
+    fn requiring(name: &str, mut spec: ModelSpec) -> ModelSpec {
+        spec.requires.features.insert(engine_feature(name).expect("a name"));
+        spec
+    }
+
+    fn quantized() -> ModelSpec {
+        ModelSpec { quantization: Some(Quantization::Q4K), ..spec("llama", WeightFormat::Safetensors) }
+    }
+
+    fn reranker() -> ModelSpec {
+        let profile = Some(ModelProfile { task: ModelTask::Rerank, ..ModelProfile::default() });
+        ModelSpec { profile, ..spec("qwen3", WeightFormat::Safetensors) }
+    }
+
+    #[test]
+    fn an_engine_without_a_list_claims_any_architecture_in_its_format() {
+        for (format, name) in [(WeightFormat::Gguf, "llama"), (WeightFormat::Safetensors, "vllm")] {
+            let expected = EngineChoice { name: Some(name.to_owned()), refusal: None, gpus: Some(2) };
+            assert_eq!(choose(&both(""), &spec("published-today", format)), expected);
+        }
+        for spec in [quantized(), reranker(), spec("bert", WeightFormat::Gguf)] {
+            assert_eq!(choose(&both(""), &spec), EngineChoice { name: None, refusal: None, gpus: None });
+        }
+    }
+
+    #[test]
+    fn a_listed_model_goes_only_to_an_engine_that_can_read_it() {
+        let listed = "models = [\"owner/name:Q4_K_M\"]";
+        let (engines, safetensors) = (both(listed), spec("llama", WeightFormat::Safetensors));
+        assert_eq!(choose(&engines, &spec("bert", WeightFormat::Gguf)).name.as_deref(), Some("llama"));
+        assert_eq!(choose(&engines, &safetensors).name.as_deref(), Some("vllm"));
+        assert_eq!(choose(&engines[..1], &safetensors).name, None);
+        let running = [engine("running", "llama-server", &format!("address = \"127.0.0.1:80\"\n{listed}"))];
+        let expected = EngineChoice { name: Some("running".to_owned()), refusal: None, gpus: None };
+        assert_eq!(choose(&running, &safetensors), expected);
+    }
+
+    #[test]
+    fn a_required_engine_runs_the_model_or_says_why_not() {
+        let bert = || spec("bert", WeightFormat::Safetensors);
+        assert_eq!(choose(&both(""), &requiring("vllm", bert())).gpus, Some(2));
+        for (name, spec, reason) in [
+            ("sglang", bert(), "has no engine sglang"),
+            ("llama", bert(), "cannot read safetensors"),
+            ("vllm", quantized(), "without --quantize"),
+            ("vllm", reranker(), "reranking"),
+        ] {
+            let choice = choose(&both(""), &requiring(name, spec));
+            assert_eq!(choice.name.as_deref(), Some(name));
+            assert!(choice.refusal.as_ref().is_some_and(|refusal| refusal.contains(reason)), "{choice:?}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Derives a model's memory on each engine from its configuration and headers. Pure.
+
+use std::collections::BTreeSet;
+
+use helixflow_actors::with_causes;
+use helixflow_engine::compute::cpu::{CpuModel, Encoder, EncoderParameters};
+use helixflow_engine::compute::{LoadError, PAGE_POSITIONS, reads_tensor};
+use helixflow_engine::gguf::GgufFile;
+use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
+use helixflow_engine::tensors::TensorSource;
+use helixflow_model::{
+    ArchitectureName, Bytes, InspectedModel, KvProfile, LayerRange, ModelId, ModelProfile, ModelSpec,
+    ModelTask, Quantization, Requirements,
+};
+
+use super::DescribeError;
+use super::shape::ModelShape;
+use crate::shard::ModelText;
+use crate::weights::{ModelWeights, SmallFiles, is_weights};
+
+/// The version of a model is this many digits of its hash.
+const VERSION_DIGITS: usize = 12;
+
+/// A model as the built-in engine runs it.
+struct BuiltInModel {
+    layers: u32,
+    context: u32,
+    profile: ModelProfile,
+}
+
+impl BuiltInModel {
+    /// Checks that the engine can load the tensors, given the memory of all of them and of those outside the layers.
+    fn check(tensors: &dyn TensorSource, weights: Bytes, outside_layers: Bytes) -> Result<Self, LoadError> {
+        let positions = |context: usize| u32::try_from(context).unwrap_or(u32::MAX);
+        if EncoderParameters::fit(tensors)? {
+            let encoder = Encoder::check(tensors)?;
+            // An encoder has no KV cache, and its working memory does not depend on the requests.
+            let weights = Bytes(weights.0.saturating_add(encoder.working_memory() as u64));
+            let profile = ModelProfile { task: encoder.task, weights, ..ModelProfile::default() };
+            return Ok(Self {
+                layers: encoder.num_hidden_layers,
+                context: positions(encoder.context),
+                profile,
+            });
+        }
+        let hyper = CpuModel::check(tensors)?;
+        let kv = KvProfile::dense(Bytes((hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS) as u64));
+        let profile =
+            ModelProfile { task: ModelTask::Generate, can_be_split: true, weights, outside_layers, kv };
+        Ok(Self { layers: hyper.num_hidden_layers, context: positions(hyper.context), profile })
+    }
+}
+
+/// Describes a GGUF model. With `has_chunks`, placement learns the size of each layer from those.
+pub(super) fn gguf(
+    file: &GgufFile,
+    name: &str,
+    weights: ModelWeights,
+    has_chunks: bool,
+) -> Result<InspectedModel, DescribeError> {
+    let (model, size) = (weights.id.clone(), weights.size);
+    let outside = file.tensors().filter(|(name, _)| reads_tensor(LayerRange { first: 0, end: 0 }, name));
+    let built_in =
+        BuiltInModel::check(file, size, Bytes(outside.map(|(_, tensor)| tensor.range.len() as u64).sum()));
+    let shape = ModelShape::from_gguf(file.metadata());
+    let mut shape = shape.map_err(|source| DescribeError::Shape { model: name.to_owned(), source })?;
+    ModelText::read(file.metadata()).map_err(|error| DescribeError::Text { model, source: error.into() })?;
+    let attached = ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
+    let notes = std::mem::take(&mut shape.notes);
+    let BuiltInModel { layers, context, profile } = match built_in {
+        Ok(built_in) => built_in,
+        Err(error) => {
+            return Ok(InspectedModel {
+                spec: spec(weights, &shape, attached),
+                built_in: Err(with_causes(&error)),
+                notes,
+            });
+        }
+    };
+    (shape.layers, shape.context) = (layers, context);
+    // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not.
+    if shape.kv.window > 0 {
+        return Ok(InspectedModel {
+            spec: spec(weights, &shape, attached),
+            built_in: Ok(Some(profile)),
+            notes,
+        });
+    }
+    let mut spec = spec(weights, &shape, profile);
+    // Coordinators of earlier releases can store a model without a profile.
+    spec.profile = spec.profile.filter(|_| !has_chunks);
+    Ok(InspectedModel { spec, built_in: Ok(None), notes })
+}
+
+/// What the small files and the headers of a safetensors model say.
+pub(super) struct FolderContents {
+    shape: ModelShape,
+    built_in: Result<BuiltInModel, String>,
+    quantization: Option<Quantization>,
+}
+
+impl FolderContents {
+    pub(super) fn read(
+        model: &ModelId,
+        small: &SmallFiles,
+        headers: Vec<SafetensorsFile>,
+        quantization: Option<Quantization>,
+    ) -> Result<Self, DescribeError> {
+        let shape = ModelShape::from_folder(small);
+        let mut shape = shape.map_err(|source| DescribeError::Shape { model: model.to_string(), source })?;
+        match ModelText::from_folder(small) {
+            Ok(ModelText { template: Err(why), .. }) if shape.task == ModelTask::Generate => {
+                shape.notes.push(why);
+            }
+            Ok(_) => {}
+            Err(error) if error.is_missing_tokenizer() => shape.notes.push(with_causes(&error)),
+            Err(error) => return Err(DescribeError::Text { model: model.clone(), source: error.into() }),
+        }
+        let tensors = SafetensorsModel::new(small, headers, quantization.unwrap_or_default());
+        let built_in = tensors.map_err(|error| with_causes(&error)).and_then(|tensors| {
+            let built_in =
+                BuiltInModel::check(&tensors, tensors.weight_bytes(), tensors.outside_layers_bytes());
+            built_in.map_err(|error| with_causes(&error))
+        });
+        Ok(Self { shape, built_in, quantization })
+    }
+
+    pub(super) fn into_model(self, weights: ModelWeights) -> InspectedModel {
+        let Self { mut shape, built_in, quantization } = self;
+        if let Ok(BuiltInModel { layers, context, .. }) = &built_in {
+            (shape.layers, shape.context) = (*layers, shape.context.min(*context));
+        }
+        let sizes = weights.files.iter().filter(|file| is_weights(&file.path)).map(|file| file.size.0);
+        let size = Bytes(sizes.fold(0, u64::saturating_add));
+        let attached =
+            ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
+        let spec = ModelSpec { quantization, ..spec(weights, &shape, attached) };
+        InspectedModel { spec, built_in: built_in.map(|built_in| Some(built_in.profile)), notes: shape.notes }
+    }
+}
+
+fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> ModelSpec {
+    let ModelWeights { id, sha256, size, source, files } = weights;
+    ModelSpec {
+        id,
+        version: sha256.chars().take(VERSION_DIGITS).collect(),
+        architecture: ArchitectureName::new(shape.architecture.clone())
+            .unwrap_or_else(|_| ArchitectureName::other()),
+        layers: shape.layers,
+        context: shape.context,
+        memory: profile.memory(shape.context),
+        sha256,
+        size,
+        sources: vec![source],
+        replicas: 1,
+        requires: Requirements::default(),
+        profile: Some(profile),
+        files,
+        quantization: None,
+        aliases: BTreeSet::new(),
+    }
+}

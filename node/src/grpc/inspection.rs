@@ -1,0 +1,60 @@
+//! `InspectionService`: tells a coordinator what a model on the hub is, and which engine this node would run it with.
+
+use std::sync::Arc;
+
+use helixflow_actors::with_causes;
+use helixflow_model::{Bytes, ModelSpec};
+use helixflow_proto::convert::parse_quantization;
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::inspection_service_server::InspectionService;
+use helixflow_proto::v1::{self, FoundEngine, InspectModelRequest, InspectedModel};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use crate::attached::{AttachedEngines, EngineChoice};
+use crate::describe::describe_on_hub;
+use crate::weights::{FetchSettings, HubName};
+
+/// Models that are inspected at the same time; each has its tokenizer and its headers in memory. Further calls wait until their
+/// deadline.
+const MAX_INSPECTIONS: usize = 2;
+
+/// The gRPC service that coordinators call before a model is added.
+pub(crate) struct InspectionGrpcService {
+    settings: FetchSettings,
+    engines: Arc<AttachedEngines>,
+    /// What each GPU offers.
+    gpu_memory: Bytes,
+    inspections: Semaphore,
+}
+
+impl InspectionGrpcService {
+    pub(crate) fn new(settings: FetchSettings, engines: Arc<AttachedEngines>, gpu_memory: Bytes) -> Self {
+        Self { settings, engines, gpu_memory, inspections: Semaphore::new(MAX_INSPECTIONS) }
+    }
+}
+
+#[tonic::async_trait]
+impl InspectionService for InspectionGrpcService {
+    async fn inspect(
+        &self,
+        request: Request<InspectModelRequest>,
+    ) -> Result<Response<InspectedModel>, Status> {
+        let InspectModelRequest { name, quantization } = request.into_inner();
+        let name = HubName::parse(&name).map_err(|error| invalid_argument("name", error.to_string()))?;
+        let quantization = parse_quantization(&quantization)?;
+        let _turn = self.inspections.acquire().await;
+        let model = describe_on_hub(&name, quantization, &self.settings).await;
+        Ok(Response::new(model.map_err(|error| status(Reason::Refused, with_causes(&error)))?.into()))
+    }
+
+    async fn find_engine(&self, request: Request<v1::ModelSpec>) -> Result<Response<FoundEngine>, Status> {
+        let EngineChoice { name, refusal, gpus } =
+            self.engines.choose(&ModelSpec::try_from(request.into_inner())?);
+        Ok(Response::new(FoundEngine {
+            name: name.unwrap_or_default(),
+            refusal: refusal.unwrap_or_default(),
+            memory_bytes: gpus.map(|gpus| self.gpu_memory.0.saturating_mul(gpus as u64)),
+        }))
+    }
+}

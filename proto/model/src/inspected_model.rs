@@ -1,0 +1,63 @@
+//! What the files of a model say, before an engine and a context length are chosen for a cluster.
+
+use crate::{ModelProfile, ModelSpec, ModelTask};
+
+/// A model whose small files and headers were read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InspectedModel {
+    /// The model on an attached engine, with its full context.
+    pub spec: ModelSpec,
+    /// Its profile on the built-in engine if that differs, or why the built-in engine cannot run it.
+    pub built_in: Result<Option<ModelProfile>, String>,
+    /// What the user should know, such as values that had to be assumed.
+    pub notes: Vec<String>,
+}
+
+impl From<ModelSpec> for InspectedModel {
+    /// For a model of the catalogue or of an object store, whose files are not read again.
+    fn from(spec: ModelSpec) -> Self {
+        let profile = spec.effective_profile();
+        // The built-in engine can split every generative model that it runs.
+        let built_in = if profile.can_be_split || profile.task != ModelTask::Generate {
+            Ok(None)
+        } else {
+            Err(format!("it does not support the architecture {}", spec.architecture))
+        };
+        Self { spec, built_in, notes: Vec::new() }
+    }
+}
+
+impl InspectedModel {
+    /// Returns the model on the built-in engine, or an error message that names an engine for it.
+    pub fn for_built_in(&self) -> Result<ModelSpec, String> {
+        let profile = self.built_in.clone().map_err(|refusal| self.needs_engine(&refusal))?;
+        let mut spec = self.spec.clone();
+        if let Some(profile) = profile {
+            (spec.profile, spec.memory) = (Some(profile), profile.memory(spec.context));
+        }
+        // The quantization also keeps attached engines from claiming a model that was placed with this profile.
+        if spec.has_safetensors() && (profile.is_some() || spec.quantization.is_some()) {
+            let quantization = spec.quantization.unwrap_or_default();
+            spec.version = format!("{}-{}", spec.version, quantization.as_str());
+            spec.quantization = Some(quantization);
+        }
+        Ok(spec)
+    }
+
+    fn needs_engine(&self, refusal: &str) -> String {
+        let id = &self.spec.id;
+        let start = format!("the built-in engine cannot run {id}: {refusal}");
+        if self.spec.task() == ModelTask::Rerank {
+            return format!("{start}\nAttached engines do not rerank; choose a BERT cross-encoder");
+        }
+        let (names, option) = if self.spec.has_safetensors() {
+            ("vLLM or SGLang", "vllm")
+        } else {
+            ("llama.cpp", "llama-server")
+        };
+        format!(
+            "{start}\nIt needs {names}: add that engine to the nodes' configuration, or give `helixflow up` --engine {option}, \
+             and add the model with --engine {option}"
+        )
+    }
+}

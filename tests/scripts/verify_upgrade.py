@@ -1,0 +1,301 @@
+"""Upgrades a cluster one process at a time under load, as docs/upgrading.md says, and expects no failed request.
+
+    python verify_upgrade.py OLD_HELIXFLOW NEW_HELIXFLOW
+
+The clients are the command lines of both releases. They know all coordinators and retry by themselves. This script
+repeats only a write that ends with OUTCOME_UNKNOWN, once, as that error asks; it reports each such write. The old
+release must be one that has no safetensors in its built-in engine.
+"""
+
+import argparse
+import itertools
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from machines import CommandError, Machine, Machines
+from processes import wait_until
+from tiny_model import write_tiny_model
+from tiny_safetensors import write_tiny_folder
+from verification import Report, verify
+
+MODEL = "tiny"
+STREAMING_CLIENTS = 3
+# Nearly the model's whole context, so that a client spends as much of its time as possible within a stream.
+TOKENS = 240
+# The streams and the writes that must end in each state of the cluster before the next step.
+REQUESTS_PER_STEP = 20
+SHOWN_FAILURES = 10
+# Every so many of the keys send a request after the restart.
+KEY_STRIDE = 10
+
+
+class Load:
+    """Streams and writes, with a record of what the cluster has acknowledged."""
+
+    def __init__(self, cluster: Machines, binaries: tuple[Path, Path], model_file: Path) -> None:
+        self.cluster, self.binaries, self.model_file = cluster, binaries, model_file
+        self.key = cluster.run("key", "create", "streaming").strip()
+        self.step = "before the upgrade"
+        self.lock = threading.Lock()
+        self.sent: Counter[str] = Counter()
+        self.failures: list[str] = []
+        self.repeated: list[str] = []
+        self.answers: dict[str, list[int]] = {}
+        self.keys: dict[str, str] = {}
+        self.quotas: dict[str, int] = {}
+        self.clients: list[Future[None]] = []
+
+    def options(self, number: int) -> dict[str, Any]:
+        """Lets both releases call, and each coordinator be the first in the list."""
+        first = number % len(self.cluster.coordinators)
+        via = self.cluster.coordinators[first:] + self.cluster.coordinators[:first]
+        return {"binary": self.binaries[number % 2], "via": via}
+
+    def generate(self, model: str, **options: Any) -> None:
+        """Expects a complete answer, with the same tokens as any other of its numerics class."""
+        command = ("generate", "abc", "--model", model, "--max-tokens", str(TOKENS), "--temperature", "0")
+        answer = self.cluster.read(*command, **({"key": self.key} | options))
+        tokens = answer["choices"][0]["tokens"]
+        if len(tokens) != TOKENS or tokens != self.answers.setdefault(answer["numerics_class"], tokens):
+            raise CommandError(f"an answer of {model} has {len(tokens)} tokens, and is not the expected one")
+
+    def attempt(self, kind: str, request: Callable[[], object]) -> None:
+        try:
+            request()
+        except CommandError as error:
+            self.failures.append(f"{kind}, {self.step}: {error}")
+        with self.lock:
+            self.sent[kind] += 1
+
+    def stream(self, number: int) -> None:
+        self.attempt("streams", lambda: self.generate(MODEL, **self.options(number)))
+
+    def change(self, *arguments: str, **options: Any) -> str:
+        """Runs an admin's command. A client leaves it to the caller to repeat a write without a session."""
+        try:
+            return self.cluster.run(*arguments, **options)
+        except CommandError as error:
+            if "the outcome of the write is unknown" not in str(error):
+                raise
+        self.repeated.append(f"`{' '.join(arguments[:2])}`, {self.step}")
+        return self.cluster.run(*arguments, **options)
+
+    def write(self, number: int) -> None:
+        tenant, run = f"tenant-{number}", partial(self.change, **self.options(number))
+
+        def create_key() -> None:
+            self.keys[tenant] = run("key", "create", tenant).strip()
+
+        def set_quota() -> None:
+            run("tenant", "quota", tenant, "--requests-per-minute", str(1000 + number))
+            self.quotas[tenant] = 1000 + number
+
+        add = partial(self.change, "model", "add", str(self.model_file), "--name", f"passing-{number}")
+        scale = partial(run, "model", "scale", f"passing-{number}", "2")
+        for request in (create_key, set_quota, add, scale, partial(run, "model", "remove", f"passing-{number}")):
+            self.attempt("writes", request)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        has_ended = threading.Event()
+
+        def repeat(request: Callable[[int], None]) -> None:
+            for number in itertools.takewhile(lambda _: not has_ended.is_set(), itertools.count()):
+                request(number)
+
+        requests = [self.write, *[self.stream] * STREAMING_CLIENTS]
+        with ThreadPoolExecutor(len(requests)) as pool:
+            self.clients = [pool.submit(repeat, request) for request in requests]
+            try:
+                yield
+            finally:
+                has_ended.set()
+        for client in self.clients:
+            client.result()
+
+    def wait_for_requests(self) -> None:
+        goals = {kind: self.sent[kind] + REQUESTS_PER_STEP for kind in ("streams", "writes")}
+
+        def are_sent() -> bool:
+            for client in filter(Future.done, self.clients):
+                client.result()
+            return all(self.sent[kind] >= goal for kind, goal in goals.items())
+
+        wait_until("the clients have sent more requests", are_sent)
+
+
+class Upgrade:
+    """The steps of the upgrade, and what is checked between them."""
+
+    def __init__(self, cluster: Machines, new: Path, report: Report) -> None:
+        self.cluster, self.new, self.report = cluster, new, report
+        self.model_file = write_tiny_model(cluster.folder / f"{MODEL}.gguf")
+        self.safetensors = write_tiny_folder(cluster.folder / "safetensors")
+        cluster.run("model", "add", str(self.model_file), "--replicas", "2")
+        cluster.wait_for_replicas(MODEL, 2)
+        self.models = [MODEL]
+        self.load = Load(cluster, (cluster.binary, new), self.model_file)
+
+    @contextmanager
+    def step(self, name: str) -> Iterator[None]:
+        """Reports the requests that end during a step and shortly after it."""
+        self.load.step = name
+        sent, failed = self.load.sent.copy(), len(self.load.failures)
+        yield
+        self.load.wait_for_requests()
+        self.report_requests(name, self.load.sent.copy() - sent, len(self.load.failures) - failed)
+
+    def report_requests(self, name: str, sent: Counter[str], failed: int) -> None:
+        self.report.add(name, f"{sent['streams']} streams, {sent['writes']} writes, {failed} failed", failed == 0)
+
+    def replace(self, machine: Machine) -> None:
+        with self.step(f"{machine} is upgraded"):
+            machine.stop()
+            machine.binary = self.new
+            machine.start()
+            machine.wait_until_ready()
+            self.cluster.wait_for_replicas(MODEL, 2)
+
+    def lead(self, leader: Machine, mixture: str) -> None:
+        with self.step(mixture):
+            if self.cluster.leader() != leader.number:
+                self.cluster.run("coordinator", "transfer-leader", str(leader.number))
+            self.add_model(f"added-{len(self.models)}", self.model_file)
+            self.expect_refusal()
+        self.expect_leader(leader)
+
+    def expect_leader(self, leader: Machine) -> None:
+        """An election would have changed the mixture that a step is meant to test."""
+        if self.cluster.leader() != leader.number:
+            self.report.add(f"{leader} stays the leader", "another coordinator was elected", False)
+
+    def add(self, name: str, source: Path) -> None:
+        """Adds a model with the new command line, through the coordinator that is upgraded first."""
+        self.cluster.run(
+            "model", "add", str(source), "--name", name, binary=self.new, via=self.cluster.coordinators[:1]
+        )
+
+    def add_model(self, name: str, source: Path) -> None:
+        self.add(name, source)
+        self.cluster.wait_for_replicas(name, 1)
+        for coordinator in self.cluster.coordinators:
+            self.load.generate(name, via=[coordinator])
+        self.models.append(name)
+
+    def expect_refusal(self) -> None:
+        check = "safetensors are refused, with the advice to upgrade"
+        try:
+            self.add("too-early", self.safetensors)
+        except CommandError as error:
+            self.report.add(check, str(error), any(word in str(error).lower() for word in ("upgrade", "update")))
+        else:
+            self.report.add(check, "the model was added", False)
+            self.cluster.run("model", "remove", "too-early")
+
+    def send_snapshot(self, leader: Machine, follower: Machine, name: str) -> None:
+        """An erasure purges the logs, so a follower that misses it can only catch up from a snapshot."""
+        erase = partial(self.cluster.run, "tenant", "erase", f"erased-{follower.number}", "--yes")
+        with self.step(name):
+            self.cluster.run("key", "create", f"erased-{follower.number}")
+            follower.stop()
+            # The command reports that it could not reach the follower, and is repeated below as it asks.
+            with suppress(CommandError):
+                erase()
+            follower.start()
+            follower.wait_until_ready()
+            wait_until(f"{follower} has received a snapshot", follower.snapshots_received)
+            self.cluster.wait_for_replicas(MODEL, 2)
+            erase()
+        self.expect_leader(leader)
+
+    def roll(self) -> None:
+        first, second, third = self.cluster.coordinators
+        with self.step("the old release is backed up"):
+            self.cluster.run("cluster", "backup", str(self.cluster.folder / "state.backup"))
+        self.replace(first)
+        self.lead(first, "a new leader has old followers")
+        self.send_snapshot(first, third, "a new leader sends a snapshot to an old follower")
+        self.replace(second)
+        # From here on, the cluster depends on what the old coordinator has read from the new one's snapshot.
+        self.lead(third, "an old leader has new followers")
+        self.send_snapshot(third, second, "an old leader sends a snapshot to a new follower")
+        for machine in (third, *self.cluster.nodes):
+            self.replace(machine)
+        with self.step("all processes are new"):
+            try:
+                self.add_model("safetensors", self.safetensors)
+                self.report.add("safetensors are served", "through each coordinator", True)
+            except (CommandError, AssertionError) as error:
+                self.report.add("safetensors are served", str(error), False)
+                with suppress(CommandError):
+                    self.cluster.run("model", "remove", "safetensors")
+
+    def state(self, coordinator: Machine) -> dict[str, Any]:
+        read = partial(self.cluster.read, binary=self.new, via=[coordinator])
+        status = read("status", "--confirmed")
+        settings = ("version", "layers", "context", "replicas_wanted", "traffic_percent", "regions")
+        return {
+            "coordinators": [(member["id"], member["raft"]) for member in status["coordinators"]],
+            "nodes": [(node["id"], node["grpc"]) for node in status["nodes"]],
+            "models": {model["id"]: [model[key] for key in settings] for model in status["models"]},
+            "tenants": {tenant["tenant"]: tenant["quotas"] for tenant in read("tenant", "list")},
+            "keys": read("key", "list"),
+        }
+
+    def restart(self) -> None:
+        cluster, load = self.cluster, self.load
+        before = self.state(cluster.coordinators[0])
+        for step in (Machine.stop, Machine.start, Machine.wait_until_ready):
+            for machine in cluster.all:
+                step(machine)
+        states = [self.state(coordinator) for coordinator in cluster.coordinators]
+        changed = [part for part in before if any(state[part] != before[part] for state in states)]
+        counts = ", ".join(f"{len(entries)} {part}" for part, entries in before.items())
+        self.report.add(
+            "a restart of all processes keeps the state", f"changed: {changed}" if changed else counts, not changed
+        )
+        quotas = {name: quota["tenant"]["requests_per_minute"] for name, quota in states[0]["tenants"].items()}
+        is_whole = quotas == load.quotas | {"streaming": None} and set(states[0]["models"]) == set(self.models)
+        is_whole &= {key["tenant"] for key in states[0]["keys"]} == {"streaming", *load.keys}
+        self.report.add("the state is that of the acknowledged writes", "tenants, quotas, keys and models", is_whole)
+        for model in self.models:
+            cluster.wait_for_replicas(model, 1)
+        keys = [*[load.key] * len(self.models), *list(load.keys.values())[::KEY_STRIDE]]
+        for key, model in zip(keys, itertools.cycle(self.models)):
+            load.generate(model, key=key)
+        self.report.add("keys are valid, and all models answer as before", f"{len(keys)} requests", True)
+
+
+def upgrade(old: Path, new: Path, folder: Path, report: Report) -> None:
+    with ExitStack() as lifetime:
+        steps = Upgrade(Machines(old, folder, lifetime), new, report)
+        try:
+            with steps.load.running():
+                steps.roll()
+        finally:
+            steps.report_requests("all requests", steps.load.sent, len(steps.load.failures))
+            report.add("writes that were repeated after OUTCOME_UNKNOWN", "; ".join(steps.load.repeated) or "none")
+            for failure in steps.load.failures[:SHOWN_FAILURES]:
+                report.add("failed", failure)
+        steps.restart()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("old", type=Path)
+    parser.add_argument("new", type=Path)
+    options = parser.parse_args()
+    for binary in (options.old, options.new):
+        if not binary.is_file():
+            parser.error(f"there is no binary at {binary}")
+    verify(partial(upgrade, options.old.absolute(), options.new.absolute()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,85 @@
+//! A tiny Llama model with random weights, in the form of a repository on Hugging Face.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+
+/// Its number of layers, each in a safetensors file of its own.
+pub const TINY_LAYERS: usize = 4;
+const HIDDEN: usize = 256;
+const VOCABULARY: usize = 32;
+
+/// Returns its files by their paths. Its tokens are the lower-case letters and the space.
+#[must_use]
+pub fn tiny_repository() -> BTreeMap<String, Vec<u8>> {
+    let config = json!({
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": TINY_LAYERS, "hidden_size": HIDDEN,
+        "intermediate_size": HIDDEN, "num_attention_heads": 4, "vocab_size": VOCABULARY, "max_position_embeddings": 16_384,
+        "rms_norm_eps": 1e-5, "tie_word_embeddings": false,
+    });
+    // The output layer is wider than the vocabulary, as Qwen's is.
+    let vocab: Map<String, Value> =
+        ('a'..='z').chain(['Ġ']).zip(0..).map(|(c, id)| (c.to_string(), json!(id))).collect();
+    let bytes =
+        json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": true });
+    let tokenizer = json!({
+        "added_tokens": [], "pre_tokenizer": bytes, "decoder": bytes, "model": { "type": "BPE", "vocab": vocab, "merges": [] },
+    });
+    let (mut files, mut index) = (BTreeMap::new(), Map::new());
+    for part in 0..=TINY_LAYERS {
+        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part));
+        index.extend(tensors.iter().map(|(name, _)| (name.clone(), json!(path))));
+        files.insert(path, safetensors(&tensors, part as u32));
+    }
+    for (path, content) in [
+        ("config.json", config),
+        ("tokenizer.json", tokenizer),
+        ("tokenizer_config.json", json!({ "chat_template": "{{ messages[0].content }}" })),
+        ("model.safetensors.index.json", json!({ "weight_map": index })),
+    ] {
+        files.insert(path.to_owned(), content.to_string().into_bytes());
+    }
+    files
+}
+
+/// Returns the names and shapes of the tensors of a layer; after the last layer, those outside the layers.
+fn tensors(layer: usize) -> Vec<(String, Vec<usize>)> {
+    if layer == TINY_LAYERS {
+        let matrices = ["model.embed_tokens", "lm_head"].map(|name| (name, vec![VOCABULARY, HIDDEN]));
+        let all = matrices.into_iter().chain([("model.norm", vec![HIDDEN])]);
+        return all.map(|(name, shape)| (format!("{name}.weight"), shape)).collect();
+    }
+    let attention = ["q", "k", "v", "o"].map(|name| format!("self_attn.{name}_proj"));
+    let mlp = ["gate", "up", "down"].map(|name| format!("mlp.{name}_proj"));
+    let matrices = attention.into_iter().chain(mlp).map(|name| (name, vec![HIDDEN, HIDDEN]));
+    let norms = ["input", "post_attention"].map(|name| (format!("{name}_layernorm"), vec![HIDDEN]));
+    matrices
+        .chain(norms)
+        .map(|(name, shape)| (format!("model.layers.{layer}.{name}.weight"), shape))
+        .collect()
+}
+
+fn safetensors(tensors: &[(String, Vec<usize>)], mut random: u32) -> Vec<u8> {
+    let (mut header, mut data) = (Map::new(), Vec::new());
+    for (name, shape) in tensors {
+        let start = data.len();
+        for _ in 0..shape.iter().product() {
+            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            let value =
+                if shape.len() == 1 { 1.0 } else { (f32::from((random >> 24) as u8) - 127.5) / 1024.0 };
+            data.extend(((value.to_bits() >> 16) as u16).to_le_bytes());
+        }
+        header.insert(
+            name.clone(),
+            json!({ "dtype": "BF16", "shape": shape, "data_offsets": [start, data.len()] }),
+        );
+    }
+    [safetensors_header(&header.into()), data].concat()
+}
+
+/// Returns the header of a safetensors file, with its length.
+#[must_use]
+pub fn safetensors_header(tensors: &Value) -> Vec<u8> {
+    let json = tensors.to_string();
+    [&(json.len() as u64).to_le_bytes(), json.as_bytes()].concat()
+}
