@@ -136,7 +136,7 @@ verify-records: release model $(BIN)/postgres ## Send 100,000 requests while pro
 	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
 verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
-verify-answer-cache: ## Compare the semantic cache at 100,000 entries with an exact search: recall, memory and time
+verify-answer-cache: ## Measure recall, memory and lookup time of the semantic cache at 10,000 and 100,000 entries
 	cargo test --profile $(PROFILE) --locked --package helixflow-cache --test recall -- --nocapture
 
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process

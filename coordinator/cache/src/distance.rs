@@ -1,75 +1,49 @@
-//! The cosine distance of embeddings, as floats or quantized to bytes. The kernels of `hnsw-stable` call each vector instruction as
-//! a function, which is several times slower than these loops.
+//! Normalization, scalar quantization and dot products of embeddings.
+//!
+//! The loops work on chunks of a fixed size, which the compiler turns into SIMD instructions without `unsafe`.
 
-use hnsw_stable::{Dense, Metric, Qi8, Qi8Ref};
+/// Independent sums, because the compiler may not reorder floating-point additions.
+const FLOAT_LANES: usize = 16;
+/// With this size the compiler multiplies and adds eight 16-bit values per SSE2 instruction. With 16 or 64 a scan takes twice as long.
+const BYTE_LANES: usize = 32;
 
-/// Independent sums, so that the compiler can use vector instructions for floats.
-const LANES: usize = 16;
-
-/// For vectors of length 1.
-#[derive(Clone)]
-pub(crate) struct FloatCosine;
-
-/// For a [`QuantizedEmbedding`].
-#[derive(Clone)]
-pub(crate) struct ByteCosine;
-
-impl Metric for FloatCosine {
-    type Family = Dense<f32>;
-
-    fn distance(&self, a: &[f32], b: &[f32]) -> f32 {
-        1.0 - dot(a, b)
-    }
-}
-
-impl Metric for ByteCosine {
-    type Family = Qi8;
-
-    fn distance(&self, a: Qi8Ref<'_>, b: Qi8Ref<'_>) -> f32 {
-        1.0 - byte_dot(a.data, b.data) as f32 * a.scale * b.scale
-    }
-}
-
-/// An embedding whose largest value uses the whole range of a byte.
-pub(crate) struct QuantizedEmbedding {
-    values: Vec<i8>,
-    /// The factor that gives it length 1.
-    scale: f32,
-}
-
-impl QuantizedEmbedding {
-    pub(crate) fn new(embedding: &[f32]) -> Self {
-        let values: Vec<i8> = within_one(embedding).map(|value| (value * 127.0).round() as i8).collect();
-        Self { scale: (byte_dot(&values, &values).max(1) as f32).sqrt().recip(), values }
-    }
-
-    pub(crate) fn view(&self) -> Qi8Ref<'_> {
-        Qi8Ref { data: &self.values, scale: self.scale, zero_point: 0 }
-    }
-}
-
-/// Returns an embedding with length 1; a zero vector stays as it is.
+/// Returns the embedding with unit length. A zero vector stays zero.
 pub(crate) fn normalize(embedding: &[f32]) -> Vec<f32> {
-    let values: Vec<f32> = within_one(embedding).collect();
+    let values: Vec<f32> = scale_to_one(embedding).collect();
     let length = dot(&values, &values).sqrt().max(f32::MIN_POSITIVE);
     values.iter().map(|value| value / length).collect()
 }
 
-fn within_one(embedding: &[f32]) -> impl Iterator<Item = f32> {
+/// Returns the embedding as 8-bit values, and the factor that gives those unit length.
+pub(crate) fn quantize(embedding: &[f32]) -> (Vec<i8>, f32) {
+    let values: Vec<i8> = scale_to_one(embedding).map(|value| (value * 127.0).round() as i8).collect();
+    let squares: f32 = values.iter().map(|value| f32::from(*value).powi(2)).sum();
+    (values, squares.max(1.0).sqrt().recip())
+}
+
+/// Scales an embedding so that its largest magnitude is 1.
+fn scale_to_one(embedding: &[f32]) -> impl Iterator<Item = f32> {
     let largest = embedding.iter().fold(f32::MIN_POSITIVE, |largest, value| largest.max(value.abs()));
     embedding.iter().map(move |value| value / largest)
 }
 
-fn dot(a: &[f32], b: &[f32]) -> f32 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<LANES>(), b.as_chunks::<LANES>());
-    let mut sums = [0.0; LANES];
+pub(crate) fn dot(a: &[f32], b: &[f32]) -> f32 {
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<FLOAT_LANES>(), b.as_chunks::<FLOAT_LANES>());
+    let mut sums = [0.0; FLOAT_LANES];
     for (a, b) in a.iter().zip(b) {
         sums.iter_mut().zip(a.iter().zip(b)).for_each(|(sum, (a, b))| *sum += a * b);
     }
     sums.into_iter().chain(a_rest.iter().zip(b_rest).map(|(a, b)| a * b)).sum()
 }
 
-/// The sum cannot overflow below 133,000 dimensions; without a check for that, the loop is vectorized.
-fn byte_dot(a: &[i8], b: &[i8]) -> i32 {
-    a.iter().zip(b).fold(0, |sum: i32, (a, b)| sum.wrapping_add(i32::from(*a).wrapping_mul(i32::from(*b))))
+/// Multiplies a quantized embedding by a quantized query that was widened once for the whole scan.
+///
+/// The sum cannot overflow below 133,000 dimensions, and an overflow check would prevent vectorization.
+#[inline(never)]
+pub(crate) fn quantized_dot(stored: &[i8], query: &[i16]) -> i32 {
+    let dot = |a: &[i8], b: &[i16]| {
+        a.iter().zip(b).fold(0_i32, |sum, (a, b)| sum.wrapping_add(i32::from(*a).wrapping_mul(i32::from(*b))))
+    };
+    let ((a, a_rest), (b, b_rest)) = (stored.as_chunks::<BYTE_LANES>(), query.as_chunks::<BYTE_LANES>());
+    a.iter().zip(b).fold(dot(a_rest, b_rest), |sum, (a, b)| sum.wrapping_add(dot(a, b)))
 }

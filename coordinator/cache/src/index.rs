@@ -1,166 +1,169 @@
-//! Approximate nearest-neighbour index of embeddings: HNSW from `hnsw-stable`, with optional scalar quantization.
-//!
-//! A graph of that library has a fixed capacity, and a removed embedding keeps its memory. So an index consists of segments, each a
-//! graph. Answers leave the cache in the order in which they came, so the oldest segment empties first and is then freed as a whole.
-
-use std::collections::BTreeMap;
-
-use hnsw_stable::{Hnsw, HnswConfig, InMemoryQi8VectorStore, InMemoryVectorStore};
+//! A flat vector index: embeddings in one contiguous array, searched by an exact scan, with optional scalar quantization.
 
 use crate::CacheError;
-use crate::distance::{ByteCosine, FloatCosine, QuantizedEmbedding, normalize};
+use crate::distance::{dot, normalize, quantize, quantized_dot};
 
-/// The neighbours of a node in the graph; twice as many on its lowest level.
-const CONNECTIVITY: usize = 16;
-/// The candidates that an insertion keeps.
-const EF_CONSTRUCTION: usize = 128;
-/// The candidates that a search keeps in each segment.
-const EF_SEARCH: usize = 48;
-/// The capacity of the first segments. Later ones get half the size of the index, so that a search visits few of them.
-const MIN_CAPACITY: usize = 64;
-/// A segment takes no more embeddings once its capacity is this many times what a new one would get. So the memory of a burst is freed.
-const OVERSIZED: usize = 8;
-/// A large segment is dropped when fewer than one in this many embeddings are left: a search also visits the removed ones.
-const SPARSE: usize = 16;
-/// A smaller segment is cheap to search in any state.
-const LARGE: usize = 256;
-/// What a segment allocates for each embedding that it can hold: neighbours, key, locks and marks of searches.
-const SLOT_BYTES: usize = (2 * CONNECTIVITY + 1) * size_of::<u32>() + 88;
-/// What an embedding takes besides its slot and its values: two allocations and an entry in the table of keys.
-const ENTRY_BYTES: usize = 88;
-/// What an empty segment takes besides its slots.
-const SEGMENT_BYTES: usize = 8 << 10;
+/// An array grows by this fraction of its length, and shrinks when twice as much is unused. Doubling could exceed the cache's
+/// memory limit by half.
+const GROWTH_DIVISOR: usize = 16;
 
-/// Embeddings of one length by their keys, which must rise.
-pub(crate) struct VectorIndex {
-    /// By their first keys.
-    segments: BTreeMap<u64, Segment>,
+/// Embeddings of one dimension, each with a label.
+pub(crate) struct FlatIndex<L> {
     dimensions: usize,
-    is_quantized: bool,
+    labels: Vec<L>,
+    vectors: Vectors,
 }
 
-struct Segment {
-    graph: Graph,
-    capacity: usize,
-    inserted: usize,
-    /// The inserted embeddings that were not removed.
-    live: usize,
+/// The embeddings, in the order of their labels.
+enum Vectors {
+    /// Each embedding has a scale that gives it unit length.
+    Quantized {
+        values: Vec<i8>,
+        scales: Vec<f32>,
+    },
+    Float(Vec<f32>),
 }
 
-enum Graph {
-    Quantized(Hnsw<u64, ByteCosine>, InMemoryQi8VectorStore),
-    Plain(Hnsw<u64, FloatCosine>, InMemoryVectorStore<f32>),
-}
-
-fn failed(error: impl std::fmt::Display) -> CacheError {
-    CacheError::Index(error.to_string())
-}
-
-impl Segment {
-    fn new(dimensions: usize, capacity: usize, is_quantized: bool) -> Self {
-        let config = HnswConfig::new(dimensions, capacity)
-            .m(CONNECTIVITY)
-            .ef_construction(EF_CONSTRUCTION)
-            .ef_search(EF_SEARCH)
-            .label_operation_locks(1);
-        let graph = if is_quantized {
-            Graph::Quantized(Hnsw::new(ByteCosine, config), InMemoryQi8VectorStore::new(dimensions, capacity))
-        } else {
-            Graph::Plain(Hnsw::new(FloatCosine, config), InMemoryVectorStore::new(dimensions, capacity))
-        };
-        Self { graph, capacity, inserted: 0, live: 0 }
-    }
-
-    fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
-        self.inserted += 1;
-        match &self.graph {
-            Graph::Quantized(graph, vectors) => {
-                graph.insert(vectors, key, QuantizedEmbedding::new(embedding).view())
-            }
-            Graph::Plain(graph, vectors) => graph.insert(vectors, key, normalize(embedding).as_slice()),
-        }
-        .map_err(failed)?;
-        self.live += 1;
-        Ok(())
-    }
-
-    fn remove(&mut self, key: u64) {
-        let removed = match &self.graph {
-            Graph::Quantized(graph, _) => graph.delete(&key),
-            Graph::Plain(graph, _) => graph.delete(&key),
-        };
-        self.live -= usize::from(removed.unwrap_or(false));
-    }
-}
-
-impl VectorIndex {
-    /// Creates an empty one.
+impl<L> FlatIndex<L> {
     pub(crate) const fn new(dimensions: usize, is_quantized: bool) -> Self {
-        Self { segments: BTreeMap::new(), dimensions, is_quantized }
+        let vectors = if is_quantized {
+            Vectors::Quantized { values: Vec::new(), scales: Vec::new() }
+        } else {
+            Vectors::Float(Vec::new())
+        };
+        Self { dimensions, labels: Vec::new(), vectors }
     }
 
     fn check(&self, embedding: &[f32]) -> Result<(), CacheError> {
-        let has_length = embedding.len() == self.dimensions && !embedding.is_empty();
-        let is_valid = has_length && embedding.iter().all(|x| x.is_finite());
-        is_valid
-            .then_some(())
-            .ok_or_else(|| failed("an embedding has the wrong dimension or a non-finite value"))
+        let has_dimensions = embedding.len() == self.dimensions && !embedding.is_empty();
+        let is_valid = has_dimensions && embedding.iter().all(|value| value.is_finite());
+        is_valid.then_some(()).ok_or(CacheError::InvalidEmbedding)
     }
 
-    /// Adds an embedding under a key that is higher than all earlier ones.
-    pub(crate) fn insert(&mut self, key: u64, embedding: &[f32]) -> Result<(), CacheError> {
+    /// Appends an embedding, and returns its row.
+    pub(crate) fn push(&mut self, label: L, embedding: &[f32]) -> Result<usize, CacheError> {
         self.check(embedding)?;
-        let capacity =
-            MIN_CAPACITY.max(self.segments.values().map(|segment| segment.live).sum::<usize>() / 2);
-        let is_open = |newest: &&mut Segment| {
-            newest.inserted < newest.capacity && newest.capacity < capacity * OVERSIZED
-        };
-        if let Some(newest) = self.segments.values_mut().next_back().filter(is_open) {
-            return newest.insert(key, embedding);
+        match &mut self.vectors {
+            Vectors::Quantized { values, scales } => {
+                let (quantized, scale) = quantize(embedding);
+                push_row(values, quantized);
+                push_row(scales, vec![scale]);
+            }
+            Vectors::Float(values) => push_row(values, normalize(embedding)),
         }
-        let mut segment = Segment::new(self.dimensions, capacity, self.is_quantized);
-        segment.insert(key, embedding)?;
-        self.segments.insert(key, segment);
-        Ok(())
+        push_row(&mut self.labels, vec![label]);
+        Ok(self.labels.len() - 1)
     }
 
-    /// Returns the key of the nearest embedding, with their cosine similarity.
-    pub(crate) fn nearest(&self, embedding: &[f32]) -> Result<Option<(u64, f32)>, CacheError> {
+    /// Removes a row and moves the last row into its place. Returns the label of the moved row.
+    pub(crate) fn swap_remove(&mut self, row: usize) -> Option<&L> {
+        match &mut self.vectors {
+            Vectors::Quantized { values, scales } => {
+                swap_remove_row(values, row, self.dimensions);
+                swap_remove_row(scales, row, 1);
+            }
+            Vectors::Float(values) => swap_remove_row(values, row, self.dimensions),
+        }
+        swap_remove_row(&mut self.labels, row, 1);
+        self.labels.get(row)
+    }
+
+    /// Returns the label and the cosine similarity of the nearest embedding among those whose label passes the filter.
+    pub(crate) fn nearest(
+        &self,
+        embedding: &[f32],
+        filter: impl Fn(&L) -> bool,
+    ) -> Result<Option<(&L, f32)>, CacheError> {
         self.check(embedding)?;
-        let (quantized, normalized, mut hits) =
-            (QuantizedEmbedding::new(embedding), normalize(embedding), Vec::new());
-        for segment in self.segments.values() {
-            let found = match &segment.graph {
-                Graph::Quantized(graph, vectors) => graph.search(vectors, quantized.view(), 1, None),
-                Graph::Plain(graph, vectors) => graph.search(vectors, normalized.as_slice(), 1, None),
-            };
-            hits.extend(found.map_err(failed)?);
-        }
-        let nearest = hits.into_iter().min_by(|a, b| a.distance.total_cmp(&b.distance));
-        Ok(nearest.map(|hit| (hit.key, 1.0 - hit.distance)))
+        Ok(match &self.vectors {
+            Vectors::Quantized { values, scales } => {
+                let (query, query_scale) = quantize(embedding);
+                let query: Vec<i16> = query.into_iter().map(i16::from).collect();
+                let rows = values.chunks_exact(self.dimensions).zip(scales);
+                self.best(
+                    rows.map(|(row, scale)| quantized_dot(row, &query) as f32 * scale * query_scale),
+                    filter,
+                )
+            }
+            Vectors::Float(values) => {
+                let query = normalize(embedding);
+                self.best(values.chunks_exact(self.dimensions).map(|row| dot(row, &query)), filter)
+            }
+        })
     }
 
-    /// Removes an embedding, and the rest of its segment if that has become sparse.
-    pub(crate) fn remove(&mut self, key: u64) {
-        let Some((&first, segment)) = self.segments.range_mut(..=key).next_back() else { return };
-        segment.remove(key);
-        if segment.live == 0 || (segment.inserted >= LARGE && segment.live * SPARSE < segment.inserted) {
-            self.segments.remove(&first);
-        }
+    fn best(
+        &self,
+        similarities: impl Iterator<Item = f32>,
+        filter: impl Fn(&L) -> bool,
+    ) -> Option<(&L, f32)> {
+        let candidates = self.labels.iter().zip(similarities).filter(|(label, _)| filter(label));
+        candidates.max_by(|a, b| a.1.total_cmp(&b.1))
     }
 
-    /// Whether this key is older than all segments.
-    pub(crate) fn has_dropped(&self, key: u64) -> bool {
-        self.segments.range(..=key).next().is_none()
-    }
-
-    /// Returns about how much memory it takes.
-    pub(crate) fn bytes(&self) -> usize {
-        let entry_bytes =
-            ENTRY_BYTES + self.dimensions * if self.is_quantized { 1 } else { size_of::<f32>() };
-        let bytes = |segment: &Segment| {
-            SEGMENT_BYTES + segment.capacity * SLOT_BYTES + segment.inserted * entry_bytes
+    /// Returns the allocated memory.
+    pub(crate) const fn bytes(&self) -> usize {
+        let vectors = match &self.vectors {
+            Vectors::Quantized { values, scales } => values.capacity() + scales.capacity() * size_of::<f32>(),
+            Vectors::Float(values) => values.capacity() * size_of::<f32>(),
         };
-        self.segments.values().map(bytes).sum()
+        vectors + self.labels.capacity() * size_of::<L>()
+    }
+}
+
+fn push_row<T>(array: &mut Vec<T>, row: Vec<T>) {
+    if array.capacity() - array.len() < row.len() {
+        array.reserve_exact(row.len() + array.len() / GROWTH_DIVISOR);
+    }
+    array.extend(row);
+}
+
+fn swap_remove_row<T>(array: &mut Vec<T>, row: usize, width: usize) {
+    for index in (row * width..(row + 1) * width).rev() {
+        array.swap_remove(index);
+    }
+    let slack = array.len() / GROWTH_DIVISOR;
+    if array.capacity() - array.len() > 2 * slack {
+        array.shrink_to(array.len() + slack);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Not a multiple of the chunk sizes of the dot products.
+    const DIMENSIONS: usize = 75;
+
+    fn cosine(a: &[f32], b: &[f32]) -> f32 {
+        let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
+        dot(a, b) / (dot(a, a) * dot(b, b)).sqrt()
+    }
+
+    proptest! {
+        #[test]
+        fn the_nearest_embedding_is_found_after_any_removals(
+            mut embeddings in prop::collection::vec(prop::collection::vec(-9.0..9.0_f32, DIMENSIONS), 2..30),
+            removals in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
+            is_quantized: bool,
+        ) {
+            let (query, mut index) = (embeddings.pop().unwrap(), FlatIndex::new(DIMENSIONS, is_quantized));
+            let mut labels: Vec<usize> = (0..embeddings.len()).collect();
+            for (label, embedding) in embeddings.iter().enumerate() {
+                prop_assert_eq!(index.push(label, embedding).unwrap(), label);
+            }
+            for removal in removals.into_iter().take(labels.len() - 1) {
+                let row = removal.index(labels.len());
+                labels.swap_remove(row);
+                prop_assert_eq!(index.swap_remove(row), labels.get(row));
+            }
+            let best = labels.iter().map(|label| cosine(&embeddings[*label], &query)).fold(-1.0, f32::max);
+            let (label, similarity) = index.nearest(&query, |_| true).unwrap().unwrap();
+            let tolerance = if is_quantized { 0.01 } else { 1e-5 };
+            prop_assert!((similarity - best).abs() < tolerance, "{similarity} and {best}");
+            prop_assert!((similarity - cosine(&embeddings[*label], &query)).abs() < tolerance);
+        }
     }
 }

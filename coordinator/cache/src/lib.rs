@@ -2,8 +2,11 @@
 //!
 //! ```text
 //! config   the table `answer_cache`
-//! memory   the answers of one coordinator, with an index for each tenant and scope
-//! index    HNSW over embeddings
+//! memory   the answers of one coordinator, with a lock for each tenant and scope
+//! scope    the answers of one tenant and scope
+//! index    an exact scan over embeddings
+//! distance quantization and dot products
+//! pool     runs the in-memory store off the async runtime
 //! qdrant   the answers of all coordinators that use one Qdrant
 //! ```
 #![cfg_attr(not(feature = "qdrant"), expect(unused_variables, reason = "only Qdrant needs them"))]
@@ -12,17 +15,18 @@ mod config;
 mod distance;
 mod index;
 mod memory;
+mod pool;
 #[cfg(feature = "qdrant")]
 mod qdrant;
+mod scope;
 
 use helixflow_env::Disk;
 use helixflow_model::TenantId;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub use config::{QdrantConfig, SemanticCacheConfig};
-use index::VectorIndex;
 use memory::MemoryStore;
+use pool::PooledStore;
 #[cfg(feature = "qdrant")]
 use qdrant::QdrantStore;
 
@@ -33,7 +37,9 @@ pub struct Question {
     pub tenant: TenantId,
     /// A hash of everything else that must be equal, such as the model and the system prompt.
     pub scope: u128,
-    /// What the question means.
+    /// A hash of the scope and the question's text. An answer replaces an earlier one with the same id.
+    pub id: u64,
+    /// The embedding of the question.
     pub embedding: Vec<f32>,
 }
 
@@ -72,30 +78,33 @@ pub enum CacheError {
     /// Qdrant cannot be reached, or refuses a call.
     #[error("Qdrant: {0}")]
     Qdrant(String),
-    /// The index refuses an embedding, or has no memory for it.
-    #[error("semantic cache index: {0}")]
-    Index(String),
+    /// An embedding cannot be compared with the stored ones.
+    #[error("an embedding has the wrong dimension or a non-finite value: check answer_cache.embedding_model")]
+    InvalidEmbedding,
+    /// An operation on the in-memory store has panicked, or the runtime is shutting down.
+    #[error("the in-memory store has stopped: {0}")]
+    Stopped(String),
 }
 
-/// The answers, wherever they are kept. Calls may block their thread for a millisecond.
+/// The cached answers, in memory or in Qdrant.
 pub struct SemanticCache {
     threshold: f32,
     store: Store,
 }
 
 enum Store {
-    Memory(Mutex<MemoryStore>),
+    Memory(PooledStore),
     #[cfg(feature = "qdrant")]
     Qdrant(Box<QdrantStore>),
 }
 
 impl SemanticCache {
-    /// Opens it. Qdrant is not called before the first question.
+    /// Opens the configured store. Qdrant is not called before the first question.
     pub fn open(config: &SemanticCacheConfig, disk: &dyn Disk) -> Result<Self, CacheError> {
         let store = match &config.qdrant {
             #[cfg(feature = "qdrant")]
             Some(qdrant) => Store::Qdrant(Box::new(QdrantStore::open(qdrant, config.quantization, disk)?)),
-            _ => Store::Memory(Mutex::new(MemoryStore::new(
+            _ => Store::Memory(PooledStore::new(MemoryStore::new(
                 (config.max_mib as usize) << 20,
                 config.quantization,
             ))),
@@ -110,7 +119,10 @@ impl SemanticCache {
         now_unix_ms: i64,
     ) -> Result<Option<CachedAnswer>, CacheError> {
         let nearest = match &self.store {
-            Store::Memory(memory) => memory.lock().nearest(question, now_unix_ms)?,
+            Store::Memory(memory) => {
+                let question = question.clone();
+                memory.read(move |store| store.nearest(&question, now_unix_ms)).await??
+            }
             #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.nearest(question, now_unix_ms).await?,
         };
@@ -120,34 +132,31 @@ impl SemanticCache {
         Ok(nearest.filter(is_hit).map(|(_, answer)| answer))
     }
 
-    /// Keeps an answer. `random` tells it from those of other coordinators.
-    pub async fn insert(
-        &self,
-        question: Question,
-        answer: CachedAnswer,
-        random: u64,
-    ) -> Result<(), CacheError> {
+    /// Stores an answer, which replaces an earlier answer to the same question.
+    pub async fn insert(&self, question: Question, answer: CachedAnswer) -> Result<(), CacheError> {
         match &self.store {
-            Store::Memory(memory) => memory.lock().insert(question, answer),
+            Store::Memory(memory) => memory.write(move |store| store.insert(&question, answer)).await?,
             #[cfg(feature = "qdrant")]
-            Store::Qdrant(qdrant) => qdrant.insert(&question, &answer, random).await,
+            Store::Qdrant(qdrant) => qdrant.insert(&question, &answer).await,
         }
     }
 
     /// Removes the answers that have expired.
     pub async fn remove_expired(&self, now_unix_ms: i64) -> Result<(), CacheError> {
         match &self.store {
-            Store::Memory(memory) => memory.lock().remove_expired(now_unix_ms),
+            Store::Memory(memory) => memory.write(move |store| store.remove_expired(now_unix_ms)).await,
             #[cfg(feature = "qdrant")]
-            Store::Qdrant(qdrant) => qdrant.remove_expired(now_unix_ms).await?,
+            Store::Qdrant(qdrant) => qdrant.remove_expired(now_unix_ms).await,
         }
-        Ok(())
     }
 
     /// Returns all answers of a tenant.
     pub async fn answers_of(&self, tenant: &TenantId) -> Result<Vec<CachedAnswer>, CacheError> {
         match &self.store {
-            Store::Memory(memory) => Ok(memory.lock().answers_of(tenant)),
+            Store::Memory(memory) => {
+                let tenant = tenant.clone();
+                memory.read(move |store| store.answers_of(&tenant)).await
+            }
             #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.answers_of(tenant).await,
         }
@@ -156,7 +165,10 @@ impl SemanticCache {
     /// Removes all answers of a tenant, and returns their number.
     pub async fn erase(&self, tenant: &TenantId) -> Result<u64, CacheError> {
         match &self.store {
-            Store::Memory(memory) => Ok(memory.lock().erase(tenant)),
+            Store::Memory(memory) => {
+                let tenant = tenant.clone();
+                memory.write(move |store| store.erase(&tenant)).await
+            }
             #[cfg(feature = "qdrant")]
             Store::Qdrant(qdrant) => qdrant.erase(tenant).await,
         }
@@ -165,7 +177,7 @@ impl SemanticCache {
     /// Returns about how much memory of this process the answers take.
     pub fn memory_bytes(&self) -> usize {
         match &self.store {
-            Store::Memory(memory) => memory.lock().bytes(),
+            Store::Memory(memory) => memory.bytes(),
             #[cfg(feature = "qdrant")]
             Store::Qdrant(_) => 0,
         }

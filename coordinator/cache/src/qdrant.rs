@@ -1,4 +1,4 @@
-//! Qdrant backend of the semantic cache: one collection per embedding dimension, and one point per answer, with its tenant,
+//! Qdrant backend of the semantic cache: one collection per embedding dimension, and one point per question, with its tenant,
 //! scope and expiry time.
 
 use std::time::Duration;
@@ -107,12 +107,7 @@ impl QdrantStore {
         Ok(points.first().and_then(|point| Some((point.score, read_answer(point.payload.get("answer"))?))))
     }
 
-    pub(crate) async fn insert(
-        &self,
-        question: &Question,
-        answer: &CachedAnswer,
-        id: u64,
-    ) -> Result<(), CacheError> {
+    pub(crate) async fn insert(&self, question: &Question, answer: &CachedAnswer) -> Result<(), CacheError> {
         let collection = self.collection(question);
         self.prepare(&collection, question.embedding.len()).await?;
         let payload = Payload::from([
@@ -121,7 +116,7 @@ impl QdrantStore {
             ("expires", answer.expires_unix_ms.into()),
             ("answer", serde_json::json!(answer).to_string().into()),
         ]);
-        let point = PointStruct::new(id, question.embedding.clone(), payload);
+        let point = PointStruct::new(question.id, question.embedding.clone(), payload);
         let inserted =
             self.client.upsert_points(UpsertPointsBuilder::new(collection, [point]).wait(true)).await;
         if inserted.as_ref().is_err_and(is_missing) {

@@ -1,4 +1,4 @@
-//! Recall tests of the in-memory semantic cache against an exact search, with and without quantization. Prints recall,
+//! Recall tests of the in-memory semantic cache against a plain search over floats, with and without quantization. Prints recall,
 //! memory and times; only the first two are asserted.
 //!
 //! The embeddings are synthetic: 384 dimensions, and topics of fifty questions each, so that every question has close rivals.
@@ -14,8 +14,8 @@ use helixflow_model::TenantId;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const DIMENSIONS: usize = 384;
-/// Entries and look-ups: in `make test`, and in `make verify-answer-cache`.
-const SIZES: [(usize, usize); 2] = [(2_000, 200), (100_000, 2_000)];
+/// The numbers of entries, and the lookups among each: in `make test`, and in `make verify-answer-cache`.
+const SIZES: [(&[usize], usize); 2] = [(&[2_000], 200), (&[10_000, 100_000], 1_000)];
 
 fn dot(a: &[f32], b: &[f32]) -> f32 {
     let mut lanes = [0.0; 16];
@@ -51,8 +51,8 @@ fn percentiles(mut times: Vec<Duration>) -> [Duration; 2] {
     [50, 99].map(|percent| times[times.len() * percent / 100])
 }
 
-fn question(embedding: &[f32]) -> Question {
-    Question { tenant: TenantId::default(), scope: 0, embedding: embedding.to_vec() }
+fn question(id: usize, embedding: &[f32]) -> Question {
+    Question { tenant: TenantId::default(), scope: 0, id: id as u64, embedding: embedding.to_vec() }
 }
 
 /// Returns a cache whose answers are the numbers of the entries, with the memory that the process has gained.
@@ -62,15 +62,26 @@ async fn fill(entries: &[Vec<f32>], quantization: bool) -> Result<(SemanticCache
     let (cache, before) = (SemanticCache::open(&config, Env::simulated(1).disk.as_ref())?, resident_bytes()?);
     for (number, entry) in entries.iter().enumerate() {
         let answer = CachedAnswer { text: number.to_string(), expires_unix_ms: 1, ..CachedAnswer::default() };
-        cache.insert(question(entry), answer, 0).await?;
+        cache.insert(question(number, entry), answer).await?;
     }
-    Ok((cache, resident_bytes()? - before))
+    Ok((cache, resident_bytes()?.saturating_sub(before)))
 }
 
 #[tokio::test]
-async fn the_index_finds_what_an_exact_search_finds_and_quantization_halves_the_memory() -> Result<()> {
-    let (count, lookups) =
+async fn the_cache_finds_what_a_plain_search_finds_and_quantization_halves_the_memory() -> Result<()> {
+    let (counts, lookups) =
         SIZES[usize::from(std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|full| full == "1"))];
+    // Nothing is freed until the end, so that the next cache's memory is new to the process.
+    let mut measured = Vec::new();
+    for count in counts {
+        measured.push(measure(*count, lookups).await?);
+    }
+    Ok(())
+}
+
+/// Fills two caches and compares their lookups with a plain search. Returns the embeddings and the caches.
+#[expect(clippy::print_stderr, reason = "times and resident memory are reported, not asserted")]
+async fn measure(count: usize, lookups: usize) -> Result<(Vec<Vec<f32>>, [SemanticCache; 2])> {
     let random = SeededRandom::new(1);
     let field = |_| near(&[0.0; DIMENSIONS], 0.0, &random);
     let pick = |all: &[Vec<f32>], similarity| {
@@ -79,10 +90,10 @@ async fn the_index_finds_what_an_exact_search_finds_and_quantization_halves_the_
     let fields: Vec<_> = (0..20).map(field).collect();
     let topics: Vec<_> = (0..count / 50).map(|_| pick(&fields, 0.6)).collect();
     let entries: Vec<_> = (0..count).map(|_| pick(&topics, 0.9)).collect();
-    let caches = [("quantized", fill(&entries, true).await?), ("plain", fill(&entries, false).await?)];
+    let caches = [("quantized", fill(&entries, true).await?), ("float", fill(&entries, false).await?)];
     let (mut times, mut found) = ([(); 3].map(|()| Vec::new()), [0; 2]);
     for _ in 0..lookups {
-        let (asked, began) = (question(&pick(&entries, 0.95)), Instant::now());
+        let (asked, began) = (question(0, &pick(&entries, 0.95)), Instant::now());
         let scores = entries.iter().map(|entry| dot(entry, &asked.embedding)).enumerate();
         let nearest = scores.max_by(|a, b| a.1.total_cmp(&b.1)).ok_or("no entries")?.0.to_string();
         times[2].push(began.elapsed());
@@ -94,7 +105,7 @@ async fn the_index_finds_what_an_exact_search_finds_and_quantization_halves_the_
         }
     }
     let times = times.map(percentiles);
-    eprintln!("{count} entries, {lookups} look-ups; exact search: median and p99 {:.2?}", times[2]);
+    eprintln!("{count} entries, {lookups} lookups; plain search: median and p99 {:.2?}", times[2]);
     for (((name, (cache, bytes)), found), times) in caches.iter().zip(found).zip(times) {
         let counted = cache.memory_bytes();
         eprintln!(
@@ -102,7 +113,8 @@ async fn the_index_finds_what_an_exact_search_finds_and_quantization_halves_the_
         );
         assert!(found * 100 >= lookups * 99, "{name}: {found} of {lookups}");
     }
-    let [quantized, plain] = caches.map(|(_, (cache, _))| cache.memory_bytes());
+    let caches = caches.map(|(_, (cache, _))| cache);
+    let [quantized, plain] = caches.each_ref().map(SemanticCache::memory_bytes);
     assert!(quantized * 2 < plain, "{quantized} and {plain} bytes");
-    Ok(())
+    Ok((entries, caches))
 }

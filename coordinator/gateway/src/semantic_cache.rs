@@ -167,7 +167,8 @@ impl GatewayCache {
             return Ok(Lookup::Skipped);
         };
         let scope = digest(&[&scope.to_le_bytes(), version.as_bytes()]);
-        let question = Question { tenant: request.context.tenant.clone(), scope, embedding };
+        let id = digest(&[&scope.to_le_bytes(), text.as_bytes()]) as u64;
+        let question = Question { tenant: request.context.tenant.clone(), scope, id, embedding };
         let cache = Arc::clone(self);
         let search = AbortOnDropHandle::new(self.runtime.spawn(async move {
             let found = cache.answers.find(&question, cache.env.wall_clock.now_unix_ms()).await;
@@ -292,7 +293,7 @@ impl PendingAnswer {
         cache.runtime.clone().spawn(async move {
             let (_place, erased) = (place, cache.erased.read().await);
             if erased.is_none_or(|erased| erased < asked)
-                && let Err(error) = cache.answers.insert(question, answer, cache.env.random.next_u64()).await
+                && let Err(error) = cache.answers.insert(question, answer).await
             {
                 cache.record_failure(&error.to_string());
             }

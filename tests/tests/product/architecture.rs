@@ -93,7 +93,6 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("nvml-wrapper", &["node", "nvml-stub"]),
     ("tokio-postgres", &["records"]),
     ("qdrant-client", &["cache"]),
-    ("hnsw-stable", &["cache"]),
     ("redis", &["gateway"]),
     ("reqwest", &["env", "checkpoints"]),
     ("regorus", &["cli"]),
