@@ -2,7 +2,7 @@
 
 Its tokens depend on the seed and their position alone, except that it obeys a schema with a constant. In FOLDER, a file
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
-fault. The engine notes its sequences and each cache salt there, in the names of files.
+fault. The engine notes its sequences there, and each request's `max_tokens` with its cache salt, in the names of files.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang]]
 """
 
@@ -101,7 +101,7 @@ class Handler(BaseHTTPRequestHandler):
         if message := refusal(request):
             error = {"message": message, "code": 400}
             return self.answer(400, error if IS_SGLANG else {"error": error})
-        (FOLDER / f"salt-{request.get('cache_salt')}").touch()
+        (FOLDER / f"salt-{request['max_tokens']}-{request.get('cache_salt')}").touch()
         if has_fault("too-many-requests"):
             return self.answer(429, {"error": {"message": "too many requests"}})
         if has_fault("unavailable"):

@@ -37,8 +37,6 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) ends: &'a [TokenId],
     /// Keeps the tenant's cached prefixes from other tenants.
     pub(super) salt: CacheSalt,
-    /// Whether no other tenant has used the engine, so that a prefix cache without salts is safe.
-    pub(super) is_only_tenant: bool,
 }
 
 /// What an engine has sent.
@@ -48,7 +46,8 @@ pub(super) struct EngineEvent {
     /// The text that these tokens complete, and how many tokens there were so far. llama-server leaves out the tokens of an
     /// incomplete character.
     pub(super) completed: Option<(String, usize)>,
-    /// Prompt tokens that came from a cache.
+    /// Prompt tokens that came from the prefix cache. Never set for llama-server, which takes no cache salt: its count would
+    /// tell a tenant how another tenant's prompt begins.
     pub(super) cached: Option<u32>,
     pub(super) finish: Option<FinishReason>,
     /// Whether the engine sends nothing more.
@@ -113,13 +112,12 @@ impl Dialect {
 
     /// Returns the body of a request.
     pub(super) fn body(self, request: &ChoiceRequest<'_>) -> Value {
-        let ChoiceRequest { model, prompt, sampling, max_tokens, seed, ends, salt, is_only_tenant } = request;
+        let ChoiceRequest { model, prompt, sampling, max_tokens, seed, ends, salt } = request;
         let prompt: Vec<u32> = prompt.iter().map(|token| token.0).collect();
         match self {
             Self::LlamaServer => json!({
                 "prompt": prompt,
                 "stream": true,
-                "cache_prompt": is_only_tenant,
                 "n_predict": max_tokens,
                 // With all bits set, the engine would choose a seed.
                 "seed": (seed & u64::from(u32::MAX >> 1)),
@@ -236,16 +234,8 @@ struct LlamaEvent {
     stop_type: String,
     #[serde(default)]
     tokens_predicted: usize,
-    tokens_evaluated: Option<u32>,
-    timings: Option<LlamaTimings>,
     #[serde(default)]
     completion_probabilities: Vec<LlamaProbability>,
-}
-
-#[derive(Deserialize)]
-struct LlamaTimings {
-    /// Prompt tokens that were computed.
-    prompt_n: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -268,9 +258,7 @@ impl LlamaEvent {
                     )));
                 }
             };
-            let computed = self.timings.and_then(|timings| timings.prompt_n);
-            let cached = computed.and_then(|computed| self.tokens_evaluated?.checked_sub(computed));
-            return Ok(EngineEvent { cached, finish: Some(finish), is_last: true, ..EngineEvent::default() });
+            return Ok(EngineEvent { finish: Some(finish), is_last: true, ..EngineEvent::default() });
         }
         let mut probabilities = self.completion_probabilities.into_iter();
         let mut logprobs = |token: u32| {
@@ -383,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_llama_server_are_read() {
+    fn events_of_llama_server_are_read_without_the_count_of_cached_tokens() {
         let token = r#"{"content":" a","tokens":[5],"stop":false,"tokens_predicted":3,
             "completion_probabilities":[{"id":5,"logprob":-0.5,"top_logprobs":[{"id":5,"logprob":-0.5},{"id":6,"logprob":-1}]}]}"#;
         let logprobs = Logprobs { chosen: -0.5, top: vec![(TokenId(5), -0.5)] };
@@ -395,7 +383,7 @@ mod tests {
         assert_eq!(read(Dialect::LlamaServer, token), Ok(expected));
         let end = r#"{"content":"","tokens":[],"stop":true,"stop_type":"limit","tokens_evaluated":50,"timings":{"prompt_n":10}}"#;
         let expected = EngineEvent {
-            cached: Some(40),
+            cached: None,
             finish: Some(FinishReason::Length),
             is_last: true,
             ..EngineEvent::default()
@@ -428,22 +416,6 @@ mod tests {
         let event = Dialect::Completions.read(data, Some(2), &names).expect("an event");
         let logprobs = Logprobs { chosen: -0.5, top: vec![(TokenId(5), -0.5), (TokenId(2), -1.0)] };
         assert_eq!(event.tokens, [(TokenId(5), Some(logprobs))]);
-    }
-
-    #[test]
-    fn a_request_cannot_use_the_cached_prefixes_of_another_tenant() {
-        let request = ChoiceRequest {
-            model: "m",
-            prompt: &[TokenId(1)],
-            sampling: &Sampling::default(),
-            max_tokens: 1,
-            seed: 0,
-            ends: &[],
-            salt: CacheSalt(0xab),
-            is_only_tenant: false,
-        };
-        assert_eq!(Dialect::Completions.body(&request)["cache_salt"], format!("{}ab", "0".repeat(30)));
-        assert_eq!(Dialect::LlamaServer.body(&request)["cache_prompt"], false);
     }
 
     #[test]

@@ -16,7 +16,6 @@ use super::client::EngineClient;
 use super::dialect::{ChoiceRequest, Dialect, EMBEDDINGS};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
-use super::prefix_isolation::PrefixIsolation;
 use super::process::EngineProcess;
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
@@ -63,7 +62,6 @@ pub(super) struct Calls {
     pub(super) model: String,
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
-    pub(super) isolation: Arc<PrefixIsolation>,
     pub(super) traffic: Arc<Traffic>,
     /// Those of this request.
     pub(super) options: Arc<AttachedOptions>,
@@ -277,7 +275,6 @@ impl Calls {
             seed: choice_seed(*seed, number),
             ends: eos,
             salt: *salt,
-            is_only_tenant: self.isolation.admit(*salt),
         });
         if let Some(schema) = &self.options.json_schema {
             let (field, value) = self.dialect.schema_field(schema);

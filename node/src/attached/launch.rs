@@ -245,7 +245,6 @@ async fn new_calls(
         model: if config.address.is_some() { id.to_string() } else { served_name(id) },
         partial: Arc::new(partial),
         names: Arc::new(names),
-        isolation: Arc::default(),
         traffic: Arc::new(Traffic::new(config.sequences)),
         options: Arc::default(),
     })

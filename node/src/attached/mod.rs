@@ -27,7 +27,6 @@ mod error;
 mod guard;
 mod launch;
 mod partial_tokens;
-mod prefix_isolation;
 mod process;
 mod search_path;
 mod selection;

@@ -15,6 +15,7 @@ use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::{GenerateRequest, ModelSpec, Sampling};
 use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
 use helixflow_tests::nvml_stub::nvml_stub;
+use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::Answer;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
@@ -191,8 +192,23 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
 
         let (status, answer) = fleet.complete(json!({ limited: 3 }))?;
         assert_eq!((status, answer["error"]["param"].as_str()), (400, Some(limited)), "{answer}");
-        assert_eq!(fleet.noted("salt-")?.len(), 2, "the salts of health probes and of the tenant");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_tenant_has_its_own_cache_salt() -> Result<()> {
+    let (fleet, mut salts) = (Fleet::start().await?, Vec::new());
+    // The length tells the requests apart at the engine. Each request has its own API key.
+    for (tenant, length) in [("acme", 11), ("globex", 12), ("acme", 13)] {
+        let key = stdout_of(fleet.cluster.run(&["key", "create", tenant])?)?;
+        let sampling = Some(Sampling { max_tokens: Some(length), ..Default::default() });
+        let client = fleet.client()?.with_key(key.trim())?;
+        Answer::read(&client, GenerateRequest { sampling, ..fleet.request() }, |_, _| ()).await?;
+        salts.push(fleet.noted(&format!("salt-{length}-"))?);
+    }
+    assert!(salts.iter().all(|salts| salts.len() == 1 && salts[0].len() == 32), "{salts:?}");
+    assert!(salts[0] == salts[2] && salts[0] != salts[1], "{salts:?}");
     Ok(())
 }
 
