@@ -64,7 +64,7 @@ pub struct Subject<'a> {
     pub identity: &'a Identity,
     /// The names and IP addresses at which clients that know no SPIFFE ids reach it: only for coordinators.
     pub hosts: &'a [String],
-    /// Its number, which rises with the state. When a holder is revoked, all certificates up to the present number are refused.
+    /// The serial number, which grows with the replicated state. Revoking a holder rejects its certificates up to the current serial number.
     pub issued_at: u64,
     /// How long it is valid.
     pub life: Duration,

@@ -318,7 +318,7 @@ fn node_plan(
         threads: config.threads(),
         gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
-        engines: Arc::new(AttachedEngines::new(config, Arc::clone(&env.network))),
+        engines: Arc::new(AttachedEngines::new(config, env.clone())),
         gpus: gpus.allocator(),
     };
     NodePlan {

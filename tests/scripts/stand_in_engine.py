@@ -2,7 +2,8 @@
 
 Its tokens depend on the seed and their position alone, except that it obeys a schema with a constant. In FOLDER, a file
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
-fault. The engine notes its sequences there, and each request's `max_tokens` with its cache salt, in the names of files.
+fault. The files `model` and `key` replace its model's name and its API key while they exist. In the names of files, the
+engine notes its sequences, its key, and each request's `max_tokens` with the cache salt.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang]]
 """
 
@@ -37,6 +38,14 @@ def has_fault(name: str) -> bool:
     except FileNotFoundError:
         return False
     return True
+
+
+def setting(name: str, default: str) -> str:
+    """Returns the content of a file in the folder."""
+    try:
+        return (FOLDER / name).read_text()
+    except FileNotFoundError:
+        return default
 
 
 def token(seed: int, position: int) -> int:
@@ -82,11 +91,17 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(data)
 
+    def is_authorized(self) -> bool:
+        key = setting("key", os.environ.get("VLLM_API_KEY", ""))
+        return not key or not self.path.startswith("/v1") or self.headers["Authorization"] == f"Bearer {key}"
+
     def do_GET(self) -> None:
+        if not self.is_authorized():
+            return self.answer(401, {"error": "Unauthorized"})
         # Healthy, whatever happens: /health proves nothing.
         known: dict[str, Any] = {
             "/health": {},
-            "/v1/models": {"data": [{"id": "served"}]},
+            "/v1/models": {"data": [{"id": setting("model", "served")}]},
         }
         if IS_SGLANG:
             known["/server_info"] = {"version": "stand-in", "max_req_len": SGLANG_TOKENS}
@@ -96,12 +111,18 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if self.path != "/v1/completions" or request["model"] != "served":
+        if not self.is_authorized():
+            return self.answer(401, {"error": "Unauthorized"})
+        # SGLang answers whatever model a request names.
+        has_model = IS_SGLANG or request["model"] == setting("model", "served")
+        if self.path != "/v1/completions" or not has_model or has_fault("not-found"):
             return self.answer(404, {"error": {"message": "no such model"}})
         if message := refusal(request):
             error = {"message": message, "code": 400}
             return self.answer(400, error if IS_SGLANG else {"error": error})
         (FOLDER / f"salt-{request['max_tokens']}-{request.get('cache_salt')}").touch()
+        if has_fault("unauthorized"):
+            return self.answer(401, {"error": "Unauthorized"})
         if has_fault("too-many-requests"):
             return self.answer(429, {"error": {"message": "too many requests"}})
         if has_fault("unavailable"):
@@ -151,14 +172,16 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def main() -> None:
-    # A process that leaves the engine's group, as some workers do.
-    worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
-    (FOLDER / f"worker-{worker.pid}").touch()
+    # A process that leaves the engine's group, as some workers do. Without a node's guard, nothing would end it.
+    if not has_fault("no-worker"):
+        worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
+        (FOLDER / f"worker-{worker.pid}").touch()
     if has_fault("die-while-loading"):
         die("torch.OutOfMemoryError: CUDA out of memory.")
     if has_fault("small-state-cache"):
         die("ValueError: Please lower max_num_seqs to at most 3 or increase gpu_memory_utilization.")
     (FOLDER / f"sequences-{SEQUENCES}").touch()
+    (FOLDER / f"key-{os.environ.get('VLLM_API_KEY')}").touch()
     if has_fault("never-ready"):
         time.sleep(600)
     if has_fault("port-taken"):

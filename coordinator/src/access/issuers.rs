@@ -87,11 +87,16 @@ impl TokenIssuer {
     /// Returns the address of its keys if they are no file. Without encryption, only this machine is trusted.
     fn url(&self) -> Option<Uri> {
         let uri: Uri = self.keys.parse().ok()?;
-        let host = uri.host()?.trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
-        let is_secure = uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_local);
+        uri.host()?;
+        let is_secure =
+            uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_loopback(&uri));
         is_secure.then_some(uri)
     }
+}
+
+fn is_loopback(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// The keys of an issuer, by their ids.
@@ -168,7 +173,11 @@ impl KnownIssuer {
         let Some(uri) = self.config.url() else {
             return Ok(disk.read(Path::new(&self.config.keys))?.into());
         };
-        let client = HttpClient::with_public_roots(FETCH_TIMEOUT)?;
+        let client = if is_loopback(&uri) {
+            HttpClient::with_public_roots(FETCH_TIMEOUT)?
+        } else {
+            HttpClient::from_environment(FETCH_TIMEOUT)?
+        };
         let answer = async {
             let reply = client.send(Request::get(uri).body(Bytes::new())?).await?;
             if !reply.status().is_success() {

@@ -24,6 +24,8 @@ pub use reqwest::Body as HttpBody;
 pub type HttpError = Box<dyn Error + Send + Sync>;
 
 const USER_AGENT: &str = concat!("helixflow/", env!("CARGO_PKG_VERSION"));
+/// vLLM and llama-server close a connection after five idle seconds. A request that races with that close would fail.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An HTTP/1.1 client. Clones share its connection pool.
 #[derive(Clone, Debug)]
@@ -35,12 +37,22 @@ impl HttpClient {
         Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, None)
     }
 
-    /// Returns the same client, which sends HTTPS requests through this proxy, except to the hosts in `NO_PROXY`.
+    /// Returns a client with the public roots that sends HTTPS requests through this proxy, except to the hosts in `NO_PROXY`.
     pub fn with_proxy(connect_timeout: Duration, proxy: &str) -> io::Result<Self> {
         // The error of the library may contain the proxy's password.
         let proxy = Proxy::https(proxy).map_err(|_| io::Error::other("the proxy's address is not a URL"))?;
         let proxy = proxy.no_proxy(NoProxy::from_env());
         Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, Some(proxy))
+    }
+
+    /// Returns a client with the public roots that uses the proxy in `https_proxy` or `HTTPS_PROXY`, if there is one.
+    pub fn from_environment(connect_timeout: Duration) -> io::Result<Self> {
+        let mut proxies =
+            ["https_proxy", "HTTPS_PROXY"].into_iter().filter_map(|name| std::env::var(name).ok());
+        match proxies.find(|proxy| !proxy.trim().is_empty()) {
+            Some(proxy) => Self::with_proxy(connect_timeout, proxy.trim()),
+            None => Self::with_public_roots(connect_timeout),
+        }
     }
 
     /// Returns a client for `http://` URLs, which trusts no certificate.
@@ -59,6 +71,7 @@ impl HttpClient {
             .redirect(Policy::none())
             .user_agent(USER_AGENT)
             .connect_timeout(connect_timeout)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             // The default would end the connection to an engine that is too busy to read a long prompt.
             .tcp_user_timeout(None);
         proxy

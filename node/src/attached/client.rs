@@ -1,16 +1,20 @@
 //! The HTTP client for an attached engine: requests and streamed events.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helixflow_env::net::{HttpBody, HttpClient, read_body};
-use http::header::CONTENT_TYPE;
-use http::{Request, Response, StatusCode};
+use helixflow_actors::with_causes;
+use helixflow_env::net::{HttpBody, HttpClient, HttpError, read_body};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
 
+use super::api_key::EngineKey;
 use super::error::{EngineError, error_text};
+use super::served_model::ModelCheck;
 
 /// Limit for a connection, which an engine on this machine accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,6 +25,9 @@ const MAX_ANSWER: usize = 1 << 20;
 /// The longest line of a stream, or answer with embeddings: the first line of some engines repeats the prompt, which may have a million
 /// tokens.
 const MAX_LINE: usize = 16 << 20;
+/// The statuses of a route that an engine lacks. llama-server answers 501 if it was started for the other kind of model.
+const NO_SUCH_ROUTE: [StatusCode; 3] =
+    [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED];
 
 /// Calls one engine.
 #[derive(Clone)]
@@ -28,11 +35,41 @@ pub(super) struct EngineClient {
     http: HttpClient,
     /// `host:port`.
     address: String,
+    key: Option<EngineKey>,
+    model_check: Option<Arc<ModelCheck>>,
 }
 
 impl EngineClient {
-    pub(super) fn new(address: String) -> io::Result<Self> {
-        Ok(Self { http: HttpClient::plaintext(CONNECT_TIMEOUT)?, address })
+    pub(super) fn new(address: String, key: Option<EngineKey>) -> io::Result<Self> {
+        Ok(Self { http: HttpClient::plaintext(CONNECT_TIMEOUT)?, address, key, model_check: None })
+    }
+
+    pub(super) fn set_key(&mut self, key: EngineKey) {
+        self.key = Some(key);
+    }
+
+    /// Runs this check before each further request to compute.
+    pub(super) fn check_model(&mut self, check: ModelCheck) {
+        self.model_check = Some(Arc::new(check));
+    }
+
+    /// Returns the error of the first request that found another model at the engine.
+    pub(super) fn model_mismatch(&self) -> Option<String> {
+        self.model_check.as_ref()?.mismatch().map(ToString::to_string)
+    }
+
+    /// Returns the names of the engine's models; none if it has no such list. A busy engine may answer late, so the caller's
+    /// deadline or the health check limits the wait.
+    pub(super) async fn models(&self) -> Result<Vec<String>, EngineError> {
+        let response = self.send(Method::GET, "/v1/models", Bytes::new()).await?;
+        let status = response.status();
+        if !status.is_success() && !NO_SUCH_ROUTE.contains(&status) {
+            return Err(read_error(response).await);
+        }
+        let body = read_body(response.into_body(), MAX_ANSWER).await.map_err(interrupted)?;
+        let list: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let models = list["data"].as_array().into_iter().flatten();
+        Ok(models.filter_map(|model| Some(model["id"].as_str()?.to_owned())).collect())
     }
 
     /// Returns the JSON at a path; `None` if there is none.
@@ -42,9 +79,8 @@ impl EngineClient {
 
     /// Returns what is at a path; `None` if there is nothing.
     pub(super) async fn get(&self, path: &str) -> Option<Bytes> {
-        let request = Request::get(format!("http://{}{path}", self.address)).body(Bytes::new()).ok()?;
         let answer = async {
-            let response = self.http.send(request).await.ok()?;
+            let response = self.send(Method::GET, path, Bytes::new()).await.ok()?;
             let is_ok = response.status().is_success();
             let body = read_body(response.into_body(), MAX_ANSWER).await.ok()?;
             is_ok.then_some(body)
@@ -60,32 +96,48 @@ impl EngineClient {
 
     /// Sends a request and returns the JSON of the answer.
     pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
-        let broke_off =
-            |error| EngineError::Failed(format!("the connection to the engine was interrupted: {error}"));
-        let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(broke_off)?;
+        let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(interrupted)?;
         let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         serde_json::from_slice(&answer).map_err(unreadable)
     }
 
     async fn post(&self, path: &str, body: &Value) -> Result<HttpBody, EngineError> {
-        let request = Request::post(format!("http://{}{path}", self.address))
-            .header(CONTENT_TYPE, "application/json")
-            .body(Bytes::from(body.to_string()))
-            .map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
-        let response = self
-            .http
-            .send(request)
-            .await
-            .map_err(|error| EngineError::Failed(format!("the engine does not answer: {error}")))?;
+        if let Some(check) = &self.model_check {
+            check.verify(&self.models().await?)?;
+        }
+        let response = self.send(Method::POST, path, body.to_string().into()).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
-        Err(refusal(response).await)
+        Err(read_error(response).await)
+    }
+
+    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Response<HttpBody>, EngineError> {
+        let mut request = Request::builder().method(method).uri(format!("http://{}{path}", self.address));
+        if !body.is_empty() {
+            request = request.header(CONTENT_TYPE, "application/json");
+        }
+        if let Some(key) = &self.key {
+            request = request.header(AUTHORIZATION, format!("Bearer {}", key.as_str()));
+        }
+        let request = request.body(body);
+        let request =
+            request.map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
+        let unanswered = |error: HttpError| {
+            EngineError::Failed(format!("the engine does not answer: {}", with_causes(&*error)))
+        };
+        self.http.send(request).await.map_err(unanswered)
     }
 }
 
-/// Reads the error of a response: a client's mistake, a full engine or a fault.
-async fn refusal(response: Response<HttpBody>) -> EngineError {
+fn interrupted(error: impl Into<HttpError>) -> EngineError {
+    EngineError::Failed(format!(
+        "the connection to the engine was interrupted: {}",
+        with_causes(&*error.into())
+    ))
+}
+
+async fn read_error(response: Response<HttpBody>) -> EngineError {
     let status = response.status();
     let body = read_body(response.into_body(), MAX_ANSWER);
     let body = tokio::time::timeout(QUESTION_TIMEOUT, body).await;
@@ -94,11 +146,19 @@ async fn refusal(response: Response<HttpBody>) -> EngineError {
         Ok(value) => error_text(value.get("error").unwrap_or(&value)),
         Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
     };
-    let text = format!("{status}: {text}");
+    classify(status, &text)
+}
+
+/// Decides whose fault an error response is: the client's, the configuration's or the engine's.
+fn classify(status: StatusCode, message: &str) -> EngineError {
+    let text = format!("{status}: {message}");
     match status {
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => EngineError::Busy(text),
-        // llama-server says so if it was started for the other kind of model.
-        _ if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => EngineError::Refused(text),
+        StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY => {
+            EngineError::Refused(text)
+        }
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => EngineError::Unauthorized,
+        _ if NO_SUCH_ROUTE.contains(&status) => EngineError::NotFound(text),
         _ => EngineError::Failed(format!("the engine has failed: {text}")),
     }
 }
@@ -132,11 +192,7 @@ impl Events {
                         self.buffer.extend_from_slice(data);
                     }
                 }
-                Some(Err(error)) => {
-                    return Err(EngineError::Failed(format!(
-                        "the connection to the engine was interrupted: {error}"
-                    )));
-                }
+                Some(Err(error)) => return Err(interrupted(error)),
             }
         }
     }
@@ -150,5 +206,28 @@ impl Events {
         let line = self.buffer.drain(..=self.searched + end).collect();
         self.searched = 0;
         Some(line)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_env::Env;
+    use helixflow_env::net::pick_free_ports;
+
+    use super::*;
+
+    #[test]
+    fn only_an_invalid_request_is_the_fault_of_the_client() {
+        let error = |status| classify(StatusCode::from_u16(status).unwrap(), "wrong key sk-1");
+        let refused = (300..600).filter(|status| matches!(error(*status), EngineError::Refused(_)));
+        assert_eq!(refused.collect::<Vec<_>>(), [400, 413, 422]);
+        assert!([401, 403].iter().all(|status| !error(*status).to_string().contains("sk-1")));
+    }
+
+    #[tokio::test]
+    async fn a_connection_error_names_its_cause() {
+        let closed = pick_free_ports(&Env::real(), 1).unwrap()[0];
+        let error = EngineClient::new(closed.to_string(), None).unwrap().models().await.unwrap_err();
+        assert!(error.to_string().contains("Connection refused"), "{error}");
     }
 }

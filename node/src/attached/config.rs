@@ -1,7 +1,7 @@
 //! The configuration of attached engines: `[[engines]]` in a node's configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use helixflow_env::Disk;
@@ -50,6 +50,14 @@ pub struct EngineConfig {
     /// The `host:port` of an engine that is already running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// A file with the engine's API key. By default, an engine that the node starts gets a random key, and one with an `address`
+    /// is called without a key.
+    #[serde(default, deserialize_with = "config::path", skip_serializing_if = "Option::is_none")]
+    pub api_key_file: Option<PathBuf>,
+    /// The name under which the engine serves the one model in `models`. By default, the node pins the name that the engine
+    /// lists when the replica first starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_model_name: Option<String>,
     /// The models that the engine serves on this node, even if they do not require it. Empty means all models whose files
     /// it can read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -102,12 +110,13 @@ const fn default_stall_limit() -> u32 {
 }
 
 /// What the placeholders of a command stand for.
-#[derive(Debug, Clone)]
+#[derive(Default)]
 pub(super) struct Placeholders {
     /// The model's GGUF file or folder.
     pub(super) model: String,
     /// The model's name at the engine.
     pub(super) name: String,
+    pub(super) api_key: String,
     pub(super) port: u16,
     pub(super) context: u32,
     pub(super) sequences: u32,
@@ -145,6 +154,7 @@ impl Placeholders {
             match name {
                 "model" => filled.push_str(&self.model),
                 "name" => filled.push_str(&self.name),
+                "api_key" => filled.push_str(&self.api_key),
                 "port" => filled.push_str(&self.port.to_string()),
                 "context" => filled.push_str(&self.context.to_string()),
                 "sequences" => filled.push_str(&self.sequences.to_string()),
@@ -233,19 +243,13 @@ impl EngineConfig {
         if let Some(Err(error)) = address.as_ref().map(|address| check_address(address)) {
             return Some(format!("{name}.address: {error}"));
         }
-        let any = Placeholders {
-            model: String::new(),
-            name: String::new(),
-            port: 1,
-            context: 1,
-            sequences: 1,
-            threads: 1,
-            gpus: 1,
-        };
-        if let Err(unknown) = self.command(ModelTask::Embed, &any) {
+        if self.served_model_name.is_some() && models.len() != 1 {
+            return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
+        }
+        if let Err(unknown) = self.command(ModelTask::Embed, &Placeholders::default()) {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
-                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}} and {{gpus}}"
+                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}}, {{gpus}} and {{api_key}}"
             ));
         }
         if !command.is_empty() && !self.has_placeholder("{port}") {
@@ -297,8 +301,8 @@ mod tests {
     }
 
     fn values(context: u32) -> Placeholders {
-        let (model, name) = ("/m.gguf".to_owned(), "m".to_owned());
-        Placeholders { model, name, port: 81, context, sequences: 4, threads: 2, gpus: 1 }
+        let [model, name, api_key] = ["/m.gguf", "m", "secret"].map(str::to_owned);
+        Placeholders { model, name, api_key, port: 81, context, sequences: 4, threads: 2, gpus: 1 }
     }
 
     fn known_command(name: &str, task: ModelTask, context: u32) -> String {
@@ -316,6 +320,17 @@ mod tests {
             for unwanted in [flag, "--trust-remote-code", "--enable-deterministic-inference"] {
                 assert!(!command.contains(unwanted), "{command}");
             }
+        }
+    }
+
+    /// Every user of a machine can read the arguments of a process, but not its environment.
+    #[test]
+    fn only_the_engine_without_a_variable_for_its_key_gets_it_as_an_argument() {
+        for (name, _) in KNOWN {
+            assert_eq!(
+                known_command(name, ModelTask::Generate, 512).contains("--api-key secret"),
+                name == "sglang"
+            );
         }
     }
 
@@ -374,6 +389,7 @@ mod tests {
             ("sequences = 4", "embedding_arguments = [\"{pool}\"]", "unknown placeholder {pool}"),
             ("sequences = 4", "start_limit_s = 0", "start_limit_s: 0 is not"),
             ("sequences = 4", "stall_limit_s = 0", "stall_limit_s: 0 is not"),
+            ("sequences = 4", "served_model_name = \"a\"", "name exactly one model"),
             ("sequences = 4", "address = \"127.0.0.1:80\"", "either a command"),
         ] {
             let message = problem(&ENGINE.replace(find, replace));

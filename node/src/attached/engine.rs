@@ -89,7 +89,7 @@ impl Backend for AttachedEngine {
         if self.only_embeds {
             return Err(generates_nothing());
         }
-        self.check_process()?;
+        self.check_available()?;
         // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
         let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
         let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
@@ -118,7 +118,7 @@ impl Backend for AttachedEngine {
         sender: EmbeddingSender,
         is_check: bool,
     ) -> Result<RunningRequest, Status> {
-        self.check_process()?;
+        self.check_available()?;
         let vocab_size = self.calls.partial.vocab_size as usize;
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
         let (place, calls) = (self.enter(1, is_check)?, self.calls.clone());
@@ -138,7 +138,10 @@ impl Backend for AttachedEngine {
     }
 
     fn failure(&self) -> Option<String> {
-        self.process.as_ref()?.ended()
+        match &self.process {
+            Some(process) => process.ended(),
+            None => self.calls.client.model_mismatch(),
+        }
     }
 
     fn stall_limit(&self) -> Duration {
@@ -154,9 +157,9 @@ impl Backend for AttachedEngine {
 }
 
 impl AttachedEngine {
-    fn check_process(&self) -> Result<(), Status> {
-        let ended = "the engine has exited; send the request to another replica";
-        if self.failure().is_some() { Err(status(Reason::NoReplica, ended)) } else { Ok(()) }
+    fn check_available(&self) -> Result<(), Status> {
+        let failed = "the engine has failed; send the request to another replica";
+        if self.failure().is_some() { Err(status(Reason::NoReplica, failed)) } else { Ok(()) }
     }
 
     fn enter(&self, count: u32, is_check: bool) -> Result<OpenSequences, Status> {
@@ -378,7 +381,11 @@ fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status 
     match error {
         // With tokens, a gateway takes a full queue for that of a client that does not read.
         EngineError::Busy(_) if !is_continued => status(Reason::QueueFull, text),
-        EngineError::Busy(_) | EngineError::Failed(_) => status(Reason::NoReplica, text),
+        EngineError::Busy(_)
+        | EngineError::Failed(_)
+        | EngineError::Unauthorized
+        | EngineError::NotFound(_)
+        | EngineError::WrongModel { .. } => status(Reason::NoReplica, text),
         EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } => status(Reason::CannotResume, text),

@@ -1,16 +1,38 @@
 //! Errors of an attached engine.
 
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use helixflow_actors::ShardError;
+use helixflow_model::GpuId;
 use serde_json::Value;
 
 /// Why an engine did not compute a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EngineError {
-    /// It has too many.
+    /// The engine has too many requests.
     #[error("the engine is full: {0}")]
     Busy(String),
     /// The request is at fault.
     #[error("the engine refuses the request: {0}")]
     Refused(String),
+    /// The engine rejects the node's key. The engine's message is left out, because it may quote the key.
+    #[error(
+        "the engine rejects the node's API key: put the engine's key into the file that `api_key_file` names"
+    )]
+    Unauthorized,
+    /// The engine lacks the route or the model.
+    #[error(
+        "the engine lacks the route or the model ({0}): check its `dialect`, and the model that it was started with"
+    )]
+    NotFound(String),
+    /// An externally managed engine has changed its model.
+    #[error(
+        "the engine serves {found} instead of {expected}: restart it with that model, or set `served_model_name` in its \
+         configuration if only the name has changed"
+    )]
+    WrongModel { found: String, expected: String },
     /// The engine left tokens out that cannot be found.
     #[error("the engine omitted tokens of a multi-token character; retry with another seed")]
     Incomplete,
@@ -22,6 +44,41 @@ pub(super) enum EngineError {
         "the engine did not reproduce the response so far: token {position} differs; retry for a new response"
     )]
     Differs { position: usize },
+}
+
+/// Why an engine cannot be attached.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LaunchError {
+    #[error("the engine {0} cannot be started")]
+    Start(String, #[source] io::Error),
+    #[error("the api_key_file {path} of the engine {name} cannot be used")]
+    KeyFile { name: String, path: PathBuf, source: io::Error },
+    #[error("the engine {name} cannot be used")]
+    Unfit { name: String, source: EngineError },
+    #[error(
+        "the engine {name} needs {needed} GPUs of one kind, but this node has {found}: lower `gpus` in its configuration"
+    )]
+    TooFewGpus { name: String, needed: usize, found: usize },
+    #[error(
+        "the GPU {gpu} is divided into partitions, which the node cannot assign: turn MIG off, set the compute partition to \
+         SPX, or name a partition in {variable} in the engine's `environment`"
+    )]
+    Partitioned { gpu: GpuId, variable: String },
+    #[error("the engine {name} {how}")]
+    Ended { name: String, how: String },
+    #[error(
+        "the engine {name} generated no token within {limit:?}: {last}; raise start_limit_s if it needs longer"
+    )]
+    TimedOut { name: String, limit: Duration, last: String },
+}
+
+impl From<LaunchError> for ShardError {
+    fn from(error: LaunchError) -> Self {
+        match error {
+            LaunchError::TooFewGpus { .. } | LaunchError::Partitioned { .. } => Self::permanent(error),
+            _ => Self::transient(error),
+        }
+    }
 }
 
 /// Returns the message of an error object, or all of it.

@@ -1,29 +1,30 @@
-//! Engine startup: starts or connects to an attached engine for a shard, and waits until it generates a token.
+//! Engine startup: starts or connects to an attached engine for a shard.
 
 use std::ffi::OsString;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
-use helixflow_env::Network;
-use helixflow_model::{GpuId, LayerRange, ModelId, ModelSpec, ModelTask, TokenId};
+use helixflow_env::Env;
+use helixflow_model::{LayerRange, ModelSpec};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use tokio::time::Instant;
 
+use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::{EngineConfig, Placeholders, served_name};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
-use super::error::EngineError;
+use super::error::LaunchError;
 use super::partial_tokens::PartialTokens;
 use super::process::{EngineCommand, EngineProcess, Stopping};
+use super::readiness::StartupProbe;
 use super::search_path::search_path;
 use super::selection::{self, EngineChoice};
+use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::token_names::TokenNames;
 use super::traffic::Traffic;
 use crate::background;
@@ -31,10 +32,6 @@ use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
 use crate::shard::{Backend, ModelText};
 
-/// How often an engine that is starting is tried.
-const TRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Limit for the first token, once the engine accepts requests: some compile kernels then.
-const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Digits of a hash that tells the settings of an engine apart.
 const SETTINGS_DIGITS: usize = 12;
 /// Where programs are searched if the node has no `PATH`.
@@ -43,9 +40,9 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The engines that this node can attach.
 pub(crate) struct AttachedEngines {
     engines: Vec<EngineConfig>,
-    network: Arc<dyn Network>,
-    /// The folder of their logs.
-    logs: PathBuf,
+    env: Env,
+    /// The folder of their logs and of the pinned model names.
+    data_dir: PathBuf,
     threads: usize,
     stopping: Stopping,
 }
@@ -59,43 +56,10 @@ pub(crate) struct EngineShardFiles<'a> {
     pub(crate) gpu: Option<&'a DeviceAllocation>,
 }
 
-/// Why an engine cannot be attached.
-#[derive(Debug, thiserror::Error)]
-enum LaunchError {
-    #[error("the engine {0} cannot be started")]
-    Start(String, #[source] io::Error),
-    #[error("the engine {name} cannot be used")]
-    Unfit { name: String, source: EngineError },
-    #[error(
-        "the engine {name} needs {needed} GPUs of one kind, but this node has {found}: lower `gpus` in its configuration"
-    )]
-    TooFewGpus { name: String, needed: usize, found: usize },
-    #[error(
-        "the GPU {gpu} is divided into partitions, which the node cannot assign: turn MIG off, set the compute partition to \
-         SPX, or name a partition in {variable} in the engine's `environment`"
-    )]
-    Partitioned { gpu: GpuId, variable: String },
-    #[error("the engine {name} {how}")]
-    Ended { name: String, how: String },
-    #[error(
-        "the engine {name} generated no token within {limit:?}: {last}; raise start_limit_s if it needs longer"
-    )]
-    TimedOut { name: String, limit: Duration, last: String },
-}
-
-impl From<LaunchError> for ShardError {
-    fn from(error: LaunchError) -> Self {
-        match error {
-            LaunchError::TooFewGpus { .. } | LaunchError::Partitioned { .. } => Self::permanent(error),
-            _ => Self::transient(error),
-        }
-    }
-}
-
 impl AttachedEngines {
-    pub(crate) fn new(config: &NodeConfig, network: Arc<dyn Network>) -> Self {
-        let (engines, logs) = (config.engines.clone(), config.data_dir.clone());
-        Self { engines, network, logs, threads: config.threads(), stopping: Stopping::default() }
+    pub(crate) fn new(config: &NodeConfig, env: Env) -> Self {
+        let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
+        Self { engines, env, data_dir, threads: config.threads(), stopping: Stopping::default() }
     }
 
     /// Returns the engine with which this node would run a whole replica of a model.
@@ -147,29 +111,63 @@ impl AttachedEngines {
     ) -> Result<AttachedEngine, LaunchError> {
         notes.set(format!("starting the engine {}", config.name));
         let start = |error| LaunchError::Start(config.name.clone(), error);
-        let (address, process) = match &config.address {
-            Some(address) => (address.clone(), None),
+        let key = self.configured_key(config)?;
+        let (client, process) = match &config.address {
+            Some(address) => (EngineClient::new(address.clone(), key), None),
             None => {
                 self.stopping.wait().await;
+                let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
                 let port = self.free_port().await.map_err(start)?;
-                let process = self.start(config, shard, port).map_err(start)?;
-                (format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(process))
+                let process = self.start(config, shard, port, &key).map_err(start)?;
+                (EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)), Some(process))
             }
         };
-        let spec = &shard.assignment.spec;
-        let mut calls = new_calls(config, shard, address).await.map_err(start)?;
-        let first = shard.text.tokenizer.bos().unwrap_or_default();
-        let only_embeds = wait_until_ready(config, &mut calls, process.as_ref(), first, spec, notes).await?;
+        let mut calls = new_calls(config, shard, client.map_err(start)?).await.map_err(start)?;
+        let only_embeds = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
         let info = engine_info(&calls).await;
         Ok(AttachedEngine {
             _metrics: calls.read_metrics(),
             calls,
             process,
-            context: usable_context(spec.context, &info),
+            context: usable_context(shard.assignment.spec.context, &info),
             numerics: numerics(config, &info, shard.gpu),
             stall_limit: config.stall_limit(),
             only_embeds,
         })
+    }
+
+    fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {
+        let Some(path) = &config.api_key_file else { return Ok(None) };
+        let unusable =
+            |source| LaunchError::KeyFile { name: config.name.clone(), path: path.clone(), source };
+        EngineKey::read(self.env.disk.as_ref(), path).map(Some).map_err(unusable)
+    }
+
+    /// Waits for the engine, and pins the model of an externally managed one. Returns whether the model only computes embeddings.
+    async fn wait_until_ready(
+        &self,
+        config: &EngineConfig,
+        shard: &EngineShardFiles<'_>,
+        calls: &mut Calls,
+        process: Option<&EngineProcess>,
+        notes: &ShardStatusText,
+    ) -> Result<bool, LaunchError> {
+        let (spec, disk) = (&shard.assignment.spec, self.env.disk.as_ref());
+        let unusable = |error| LaunchError::Start(config.name.clone(), error);
+        let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
+        let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
+        let (model, prompt) =
+            (ExpectedModel { config, id: &spec.id, pinned }, shard.text.tokenizer.bos().unwrap_or_default());
+        let ready = StartupProbe { model: &model, task: spec.task(), prompt, process, disk }
+            .wait(calls, notes)
+            .await?;
+        let Some(file) = file else { return Ok(ready.only_embeds) };
+        if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
+            file.write(disk, &calls.model).map_err(unusable)?;
+            tracing::info!(engine = config.name, model = %spec.id, name = calls.model, "pinned the model's name at the engine");
+        }
+        calls.client.check_model(ModelCheck::new(spec.id.clone(), calls.model.clone(), ready.lists_models));
+        Ok(ready.only_embeds)
     }
 
     fn start(
@@ -177,11 +175,13 @@ impl AttachedEngines {
         config: &EngineConfig,
         shard: &EngineShardFiles<'_>,
         port: u16,
+        key: &EngineKey,
     ) -> io::Result<EngineProcess> {
         let spec = &shard.assignment.spec;
         let values = Placeholders {
             model: shard.model.to_string_lossy().into_owned(),
-            name: served_name(&spec.id),
+            name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
+            api_key: key.as_str().to_owned(),
             port,
             context: spec.context,
             sequences: config.sequences,
@@ -195,10 +195,11 @@ impl AttachedEngines {
         let program = arguments.first().map_or("", String::as_str);
         let path = search_path(program, &path.unwrap_or_else(|| DEFAULT_PATH.into()))?;
         let gpus = shard.gpu.and_then(DeviceAllocation::visible_devices);
-        let variables = gpus.into_iter().chain(config.environment.clone());
+        let variables = gpus.into_iter().chain(config.environment.clone()).chain(key.variables());
         let variables = variables.map(|(name, value)| (name, OsString::from(value)));
         let environment = variables.chain([("PATH".to_owned(), path)]).collect();
-        let log = self.logs.join(format!("{}-{}.log", config.name, values.name.replace('/', "-")));
+        let log =
+            self.data_dir.join(format!("{}-{}.log", config.name, served_name(&spec.id).replace('/', "-")));
         let command = EngineCommand { arguments, environment, log };
         let guard = DriverProgram::this_binary(&super::GUARD_ARGUMENTS)?;
         EngineProcess::start(&guard, command, self.stopping.clone())
@@ -207,7 +208,7 @@ impl AttachedEngines {
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.
     async fn free_port(&self) -> io::Result<u16> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        Ok(self.network.bind(any).await?.local_addr().port())
+        Ok(self.env.network.bind(any).await?.local_addr().port())
     }
 }
 
@@ -228,87 +229,25 @@ fn check_gpus(config: &EngineConfig, gpus: Option<&DeviceAllocation>) -> Result<
     }
 }
 
-/// Prepares the calls to the engine at an address.
+/// Prepares the calls to an engine. The startup probe sets the model's name.
 async fn new_calls(
     config: &EngineConfig,
     shard: &EngineShardFiles<'_>,
-    address: String,
+    client: EngineClient,
 ) -> io::Result<Calls> {
     let tokenizer = Arc::clone(&shard.text.tokenizer);
     let indexed = background::run(move || (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)));
     let (partial, names) =
         indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
-    let id = &shard.assignment.spec.id;
     Ok(Calls {
-        client: EngineClient::new(address)?,
+        client,
         dialect: config.dialect,
-        model: if config.address.is_some() { id.to_string() } else { served_name(id) },
+        model: String::new(),
         partial: Arc::new(partial),
         names: Arc::new(names),
         traffic: Arc::new(Traffic::new(config.sequences)),
         options: Arc::default(),
     })
-}
-
-/// Tries the engine until it generates, or computes an embedding. Returns whether its model can only do the latter.
-async fn wait_until_ready(
-    config: &EngineConfig,
-    calls: &mut Calls,
-    process: Option<&EngineProcess>,
-    first: TokenId,
-    spec: &ModelSpec,
-    notes: &ShardStatusText,
-) -> Result<bool, LaunchError> {
-    let began = Instant::now();
-    let end = began + config.start_limit();
-    let mut last = EngineError::Failed("it has not answered".to_owned());
-    while Instant::now() < end {
-        if let Some(how) = process.and_then(EngineProcess::ended) {
-            return Err(LaunchError::Ended { name: config.name.clone(), how });
-        }
-        let models = calls.client.ask("/v1/models").await;
-        if let Some(model) = models.and_then(|models| served_model(&models, &spec.id)) {
-            calls.model = model;
-        }
-        match tokio::time::timeout(FIRST_TOKEN_TIMEOUT, try_out(calls, first, spec.task())).await {
-            Ok(Ok(only_embeds)) => return Ok(only_embeds),
-            Ok(Err(error @ EngineError::Refused(_))) => {
-                return Err(LaunchError::Unfit { name: config.name.clone(), source: error });
-            }
-            Ok(Err(error)) => last = error,
-            Err(_) => last = EngineError::Failed("it accepts requests and generates nothing".to_owned()),
-        }
-        notes.set(format!("starting the engine {} for {} s", config.name, began.elapsed().as_secs()));
-        tokio::time::sleep(TRY_INTERVAL).await;
-    }
-    Err(LaunchError::TimedOut {
-        name: config.name.clone(),
-        limit: config.start_limit(),
-        last: last.to_string(),
-    })
-}
-
-/// Lets the engine compute a little. Returns whether its model only computes embeddings: it refuses to generate then, if it gives a reason.
-async fn try_out(calls: &Calls, first: TokenId, task: ModelTask) -> Result<bool, EngineError> {
-    let text = [vec![first]];
-    if task == ModelTask::Embed {
-        return calls.embed_some(&text).await.map(|_| true);
-    }
-    match calls.try_out(first).await {
-        Err(refusal @ EngineError::Refused(_)) => {
-            calls.embed_some(&text).await.map(|_| true).map_err(|_| refusal)
-        }
-        generated => generated.map(|()| false),
-    }
-}
-
-/// Returns the name under which an engine with this list of models serves the model: its own, or else the first one.
-fn served_model(models: &Value, id: &ModelId) -> Option<String> {
-    let listed = models.get("data")?.as_array()?.iter().filter_map(|model| model.get("id")?.as_str());
-    let listed: Vec<&str> = listed.collect();
-    let names = [id.to_string(), served_name(id)];
-    let own = names.into_iter().find(|name| listed.contains(&name.as_str()));
-    own.or_else(|| listed.first().map(|name| (*name).to_owned()))
 }
 
 /// Returns what the engine says about itself; null if it says nothing.
@@ -340,23 +279,10 @@ fn numerics(config: &EngineConfig, info: &Value, gpu: Option<&DeviceAllocation>)
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{Bytes, DeviceKind, GpuTraits, Requirements};
-    use serde_json::json;
+    use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Requirements};
 
     use super::*;
     use crate::device::DeviceAllocator;
-
-    #[test]
-    fn an_engine_is_asked_for_the_name_under_which_it_lists_the_model() {
-        let id: ModelId = "owner/name:Q8_0".parse().expect("an id");
-        let served =
-            |other: &str| served_model(&json!({ "data": [{ "id": "first" }, { "id": other }] }), &id);
-        for (other, expected) in
-            [("owner/name:Q8_0", "owner/name:Q8_0"), ("owner/name-Q8_0", "owner/name-Q8_0"), ("b", "first")]
-        {
-            assert_eq!(served(other).as_deref(), Some(expected));
-        }
-    }
 
     #[test]
     fn a_partitioned_gpu_is_refused_unless_the_configuration_names_a_partition() {

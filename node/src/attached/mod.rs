@@ -12,11 +12,15 @@
 //! choice     the tokens of one choice, also if another replica has generated some of them
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica
-//! launch     starts an engine for a shard and waits until it has generated
+//! launch     starts an engine for a shard
+//! readiness  waits until an engine has generated
+//! api_key    the key with which the node calls an engine
+//! served_model  the model's name at an engine, and whether the engine still serves it
 //! ```
 //!
 //! An engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
 
+mod api_key;
 mod choice;
 mod client;
 mod config;
@@ -28,8 +32,10 @@ mod guard;
 mod launch;
 mod partial_tokens;
 mod process;
+mod readiness;
 mod search_path;
 mod selection;
+mod served_model;
 mod token_names;
 mod traffic;
 

@@ -148,8 +148,8 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
     let expected = fleet.read().await?;
     assert_eq!(expected.token_count(), TOKENS as usize);
 
-    // Neither a full engine nor an error inside a stream is a reason to start the engine anew.
-    for fault in ["too-many-requests", "unavailable", "error"] {
+    // None of these is the client's fault, or a reason to start the engine anew.
+    for fault in ["too-many-requests", "unavailable", "error", "unauthorized", "not-found"] {
         let order = fleet.order(fault)?;
         assert_eq!(fleet.read().await?, expected, "{fault}");
         ensure!(!order.exists(), "no engine had the fault {fault}");
@@ -209,6 +209,15 @@ async fn each_tenant_has_its_own_cache_salt() -> Result<()> {
     }
     assert!(salts.iter().all(|salts| salts.len() == 1 && salts[0].len() == 32), "{salts:?}");
     assert!(salts[0] == salts[2] && salts[0] != salts[1], "{salts:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_engine_gets_its_own_random_key_in_place_of_an_inherited_one() -> Result<()> {
+    let fleet = Fleet::start_with("vllm", &[("VLLM_API_KEY", "inherited")]).await?;
+    fleet.read().await?;
+    let keys = fleet.noted("key-")?;
+    assert!(keys.len() >= 2 && keys.iter().all(|key| key.len() == 64), "{keys:?}");
     Ok(())
 }
 

@@ -1,0 +1,97 @@
+//! Waits until an engine that is starting serves the expected model and computes a token.
+
+use std::time::Duration;
+
+use helixflow_actors::ShardStatusText;
+use helixflow_env::Disk;
+use helixflow_model::{ModelTask, TokenId};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::api_key::EngineKey;
+use super::engine::Calls;
+use super::error::{EngineError, LaunchError};
+use super::process::EngineProcess;
+use super::served_model::ExpectedModel;
+
+/// How often an engine that is starting is tried.
+const TRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Limit for the first token, once the engine accepts requests: some compile kernels then.
+const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The startup probe of one engine.
+pub(super) struct StartupProbe<'a> {
+    pub(super) model: &'a ExpectedModel<'a>,
+    pub(super) task: ModelTask,
+    pub(super) prompt: TokenId,
+    /// `None` for an externally managed engine.
+    pub(super) process: Option<&'a EngineProcess>,
+    pub(super) disk: &'a dyn Disk,
+}
+
+/// What the probe has learned about an engine.
+pub(super) struct ReadyEngine {
+    pub(super) only_embeds: bool,
+    pub(super) lists_models: bool,
+}
+
+impl StartupProbe<'_> {
+    /// Tries the engine until it generates or computes an embedding, and sets the model's name in `calls`.
+    pub(super) async fn wait(
+        &self,
+        calls: &mut Calls,
+        notes: &ShardStatusText,
+    ) -> Result<ReadyEngine, LaunchError> {
+        let (name, limit) = (self.model.config.name.clone(), self.model.config.start_limit());
+        let (began, mut last) = (Instant::now(), EngineError::Failed("it has not answered".to_owned()));
+        while began.elapsed() < limit {
+            if let Some(how) = self.process.and_then(EngineProcess::ended) {
+                return Err(LaunchError::Ended { name, how });
+            }
+            last = match timeout(FIRST_TOKEN_TIMEOUT, self.attempt(calls)).await {
+                Ok(Ok(ready)) => return Ok(ready),
+                Ok(Err(source @ (EngineError::Refused(_) | EngineError::NotFound(_)))) => {
+                    return Err(LaunchError::Unfit { name, source });
+                }
+                Ok(Err(source @ EngineError::Unauthorized)) if !self.reload_key(calls) => {
+                    return Err(LaunchError::Unfit { name, source });
+                }
+                Ok(Err(error)) => error,
+                Err(_) => EngineError::Failed("it accepts requests and generates nothing".to_owned()),
+            };
+            notes.set(match self.process {
+                Some(_) => format!("starting the engine {name} for {} s", began.elapsed().as_secs()),
+                None => format!("waiting for the engine {name}: {last}"),
+            });
+            sleep(TRY_INTERVAL).await;
+        }
+        Err(LaunchError::TimedOut { name, limit, last: last.to_string() })
+    }
+
+    /// Reads the key file of an externally managed engine again, since its key may be rotating. Returns whether there was a key.
+    fn reload_key(&self, calls: &mut Calls) -> bool {
+        let file = self.model.config.api_key_file.as_ref().filter(|_| self.process.is_none());
+        let key = file.and_then(|file| EngineKey::read(self.disk, file).ok());
+        key.map(|key| calls.client.set_key(key)).is_some()
+    }
+
+    async fn attempt(&self, calls: &mut Calls) -> Result<ReadyEngine, EngineError> {
+        let listed = calls.client.models().await?;
+        calls.model = self.model.choose(&listed)?;
+        Ok(ReadyEngine { only_embeds: self.compute(calls).await?, lists_models: !listed.is_empty() })
+    }
+
+    /// Lets the engine compute a little. Returns whether its model only computes embeddings.
+    async fn compute(&self, calls: &Calls) -> Result<bool, EngineError> {
+        let text = [vec![self.prompt]];
+        if self.task == ModelTask::Embed {
+            return calls.embed_some(&text).await.map(|_| true);
+        }
+        match calls.try_out(self.prompt).await {
+            // An engine with an embedding model refuses to generate, or lacks the route.
+            Err(refusal @ (EngineError::Refused(_) | EngineError::NotFound(_))) => {
+                calls.embed_some(&text).await.map(|_| true).map_err(|_| refusal)
+            }
+            generated => generated.map(|()| false),
+        }
+    }
+}
