@@ -18,7 +18,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build test test-rust test-deployment test-tools fmt lint lint-python docs audit clean
+.PHONY: help help-all up install release dist deb build check test test-rust test-deployment test-tools fmt lint lint-python docs audit clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -46,6 +46,11 @@ deb: dist $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that bi
 # Builds the whole workspace because cargo would rebuild a smaller selection with other features.
 build: ## Build the debug binary and all tests
 	cargo build --workspace --lib --bins --tests --locked
+
+check: ## Format, lint and run the quick tests: what to run before each commit
+	$(MAKE) --no-print-directory fmt
+	$(MAKE) --no-print-directory lint
+	NEXTEST_PROFILE=quick $(MAKE) --no-print-directory test-rust
 
 test: ## Install what the tests need, and run them all
 test-rust: ## Only the Rust tests; ARGS goes to cargo-nextest: make test-rust ARGS=quotas

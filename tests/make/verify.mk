@@ -4,7 +4,7 @@
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
-        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade
+        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -70,8 +70,12 @@ verify-random: build model ## Test the Raft log, decoding, the state machine, sc
 	cargo test --workspace --locked --no-fail-fast --lib --bins --test policy --test node -- --nocapture \
 	    log::tests::differential tests::decoding replicas_agree:: random_schemas no_name_address_prompt_or_key
 
-# These tests run the optimised binary; the tests themselves need no optimisation.
-verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-certificates verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-studies: export HELIXFLOW_FULL_COUNTS := 1
+verify-studies: ## Run the whole-cluster simulations and the routing study of `make test` with their full samples
+	$(MAKE) --no-print-directory test-rust ARGS="-E 'package(helixflow-chaos) & test(/^(simulation::tests|route)::/)'"
+
+# These tests measure time or need throughput, so they run the optimised binary. The others reuse the debug build.
+verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-saturation verify-idle: export HELIXFLOW_WINDOW_SECONDS := 60
 
 verify-saturation: export HELIXFLOW_FULL_COUNTS := 1
@@ -109,7 +113,7 @@ verify-join: build ## As root, let six machines with networks of their own form 
 	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture
 
 verify-certificates: export HELIXFLOW_FULL_COUNTS := 1
-verify-certificates: release model ## Let every process renew its certificate under load for three minutes, and replace the CA
+verify-certificates: build model ## Let every process renew its certificate under load for three minutes, and replace the CA
 	$(PRODUCT_TESTS) certificates_are_renewed_under_load:: -- --nocapture
 
 verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
@@ -143,14 +147,13 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-vllm: release model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: build model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
 	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture
 
 # The binary that the next two verify, and that of an earlier release. Neither name may come from the environment.
-BINARY := $(RELEASE)
+BINARY := $(DEBUG)
 FROM   :=
-BUILD_BINARY := $(if $(filter $(RELEASE),$(BINARY)),release)
+BUILD_BINARY := $(if $(filter $(DEBUG),$(BINARY)),build)$(if $(filter $(RELEASE),$(BINARY)),release)
 
 verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
 verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
@@ -166,17 +169,16 @@ PICTURES := $(CARGO_TARGET_DIR)/page
 
 verify-page: export HELIXFLOW_TEST_BROWSER_PYTHON := $(BROWSER)/bin/python
 verify-page: export HELIXFLOW_TEST_PICTURES := $(PICTURES)
-verify-page: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-page: release model $(BROWSER)/installed ## Use the page of a coordinator in Chromium, which must be installed; pictures in target/page
+verify-page: build model $(BROWSER)/installed ## Use the page of a coordinator in Chromium, which must be installed; pictures in target/page
 	mkdir -p $(PICTURES)
 	$(PRODUCT_TESTS) the_page_works_in_a_browser:: -- --ignored --nocapture
 
-verify-clients verify-sdk: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-clients: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-clients: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
 verify-clients: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
 	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
 
-verify-sdk: release model $(VENV)/installed $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
+verify-sdk: build model $(VENV)/installed $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK
 	$(PRODUCT_TESTS) generated_clients_work:: -- --ignored
 
 CHAOS := $(CARGO_TARGET_DIR)/chaos

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ROOT / "target/tools"
-NEXTEST_REPORT = ROOT / "target/nextest/default/junit.xml"
+NEXTEST_REPORT = ROOT / "target/nextest" / os.environ.get("NEXTEST_PROFILE", "default") / "junit.xml"
 PYTEST_REPORT = ROOT / "target/pytest.xml"
 PYTEST_LOG = ROOT / "target/pytest.log"
 FROM_CONDA = "put {0} or micromamba on the PATH, then run make test-tools"
@@ -64,6 +64,9 @@ def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
     skips = [word for program in missing for part in program.tests for word in ("--skip", part)]
     separator = [] if "--" in arguments else ["--"]
     environment = os.environ | {"HELIXFLOW_TEST_NVML_STUB": str(ROOT / "target/debug/libhelixflow_nvml_stub.so")}
+    if not sys.stderr.isatty():
+        # A log has no progress bar, so it gets a numbered line for each test, and the failures again at its end.
+        environment = {"NEXTEST_STATUS_LEVEL": "pass", "NEXTEST_FAILURE_OUTPUT": "immediate-final"} | environment
     return subprocess.call(nextest("run", *arguments, *separator, *skips), env=environment), skipped
 
 

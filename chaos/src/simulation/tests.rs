@@ -11,6 +11,11 @@ use super::*;
 use crate::experiment::{ActiveFault, Direction, Fault, FaultKind, FaultTarget, Testbed};
 use crate::load::{RequestOutcome, prompts, send};
 
+/// Whether to run the full samples of `make verify-studies`.
+fn full_counts() -> bool {
+    std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1")
+}
+
 /// Every node crashes in the middle of the first answers, and then the leader is replaced.
 fn crashes() -> Experiment {
     let fault = |at_s, kind, target| Fault { at_s, for_s: 1.0, kind, target };
@@ -42,25 +47,29 @@ fn permitted_nodes_crash() -> Experiment {
 
 #[test]
 fn a_seed_gives_the_same_run_in_which_every_invariant_holds() {
-    let [one, again] = [(); 2].map(|()| simulate(2, 0.05, &mut |_| {}, &mut |_| {}));
-    assert!(one.failures.is_empty() && one.faults > 1 && one.checked_states > 100, "{one:?}");
+    // The small sample is the first episode of faults.
+    let (hours, faults, states) = if full_counts() { (0.05, 1, 100) } else { (0.001, 0, 20) };
+    let [one, again] = [(); 2].map(|()| simulate(2, hours, &mut |_| {}, &mut |_| {}));
+    assert!(one.failures.is_empty() && one.faults > faults && one.checked_states > states, "{one:?}");
     assert_eq!(one, again);
 }
 
 #[test]
 fn each_planted_bug_is_found() {
     let planted: [(Experiment, Option<PlantedBug>, &[&str]); 9] = [
-        (crashes(), None, &[]),
         (crashes(), Some(PlantedBug::WrongContinuation), &["exact streams"]),
+        (removal(), Some(PlantedBug::IgnoredRemoval), &["fencing"]),
+        (permitted_nodes_crash(), Some(PlantedBug::ForgottenRestriction), &["residency"]),
         (crashes(), Some(PlantedBug::NoRestart), &["recovery", "replacement"]),
         (crashes(), Some(PlantedBug::OverstatedMemory), &["memory"]),
         (crashes(), Some(PlantedBug::StuckReplacement), &["replacement"]),
+        (crashes(), None, &[]),
         (removal(), None, &[]),
-        (removal(), Some(PlantedBug::IgnoredRemoval), &["fencing"]),
         (permitted_nodes_crash(), None, &[]),
-        (permitted_nodes_crash(), Some(PlantedBug::ForgottenRestriction), &["residency"]),
     ];
-    for (experiment, bug, expected) in planted {
+    // The small sample has one bug for each experiment.
+    let count = if full_counts() { planted.len() } else { 3 };
+    for (experiment, bug, expected) in planted.into_iter().take(count) {
         let (result, _) = simulate_one(&experiment, 1, bug);
         assert!(result.failures.keys().eq(expected), "{bug:?}, {expected:?}: {:?}", result.failures);
     }
@@ -120,6 +129,14 @@ async fn a_coordinator_that_lags_behind_sends_a_node_no_old_desired_state() {
 /// A coordinator that knew no keys yet took the tenant for anonymous, and served it in any region once it had joined.
 #[test]
 fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
-    let summary = simulate(886, 0.24, &mut |_| {}, &mut |_| {});
-    assert!(summary.failures.is_empty(), "{summary:?}");
+    let mut experiment = schedule::draw(886, 0.24 * 3600.0);
+    // The small sample has only the last replacement, with the faults that overlap it.
+    if !full_counts() {
+        let replacement =
+            experiment.faults.iter().rfind(|fault| fault.kind == FaultKind::Replace).unwrap().at_s;
+        experiment.faults.retain(|fault| (fault.at_s - replacement).abs() <= 20.0);
+        experiment.faults.iter_mut().for_each(|fault| fault.at_s += 30.0 - replacement);
+    }
+    let (result, _) = simulate_one(&experiment, 886, None);
+    assert!(result.failures.is_empty(), "{:?}", result.failures);
 }
