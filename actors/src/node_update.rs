@@ -3,7 +3,7 @@
 use helixflow_control::{DesiredShard, DesiredState};
 use helixflow_env::net::check_address;
 use helixflow_model::{Epoch, Incarnation};
-use helixflow_proto::convert::InvalidMessage;
+use helixflow_proto::convert::{InvalidMessage, model_from_wire};
 use helixflow_proto::v1;
 
 /// What the node is to run, and whom it reports to.
@@ -34,7 +34,7 @@ fn is_valid(address: &str) -> bool {
 
 fn decode_shard(wire: v1::Assignment) -> Result<DesiredShard, InvalidMessage> {
     let replica = (&wire).try_into()?;
-    let spec = wire.model.unwrap_or_default().try_into()?;
+    let spec = model_from_wire(wire.model, wire.details)?;
     Ok(DesiredShard { replica, spec })
 }
 

@@ -12,12 +12,15 @@ use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth};
 use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::describe_model_request::Model;
 use helixflow_proto::v1::inspection_service_client::InspectionServiceClient;
 use helixflow_proto::v1::model_service_server::ModelService;
-use helixflow_proto::v1::{DescribeModelRequest, DescribeModelResponse, FoundEngine, InspectModelRequest};
+use helixflow_proto::v1::{
+    DescribeModelRequest, DescribeModelResponse, FindEngineRequest, FoundEngine, InspectModelRequest,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
@@ -67,7 +70,8 @@ impl ModelService for Service {
         let offers = self.offers(&nodes, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);
         let ModelSetup { spec, notes } = setup.map_err(|refusal| status(Reason::Refused, refusal))?;
-        Ok(Response::new(DescribeModelResponse { model: Some(spec.into()), notes }))
+        let (model, details) = model_to_wire(spec);
+        Ok(Response::new(DescribeModelResponse { model: Some(model), details, notes }))
     }
 }
 
@@ -118,9 +122,10 @@ impl Service {
         }
         let context = within(context, ENGINE_TIMEOUT);
         let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
+        let (wire, details) = model_to_wire(spec);
+        let request = FindEngineRequest { model: Some(wire), details };
         let groups = groups.values().take(MAX_ENGINE_SETS);
-        let answers =
-            join_all(groups.map(|nodes| self.ask(nodes, spec.clone().into(), &context, call))).await;
+        let answers = join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &context, call))).await;
         let answers = answers.into_iter().collect::<Result<Vec<_>, _>>();
         // A node of an earlier release runs such a model as it always has.
         let answers = if model.spec.files.is_empty() { answers.unwrap_or_default() } else { answers? };

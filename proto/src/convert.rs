@@ -49,7 +49,7 @@ mod requirements;
 mod sampling;
 
 pub use identity::role;
-pub use model_spec::parse_quantization;
+pub use model_spec::{model_from_wire, model_to_wire, parse_quantization};
 
 /// A message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

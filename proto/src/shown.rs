@@ -11,6 +11,10 @@ use serde::Serialize;
 pub use self::gpu::{ShownDevice, ShownGpu, ShownLimits};
 use crate::v1::{self, Consistency, ReplicaPhase};
 
+/// The former name of [`ShownGpu`].
+#[deprecated(note = "use `ShownGpu`")]
+pub type ShownBoard = ShownGpu;
+
 /// The status from one coordinator.
 #[derive(Debug, Serialize)]
 pub struct ShownStatus {

@@ -18,8 +18,8 @@ use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest, RemoveModelRequ
 use tokio::sync::watch;
 
 use self::rollout::Rollout;
-use self::source::{DescribedModel, Source};
-pub(crate) use self::source::{describe_for_cluster, find, newest, quantization_parser};
+use self::source::Source;
+pub(crate) use self::source::{DescribedModel, describe_for_cluster, find, newest, quantization_parser};
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target, runtime};
 use crate::context::interrupt::Interrupt;
@@ -182,7 +182,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 ..Default::default()
             };
             let model = session.wait(source.describe(&session.client, request))?;
-            add(&session, model, regions, max_staleness, dry_run)?;
+            add(&session, &model, regions, max_staleness, dry_run)?;
         }
         Command::Scale { id, replicas, version, dry_run, target } => {
             scale(&target.open()?, &id, replicas, version.as_deref(), dry_run)?;
@@ -190,8 +190,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Rollout { source, traffic, replicas, target } => {
             let session = target.open()?;
             let request = DescribeModelRequest { replicas, replaces_versions: true, ..Default::default() };
-            let DescribedModel { spec, chunks } = session.wait(source.describe(&session.client, request))?;
-            return rollout::run(&session, &Rollout { spec, chunks, replicas, traffic });
+            let model = session.wait(source.describe(&session.client, request))?;
+            return rollout::run(&session, &Rollout { model, replicas, traffic });
         }
         Command::Rollback { id, target } => return rollout::roll_back(&target.open()?, &id),
         Command::Remove { id, version, dry_run, target } => {
@@ -203,14 +203,13 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
 fn add(
     session: &ClusterConnection,
-    DescribedModel { spec, chunks }: DescribedModel,
+    model: &DescribedModel,
     regions: Vec<String>,
     max_staleness_s: Option<u32>,
     dry_run: bool,
 ) -> anyhow::Result<()> {
-    let (id, version) = (spec.id.clone(), spec.version.clone());
-    let request =
-        AddModelRequest { model: Some(spec), regions, chunks, max_staleness_s, ..Default::default() };
+    let (id, version) = (&model.spec.id, &model.spec.version);
+    let request = AddModelRequest { regions, max_staleness_s, ..model.addition() };
     if dry_run {
         return plan::dry_run(session, vec![Change::AddModel(request)]);
     }
@@ -255,7 +254,7 @@ fn served_versions(
     version: Option<&str>,
 ) -> anyhow::Result<Vec<String>> {
     let status = session.wait(session.client.confirmed_status())?;
-    let versions = rollout::versions(&status, id).into_iter().map(|spec| spec.version);
+    let versions = rollout::versions(&status, id).into_iter().map(|model| model.spec.version);
     let versions: Vec<_> = versions.filter(|known| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
         let named = version.map(|version| format!(" version {version}")).unwrap_or_default();

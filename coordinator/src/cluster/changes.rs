@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{ModelId, ModelSpec, NodeId, Region, RegionStatus};
+use helixflow_model::{ModelId, NodeId, Region, RegionStatus};
 use helixflow_policy::state::{Command, Traffic, VersionSettings};
+use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::planned_change::Change;
 use helixflow_proto::v1::{
@@ -14,8 +15,8 @@ use tonic::Status;
 
 /// Returns the command that adds a version of a model.
 pub(super) fn add_model(request: AddModelRequest) -> Result<Command, Status> {
-    let AddModelRequest { model, regions, traffic_percent, chunks, max_staleness_s, .. } = request;
-    let spec = ModelSpec::try_from(model.ok_or_else(|| invalid_argument("model", "model: is missing"))?)?;
+    let AddModelRequest { model, details, regions, traffic_percent, chunks, max_staleness_s, .. } = request;
+    let spec = model_from_wire(model, details)?;
     let regions: Result<BTreeSet<Region>, _> = regions.into_iter().map(Region::new).collect();
     let regions = regions.map_err(|error| invalid_argument("regions", error.to_string()))?;
     let traffic = traffic_percent.map(traffic).unwrap_or_default();

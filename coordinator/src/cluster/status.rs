@@ -9,6 +9,7 @@ use helixflow_policy::check::check;
 use helixflow_policy::state::{
     ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord, Replica, Shard,
 };
+use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
     self, Band, CoordinatorStatus, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus, PlacedPart,
     PlacedReplica, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
@@ -140,12 +141,16 @@ fn models(state: &ClusterState) -> Vec<ModelStatus> {
     };
     let mut models: Vec<_> = state.models().iter().collect();
     models.sort_by_key(|(key, _)| (&key.id, state.added(key)));
-    let status = |(key, spec): (&ModelKey, &ModelSpec)| ModelStatus {
-        model: Some(spec.clone().into()),
-        replicas: replicas(key),
-        regions: state.version_settings(key).regions.iter().map(ToString::to_string).collect(),
-        max_staleness_s: state.version_settings(key).max_staleness_s,
-        traffic_percent: Some(state.version_settings(key).traffic.0.into()),
+    let status = |(key, spec): (&ModelKey, &ModelSpec)| {
+        let (model, details) = model_to_wire(spec.clone());
+        ModelStatus {
+            model: Some(model),
+            details,
+            replicas: replicas(key),
+            regions: state.version_settings(key).regions.iter().map(ToString::to_string).collect(),
+            max_staleness_s: state.version_settings(key).max_staleness_s,
+            traffic_percent: Some(state.version_settings(key).traffic.0.into()),
+        }
     };
     models.into_iter().map(status).collect()
 }

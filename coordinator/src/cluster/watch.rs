@@ -7,6 +7,7 @@ use futures::{Stream, StreamExt};
 use helixflow_model::{NodeId, SchedulingState, ShardAssignment};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
+use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{Assignment, NodePart};
 use helixflow_raft::Handle;
 use tokio::sync::watch;
@@ -84,11 +85,12 @@ fn coordinators(state: &ClusterState, node: NodeId) -> Vec<String> {
 fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignment> {
     let ShardAssignment { fence, epoch, model, version, layers, peers, peer_uuids, chunks, holders } =
         assignment;
-    let spec = state.models().get(&ModelKey { id: model, version })?;
+    let (model, details) = model_to_wire(state.models().get(&ModelKey { id: model, version })?.clone());
     Some(Assignment {
         fence: Some(fence.into()),
         epoch: epoch.0,
-        model: Some(spec.clone().into()),
+        model: Some(model),
+        details,
         first_layer: layers.first,
         end_layer: layers.end,
         peers,

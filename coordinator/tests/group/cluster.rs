@@ -293,7 +293,7 @@ pub(crate) fn model(id: &str) -> ModelSpec {
         size_bytes: 1 << 20,
         sources: Vec::new(),
         replicas: 1,
-        ..Default::default()
+        requires: None,
     }
 }
 

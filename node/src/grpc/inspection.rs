@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use helixflow_actors::with_causes;
-use helixflow_model::{Bytes, ModelSpec};
-use helixflow_proto::convert::parse_quantization;
+use helixflow_model::Bytes;
+use helixflow_proto::convert::{model_from_wire, parse_quantization};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::inspection_service_server::InspectionService;
-use helixflow_proto::v1::{self, FoundEngine, InspectModelRequest, InspectedModel};
+use helixflow_proto::v1::{FindEngineRequest, FoundEngine, InspectModelRequest, InspectedModel};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -48,9 +48,12 @@ impl InspectionService for InspectionGrpcService {
         Ok(Response::new(model.map_err(|error| status(Reason::Refused, with_causes(&error)))?.into()))
     }
 
-    async fn find_engine(&self, request: Request<v1::ModelSpec>) -> Result<Response<FoundEngine>, Status> {
-        let EngineChoice { name, refusal, gpus } =
-            self.engines.choose(&ModelSpec::try_from(request.into_inner())?);
+    async fn find_engine(
+        &self,
+        request: Request<FindEngineRequest>,
+    ) -> Result<Response<FoundEngine>, Status> {
+        let FindEngineRequest { model, details } = request.into_inner();
+        let EngineChoice { name, refusal, gpus } = self.engines.choose(&model_from_wire(model, details)?);
         Ok(Response::new(FoundEngine {
             name: name.unwrap_or_default(),
             refusal: refusal.unwrap_or_default(),

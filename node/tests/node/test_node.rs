@@ -174,6 +174,7 @@ fn desired_state(
         peer_uuids: Vec::new(),
         chunks: Vec::new(),
         holders: Vec::new(),
+        details: None,
     };
     change(&mut assignment);
     v1::NodePart { epoch: 3, incarnation: 1, assignments: vec![assignment], ..v1::NodePart::default() }

@@ -163,7 +163,8 @@ async fn a_model_in_several_files_is_served_like_one() {
     let described = helixflow_node::describe(&path(1), None, &progress).await.expect("a model");
     assert_eq!(described.model.spec.id.as_str(), "m");
     let node = TestNode::start_in(Env::simulated(1), Vec::new(), |assignment| {
-        assignment.model = Some(described.model.spec.into());
+        let (model, details) = helixflow_proto::convert::model_to_wire(described.model.spec);
+        (assignment.model, assignment.details) = (Some(model), details);
         assignment.chunks = described.chunks.into_iter().map(Into::into).collect();
     })
     .await;

@@ -74,7 +74,7 @@ impl Client {
         self.add_version(AddModelRequest { model: Some(model), ..Default::default() }).await
     }
 
-    /// Adds a version of a model with its regions and its part of the requests; returns the log index of the change.
+    /// Adds a version of a model with its regions and its traffic share; returns the log index of the change.
     pub async fn add_version(&self, request: AddModelRequest) -> Result<u64, ClientError> {
         let call = async |channel, request| ClusterServiceClient::new(channel).add_model(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
@@ -104,7 +104,7 @@ impl Client {
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
     }
 
-    /// Cordons or drains a node, or ends that; returns the log index of the change.
+    /// Cordons, drains or uncordons a node; returns the log index of the change.
     pub async fn set_scheduling(&self, node: u64, duty: Duty) -> Result<u64, ClientError> {
         let request = SetSchedulingRequest { node, duty: duty.into(), write: None };
         let call = async |channel, request| ClusterServiceClient::new(channel).set_scheduling(request).await;

@@ -4,6 +4,7 @@
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
 mod clock_reasons;
+mod deprecated;
 mod gpu;
 mod identity;
 mod ids;
@@ -20,6 +21,11 @@ mod sensor_value;
 mod units;
 
 pub use clock_reasons::ClockReasons;
+#[expect(deprecated, reason = "programs of earlier releases import these names")]
+pub use deprecated::{
+    BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
+    Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
+};
 pub use gpu::{Band, ClockControl, DeviceKind, GpuInfo, GpuLimits, SchedulingState};
 pub use identity::{Identity, Peer, Role};
 pub use ids::{

@@ -9,6 +9,34 @@ use super::InvalidMessage;
 use crate::v1;
 use crate::v1::model_source::Source;
 
+/// Converts a model to its two messages.
+pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails>) {
+    let details = v1::ModelDetails {
+        profile: spec.profile.map(Into::into),
+        files: spec.files.iter().cloned().map(Into::into).collect(),
+        quantization: spec.quantization.map_or("", Quantization::as_str).to_owned(),
+        aliases: spec.aliases.iter().cloned().collect(),
+    };
+    (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
+}
+
+/// Reads a model from the fields `model` and `details` of a message.
+pub fn model_from_wire(
+    model: Option<v1::ModelSpec>,
+    details: Option<v1::ModelDetails>,
+) -> Result<ModelSpec, InvalidMessage> {
+    let spec = ModelSpec::try_from(model.ok_or_else(|| InvalidMessage::missing("model"))?)?;
+    let v1::ModelDetails { profile, files, quantization, aliases } = details.unwrap_or_default();
+    Ok(ModelSpec {
+        profile: profile.map(Into::into),
+        files: files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
+        quantization: parse_quantization(&quantization)?,
+        aliases: aliases.into_iter().collect(),
+        ..spec
+    })
+}
+
+/// Drops the details; [`model_to_wire`] keeps them.
 impl From<ModelSpec> for v1::ModelSpec {
     fn from(spec: ModelSpec) -> Self {
         Self {
@@ -23,14 +51,11 @@ impl From<ModelSpec> for v1::ModelSpec {
             sources: spec.sources.into_iter().map(Into::into).collect(),
             replicas: spec.replicas,
             requires: (!spec.requires.is_empty()).then(|| spec.requires.into()),
-            profile: spec.profile.map(Into::into),
-            files: spec.files.into_iter().map(Into::into).collect(),
-            quantization: spec.quantization.map_or("", Quantization::as_str).to_owned(),
-            aliases: spec.aliases.into_iter().collect(),
         }
     }
 }
 
+/// Returns a model without details; [`model_from_wire`] reads them too.
 impl TryFrom<v1::ModelSpec> for ModelSpec {
     type Error = InvalidMessage;
 
@@ -53,18 +78,20 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             sources: wire.sources.into_iter().map(ModelSource::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas,
             requires: wire.requires.map_or_else(|| Ok(Requirements::default()), Requirements::try_from)?,
-            profile: wire.profile.map(Into::into),
-            files: wire.files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
-            quantization: parse_quantization(&wire.quantization)?,
-            aliases: wire.aliases.into_iter().collect(),
+            profile: None,
+            files: Vec::new(),
+            quantization: None,
+            aliases: [].into(),
         })
     }
 }
 
 impl From<InspectedModel> for v1::InspectedModel {
     fn from(InspectedModel { spec, built_in, notes }: InspectedModel) -> Self {
+        let (model, details) = model_to_wire(spec);
         Self {
-            model: Some(spec.into()),
+            model: Some(model),
+            details,
             built_in: built_in.clone().ok().flatten().map(Into::into),
             built_in_refusal: built_in.err().unwrap_or_default(),
             notes,
@@ -76,8 +103,8 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::InspectedModel) -> Result<Self, InvalidMessage> {
-        let v1::InspectedModel { model, built_in, built_in_refusal, notes } = wire;
-        let spec = model.ok_or_else(|| InvalidMessage::missing("model"))?.try_into()?;
+        let v1::InspectedModel { model, details, built_in, built_in_refusal, notes } = wire;
+        let spec = model_from_wire(model, details)?;
         let built_in =
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
         Ok(Self { spec, built_in, notes })
@@ -251,15 +278,16 @@ mod tests {
 
     #[test]
     fn a_model_is_the_same_after_conversion_to_a_message_and_back() {
-        assert_eq!(ModelSpec::try_from(v1::ModelSpec::from(spec())), Ok(spec()));
+        let (model, details) = model_to_wire(spec());
+        assert_eq!(model_from_wire(Some(model), details), Ok(spec()));
     }
 
     #[test]
     fn a_model_without_requirements_has_none_in_its_message() {
         let spec = ModelSpec { requires: Requirements::default(), ..spec() };
-        let wire = v1::ModelSpec::from(spec.clone());
+        let (wire, details) = model_to_wire(spec.clone());
         assert_eq!(wire.requires, None);
-        assert_eq!(ModelSpec::try_from(wire), Ok(spec));
+        assert_eq!(model_from_wire(Some(wire), details), Ok(spec));
     }
 
     #[test]

@@ -81,6 +81,7 @@ impl Fleet {
     /// Adds the model with this number of replicas.
     pub(crate) async fn add_model(&self, replicas: u32) -> Result<()> {
         let model = ModelSpec {
+            requires: None,
             id: node_report::MODEL.to_owned(),
             version: node_report::VERSION.to_owned(),
             architecture: "llama".to_owned(),
@@ -89,8 +90,8 @@ impl Fleet {
             memory_bytes: 1 << 20,
             sha256: "0".repeat(64),
             size_bytes: 1 << 20,
+            sources: Vec::new(),
             replicas,
-            ..Default::default()
         };
         let request = AddModelRequest { model: Some(model), ..Default::default() };
         self.connector.cluster_client()?.add_model(request).await.context("adding the model")?;

@@ -9,8 +9,9 @@ use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_gguf_reference::byte_model;
 use helixflow_model::{Bytes, ModelSpec};
-use helixflow_proto::v1::DescribeModelRequest;
+use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::v1::describe_model_request::Model;
+use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest};
 use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
 use helixflow_tests::families::{Family, families};
 use helixflow_tests::http::post_json;
@@ -124,8 +125,9 @@ async fn every_popular_family_is_added_for_vllm_without_reading_its_weights() ->
     }
     assert!(hub.state().downloads.iter().all(|(_, range)| range.end <= 256), "more than headers was read");
 
-    let served = client(&cluster)?.status().await?.models.into_iter().filter_map(|model| model.model);
-    let served: Vec<ModelSpec> = served.map(TryInto::try_into).collect::<Result<_, _>>()?;
+    let served = client(&cluster)?.status().await?.models.into_iter();
+    let served: Vec<ModelSpec> =
+        served.map(|one| model_from_wire(one.model, one.details)).collect::<Result<_, _>>()?;
     for Family { name, repo, weight_bytes, layers, context, kv_bytes, .. } in families() {
         let spec = served.iter().find(|spec| spec.id.as_str() == repo).context(name)?;
         let profile = spec.effective_profile();
@@ -167,7 +169,9 @@ async fn any_client_has_a_model_described_with_the_longest_context_that_fits() -
     let spec = described.model.context("no model")?;
     // A token takes 4 KiB in the KV cache.
     assert!((40_000..51_200).contains(&spec.context) && described.notes.concat().contains(notes), "{spec:?}");
-    client.add_model(spec).await?;
+    client
+        .add_version(AddModelRequest { model: Some(spec), details: described.details, ..Default::default() })
+        .await?;
     complete(&cluster, "owner/long").map(drop)
 }
 

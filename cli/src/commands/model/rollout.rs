@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use anyhow::bail;
 use helixflow_proto::v1::{
-    AddModelRequest, ModelSpec, ModelStatus, ReplicaPhase, ReplicaReport, StatusResponse, WeightChunk,
+    AddModelRequest, ModelSpec, ModelStatus, ReplicaPhase, ReplicaReport, StatusResponse,
 };
 use tokio::time::{Instant, sleep};
 
+use super::source::DescribedModel;
 use crate::context::endpoint::ClusterConnection;
 use crate::context::interrupt::Interrupt;
 use crate::output::exit_code::INTERRUPTED;
@@ -28,9 +29,7 @@ const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
 
 /// A version that is to answer.
 pub(super) struct Rollout {
-    pub(super) spec: ModelSpec,
-    /// The chunks of its file.
-    pub(super) chunks: Vec<WeightChunk>,
+    pub(super) model: DescribedModel,
     /// The number of replicas; that of the present version if absent.
     pub(super) replicas: Option<u32>,
     /// The percentage of the requests that it gets.
@@ -41,10 +40,10 @@ pub(super) struct Rollout {
 pub(super) fn roll_back(session: &ClusterConnection, id: &str) -> anyhow::Result<ExitCode> {
     let versions = versions(&session.wait(session.client.confirmed_status())?, id);
     let previous = versions.len().checked_sub(2).and_then(|index| versions.get(index)).cloned();
-    let Some(spec) = previous else {
+    let Some(model) = previous else {
         bail!("{id} has no earlier version: `helixflow model rollout` adds versions");
     };
-    run(session, &Rollout { spec, chunks: Vec::new(), replicas: None, traffic: 100 })
+    run(session, &Rollout { model, replicas: None, traffic: 100 })
 }
 
 /// Runs a rollout until its version answers, or until it is interrupted.
@@ -63,17 +62,18 @@ pub(super) fn run(session: &ClusterConnection, rollout: &Rollout) -> anyhow::Res
 
 impl Rollout {
     async fn run(&self, session: &ClusterConnection) -> anyhow::Result<()> {
-        let Self { spec, traffic, .. } = self;
-        let (id, version) = (&spec.id, &spec.version);
+        let Self { model, traffic, .. } = self;
+        let (id, version) = (&model.spec.id, &model.spec.version);
         let status = session.client.confirmed_status().await?;
         let known = versions(&status, id);
-        let Some(present) = known.iter().rev().find(|other| other.version != *version) else {
+        let Some(present) = known.iter().map(|other| &other.spec).rfind(|other| other.version != *version)
+        else {
             bail!("{id} has no other version to replace: `helixflow model add` serves a model");
         };
         self.load(session, &status, present).await?;
         session.client.set_traffic(id, version, *traffic).await?;
         // A known version may be older than the present one.
-        session.client.add_model(spec.clone()).await?;
+        session.client.add_version(model.addition()).await?;
         if *traffic < 100 {
             return terminal::line(format_args!(
                 "{id} version {version} gets {traffic} % of the requests: run the command again without --traffic to \
@@ -94,7 +94,7 @@ impl Rollout {
         status: &StatusResponse,
         present: &ModelSpec,
     ) -> anyhow::Result<()> {
-        let (id, version) = (&self.spec.id, &self.spec.version);
+        let (id, version) = (&self.model.spec.id, &self.model.spec.version);
         let replicas = self.replicas.unwrap_or(present.replicas).max(1);
         let is = |other: &&ModelStatus, version: &str| {
             other.model.as_ref().is_some_and(|spec| spec.id == *id && spec.version == version)
@@ -108,16 +108,14 @@ impl Rollout {
                 session.client.scale_model(id, version, replicas.max(known.replicas)).await?;
             }
             None => {
-                let model = ModelSpec { replicas, ..self.spec.clone() };
+                let model = ModelSpec { replicas, ..self.model.spec.clone() };
                 let before = find(&present.version).cloned().unwrap_or_default();
-                let chunks = self.chunks.clone();
                 let addition = AddModelRequest {
                     model: Some(model),
                     regions: before.regions,
                     max_staleness_s: before.max_staleness_s,
-                    chunks,
                     traffic_percent: Some(0),
-                    write: None,
+                    ..self.model.addition()
                 };
                 session.client.add_version(addition).await?;
             }
@@ -165,7 +163,7 @@ async fn end_others(
     present: &str,
 ) -> anyhow::Result<()> {
     let status = session.client.confirmed_status().await?;
-    for other in versions(&status, id).into_iter().map(|spec| spec.version) {
+    for other in versions(&status, id).into_iter().map(|model| model.spec.version) {
         if other == present {
             session.client.scale_model(id, &other, 0).await?;
         } else if other != version {
@@ -187,9 +185,8 @@ async fn end_others(
 }
 
 /// The versions of a model that the cluster knows, the newest one last.
-pub(super) fn versions(status: &StatusResponse, id: &str) -> Vec<ModelSpec> {
-    let specs = status.models.iter().filter_map(|model| model.model.clone());
-    specs.filter(|spec| spec.id == id).collect()
+pub(super) fn versions(status: &StatusResponse, id: &str) -> Vec<DescribedModel> {
+    status.models.iter().filter_map(DescribedModel::known).filter(|model| model.spec.id == id).collect()
 }
 
 /// The replicas of a model on the nodes that report.

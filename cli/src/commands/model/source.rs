@@ -13,7 +13,10 @@ use helixflow_node::weights::{Catalogue, FetchProgress, FetchSettings, HubName};
 use helixflow_node::{ModelDescription, describe, describe_on_hub};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::describe_model_request::Model;
-use helixflow_proto::v1::{DescribeModelRequest, DescribeModelResponse, ModelSpec, WeightChunk};
+use helixflow_proto::v1::{
+    AddModelRequest, DescribeModelRequest, DescribeModelResponse, ModelDetails, ModelSpec, ModelStatus,
+    WeightChunk,
+};
 use tokio::sync::watch;
 use tonic::Code;
 
@@ -44,10 +47,25 @@ pub(crate) struct Source {
 }
 
 /// A model as a cluster will run it.
+#[derive(Clone)]
 pub(crate) struct DescribedModel {
     pub(crate) spec: ModelSpec,
-    /// The chunks of its file.
+    pub(crate) details: Option<ModelDetails>,
+    /// The chunks of the model's file.
     pub(crate) chunks: Vec<WeightChunk>,
+}
+
+impl DescribedModel {
+    /// Returns a version that the cluster already has, and whose chunks the cluster therefore knows.
+    pub(crate) fn known(status: &ModelStatus) -> Option<Self> {
+        Some(Self { spec: status.model.clone()?, details: status.details.clone(), chunks: Vec::new() })
+    }
+
+    /// Returns the request that adds the model with default settings.
+    pub(crate) fn addition(&self) -> AddModelRequest {
+        let Self { spec, details, chunks } = self.clone();
+        AddModelRequest { model: Some(spec), details, chunks, ..Default::default() }
+    }
 }
 
 /// Where the model of a name is.
@@ -111,7 +129,7 @@ pub(crate) async fn describe_for_cluster(
         (chunks.into_iter().map(Into::into).collect(), Model::Inspected(model.clone().into()));
     match client.describe_model(DescribeModelRequest { model: Some(inspected), ..request.clone() }).await {
         Err(error) if is_earlier_release(&error) => {
-            Ok(DescribedModel { spec: for_earlier_release(&model, request)?, chunks })
+            Ok(DescribedModel { spec: for_earlier_release(&model, request)?, details: None, chunks })
         }
         answer => described(answer?, chunks),
     }
@@ -120,7 +138,7 @@ pub(crate) async fn describe_for_cluster(
 fn described(answer: DescribeModelResponse, chunks: Vec<WeightChunk>) -> anyhow::Result<DescribedModel> {
     let spec = answer.model.context("the coordinator described no model")?;
     answer.notes.iter().for_each(|note| terminal::message(format_args!("{}: {note}", spec.id)));
-    Ok(DescribedModel { spec, chunks })
+    Ok(DescribedModel { spec, details: answer.details, chunks })
 }
 
 /// Applies the options for a cluster that cannot describe models, and would drop a list of files.

@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_model::ModelTask;
+use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::v1::{ModelSpec, NodeStatus, ReplicaReport, StatusResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +18,7 @@ use super::progress::{READY, StartProgress, Status};
 use super::replicas::{self, ModelState};
 use super::supervisor::Supervisor;
 use super::wanted::{ModelOptions, WantedModel};
+use crate::commands::model::DescribedModel;
 use crate::context::data_dir::DataDir;
 
 /// How often the cluster's status is polled.
@@ -118,8 +120,7 @@ pub(crate) async fn run(
     let ready = replicas::ready_models(&status);
     let named = wanted.map(|model| model.id);
     let others = ready.into_iter().filter(|other| Some(other) != named.as_ref());
-    let models = || status.models.iter().flat_map(|model| &model.model);
-    let specs = models().filter_map(|model| helixflow_model::ModelSpec::try_from(model.clone()).ok());
+    let specs = status.models.into_iter().filter_map(|one| model_from_wire(one.model, one.details).ok());
     let tasks: BTreeMap<String, ModelTask> = specs.map(|spec| (spec.id.to_string(), spec.task())).collect();
     Ok(ServedModels {
         ready: named.iter().cloned().chain(others).collect(),
@@ -247,7 +248,7 @@ impl ClusterStart {
     /// Makes the wanted model the newest one of its name, and returns it. A cluster without any model gets the default one.
     async fn add_model(&self, wanted: Option<WantedModel>) -> Result<Option<ModelSpec>, StepError> {
         let status = self.any.status().await.context("reading the cluster's models")?;
-        let known: Vec<ModelSpec> = status.models.into_iter().filter_map(|model| model.model).collect();
+        let known: Vec<DescribedModel> = status.models.iter().filter_map(DescribedModel::known).collect();
         let wanted = match wanted {
             None if !known.is_empty() => return Ok(None),
             None => {
@@ -256,10 +257,14 @@ impl ClusterStart {
             }
             Some(wanted) => wanted,
         };
-        let model = wanted.describe(&self.any, &known).await?;
-        self.any.add_model(model.clone()).await.with_context(|| format!("adding {}", model.id))?;
+        let described = wanted.describe(&self.any, &known).await?;
+        let (addition, model) = (described.addition(), described.spec);
+        self.any.add_version(addition).await.with_context(|| format!("adding {}", model.id))?;
         // It takes their memory.
-        let older = known.iter().filter(|known| known.id == model.id && known.version != model.version);
+        let older = known
+            .iter()
+            .map(|known| &known.spec)
+            .filter(|known| known.id == model.id && known.version != model.version);
         for ModelSpec { id, version, .. } in older {
             self.any
                 .remove_model(id, version)

@@ -4,10 +4,10 @@ use helixflow_client::Client;
 use helixflow_model::Quantization;
 use helixflow_node::weights::{self, Catalogue, FetchProgress, FetchSettings};
 use helixflow_node::{EngineConfig, ModelDescription};
-use helixflow_proto::v1::{DescribeModelRequest, ModelSpec};
+use helixflow_proto::v1::DescribeModelRequest;
 use tokio::sync::watch;
 
-use crate::commands::model;
+use crate::commands::model::{self, DescribedModel};
 use crate::context::data_dir::DataDir;
 use crate::output::progress::follow_fetch;
 
@@ -53,27 +53,37 @@ impl WantedModel {
     }
 
     /// Returns the version of the model that the cluster has already, or else a new one.
-    pub(crate) async fn describe(self, client: &Client, known: &[ModelSpec]) -> anyhow::Result<ModelSpec> {
+    pub(crate) async fn describe(
+        self,
+        client: &Client,
+        known: &[DescribedModel],
+    ) -> anyhow::Result<DescribedModel> {
         let Self { description, context, replicas } = self;
         let own = description.model.spec.clone();
-        let is_same = |known: &&ModelSpec| known.id == own.id.as_str() && known.sha256 == own.sha256;
+        let is_same =
+            |known: &&DescribedModel| known.spec.id == own.id.as_str() && known.spec.sha256 == own.sha256;
         let earlier = known.iter().rfind(is_same);
         // No option has to be repeated, so a shorter context of an earlier start stays.
-        let context = context.or(earlier.map(|earlier| earlier.context));
+        let context = context.or(earlier.map(|earlier| earlier.spec.context));
         let request = DescribeModelRequest {
             context,
             replicas: Some(replicas),
             replaces_versions: true,
             ..Default::default()
         };
-        let spec = model::describe_for_cluster(client, description, request).await?.spec;
-        let is_enough = |known: &&ModelSpec| {
-            let has_engine = known.quantization == spec.quantization
-                || own.quantization.is_none()
-                    && known.quantization.is_empty() == spec.quantization.is_empty();
-            has_engine && known.context == spec.context && known.requires == spec.requires
+        let new = model::describe_for_cluster(client, description, request).await?;
+        let details = new.details.clone().unwrap_or_default();
+        let is_enough = |known: &&DescribedModel| {
+            let quantization = known.details.as_ref().map_or("", |known| &known.quantization);
+            let has_engine = quantization == details.quantization
+                || own.quantization.is_none() && quantization.is_empty() == details.quantization.is_empty();
+            has_engine && known.spec.context == new.spec.context && known.spec.requires == new.spec.requires
         };
-        let known = known.iter().filter(is_same).rfind(is_enough).cloned();
-        Ok(known.map_or_else(|| spec.clone(), |known| ModelSpec { aliases: spec.aliases.clone(), ..known }))
+        let Some(mut known) = known.iter().filter(is_same).rfind(is_enough).cloned() else {
+            // Each node of a local cluster shares the one downloaded file, so none needs its chunks.
+            return Ok(DescribedModel { chunks: Vec::new(), ..new });
+        };
+        known.details.get_or_insert_default().aliases = details.aliases;
+        Ok(known)
     }
 }

@@ -2,3 +2,4 @@
 
 mod a_status_of_many_nodes;
 mod connections_that_break;
+mod public_api;
