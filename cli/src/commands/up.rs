@@ -146,7 +146,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
         regions: args.regions.clone(),
         port: args.port,
     };
-    let layout = Layout::open(&env, &dir, &shape).await?;
+    let (layout, _port) = Layout::open(&env, &dir, &shape).await?;
     layout.check_ports(&env).await?;
     let model = tokio::select! {
         model = wanted_model(&args, is_new, &dir, &layout, &engines) => model?,

@@ -90,7 +90,7 @@ mod tests {
     async fn all_nodes_get_the_same_simulated_gpus_with_different_seeds() {
         let (env, dir) = (Env::simulated(1), DataDir::new(Path::new("/")).expect("a path"));
         let shape = ClusterShape { coordinators: Some(1), nodes: Some(2), ..ClusterShape::default() };
-        let layout = Layout::open(&env, &dir, &shape).await.expect("a layout");
+        let (layout, _) = Layout::open(&env, &dir, &shape).await.expect("a layout");
         let hot = SimulatedConfig { product: "l4".to_owned(), inlet: 45.0, ..SimulatedConfig::default() };
         let options = NodeOptions {
             threads: 1,

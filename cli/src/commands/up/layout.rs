@@ -1,13 +1,13 @@
 //! The layout of a local cluster: ids, regions and ports, chosen once and kept in the data directory.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use helixflow_chaos::cluster_file::{ProcessRecord, ProcessRole};
 use helixflow_env::Env;
-use helixflow_env::net::pick_free_ports;
+use helixflow_env::net::{Listener, pick_free_ports};
 use helixflow_model::{ClusterId, Region};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -25,6 +25,24 @@ const DEFAULT_PROCESSES: u16 = 3;
 const DEFAULT_REGION: &str = "local";
 /// The port of the first coordinator's HTTP API in a new cluster, if it is free. vLLM has the same.
 const DEFAULT_API_PORT: u16 = 8000;
+/// The loopback address of a [`PortClaim`].
+const CLAIM_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+/// Keeps other local clusters from choosing the default port while this one's coordinator is not listening yet, or is restarting.
+///
+/// It is a listener on the same port of another loopback address. Unlike a lock file, that has the scope of the port: all users
+/// of one network namespace. Unlike a reservation, it works while connections of an earlier cluster are in `TIME_WAIT`.
+#[derive(Default)]
+pub(crate) struct PortClaim {
+    _listener: Option<Listener>,
+}
+
+impl PortClaim {
+    async fn take(env: &Env) -> Option<Self> {
+        let listener = env.network.bind((CLAIM_HOST, DEFAULT_API_PORT).into()).await.ok()?;
+        Some(Self { _listener: Some(listener) })
+    }
+}
 
 /// The size, regions and port of the cluster as far as the command line gives them.
 #[derive(Clone, Debug, Default)]
@@ -84,40 +102,65 @@ impl NodeProcess {
 }
 
 impl Layout {
-    /// Reads the layout and checks that `shape` does not contradict it; a new directory gets a new layout.
-    pub(crate) async fn open(env: &Env, dir: &DataDir, shape: &ClusterShape) -> anyhow::Result<Self> {
+    /// Reads the layout and checks that `shape` does not contradict it; a new directory gets a new layout. The claim must be kept
+    /// while the cluster runs.
+    pub(crate) async fn open(
+        env: &Env,
+        dir: &DataDir,
+        shape: &ClusterShape,
+    ) -> anyhow::Result<(Self, PortClaim)> {
         let path = dir.layout();
-        if env.disk.exists(&path) {
-            let bytes = env.disk.read(&path).with_context(|| format!("reading {}", path.display()))?;
-            let mut layout: Self = serde_json::from_slice(&bytes).with_context(|| {
-                format!("{} is damaged: name another directory with --data-dir", path.display())
-            })?;
-            layout.check_shape(shape, dir)?;
-            if layout.coordinators.iter().any(|coordinator| coordinator.api.is_empty()) {
-                let ports = pick_free_ports(env, layout.coordinators.len())?;
-                for (coordinator, port) in layout.coordinators.iter_mut().zip(ports) {
-                    coordinator.api = port.to_string();
-                }
-                layout.save(env, &path)?;
-            }
-            if let Some(port) = shape.port {
-                layout.choose_port(env, port).await?;
-                layout.save(env, &path)?;
-            }
-            return Ok(layout);
+        let saved = env.disk.exists(&path).then(|| Self::read(env, &path)).transpose()?;
+        let mut layout = saved.clone().map_or_else(|| Self::create(env, shape), Ok)?;
+        layout.check_shape(shape, dir)?;
+        for coordinator in layout.coordinators.iter_mut().filter(|coordinator| coordinator.api.is_empty()) {
+            coordinator.api = pick_free_ports(env, 1)?.pop().context("there is no free port")?.to_string();
         }
-        let mut layout = Self::create(env, shape)?;
-        match shape.port {
-            Some(port) => layout.choose_port(env, port).await?,
-            // A reservation would fail while connections of an earlier cluster are in TIME_WAIT.
-            None if env.network.bind(loopback(DEFAULT_API_PORT)).await.is_ok() => {
-                layout.move_api(DEFAULT_API_PORT);
+        let claim = match shape.port {
+            None if saved.is_none() => layout.try_default_port(env).await,
+            port => {
+                layout.choose_port(env, port.unwrap_or(0)).await?;
+                layout.claim_port(env).await?
             }
-            // The API keeps its random port, which `up` prints.
-            None => {}
+        };
+        if saved.as_ref() != Some(&layout) {
+            layout.save(env, &path)?;
         }
-        layout.save(env, &path)?;
-        Ok(layout)
+        Ok((layout, claim))
+    }
+
+    fn read(env: &Env, path: &Path) -> anyhow::Result<Self> {
+        let bytes = env.disk.read(path).with_context(|| format!("reading {}", path.display()))?;
+        serde_json::from_slice(&bytes)
+            .with_context(|| format!("{} is damaged: name another directory with --data-dir", path.display()))
+    }
+
+    /// Moves the HTTP API to the default port if that is free. Otherwise the API keeps its random port, which `up` prints.
+    async fn try_default_port(&mut self, env: &Env) -> PortClaim {
+        match PortClaim::take(env).await {
+            Some(claim) if env.network.bind(loopback(DEFAULT_API_PORT)).await.is_ok() => {
+                self.move_api(DEFAULT_API_PORT);
+                claim
+            }
+            _ => PortClaim::default(),
+        }
+    }
+
+    /// Claims the default port if the layout has it.
+    async fn claim_port(&self, env: &Env) -> anyhow::Result<PortClaim> {
+        let (address, deadline) = (loopback(DEFAULT_API_PORT).to_string(), Instant::now() + PORT_TIMEOUT);
+        if self.coordinators.first().is_none_or(|first| first.api != address) {
+            return Ok(PortClaim::default());
+        }
+        while Instant::now() < deadline {
+            if let Some(claim) = PortClaim::take(env).await {
+                return Ok(claim);
+            }
+            sleep(PORT_POLL).await;
+        }
+        bail!(
+            "{address}, the port for the HTTP API, is in use: stop the process that uses it, or choose another port with --port"
+        )
     }
 
     /// Moves the HTTP API of the first coordinator to the port of `--port`; with 0 it stays where it is.
@@ -293,14 +336,14 @@ mod tests {
     #[tokio::test]
     async fn a_layout_is_created_once_and_read_back_without_its_options() {
         let env = Env::simulated(1);
-        let created = Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout");
+        let created = Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout").0;
         assert_eq!(
             created.coordinators.iter().map(|c| c.region.as_str()).collect::<Vec<_>>(),
             ["a", "b", "a"]
         );
         assert_eq!(created.addresses().len(), 16);
         for again in [ClusterShape::default(), shape(3, 2, &[]), shape(3, 2, &["a", "b"])] {
-            assert_eq!(Layout::open(&env, &dir(), &again).await.expect("the layout"), created);
+            assert_eq!(Layout::open(&env, &dir(), &again).await.expect("the layout").0, created);
         }
     }
 
@@ -309,7 +352,7 @@ mod tests {
         let env = Env::simulated(1);
         Layout::open(&env, &dir(), &shape(3, 2, &["a", "b"])).await.expect("a layout");
         for other in [shape(2, 2, &[]), shape(3, 1, &[]), shape(3, 2, &["a"])] {
-            let refused = Layout::open(&env, &dir(), &other).await.map_err(|e| e.to_string());
+            let refused = Layout::open(&env, &dir(), &other).await.map(drop).map_err(|e| e.to_string());
             let options = "--coordinators 3 --nodes 2 --regions a,b,";
             assert!(refused.as_ref().is_err_and(|text| text.contains(options)), "{refused:?}");
         }
@@ -323,7 +366,7 @@ mod tests {
         );
         Layout::open(env, &dir, &shape)
             .await
-            .map(|layout| layout.coordinators[0].api.clone())
+            .map(|(layout, _)| layout.coordinators[0].api.clone())
             .map_err(|error| error.to_string())
     }
 
@@ -335,6 +378,20 @@ mod tests {
         let second = api(&env, "/second", None).await.expect("another port");
         assert_ne!(second, "127.0.0.1:8000");
         assert_eq!(api(&env, "/second", Some(0)).await, Ok(second));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_other_cluster_gets_port_8000_before_the_first_one_listens() {
+        for port in [None, Some(8000)] {
+            let (env, shape) = (Env::simulated(1), ClusterShape { port, ..ClusterShape::default() });
+            // The first round creates the cluster, and the second starts it again.
+            for other in ["/a", "/b"] {
+                let (first, _claim) = Layout::open(&env, &dir(), &shape).await.expect("a layout");
+                assert_eq!(first.coordinators[0].api, "127.0.0.1:8000");
+                assert_ne!(api(&env, other, None).await.expect("another port"), "127.0.0.1:8000");
+                assert!(api(&env, other, Some(8000)).await.is_err_and(|error| error.contains("with --port")));
+            }
+        }
     }
 
     #[tokio::test]
