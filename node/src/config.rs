@@ -88,7 +88,8 @@ pub struct NodeConfig {
     /// Registers this process with a Consul agent.
     #[serde(default)]
     pub consul: Option<ConsulConfig>,
-    /// External engines, such as vLLM, that replace the built-in engine.
+    /// Attached engines, which replace the built-in engine. Each is a table, or the name of a shipped configuration:
+    /// `engines = ["vllm"]`, `"sglang"` or `"llama-server"`.
     #[serde(default, deserialize_with = "read_engines")]
     pub engines: Vec<EngineConfig>,
     /// Simulated GPUs for a machine without GPUs.

@@ -139,9 +139,10 @@ verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-records: release model $(BIN)/postgres ## Send 100,000 requests while processes and databases are killed; expect one record of each
 	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
+# With the package of the binary, the dependencies have the same features as for `make release`, and are compiled once.
 verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
 verify-answer-cache: ## Measure recall, memory and lookup time of the semantic cache at 10,000 and 100,000 entries
-	cargo test --profile $(PROFILE) --locked --package helixflow-cache --test recall -- --nocapture
+	cargo test --profile $(PROFILE) --locked --package helixflow --package helixflow-cache --test recall -- --nocapture
 
 verify-idle: release model ## Measure an idle cluster for a minute; expect less than 1 % of a core per process
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture

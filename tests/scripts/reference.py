@@ -58,11 +58,25 @@ If `helixflow status` lists the replica, its phase tells what the node is doing:
 
 {phases}
 
-The log of an external engine explains its failures ([engines.md](engines.md#when-an-engine-fails)).
+The replica's detail in `helixflow status` says why it has failed, or what it is waiting for:
+
+| cause | next step |
+|---|---|
+| The download was refused or interrupted. | Check the network and `HTTPS_PROXY`; set `HF_TOKEN` for a gated model. |
+| A local model file is missing or has changed. | Copy it to the same path on each node, or roll out the new file. |
+| The node's disk is full. | Free space in its `weights_dir`. |
+| The model does not fit into memory. | Lower `--context`, or raise `gpus` for an attached engine. |
+| The built-in engine does not support the model. | [Attach vLLM, SGLang or llama.cpp](engines.md). |
+| An attached engine has exited. | Read [its log](engines.md#when-an-engine-fails). |
+| An attached engine generates no token in time. | Raise `start_limit_s` or `stall_limit_s` if it is only slow. |
+| An attached engine rejects the API key. | Correct [`api_key_file`](engines.md#api-keys). |
+| An attached engine serves another model. | Restart it with [the right one](engines.md#externally-managed-engines). |
+
+A node restarts a failed replica at most five times in ten minutes, and not at all if it cannot support the model.
 A ready replica gets few or no requests while its GPU is [hot or quarantined](heat.md#gpu-states).
 
 If the replica is not listed, no node can take it. `helixflow status` says that the model lacks replicas, with one of
-these messages, and `helixflow plan` gives the obstacle of each node:
+these messages, which name the next step. `helixflow plan` gives the obstacle of each node.
 
 {shortfalls}
 
@@ -215,13 +229,10 @@ def reasons() -> Iterator[list[str]]:
 
 def troubleshooting() -> str:
     phases = [[f"`{phase.name.lower()}`", phase.doc] for phase in item("ShardPhase").members]
-    shortfalls = [
-        [re.sub(r"\{\w+\}", "…", shortfall.attributes.split('"')[1]), shortfall.doc]
-        for shortfall in item("ShortfallReason").members
-    ]
+    messages = [shortfall.attributes.split('"')[1] for shortfall in item("ShortfallReason").members]
     return TROUBLESHOOTING.format(
         phases=table(["phase", "meaning"], phases),
-        shortfalls=table(["message", "cause"], shortfalls),
+        shortfalls="\n".join("- " + re.sub(r"\{\w+\}", "…", message) for message in messages),
         reasons=table(["reason", "symptom", "cause", "next step"], list(reasons())),
     )
 

@@ -67,7 +67,7 @@ impl Answer {
     }
 }
 
-/// Adds what one of several streams has used.
+/// Adds one stream's token usage to a total.
 pub(super) const fn add_usage(sum: &mut Usage, usage: Usage) {
     sum.prompt_tokens = sum.prompt_tokens.saturating_add(usage.prompt_tokens);
     sum.cached_tokens = sum.cached_tokens.saturating_add(usage.cached_tokens);

@@ -19,7 +19,7 @@ pub struct SimulatedConfig {
     /// The seed of the differences between GPUs of one product, and of their sensors' noise.
     pub seed: u64,
     /// The number of GPUs.
-    #[serde(rename = "boards")]
+    #[serde(rename = "boards", alias = "gpus")]
     pub gpus: u16,
 }
 
@@ -53,5 +53,17 @@ impl SimulatedConfig {
     /// Returns the product. [`Self::check`] has refused unknown names.
     pub(super) fn product(&self) -> Parameters {
         Parameters::by_name(&self.product).unwrap_or(H100_SXM)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_gpus_has_both_names() {
+        for text in ["gpus = 8", "boards = 8"] {
+            assert_eq!(toml::from_str::<SimulatedConfig>(text).unwrap().gpus, 8);
+        }
     }
 }
