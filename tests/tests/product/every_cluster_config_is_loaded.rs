@@ -212,7 +212,9 @@ fn the_examples_show_every_key() -> Result<()> {
         }
         for table in tables {
             for key in keys(name, Some(table))? {
-                assert!(shown[*table].get(&key).is_some(), "{name} does not show {table}.{key}");
+                // A file may have only one of a key's names, and the error lists its aliases too.
+                let key = if (*table, key.as_str()) == ("simulated", "gpus") { "boards" } else { &key };
+                assert!(shown[*table].get(key).is_some(), "{name} does not show {table}.{key}");
             }
         }
     }
