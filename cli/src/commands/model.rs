@@ -46,7 +46,7 @@ pub(crate) enum Command {
     },
     /// Download a model, verify it and print the path of its file or folder
     Fetch {
-        /// OWNER/NAME on Hugging Face, or ID[@VERSION] from `helixflow model list`; an id alone means its GGUF file
+        /// OWNER/NAME on Hugging Face, or ID or ID@VERSION from `helixflow model list`; an id alone means its GGUF file
         id: String,
         /// Target folder, created if missing; the file is also linked there as ID.gguf
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]

@@ -64,7 +64,7 @@ pub(crate) struct Args {
     /// 8000 if it is free]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Model to serve: OWNER/NAME[@REVISION] or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model
+    /// Model to serve: OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model
     /// list`; a GGUF file; or a folder with safetensors [default: the cluster's models; for a new cluster the catalogue's default]
     #[arg(long, value_name = "MODEL", value_hint = ValueHint::FilePath)]
     model: Option<String>,

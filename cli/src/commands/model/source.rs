@@ -27,7 +27,7 @@ use crate::output::terminal;
 /// The model that a command adds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
-    /// OWNER/NAME[@REVISION] or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model list`; a GGUF
+    /// OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model list`; a GGUF
     /// file or a folder with safetensors, which the nodes read from the same path; or an address printed by `helixflow model push`
     #[arg(value_name = "MODEL", value_hint = ValueHint::FilePath)]
     model: String,
