@@ -40,7 +40,7 @@ pub(super) const MAX_REQUEST: usize = MAX_MESSAGE - (64 << 10);
 /// The usual number of bytes of English text in a token.
 const BYTES_PER_TOKEN: usize = 4;
 /// How long a stream waits for a replica that can continue it: a node restarts and loads a small model within this time.
-const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before the replicas are tried again; it doubles each time up to the longest one.
 const CONTINUE_PAUSE: Duration = Duration::from_millis(100);
 const MAX_CONTINUE_PAUSE: Duration = Duration::from_millis(1600);
@@ -170,7 +170,9 @@ impl Dispatch {
         let source = if transcript.is_begun() {
             let received = Received::resumed(transcript);
             Source::Replica(
-                Arc::clone(self).continue_stream(Arc::clone(request), received, None, false).await?,
+                Arc::clone(self)
+                    .continue_stream(Arc::clone(request), received, None, false, CONTINUE_TIMEOUT)
+                    .await?,
                 None,
             )
         } else {
@@ -230,11 +232,12 @@ impl Dispatch {
         received: Received,
         left: Option<ReplicaId>,
         still_sends: bool,
+        timeout: Duration,
     ) -> Result<ReplicaStream, RequestError> {
         let Received { version, numerics_class, .. } = received.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
         let mut pause = CONTINUE_PAUSE;
-        let latest = Instant::now() + CONTINUE_TIMEOUT;
+        let latest = Instant::now() + timeout;
         let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
         loop {
             let error = match self.start(&request, &target, received.clone(), &exclude).await {

@@ -54,6 +54,12 @@ pub(super) fn is_movable(error: &RequestError, sent_tokens: u32) -> bool {
     is_retryable(error) && (sent_tokens == 0 || error.reason != Reason::QueueFull)
 }
 
+/// Whether a replica has accepted a request and then found that it lacks the model. Such a request has lost nothing, so it does
+/// not wait for a replica any more than a new request does.
+pub(super) fn is_late_refusal(error: &RequestError, sent_tokens: u32) -> bool {
+    sent_tokens == 0 && error.reason == Reason::ModelLoading
+}
+
 /// Whether a node's error tells that its replica is at fault, and neither the request nor the load.
 pub(super) fn is_replica_fault(status: &Status) -> bool {
     let reason = Reason::of(status).and_then(|name| name.parse().ok());

@@ -22,9 +22,9 @@ use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
 use super::client_request::{ClientRequest, Received};
-use super::dispatch::{Dispatch, Permits};
+use super::dispatch::{CONTINUE_TIMEOUT, Dispatch, Permits};
 use super::meter::Meter;
-use super::refusal::is_movable;
+use super::refusal::{is_late_refusal, is_movable};
 use super::replica_stream::ReplicaStream;
 use super::request_log::Step;
 use super::semantic_cache::PendingAnswer;
@@ -234,7 +234,7 @@ impl Relay {
                 if !self.stays && !is_moving && self.dispatch.is_draining(fence) {
                     tracing::info!(parent: &self.span, %node, replica = %fence.replica, "stream leaves its draining replica");
                     self.tell(format!("{} on {node} is draining", fence.replica));
-                    self.find_next(fence.replica);
+                    self.find_next(fence.replica, CONTINUE_TIMEOUT);
                 }
                 Poll::Ready(self.transcript.add(message))
             }
@@ -247,7 +247,8 @@ impl Relay {
                 self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
                 self.current = None;
                 self.left.push(node);
-                self.find_next(fence.replica);
+                let is_refused = is_late_refusal(&error, self.transcript.sent_tokens());
+                self.find_next(fence.replica, if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT });
                 Poll::Ready(Ok(None))
             }
             Err(error) => Poll::Ready(self.continue_inexactly(error, fence.replica).map(|()| None)),
@@ -272,7 +273,7 @@ impl Relay {
         self.tell(format!("the stream continues with tokens that may differ: {error}"));
         self.left.extend(self.current.take().map(|current| current.node));
         self.next = None;
-        self.find_next(leaving);
+        self.find_next(leaving, CONTINUE_TIMEOUT);
         Ok(())
     }
 
@@ -294,14 +295,14 @@ impl Relay {
             }
             Err(_) if self.current.is_some() => self.stays = true,
             // The search for a draining replica's successor may have begun long before its loss.
-            Err(_) if is_planned => self.find_next(leaving),
+            Err(_) if is_planned => self.find_next(leaving, CONTINUE_TIMEOUT),
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
     /// Begins to look for a replica that continues the stream, unless one is being found.
-    fn find_next(&mut self, leaving: ReplicaId) {
+    fn find_next(&mut self, leaving: ReplicaId, timeout: Duration) {
         if self.next.is_some() {
             return;
         }
@@ -309,7 +310,8 @@ impl Relay {
         let received = Received::of(&self.transcript);
         let is_planned = self.current.is_some();
         let stream = async move {
-            let mut stream = dispatch.continue_stream(request, received, Some(leaving), is_planned).await?;
+            let mut stream =
+                dispatch.continue_stream(request, received, Some(leaving), is_planned, timeout).await?;
             let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
             Ok((stream, computed))
         };

@@ -384,8 +384,9 @@ fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status 
         EngineError::Busy(_)
         | EngineError::Failed(_)
         | EngineError::Unauthorized
-        | EngineError::NotFound(_)
-        | EngineError::WrongModel { .. } => status(Reason::NoReplica, text),
+        | EngineError::NotFound(_) => status(Reason::NoReplica, text),
+        // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
+        EngineError::WrongModel { .. } => status(Reason::ModelLoading, text),
         EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } => status(Reason::CannotResume, text),

@@ -170,6 +170,17 @@ async fn an_error_that_every_replica_would_return_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_whose_replica_lacks_the_model_moves_or_fails_without_waiting() {
+    let gateway = TestGateway::start([Behavior::Fail(Reason::ModelLoading)]).await;
+    let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
+    assert_eq!((refused.code(), gateway.request_count()), (Code::Unavailable, 1));
+    let gateway = TestGateway::start([Behavior::Fail(Reason::ModelLoading), ANSWER]).await;
+    for _ in 0..REQUESTS {
+        gateway.generate(prompt("x")).await.expect("an answer");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_tries_four_replicas_at_most() {
     let gateway = TestGateway::start(vec![Behavior::Refuse(Reason::NoReplica); 6]).await;
     let refused = gateway.generate(prompt("x")).await.expect_err("a refusal");
