@@ -86,6 +86,7 @@ pub(crate) fn open_counters() {
     ] {
         counter!(name).increment(0);
     }
+    counter!("helixflow_gateway_ignored_fields_total", "field" => "other").increment(0);
     for kind in [QuotaKind::Requests, QuotaKind::Tokens, QuotaKind::Concurrent, QuotaKind::Month] {
         let kind: &'static str = kind.into();
         counter!("helixflow_quota_refusals_total", "quota" => kind).increment(0);

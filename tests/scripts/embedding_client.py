@@ -44,7 +44,7 @@ def main() -> None:
         "too_long": failure(lambda: embed(["hello", "hello " * 511])),
         "empty": failure(lambda: embed(["hello", ""])),
         "too_many": failure(lambda: embed(["hello"] * 2049)),
-        "unknown_parameter": failure(lambda: embed("hello", extra_body={"temperature": 1})),
+        "unknown_parameter": failure(lambda: embed("hello", extra_body={"normalize": False})),
         "chat": failure(
             lambda: client.chat.completions.create(model=model, messages=[{"role": "user", "content": "hello"}])
         ),

@@ -31,6 +31,7 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_gateway_active_requests", "Requests of this gateway that run on ready replicas."),
     ("helixflow_gateway_generated_tokens_total", "Tokens sent in requests that have ended."),
     ("helixflow_gateway_stream_moves_total", "Streams that moved to another replica as planned."),
+    ("helixflow_gateway_ignored_fields_total", "HTTP requests with a field that was ignored, by field."),
     ("helixflow_gateway_forwarded_calls_total", "Calls forwarded for gateways of other regions."),
     ("helixflow_routing_table_seconds", "Seconds taken to build a routing table."),
     ("helixflow_telemetry_reports_total", "Reports received directly from nodes."),

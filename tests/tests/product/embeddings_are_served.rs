@@ -78,7 +78,7 @@ fn check_errors(results: &Value) {
         ("too_long", "PROMPT_TOO_LONG", "input", "text 1 exceeds the model's context length of 512 tokens"),
         ("empty", "INVALID_PARAMETER", "input", "text 1 is empty"),
         ("too_many", "INVALID_PARAMETER", "input", "at most 2048"),
-        ("unknown_parameter", "INVALID_PARAMETER", "temperature", "unsupported parameter"),
+        ("unknown_parameter", "INVALID_PARAMETER", "normalize", "unsupported parameter"),
         ("chat", "INVALID_PARAMETER", "model", "/v1/embeddings"),
     ] {
         let error = &results[request];

@@ -6,13 +6,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use futures::StreamExt;
 use helixflow_proto::error::Reason;
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::encoding::{self, ContentCoding};
 use super::error::ApiError;
 use crate::dispatch::MAX_REQUEST;
 use crate::request_error::RequestError;
@@ -21,6 +22,8 @@ use crate::request_error::RequestError;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The total size of all bodies that are being read, in KiB.
 const MAX_BODIES_KIB: usize = 512 << 10;
+/// Windows programs write it at the start of a UTF-8 file.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Reads bodies. Clones share the memory for them.
 #[derive(Clone)]
@@ -42,6 +45,7 @@ impl Bodies {
                 RequestError::invalid("", "send JSON, with the header `Content-Type: application/json`");
             return Err(ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal));
         }
+        let coding = content_coding(&request)?;
         let length =
             request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         if length.is_some_and(|length: usize| length > MAX_REQUEST) {
@@ -54,13 +58,13 @@ impl Bodies {
             );
             ApiError::with_code(StatusCode::REQUEST_TIMEOUT, refusal)
         })?;
-        match serde_json::from_slice(&body?) {
-            Ok(Value::Object(members)) => Ok(members),
-            Ok(_) => Err(RequestError::invalid("", "the request must be a JSON object").into()),
-            Err(error) => {
-                Err(RequestError::invalid("", format!("the request is not valid JSON: {error}")).into())
-            }
-        }
+        let body = coding.decode(body?, MAX_REQUEST).map_err(|error| {
+            RequestError::invalid(
+                "",
+                format!("the request body does not match its Content-Encoding: {error}"),
+            )
+        })?;
+        Ok(parse(&body.ok_or_else(too_large)?)?)
     }
 
     /// Receives a body. It takes memory as it arrives, so that slow clients do not hold that of others.
@@ -87,6 +91,22 @@ impl Bodies {
             received.extend_from_slice(&piece);
         }
         Ok(received)
+    }
+}
+
+fn content_coding(request: &Request) -> Result<ContentCoding, ApiError> {
+    let header = request.headers().get(CONTENT_ENCODING).map_or(&[][..], |value| value.as_bytes());
+    ContentCoding::parse(header).ok_or_else(|| {
+        let text = format!("unsupported Content-Encoding: use {}, or no compression", encoding::SUPPORTED);
+        ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, RequestError::invalid("", text))
+    })
+}
+
+fn parse(body: &[u8]) -> Result<Map<String, Value>, RequestError> {
+    match serde_json::from_slice(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body)) {
+        Ok(Value::Object(members)) => Ok(members),
+        Ok(_) => Err(RequestError::invalid("", "the request must be a JSON object")),
+        Err(error) => Err(RequestError::invalid("", format!("the request is not valid JSON: {error}"))),
     }
 }
 
@@ -120,6 +140,23 @@ mod tests {
             axum::response::IntoResponse::into_response(refused).status(),
             StatusCode::REQUEST_TIMEOUT
         );
+    }
+
+    #[tokio::test]
+    async fn the_size_limit_applies_to_the_decompressed_body() {
+        let padded =
+            |spaces| zstd::encode_all(format!("\u{feff}{{}}{}", " ".repeat(spaces)).as_bytes(), 1).unwrap();
+        for (coding, body, expected) in [
+            ("zstd", padded(1000), StatusCode::OK),
+            ("zstd", padded(MAX_REQUEST), StatusCode::PAYLOAD_TOO_LARGE),
+            ("gzip", b"{}".to_vec(), StatusCode::BAD_REQUEST),
+            ("lzma", b"{}".to_vec(), StatusCode::UNSUPPORTED_MEDIA_TYPE),
+        ] {
+            let mut request = request("application/json", body.into());
+            request.headers_mut().insert(CONTENT_ENCODING, coding.parse().unwrap());
+            let read = Bodies::default().read(request).await.map(drop);
+            assert_eq!(axum::response::IntoResponse::into_response(read).status(), expected, "{coding}");
+        }
     }
 
     #[tokio::test]

@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 use super::chat_reply::{ChatCompletion, ChatEvents};
 use super::conversation::{Conversation, PastCall, Tool, ToolUse, Turn};
 use super::error::ApiError;
+use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
-use super::{HttpApi, context, events};
+use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
@@ -231,8 +232,9 @@ impl ChatRequest {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let (request, options) = parameters::read::<ChatRequest>(api.bodies.read(request).await?)?;
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (request, options) = parameters::read::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let (prompt, tools) = request.into_prompt(options)?;

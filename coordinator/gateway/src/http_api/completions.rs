@@ -16,8 +16,9 @@ use serde::Deserialize;
 use super::chat::{ResponseFormat, StreamOptions};
 use super::completions_reply::{Completion, CompletionEvents};
 use super::error::ApiError;
+use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
-use super::{HttpApi, context, events};
+use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
@@ -142,8 +143,10 @@ fn join(relays: Vec<Relay>, choices: u32) -> BoxStream<'static, Result<GenerateR
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let (request, options) = parameters::read::<CompletionRequest>(api.bodies.read(request).await?)?;
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (request, options) =
+        parameters::read::<CompletionRequest>(body, unsupported::FOR_COMPLETIONS, &ignored)?;
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let choices = options.choices();

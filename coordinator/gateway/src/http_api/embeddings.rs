@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::completions::Prompts;
 use super::error::ApiError;
+use super::ignored::IgnoredFields;
 use super::truncation::{self, Truncate};
 use super::{HttpApi, context, parameters};
 use crate::request_error::RequestError;
@@ -130,8 +131,8 @@ fn check_dimensions(wanted: Option<usize>, response: &EmbedResponse) -> Result<(
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let request: EmbeddingsRequest = parameters::read_own(api.bodies.read(request).await?)?;
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let request: EmbeddingsRequest = parameters::read_own(api.bodies.read(request).await?, &ignored)?;
     let (format, dimensions) = (request.encoding_format.unwrap_or_default(), request.dimensions);
     let response = api.inference.run_embedding(request.into_native(), &context, None).await?;
     let (quota_headers, response, _) = response.into_parts();

@@ -10,9 +10,10 @@ use serde_json::{Map, Value};
 use super::chat::DEFAULT_MAX_TOKENS;
 use super::conversation::{Conversation, PastCall, Tool, ToolFunction, ToolUse, Turn};
 use super::error::ApiError;
+use super::ignored::IgnoredFields;
 use super::messages_reply::{MessageEvents, MessageObject};
 use super::parameters::{self, SamplingOptions};
-use super::{HttpApi, context, events};
+use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
@@ -195,8 +196,9 @@ impl MessagesRequest {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let (request, options) = parameters::read::<MessagesRequest>(api.bodies.read(request).await?)?;
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (request, options) = parameters::read::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let is_stream = request.stream.unwrap_or_default();
     let (prompt, tools) = request.into_prompt(options)?;
     let relay = api.inference.run(prompt, &context).await?;

@@ -7,8 +7,10 @@
 //! models                        what is served
 //! status                        the cluster, for operators
 //! page                          shows it to people, and lets them chat
-//! body                          reads a request within bounds
-//! parameters                    sampling, the same for all, and the names that are refused
+//! body, encoding                read and decompress a request within bounds
+//! parameters                    reads its fields, and defines the sampling parameters
+//! known_fields, ignored         find and report unknown fields
+//! unsupported                   the parameters that are rejected
 //! conversation                  messages and tools, as chat templates read them
 //! tools                         finds the calls of tools in a text
 //! openapi                       describes all of it
@@ -23,8 +25,11 @@ mod completions;
 mod completions_reply;
 mod conversation;
 mod embeddings;
+mod encoding;
 mod error;
 mod events;
+mod ignored;
+mod known_fields;
 mod messages;
 mod messages_reply;
 mod models;
@@ -36,6 +41,7 @@ mod rerank;
 mod status;
 mod tools;
 mod truncation;
+mod unsupported;
 
 use std::sync::Arc;
 
@@ -94,7 +100,7 @@ impl HttpApi {
             .route("/v1/models/{*id}", get(models::find))
             .route("/v1/status", get(status::show))
             .merge(page::router())
-            .fallback(async |request: Request| not_served(&format!("unknown path {}", request.uri().path())))
+            .fallback(async |request: Request| unknown_path(request.uri().path()))
             .method_not_allowed_fallback(async |request: Request| {
                 not_served(&format!(
                     "{} does not support the method {}",
@@ -102,9 +108,18 @@ impl HttpApi {
                     request.method()
                 ))
             })
+            .layer(from_fn(ignored::report))
             .layer(from_fn(name_answer))
             .with_state(self)
     }
+}
+
+fn unknown_path(path: &str) -> ApiError {
+    if path.starts_with("/v1/v1/") {
+        let text = format!("unknown path {path}: remove /v1 from the base URL, because this client adds it");
+        return RequestError::new(Reason::NotServed, text).into();
+    }
+    not_served(&format!("unknown path {path}"))
 }
 
 fn not_served(what: &str) -> ApiError {

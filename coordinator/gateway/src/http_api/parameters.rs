@@ -1,36 +1,28 @@
-//! Sampling parameters shared by all HTTP endpoints, and the check for unsupported parameters.
-
-use std::any::TypeId;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+//! Reads the parameters of a request, and defines the sampling parameters that all HTTP endpoints share.
 
 use helixflow_proto::v1::Sampling;
-use parking_lot::Mutex;
-use schemars::{JsonSchema, SchemaGenerator};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::open_inference::changes_nothing;
+use super::ignored::IgnoredFields;
+use super::known_fields::KnownFields;
+use super::unsupported::{self, Unsupported};
 use crate::request_error::RequestError;
 
-/// Parameters that say something about the request, but change no answer.
-const WITHOUT_EFFECT: [&str; 14] = [
-    "cache_control",
-    "metadata",
-    "parallel_tool_calls",
-    "prediction",
-    "prompt_cache_key",
-    "prompt_cache_options",
-    "prompt_cache_retention",
-    "reasoning_effort",
-    "safety_identifier",
-    "service_tier",
-    "store",
-    "thinking",
-    "user",
-    "verbosity",
+/// As `max_tokens`, this leaves the model's context as the only limit.
+const NO_TOKEN_LIMIT: u32 = u32::MAX;
+
+/// The names that other servers and other endpoints have for a parameter.
+const ALIASES: [(&str, &str); 5] = [
+    ("max_completion_tokens", "max_tokens"),
+    ("max_new_tokens", "max_tokens"),
+    ("max_output_tokens", "max_tokens"),
+    ("n_predict", "max_tokens"),
+    ("repeat_penalty", "repetition_penalty"),
 ];
+const TOKEN_LIMITS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
 /// How tokens are chosen, and when to stop. The model may have its own defaults for `temperature`, `top_p`, `top_k`, `min_p` and
 /// `repetition_penalty`.
@@ -46,7 +38,7 @@ pub(super) struct SamplingOptions {
     min_p: Option<f32>,
     /// Makes tokens less likely that were there before, if above 1.
     repetition_penalty: Option<f32>,
-    /// The most tokens of each choice.
+    /// The most tokens of each choice; -1 for as many as the context holds.
     max_tokens: Option<u32>,
     /// Nothing ends a choice before it has this many tokens.
     min_tokens: Option<u32>,
@@ -76,11 +68,14 @@ impl SamplingOptions {
             Some(Stop::One(text)) => vec![text],
             Some(Stop::Several(texts)) => texts,
         };
+        // Clients write -1 for all tokens.
+        let top_k = self.top_k.map(|count| u32::try_from(count).unwrap_or(0));
+        // The smallest nucleus is the most likely token.
+        let (top_k, top_p) = if self.top_p == Some(0.0) { (Some(1), Some(1.0)) } else { (top_k, self.top_p) };
         Sampling {
             temperature: self.temperature,
-            // Clients write -1 for all tokens.
-            top_k: self.top_k.map(|count| u32::try_from(count).unwrap_or(0)),
-            top_p: self.top_p,
+            top_k,
+            top_p,
             min_p: self.min_p,
             repetition_penalty: self.repetition_penalty,
             max_tokens: Some(self.max_tokens.unwrap_or(default_max_tokens)),
@@ -108,31 +103,57 @@ impl SamplingOptions {
     }
 }
 
-/// Reads the parameters of an interface and the shared ones. Those that neither knows are refused by name, unless they change nothing.
+/// Reads the parameters of an endpoint that generates text.
 pub(super) fn read<T: DeserializeOwned + JsonSchema + 'static>(
     body: Map<String, Value>,
+    unsupported: Unsupported,
+    ignored: &IgnoredFields,
 ) -> Result<(T, SamplingOptions), RequestError> {
-    let body = check_names(body, &[names::<T>(), names::<SamplingOptions>()])?;
+    let body = normalize(body, &KnownFields::of::<T, SamplingOptions>(), unsupported, ignored)?;
     Ok((part(&body)?, part(&body)?))
 }
 
-/// Reads the parameters of an interface that generates nothing, and so has no shared ones.
+/// Reads the parameters of an endpoint that computes embeddings or scores, and so has no sampling parameters.
 pub(super) fn read_own<T: DeserializeOwned + JsonSchema + 'static>(
     body: Map<String, Value>,
+    ignored: &IgnoredFields,
 ) -> Result<T, RequestError> {
-    part(&check_names(body, &[names::<T>()])?)
+    part(&normalize(body, &KnownFields::of::<T, ()>(), unsupported::FOR_EMBEDDINGS, ignored)?)
 }
 
-fn check_names(body: Map<String, Value>, known: &[Names]) -> Result<Value, RequestError> {
-    let is_unknown = |(name, value): &(&String, &Value)| {
-        !known.iter().any(|names| names.contains(*name))
-            && !WITHOUT_EFFECT.contains(&name.as_str())
-            && !changes_nothing(name, value)
-    };
-    if let Some((name, _)) = body.iter().find(is_unknown) {
-        return Err(RequestError::invalid(name, format!("unsupported parameter: {name}")));
+/// Rejects unsupported parameters, reports unknown ones, and brings the known ones into the form that their types read.
+fn normalize(
+    mut body: Map<String, Value>,
+    known: &KnownFields,
+    unsupported: Unsupported,
+    ignored: &IgnoredFields,
+) -> Result<Value, RequestError> {
+    // `logprobs` is a boolean in chats and a number in completions.
+    body.retain(|name, value| !(value.is_null() || (name == "logprobs" && *value == false)));
+    for (alias, name) in ALIASES {
+        if !known.contains(alias)
+            && known.contains(name)
+            && !body.contains_key(name)
+            && let Some(value) = body.remove(alias)
+        {
+            body.insert(name.to_owned(), value);
+        }
     }
-    Ok(Value::Object(body))
+    let mut kept = Map::new();
+    for (name, value) in body {
+        if known.contains(&name) || !unsupported::check(unsupported, &name, &value)? {
+            let value = whole_number(&value).map_or(value, Value::from);
+            let is_unlimited = value == -1 && TOKEN_LIMITS.contains(&name.as_str());
+            kept.insert(name, if is_unlimited { NO_TOKEN_LIMIT.into() } else { value });
+        }
+    }
+    known.clean(&mut kept, "", ignored);
+    Ok(Value::Object(kept))
+}
+
+/// Returns the integer that a language without integer types has written as `100.0`.
+fn whole_number(value: &Value) -> Option<i64> {
+    value.is_f64().then(|| value.to_string().strip_suffix(".0")?.parse().ok()).flatten()
 }
 
 /// Reads what one type knows of a request. An error names the parameter.
@@ -147,20 +168,6 @@ fn part<T: DeserializeOwned>(body: &Value) -> Result<T, RequestError> {
     })
 }
 
-/// The names of the members that a type has in JSON.
-type Names = Arc<BTreeSet<String>>;
-
-/// Returns the names of a type from a cache: generating its JSON schema costs more than the rest of a short request.
-fn names<T: JsonSchema + 'static>() -> Names {
-    static CACHE: Mutex<BTreeMap<TypeId, Names>> = Mutex::new(BTreeMap::new());
-    let generate = || {
-        let schema = SchemaGenerator::default().into_root_schema_for::<T>();
-        let members = schema.get("properties").and_then(Value::as_object);
-        Arc::new(members.into_iter().flat_map(Map::keys).cloned().collect())
-    };
-    Arc::clone(CACHE.lock().entry(TypeId::of::<T>()).or_insert_with(generate))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -172,26 +179,40 @@ mod tests {
         model: String,
     }
 
-    fn read_json(body: Value) -> Result<(Model, SamplingOptions), String> {
-        let Value::Object(body) = body else { panic!("no object") };
-        read(body).map_err(|error| error.message)
+    fn read_json(body: Value) -> Result<(Sampling, String), String> {
+        let (Value::Object(body), ignored) = (body, IgnoredFields::default()) else { panic!("no object") };
+        let read = read::<Model>(body, unsupported::FOR_CHATS, &ignored);
+        let (request, options) = read.map_err(|error| error.message)?;
+        assert_eq!(request.model, "m");
+        Ok((options.into_sampling(16), ignored.list()))
     }
 
     #[test]
-    fn known_parameters_are_read_and_those_without_effect_ignored() {
+    fn known_parameters_are_read_and_unknown_ones_reported() {
         let body = json!({
-            "model": "m", "temperature": 1, "top_k": -1, "stop": ["a", ""], "seed": -1, "user": "ann",
-            "presence_penalty": 0, "logit_bias": null,
+            "model": "m", "temperature": 1, "top_k": -1, "stop": ["a", ""], "user": "ann", "keep_alive": "5m",
+            "presence_penalty": 0, "logit_bias": {}, "modalities": ["text"], "logprobs": false, "other": null,
         });
-        let (request, options) = read_json(body).expect("a good request");
-        assert_eq!((request.model.as_str(), options.seed()), ("m", Some(u64::MAX)));
-        let sampling = options.into_sampling(16);
+        let (sampling, ignored) = read_json(body).unwrap();
         assert_eq!((sampling.top_k, sampling.max_tokens), (Some(0), Some(16)));
-        assert_eq!(sampling.stop, ["a"]);
+        assert_eq!((sampling.stop, ignored.as_str()), (vec!["a".to_owned()], "keep_alive, user"));
+        assert_eq!(SamplingOptions { seed: Some(-1), ..Default::default() }.seed(), Some(u64::MAX));
     }
 
     #[test]
-    fn what_is_unknown_or_of_another_type_is_refused_by_name() {
+    fn the_spellings_of_other_servers_are_understood() {
+        let body =
+            json!({ "model": "m", "n_predict": -1, "repeat_penalty": 1.5, "top_p": 0, "min_tokens": 3.0 });
+        let (sampling, ignored) = read_json(body).unwrap();
+        assert_eq!((sampling.max_tokens, sampling.min_tokens), (Some(NO_TOKEN_LIMIT), Some(3)));
+        assert_eq!((sampling.repetition_penalty, sampling.top_k, ignored.as_str()), (Some(1.5), Some(1), ""));
+        let (sampling, ignored) =
+            read_json(json!({ "model": "m", "n_predict": 3, "max_tokens": 2 })).unwrap();
+        assert_eq!((sampling.max_tokens, ignored.as_str()), (Some(2), "n_predict"));
+    }
+
+    #[test]
+    fn what_is_unsupported_or_of_another_type_is_refused_by_name() {
         for (body, named) in [
             (json!({"model": "m", "beam_width": 4}), "beam_width"),
             (json!({"model": "m", "presence_penalty": 0.5}), "presence_penalty"),
@@ -199,7 +220,8 @@ mod tests {
             (json!({}), "`model`"),
             (json!({"model": "m", "temperature": "hot"}), "temperature: "),
             (json!({"model": "m", "stop": 7}), "stop: expected a string"),
-            (json!({"model": "m", "max_tokens": -1}), "max_tokens: "),
+            (json!({"model": "m", "max_tokens": -2}), "max_tokens: "),
+            (json!({"model": "m", "max_tokens": 1.5}), "max_tokens: "),
         ] {
             let refusal = read_json(body).expect_err("a bad request");
             assert!(refusal.contains(named), "{refusal:?} does not name {named:?}");

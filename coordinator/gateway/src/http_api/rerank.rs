@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
+use super::ignored::IgnoredFields;
 use super::truncation::{self, Truncate};
 use super::{HttpApi, context, parameters};
 use crate::request_error::RequestError;
@@ -165,8 +166,8 @@ impl RerankList {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let request: RerankRequest = parameters::read_own(api.bodies.read(request).await?)?;
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let request: RerankRequest = parameters::read_own(api.bodies.read(request).await?, &ignored)?;
     let returns_documents = request.return_documents.unwrap_or(true);
     let request = request.into_native()?;
     let texts = if returns_documents { request.documents.clone() } else { Vec::new() };

@@ -8,6 +8,7 @@ mod default_sampling;
 mod embeddings;
 mod failover;
 mod health;
+mod lenient_requests;
 mod model_names;
 mod moves;
 mod node;
@@ -216,6 +217,12 @@ impl TestGateway {
 
     /// Calls the HTTP API: POST with a body, else GET.
     async fn call_http(&self, path: &str, body: Option<Value>) -> (StatusCode, Value) {
+        let (head, body) = self.exchange(path, body).await;
+        (head.status, serde_json::from_str(&body).expect("JSON"))
+    }
+
+    /// Returns the head and the body of an HTTP response.
+    async fn exchange(&self, path: &str, body: Option<Value>) -> (http::response::Parts, String) {
         let request = match body {
             Some(body) => http::Request::post(path)
                 .header(http::header::CONTENT_TYPE, "application/json")
@@ -225,7 +232,7 @@ impl TestGateway {
         let service = context_layer(Trust::Clients).layer(self.http.clone());
         let (head, body) = service.oneshot(request.expect("a request")).await.expect("a reply").into_parts();
         let body = to_bytes(Body::new(body), usize::MAX).await.expect("a body");
-        (head.status, serde_json::from_slice(&body).expect("JSON"))
+        (head, String::from_utf8(body.into()).expect("UTF-8"))
     }
 
     /// Returns the number of requests that all nodes have received.

@@ -109,7 +109,7 @@ async fn a_bad_request_is_refused_by_its_field_before_it_reaches_a_node() {
         (json!({"documents": [7]}), "documents[0]"),
         (json!({"rank_fields": ["a", "a"]}), "rank_fields"),
         (json!({"top_n": -1}), "top_n"),
-        (json!({"temperature": 1}), "temperature"),
+        (json!({"instruction": "x"}), "instruction"),
     ] {
         let (status, body) = gateway.call_http("/v1/rerank", request(&members)).await;
         assert_eq!((status, &body["error"]["param"]), (StatusCode::BAD_REQUEST, &json!(field)), "{body}");

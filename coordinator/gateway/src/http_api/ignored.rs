@@ -1,0 +1,129 @@
+//! Reports the fields of a request that the gateway has ignored, in a response header and in a metric.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::http::{HeaderName, HeaderValue};
+use axum::middleware::Next;
+use axum::response::Response;
+use parking_lot::Mutex;
+
+const HEADER: HeaderName = HeaderName::from_static("x-helixflow-ignored-fields");
+/// Together, these limits keep the header below the 4 KiB that nginx allows for all headers of a response.
+const MAX_FIELDS: usize = 32;
+const MAX_PATH_BYTES: usize = 64;
+/// Ends a path or a list that has been truncated.
+const MORE: &str = "...";
+
+/// The fields that the metric counts by name. Clients choose the names, so all others share one label.
+const LABELS: [&str; 18] = [
+    "cache_control",
+    "context_management",
+    "effort",
+    "include",
+    "keep_alive",
+    "metadata",
+    "prediction",
+    "prompt_cache_key",
+    "prompt_cache_retention",
+    "reasoning",
+    "reasoning_effort",
+    "safety_identifier",
+    "service_tier",
+    "store",
+    "thinking",
+    "truncation",
+    "user",
+    "verbosity",
+];
+
+/// The paths of one request's ignored fields, such as `messages.cache_control`. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub(super) struct IgnoredFields(Arc<Mutex<BTreeSet<String>>>);
+
+impl IgnoredFields {
+    /// Returns the list that [`report`] has attached to a request.
+    pub(super) fn of(request: &Request) -> Self {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn add(&self, path: &str) {
+        let mut paths = self.0.lock();
+        if paths.len() <= MAX_FIELDS {
+            paths.insert(escape(path));
+        }
+    }
+
+    /// Returns the value of the header.
+    pub(super) fn list(&self) -> String {
+        let paths = self.0.lock();
+        let listed = paths.iter().take(MAX_FIELDS).map(String::as_str);
+        listed.chain((paths.len() > MAX_FIELDS).then_some(MORE)).collect::<Vec<_>>().join(", ")
+    }
+
+    fn labels(&self) -> BTreeSet<&'static str> {
+        let label = |path: &String| {
+            let name = path.rsplit('.').next();
+            LABELS.into_iter().find(|label| Some(*label) == name).unwrap_or("other")
+        };
+        self.0.lock().iter().map(label).collect()
+    }
+}
+
+/// Percent-encodes and truncates a path, so that no name can break the header or its list.
+fn escape(path: &str) -> String {
+    let mut escaped = String::new();
+    for byte in path.bytes() {
+        if escaped.len() >= MAX_PATH_BYTES {
+            return escaped + MORE;
+        }
+        if byte.is_ascii_alphanumeric() || b"_-.$".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped += &format!("%{byte:02X}");
+        }
+    }
+    escaped
+}
+
+/// Middleware that names the ignored fields in the response, even if the request fails.
+pub(super) async fn report(mut request: Request, next: Next) -> Response {
+    let ignored = IgnoredFields::default();
+    request.extensions_mut().insert(ignored.clone());
+    let mut response = next.run(request).await;
+    for field in ignored.labels() {
+        metrics::counter!("helixflow_gateway_ignored_fields_total", "field" => field).increment(1);
+    }
+    if let Some(list) = HeaderValue::try_from(ignored.list()).ok().filter(|list| !list.is_empty()) {
+        response.headers_mut().insert(HEADER, list);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::{prop, proptest};
+
+    use super::*;
+
+    #[test]
+    fn known_fields_have_their_own_label() {
+        let ignored = IgnoredFields::default();
+        for path in ["user", "system.cache_control", "messages.cache_control", "a, b\r\n"] {
+            ignored.add(path);
+        }
+        assert_eq!(ignored.list(), "a%2C%20b%0D%0A, messages.cache_control, system.cache_control, user");
+        assert_eq!(ignored.labels(), BTreeSet::from(["cache_control", "other", "user"]));
+    }
+
+    proptest! {
+        #[test]
+        fn any_names_give_a_short_valid_header(paths in prop::collection::vec("(?s).{0,100}", 0..80)) {
+            let ignored = IgnoredFields::default();
+            paths.iter().for_each(|path| ignored.add(path));
+            assert!(HeaderValue::try_from(ignored.list()).unwrap().len() < 2500);
+            assert!(ignored.labels().iter().all(|label| *label == "other" || LABELS.contains(label)));
+        }
+    }
+}
