@@ -185,14 +185,20 @@ pub(super) fn wrong_task(model: ModelTask, request: ModelTask) -> Status {
     invalid_argument("model", format!("the model only {does}: call {calls}, or use {needed}"))
 }
 
+/// Returns the gRPC status for a prompt that leaves no room for an answer. Clients recognize it by the first words.
+pub(super) fn context_overflow(tokens: usize, context: usize) -> Status {
+    let text = format!(
+        "This model's maximum context length is {context} tokens, and the prompt has {tokens} tokens or more; shorten it"
+    );
+    invalid_argument_because(Reason::PromptTooLong, "prompt", text)
+}
+
 /// Returns the gRPC status for a request that can never run.
 pub(crate) fn refusal_status(refusal: &RequestRefusal) -> Status {
     let text = refusal.to_string();
     match refusal {
         RequestRefusal::EmptyPrompt => invalid_argument("prompt", text),
-        RequestRefusal::PromptTooLong { .. } => {
-            invalid_argument_because(Reason::PromptTooLong, "prompt", text)
-        }
+        RequestRefusal::PromptTooLong { prompt, context } => context_overflow(*prompt, *context),
         RequestRefusal::UnknownToken { .. } => invalid_argument("tokens", text),
         RequestRefusal::WrongContinuation { .. } => invalid_argument("generated", text),
         RequestRefusal::TooLarge { .. } => invalid_argument("max_tokens", text),

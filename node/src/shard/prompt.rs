@@ -9,9 +9,10 @@ use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_generate_request::Prompt as Wire;
-use helixflow_text::{ChatError, Conversation, EncodeError, EncodeOptions, Message, Proceed, RenderTime};
+use helixflow_text::{ChatError, ChatPrompt, Conversation, EncodeError, EncodeOptions, Message, RenderTime};
 use tonic::Status;
 
+use super::backend::context_overflow;
 use super::slow_work::SlowWork;
 use super::text::ModelText;
 
@@ -53,12 +54,10 @@ impl Prompt {
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
     pub(crate) async fn tokenize(self, text: &Arc<ModelText>, limit: usize) -> Result<Vec<TokenId>, Status> {
         if self.len() <= SHORT_TEXT {
-            return self.encode(text, &|tokens| tokens < limit);
+            return self.encode(text, limit, &|| true);
         }
         let (bytes, text) = (self.len(), Arc::clone(text));
-        let work =
-            move |is_wanted: &dyn Fn() -> bool| self.encode(&text, &|tokens| tokens < limit && is_wanted());
-        LONG_TEXTS.run(bytes, work).await?
+        LONG_TEXTS.run(bytes, move |is_wanted| self.encode(&text, limit, is_wanted)).await?
     }
 
     fn len(&self) -> usize {
@@ -69,40 +68,44 @@ impl Prompt {
         }
     }
 
-    fn encode(self, model_text: &ModelText, proceed: Proceed<'_>) -> Result<Vec<TokenId>, Status> {
-        let tokenizer = &model_text.tokenizer;
-        match self {
+    fn encode(
+        self,
+        model_text: &ModelText,
+        limit: usize,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Vec<TokenId>, Status> {
+        let (tokenizer, proceed) = (&model_text.tokenizer, &|tokens| tokens < limit && is_wanted());
+        let encoded = match self {
             Self::Tokens(ids) => Ok(ids),
             // Empty text stays an empty prompt, even if the vocabulary adds a start token: the engine then refuses it.
             Self::Text(text, _) if text.is_empty() => Ok(Vec::new()),
-            Self::Text(text, options) => {
-                tokenizer.encode(&text, options, proceed).map_err(|e| encode_status(&e))
-            }
+            Self::Text(text, options) => tokenizer.encode(&text, options, proceed),
             Self::Chat(messages, time) => {
                 let messages = messages.into_iter().map(|m| Message::new(m.role, m.content)).collect();
-                encode_chat(model_text, &Conversation { messages, tools: Vec::new() }, time, proceed)
+                tokenizer.encode_chat(
+                    &render(model_text, &Conversation { messages, tools: Vec::new() }, time)?,
+                    proceed,
+                )
             }
             Self::Conversation(json, time) => {
                 let conversation = serde_json::from_str(&json);
                 let conversation = conversation.map_err(|error| {
                     invalid_argument("messages", format!("the chat cannot be read: {error}"))
                 })?;
-                encode_chat(model_text, &conversation, time, proceed)
+                tokenizer.encode_chat(&render(model_text, &conversation, time)?, proceed)
             }
-        }
+        };
+        encoded.map_err(|error| match error {
+            EncodeError::Stopped(tokens) => context_overflow(tokens, limit),
+            _ => encode_status(&error),
+        })
     }
 }
 
-fn encode_chat(
-    text: &ModelText,
-    Conversation { messages, tools }: &Conversation,
-    time: RenderTime,
-    proceed: Proceed<'_>,
-) -> Result<Vec<TokenId>, Status> {
+fn render(text: &ModelText, conversation: &Conversation, time: RenderTime) -> Result<ChatPrompt, Status> {
     let template = text.template.as_ref();
     let template = template.map_err(|reason| invalid_argument("messages", reason.as_str()))?;
-    let prompt = template.render(messages, tools, time).map_err(|error| chat_status(&error))?;
-    text.tokenizer.encode_chat(&prompt, proceed).map_err(|error| encode_status(&error))
+    template.render(&conversation.messages, &conversation.tools, time).map_err(|error| chat_status(&error))
 }
 
 pub(super) fn encode_status(error: &EncodeError) -> Status {

@@ -237,6 +237,11 @@ fn malformed_requests_are_refused_at_once() -> Result<()> {
         (chat("[]"), 400, "messages is empty"),
         (message("7"), 400, "messages[0].content: expected a string"),
         (message(r#"[{"type": "image_url", "image_url": {}}]"#), 400, "image_url"),
+        (
+            message(&format!("\"{}\\ud83d\"", "leaf ".repeat(9000))),
+            400,
+            "maximum context length is 8192 tokens",
+        ),
         (message(&format!("\"{}\"", "x".repeat(9 << 20))), 413, "too large"),
     ] {
         let (status, answer) = http::post_json(&address, "/v1/chat/completions", &body)?;

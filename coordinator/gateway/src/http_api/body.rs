@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::encoding::{self, ContentCoding};
 use super::error::ApiError;
+use super::surrogates::parse_json;
 use crate::dispatch::MAX_REQUEST;
 use crate::request_error::RequestError;
 
@@ -103,7 +104,7 @@ fn content_coding(request: &Request) -> Result<ContentCoding, ApiError> {
 }
 
 fn parse(body: &[u8]) -> Result<Map<String, Value>, RequestError> {
-    match serde_json::from_slice(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body)) {
+    match parse_json(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body)) {
         Ok(Value::Object(members)) => Ok(members),
         Ok(_) => Err(RequestError::invalid("", "the request must be a JSON object")),
         Err(error) => Err(RequestError::invalid("", format!("the request is not valid JSON: {error}"))),

@@ -8,8 +8,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::chat_reply::{ChatCompletion, ChatEvents};
-use super::conversation::{Conversation, PastCall, Tool, ToolUse, Turn};
+use super::content::Content;
+use super::conversation::{Conversation, Tool, ToolUse};
 use super::error::ApiError;
+use super::history::{PastCall, Turn};
 use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
 use super::{HttpApi, context, events, unsupported};
@@ -68,6 +70,13 @@ struct ChatTurn {
     role: String,
     #[serde(default)]
     content: Option<Content>,
+    /// The assistant's reasoning, for templates that write it.
+    #[serde(default)]
+    reasoning_content: Option<String>,
+    /// The same under its newer name.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    reasoning: Option<Value>,
     /// The calls that the model made.
     #[serde(default)]
     tool_calls: Option<Vec<ChatCall>>,
@@ -78,47 +87,14 @@ struct ChatTurn {
     name: Option<String>,
 }
 
-/// A text, or its parts.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(
-    untagged,
-    expecting = "expected a string or a list of parts such as {\"type\": \"text\", \"text\": \"…\"}"
-)]
-pub(super) enum Content {
-    Text(String),
-    Parts(Vec<ContentPart>),
-}
-
-#[derive(Debug, Deserialize, JsonSchema)]
-pub(super) struct ContentPart {
-    #[serde(rename = "type")]
-    kind: String,
-    #[serde(default)]
-    text: Option<String>,
-}
-
-impl Content {
-    /// Returns the text. Other parts, such as images, are refused.
-    pub(super) fn into_text(self) -> Result<String, RequestError> {
-        let parts = match self {
-            Self::Text(text) => return Ok(text),
-            Self::Parts(parts) => parts,
-        };
-        let text = |part: ContentPart| match part {
-            ContentPart { text: Some(text), kind } if kind.ends_with("text") => Ok(text),
-            ContentPart { kind, .. } => Err(RequestError::invalid(
-                "messages",
-                format!("unsupported content type {kind:?}: send text"),
-            )),
-        };
-        parts.into_iter().map(text).collect::<Result<Vec<_>, _>>().map(|texts| texts.concat())
-    }
-}
-
 /// A call that the model made.
 #[derive(Debug, Deserialize, JsonSchema)]
 struct ChatCall {
+    #[serde(default)]
     id: String,
+    /// Always `function`.
+    #[serde(default, rename = "type")]
+    _kind: Option<String>,
     function: ChatFunction,
 }
 
@@ -126,7 +102,9 @@ struct ChatCall {
 struct ChatFunction {
     name: String,
     /// A JSON object as text.
-    arguments: String,
+    #[serde(default)]
+    #[schemars(with = "String", extend("default" = "{}"))]
+    arguments: Value,
 }
 
 /// The form of the answer.
@@ -192,27 +170,23 @@ impl TryFrom<ChatTurn> for Turn {
     type Error = RequestError;
 
     fn try_from(message: ChatTurn) -> Result<Self, RequestError> {
-        let ChatTurn { role, content, tool_calls, tool_call_id, name } = message;
+        let ChatTurn { role, content, reasoning_content, reasoning, tool_calls, tool_call_id, name } =
+            message;
         if !ROLES.contains(&role.as_str()) {
             let text = format!("unknown role {role:?}: use one of {}", ROLES.join(", "));
             return Err(RequestError::invalid("messages", text));
         }
-        let call = |ChatCall { id, function }: ChatCall| {
-            let arguments = serde_json::from_str(&function.arguments);
-            let wrong = |error| {
-                let text = format!("the arguments of {:?} are not valid JSON: {error}", function.name);
-                RequestError::invalid("messages", text)
-            };
-            Ok(PastCall::new(id, function.name.clone(), arguments.map_err(wrong)?))
-        };
-        Ok(Self {
-            // The newer name of the same role, which templates do not know.
-            role: if role == "developer" { "system".to_owned() } else { role },
-            content: content.map(Content::into_text).transpose()?.unwrap_or_default(),
-            tool_calls: tool_calls.into_iter().flatten().map(call).collect::<Result<_, RequestError>>()?,
-            tool_call_id,
-            name,
-        })
+        let call =
+            |ChatCall { id, function, .. }: ChatCall| PastCall::new(id, function.name, function.arguments);
+        let tool_calls = tool_calls.into_iter().flatten().map(call).collect();
+        let mut turn = Self { tool_calls, tool_call_id, name, ..Self::new(&role) };
+        turn.push_reasoning(
+            reasoning_content.as_deref().or(reasoning.as_ref().and_then(Value::as_str)).unwrap_or_default(),
+        );
+        if let Some(content) = content {
+            content.append_to(&mut turn);
+        }
+        Ok(turn)
     }
 }
 

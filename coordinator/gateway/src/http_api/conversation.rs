@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::history::{self, Turn};
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
 
@@ -18,44 +19,6 @@ const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
 pub(super) struct Conversation {
     pub(super) tools: Vec<Tool>,
     pub(super) messages: Vec<Turn>,
-}
-
-/// A message.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct Turn {
-    pub(super) role: String,
-    pub(super) content: String,
-    /// The calls that the model made.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) tool_calls: Vec<PastCall>,
-    /// The call that the message answers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) tool_call_id: Option<String>,
-    /// The name of the tool that it is from.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) name: Option<String>,
-}
-
-/// A call that the model made earlier.
-#[derive(Debug, Serialize)]
-pub(super) struct PastCall {
-    pub(super) id: String,
-    #[serde(rename = "type")]
-    pub(super) kind: &'static str,
-    pub(super) function: PastFunction,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct PastFunction {
-    pub(super) name: String,
-    /// An object, where OpenAI's interface has its text.
-    pub(super) arguments: Value,
-}
-
-impl PastCall {
-    pub(super) const fn new(id: String, name: String, arguments: Value) -> Self {
-        Self { id, kind: "function", function: PastFunction { name, arguments } }
-    }
 }
 
 /// A tool that the model may call.
@@ -132,15 +95,15 @@ impl Conversation {
     }
 
     /// Returns the prompt. Nodes of earlier releases know only messages with a role and a text.
-    fn into_prompt(self) -> Result<Prompt, RequestError> {
+    fn into_prompt(mut self) -> Result<Prompt, RequestError> {
         if self.messages.is_empty() {
             return Err(RequestError::invalid(
                 "messages",
                 "messages is empty: give at least one with role \"user\"",
             ));
         }
-        let is_plain = |turn: &Turn| turn.tool_calls.is_empty() && turn.tool_call_id.is_none();
-        if self.tools.is_empty() && self.messages.iter().all(is_plain) {
+        self.messages = history::repair(self.messages)?;
+        if self.tools.is_empty() && self.messages.iter().all(Turn::is_plain) {
             let message = |turn: Turn| ChatMessage { role: turn.role, content: turn.content };
             return Ok(Prompt::Chat(ChatPrompt {
                 messages: self.messages.into_iter().map(message).collect(),

@@ -19,6 +19,9 @@ const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 /// Tells OpenAI's and Anthropic's libraries not to send the request again.
 const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 
+/// OpenAI's error code for a prompt that exceeds the context.
+const CONTEXT_OVERFLOW: &str = "context_length_exceeded";
+
 /// An error as clients read it.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ErrorBody {
@@ -53,8 +56,14 @@ impl ApiError {
     }
 
     pub(super) fn body(&self) -> ErrorBody {
+        let RequestError { reason, message, .. } = &self.error;
+        let message = match reason {
+            // Agents look for the words of Anthropic or the code of OpenAI, and then compact their history.
+            Reason::PromptTooLong => format!("prompt is too long: {message} ({CONTEXT_OVERFLOW})"),
+            _ => message.clone(),
+        };
         let error = ErrorObject {
-            message: self.error.message.clone(),
+            message,
             kind: kind(self.code),
             param: self.error.field.clone().filter(|field| !field.is_empty()),
             code: self.error.reason.as_str(),

@@ -8,8 +8,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::chat::DEFAULT_MAX_TOKENS;
-use super::conversation::{Conversation, PastCall, Tool, ToolFunction, ToolUse, Turn};
+use super::conversation::{Conversation, Tool, ToolFunction, ToolUse};
 use super::error::ApiError;
+use super::history::{PastCall, SYSTEM, Turn};
 use super::ignored::IgnoredFields;
 use super::messages_reply::{MessageEvents, MessageObject};
 use super::parameters::{self, SamplingOptions};
@@ -65,7 +66,10 @@ struct Message {
 
 /// A text, or the blocks of a message.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected a string or a list of blocks of type text, tool_use and tool_result")]
+#[serde(
+    untagged,
+    expecting = "expected a string or a list of blocks such as {\"type\": \"text\", \"text\": \"…\"}"
+)]
 enum Blocks {
     Text(String),
     List(Vec<Block>),
@@ -81,6 +85,7 @@ enum Block {
     ToolUse {
         id: String,
         name: String,
+        #[serde(default)]
         input: Value,
     },
     /// What a tool answered.
@@ -88,6 +93,17 @@ enum Block {
         tool_use_id: String,
         #[serde(default)]
         content: Option<ResultContent>,
+    },
+    /// The assistant's reasoning, for templates that write it.
+    Thinking {
+        thinking: String,
+    },
+    /// An image, a document or a block of a hosted tool.
+    #[serde(untagged)]
+    #[schemars(skip)]
+    Other {
+        #[serde(rename = "type")]
+        kind: String,
     },
 }
 
@@ -100,6 +116,10 @@ enum ResultContent {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct TextBlock {
+    /// A block of another type than `text` is left out.
+    #[serde(default, rename = "type")]
+    kind: Option<String>,
+    #[serde(default)]
     text: String,
 }
 
@@ -139,38 +159,47 @@ impl From<MessageTool> for Tool {
     }
 }
 
-impl ResultContent {
-    fn into_text(self) -> String {
-        match self {
-            Self::Text(text) => text,
-            Self::List(blocks) => blocks.into_iter().map(|block| block.text).collect(),
+fn tool_result(call_id: String, content: Option<ResultContent>) -> Turn {
+    let mut turn = Turn::tool_result(call_id);
+    let blocks = match content {
+        Some(ResultContent::Text(text)) => vec![TextBlock { kind: None, text }],
+        Some(ResultContent::List(blocks)) => blocks,
+        None => Vec::new(),
+    };
+    for block in blocks {
+        match block.kind.filter(|kind| kind != "text") {
+            Some(kind) => turn.push_media(&kind),
+            None => turn.push_text(&block.text),
         }
     }
+    turn
 }
 
-/// Returns the messages as templates know them: each answer of a tool is one of its own.
-fn turns(role: &str, content: Blocks) -> Vec<Turn> {
+/// Returns the messages as templates know them: each tool result is a message of its own.
+fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
     let blocks = match content {
         Blocks::Text(text) => vec![Block::Text { text }],
         Blocks::List(blocks) => blocks,
     };
-    let mut turn = Turn { role: role.to_owned(), ..Turn::default() };
-    let mut turns = Vec::new();
+    let (mut turn, mut turns) = (Turn::new(role), Vec::new());
     for block in blocks {
         match block {
-            Block::Text { text } => turn.content.push_str(&text),
+            Block::Text { text } => turn.push_text(&text),
+            Block::Thinking { thinking } => turn.push_reasoning(&thinking),
             Block::ToolUse { id, name, input } => turn.tool_calls.push(PastCall::new(id, name, input)),
-            Block::ToolResult { tool_use_id, content } => turns.push(Turn {
-                role: "tool".to_owned(),
-                content: content.map(ResultContent::into_text).unwrap_or_default(),
-                tool_call_id: Some(tool_use_id),
-                ..Turn::default()
-            }),
+            Block::ToolResult { tool_use_id, content } => turns.push(tool_result(tool_use_id, content)),
+            Block::Other { kind } if ["text", "tool_use", "tool_result"].contains(&kind.as_str()) => {
+                let text =
+                    format!("a {kind} block lacks a field or has one of the wrong type: see /openapi.json");
+                return Err(RequestError::invalid("messages", text));
+            }
+            Block::Other { kind } => turn.push_media(&kind),
         }
     }
-    let has_more = turns.is_empty() || !turn.content.is_empty() || !turn.tool_calls.is_empty();
-    turns.extend(has_more.then_some(turn));
-    turns
+    if turns.is_empty() || !turn.is_empty() {
+        turns.push(turn);
+    }
+    Ok(turns)
 }
 
 impl MessagesRequest {
@@ -179,10 +208,12 @@ impl MessagesRequest {
         if !options.has_max_tokens() {
             return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens"));
         }
-        let system = self.system.into_iter().flat_map(|system| turns("system", system));
-        let messages = self.messages.into_iter().flat_map(|message| turns(&message.role, message.content));
+        let mut messages = self.system.map_or(Ok(Vec::new()), |system| turns(SYSTEM, system))?;
+        for message in self.messages {
+            messages.extend(turns(&message.role, message.content)?);
+        }
         let tools = self.tools.into_iter().map(Tool::from).collect();
-        let conversation = Conversation { tools, messages: system.chain(messages).collect() };
+        let conversation = Conversation { tools, messages };
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.stop.extend(self.stop_sequences);

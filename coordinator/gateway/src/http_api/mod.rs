@@ -7,11 +7,12 @@
 //! models                        what is served
 //! status                        the cluster, for operators
 //! page                          shows it to people, and lets them chat
-//! body, encoding                read and decompress a request within bounds
+//! body, encoding, surrogates    read, decompress and parse a request within bounds
 //! parameters                    reads its fields, and defines the sampling parameters
 //! known_fields, ignored         find and report unknown fields
 //! unsupported                   the parameters that are rejected
 //! conversation                  messages and tools, as chat templates read them
+//! history, content              the messages, and their repairs
 //! tools                         finds the calls of tools in a text
 //! openapi                       describes all of it
 //! events                        server-sent events
@@ -23,11 +24,13 @@ mod chat;
 mod chat_reply;
 mod completions;
 mod completions_reply;
+mod content;
 mod conversation;
 mod embeddings;
 mod encoding;
 mod error;
 mod events;
+mod history;
 mod ignored;
 mod known_fields;
 mod messages;
@@ -39,6 +42,7 @@ mod parameters;
 mod reply;
 mod rerank;
 mod status;
+mod surrogates;
 mod tools;
 mod truncation;
 mod unsupported;

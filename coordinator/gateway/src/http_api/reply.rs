@@ -5,6 +5,9 @@ use ring::digest::{SHA256, digest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+/// The templates of Mistral's models demand call ids of this many letters and digits.
+pub(super) const CALL_ID_LENGTH: usize = 9;
+
 /// What is the same in all parts of an answer.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub(super) struct Head {
@@ -58,10 +61,16 @@ impl From<Usage> for UsageObject {
     }
 }
 
-/// Returns an id for a call: nine characters, as templates of Mistral's models demand.
+/// Returns the id of a call in a stream.
 pub(super) fn call_id(stream_id: &str, choice: usize, call: usize) -> String {
-    let hash = digest(&SHA256, format!("{stream_id}/{choice}/{call}").as_bytes());
-    hash.as_ref().iter().take(5).map(|byte| format!("{byte:02x}")).collect::<String>()[..9].to_owned()
+    short_id(&format!("{stream_id}/{choice}/{call}"))
+}
+
+/// Derives a call id from any text.
+pub(super) fn short_id(text: &str) -> String {
+    let hash = digest(&SHA256, text.as_bytes());
+    hash.as_ref().iter().take(5).map(|byte| format!("{byte:02x}")).collect::<String>()[..CALL_ID_LENGTH]
+        .to_owned()
 }
 
 /// Names why a choice ended.

@@ -1,5 +1,7 @@
 //! Tests of HTTP requests in the form that real clients send.
 
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::shard_generate_request::Prompt;
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -44,4 +46,65 @@ async fn a_doubled_version_in_the_path_is_explained() {
     let (status, error) = gateway.call_http("/v1/v1/messages", Some(json!({}))).await;
     assert_eq!(status, StatusCode::NOT_FOUND);
     assert!(error["error"]["message"].as_str().unwrap().contains("base URL"), "{error}");
+}
+
+/// Returns the conversation that the node has received last.
+pub(super) fn conversation(gateway: &TestGateway) -> Value {
+    match gateway.nodes[0].requests().pop().and_then(|(request, _)| request.prompt) {
+        Some(Prompt::Conversation(json)) => serde_json::from_str(&json).unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_apis_repair_the_same_history() {
+    let gateway = TestGateway::start([ANSWER]).await;
+    let text = |text| json!({"type": "text", "text": text});
+    let call = json!({"id": "call_from_elsewhere", "type": "function", "function": {"name": "look", "arguments": "{\"a"}});
+    let chat = json!([
+        {"role": "system", "content": "Be brief."},
+        {"role": "user", "content": [text("a"), text("b")]},
+        {"role": "assistant", "content": null, "reasoning": "Hm.", "tool_calls": [call]},
+        {"role": "tool", "tool_call_id": "call_from_elsewhere", "content": [{"type": "image"}]},
+    ]);
+    assert_eq!(
+        send(&gateway, "/v1/chat/completions", json!({"model": "m", "messages": chat})).await,
+        (200, String::new())
+    );
+    let received = conversation(&gateway);
+    let id = &received["messages"][2]["tool_calls"][0]["id"];
+    let call = json!({"id": id, "type": "function", "function": {"name": "look", "arguments": {}}});
+    let expected = json!([
+        {"role": "system", "content": "Be brief."},
+        {"role": "user", "content": "a\nb"},
+        {"role": "assistant", "content": "", "reasoning_content": "Hm.", "tool_calls": [call]},
+        {"role": "tool", "content": "[image omitted: only text is supported]", "tool_call_id": id, "name": "look"},
+    ]);
+    assert_eq!((&received["messages"], id.as_str().map(str::len)), (&expected, Some(9)));
+
+    let answer = json!([
+        {"type": "thinking", "thinking": "Hm.", "signature": "c2ln"},
+        {"type": "redacted_thinking", "data": "c2ln"},
+        {"type": "tool_use", "id": "call_from_elsewhere", "name": "look", "input": null},
+    ]);
+    let result =
+        json!({"type": "tool_result", "tool_use_id": "call_from_elsewhere", "content": [{"type": "image"}]});
+    let messages =
+        json!([chat[1], {"role": "assistant", "content": answer}, {"role": "user", "content": [result]}]);
+    let system = [text("x-anthropic-billing-header: cch=1a2b;"), text("Be brief.")];
+    let request = json!({"model": "m", "max_tokens": 2, "system": system, "messages": messages});
+    assert_eq!(send(&gateway, "/v1/messages", request).await.0, 200);
+    assert_eq!(conversation(&gateway), received);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_context_overflow_keeps_its_code_and_has_the_words_that_agents_look_for() {
+    let gateway = TestGateway::start([Behavior::Refuse(Reason::PromptTooLong)]).await;
+    let (status, body) =
+        gateway.call_http("/v1/completions", Some(json!({"model": "m", "prompt": "x"}))).await;
+    assert_eq!((status, &body["error"]["code"]), (StatusCode::BAD_REQUEST, &json!("PROMPT_TOO_LONG")));
+    assert_eq!(
+        body["error"]["message"],
+        "prompt is too long: PROMPT_TOO_LONG for the test (context_length_exceeded)"
+    );
 }
