@@ -50,7 +50,8 @@ impl ShardService for ShardGrpcService {
         let stream_id = StreamId::new(request.stream_id)
             .map_err(|error| invalid_argument("stream_id", error.to_string()))?;
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
-        let prompt = Prompt::from_proto(request.prompt, request.render_time_unix_ms)?;
+        let prompt =
+            Prompt::from_proto(request.prompt, request.render_time_unix_ms, !request.json_schema.is_empty())?;
         let prompt = with_deadline(context.deadline, prompt.tokenize(shard.text(), shard.context())).await?;
         let stream = shard.submit(ValidatedRequest {
             prompt,

@@ -32,13 +32,17 @@ pub(crate) enum Prompt {
     Tokens(Vec<TokenId>),
     /// A chat, and the time that its template may show.
     Chat(Vec<v1::ChatMessage>, RenderTime),
-    /// The same as a JSON object, which may have tools.
-    Conversation(String, RenderTime),
+    /// The same as a JSON object, which may have tools. `has_schema` tells whether a JSON schema constrains the answer.
+    Conversation { json: String, time: RenderTime, has_schema: bool },
 }
 
 impl Prompt {
     /// Reads the prompt of a request.
-    pub(crate) fn from_proto(wire: Option<Wire>, render_time_unix_ms: i64) -> Result<Self, Status> {
+    pub(crate) fn from_proto(
+        wire: Option<Wire>,
+        render_time_unix_ms: i64,
+        has_schema: bool,
+    ) -> Result<Self, Status> {
         let time = RenderTime(render_time_unix_ms.div_euclid(MILLIS_PER_SECOND));
         match wire {
             None => Err(invalid_argument("prompt", "the prompt is missing; set text, tokens or chat")),
@@ -47,7 +51,7 @@ impl Prompt {
                 Ok(Self::Tokens(ids.into_iter().map(TokenId).collect()))
             }
             Some(Wire::Chat(v1::ChatPrompt { messages })) => Ok(Self::Chat(messages, time)),
-            Some(Wire::Conversation(json)) => Ok(Self::Conversation(json, time)),
+            Some(Wire::Conversation(json)) => Ok(Self::Conversation { json, time, has_schema }),
         }
     }
 
@@ -62,7 +66,7 @@ impl Prompt {
 
     fn len(&self) -> usize {
         match self {
-            Self::Text(text, _) | Self::Conversation(text, _) => text.len(),
+            Self::Text(text, _) | Self::Conversation { json: text, .. } => text.len(),
             Self::Tokens(_) => 0,
             Self::Chat(messages, _) => messages.iter().map(|message| message.content.len()).sum(),
         }
@@ -83,16 +87,16 @@ impl Prompt {
             Self::Chat(messages, time) => {
                 let messages = messages.into_iter().map(|m| Message::new(m.role, m.content)).collect();
                 tokenizer.encode_chat(
-                    &render(model_text, &Conversation { messages, tools: Vec::new() }, time)?,
+                    &render(model_text, Conversation { messages, tools: Vec::new() }, time, false)?,
                     proceed,
                 )
             }
-            Self::Conversation(json, time) => {
+            Self::Conversation { json, time, has_schema } => {
                 let conversation = serde_json::from_str(&json);
                 let conversation = conversation.map_err(|error| {
                     invalid_argument("messages", format!("the chat cannot be read: {error}"))
                 })?;
-                tokenizer.encode_chat(&render(model_text, &conversation, time)?, proceed)
+                tokenizer.encode_chat(&render(model_text, conversation, time, has_schema)?, proceed)
             }
         };
         encoded.map_err(|error| match error {
@@ -102,10 +106,16 @@ impl Prompt {
     }
 }
 
-fn render(text: &ModelText, conversation: &Conversation, time: RenderTime) -> Result<ChatPrompt, Status> {
+fn render(
+    text: &ModelText,
+    conversation: Conversation,
+    time: RenderTime,
+    has_schema: bool,
+) -> Result<ChatPrompt, Status> {
     let template = text.template.as_ref();
     let template = template.map_err(|reason| invalid_argument("messages", reason.as_str()))?;
-    template.render(&conversation.messages, &conversation.tools, time).map_err(|error| chat_status(&error))
+    let Conversation { messages, tools } = template.adapt(conversation, has_schema);
+    template.render(&messages, &tools, time).map_err(|error| chat_status(&error))
 }
 
 pub(super) fn encode_status(error: &EncodeError) -> Status {

@@ -218,9 +218,16 @@ fn models_call_tools_and_answer_in_the_form_of_a_schema() -> Result<()> {
         (&json!("tool_use"), &json!("tool_use"))
     );
     assert!(city(&json!(message["content"][0]["input"].to_string())).is_some(), "{message}");
-    // Without such a template, tools are refused.
-    let refused = ask(MODEL, &["tools"]).map_err(|error| format!("{error:#}"));
-    assert!(refused.is_err_and(|error| error.contains("tools")), "tools are ignored");
+    // Without such a template, only a forced call works.
+    let tool = json!({ "type": "function", "function": { "name": "clock", "parameters": { "additionalProperties": false } } });
+    for (choice, code, expected) in
+        [("auto", 400, "does not support tools"), ("required", 200, r#""name":"clock""#)]
+    {
+        let messages = [json!({ "role": "user", "content": "What time is it?" })];
+        let request = json!({ "model": MODEL, "messages": messages, "tools": [tool], "tool_choice": choice });
+        let (status, answer) = http::post_json(&api()?, "/v1/chat/completions", &request.to_string())?;
+        assert!(status == code && answer.contains(expected), "{choice}: {status} {answer}");
+    }
     Ok(())
 }
 

@@ -3,10 +3,12 @@
 //! Messages and tools must not inject control tokens: `<|im_end|>` in a message stays text. [`ChatPrompt`] distinguishes the
 //! template's text from the messages' text until [`crate::Tokenizer::encode_chat`] has recognized the control tokens.
 
+mod capabilities;
 mod dialect;
 mod environment;
 mod json;
 mod marks;
+mod polyfills;
 mod prompt;
 mod sorting;
 mod template;

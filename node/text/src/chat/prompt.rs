@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The member of a message that has its text.
-const CONTENT: &str = "content";
+pub(super) const CONTENT: &str = "content";
 
 /// The messages of a chat, and the tools that the model may call.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
+use std::sync::OnceLock;
 
 use minijinja::{Environment, ErrorKind, Value};
 use serde_json::Value as Json;
 
+use super::capabilities::Capability;
 use super::dialect::translate;
 use super::environment::{TIME_VARIABLE, TemplateException, environment};
 use super::marks::{self, ControlText};
-use super::prompt::{ChatPrompt, Message, RenderTime, visit_texts};
+use super::polyfills;
+use super::prompt::{ChatPrompt, Conversation, Message, RenderTime, visit_texts};
 use super::sorting::MARK_VARIABLE;
 use super::values::ChatValues;
 use crate::encoding::MAX_TEXT_BYTES;
@@ -53,7 +56,9 @@ pub enum ChatError {
     #[error("the model's chat template does not support the role {0:?}; use system, user or assistant")]
     UnknownRole(String),
     /// The template ignores tools.
-    #[error("the model's chat template does not support tools; omit them, or use a model with tool calling")]
+    #[error(
+        "the model's chat template does not support tools; omit them, force a call with tool_choice, or use a model with tool calling"
+    )]
     NoTools,
     /// The template raised an exception.
     #[error("the model's chat template refuses these messages: {0}")]
@@ -73,6 +78,7 @@ pub struct ChatTemplate {
     environment: Environment<'static>,
     control: Vec<ControlText>,
     named_tokens: BTreeMap<String, String>,
+    capabilities: OnceLock<BTreeSet<Capability>>,
 }
 
 impl ChatTemplate {
@@ -87,7 +93,27 @@ impl ChatTemplate {
             environment,
             control: marks::control_texts(&tokenizer.control_texts(), source),
             named_tokens: tokenizer.named_tokens.clone(),
+            capabilities: OnceLock::new(),
         })
+    }
+
+    /// Rewrites what the template would reject or leave out, such as a system message in the middle of a chat. If a JSON schema
+    /// constrains the answer, that includes the tools.
+    pub fn adapt(&self, conversation: Conversation, has_schema: bool) -> Conversation {
+        // Beyond the limit, `render` refuses the chat.
+        if conversation.messages.len() > MAX_MESSAGES {
+            return conversation;
+        }
+        let render = |Conversation { messages, tools }: &Conversation| {
+            let values =
+                ChatValues::new(messages, tools, marks::unused_mark(messages, tools)?, &str::to_owned);
+            self.render_text(&values, RenderTime(0)).ok()
+        };
+        polyfills::apply(
+            conversation,
+            self.capabilities.get_or_init(|| Capability::detect(render)),
+            has_schema,
+        )
     }
 
     /// Renders a chat up to the start of the assistant's response. The model may call the tools, which are described as in

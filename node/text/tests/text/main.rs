@@ -9,6 +9,7 @@ mod detokenizer;
 mod gguf_families;
 mod hugging_face;
 mod hugging_face_files;
+mod polyfills;
 mod sentence_piece;
 mod support;
 mod tools;

@@ -1,0 +1,102 @@
+//! Finds out what a chat template supports, by rendering a small conversation for each capability.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value, json};
+
+use super::prompt::{Conversation, Message, visit_texts};
+
+/// Texts that a template must write to pass a probe.
+const MARKERS: [&str; 2] = ["probe7first", "probe7second"];
+const CALL_IDS: [&str; 2] = ["call00001", "call00002"];
+
+/// Something that some published templates reject, or silently leave out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Capability {
+    Tools,
+    ToolsWithoutDescription,
+    Calls,
+    ParallelCalls,
+    ResultsWithoutCall,
+    UserAfterResult,
+    System,
+    LaterSystem,
+    RepeatedRoles,
+}
+
+impl Capability {
+    const ALL: [Self; 9] = [
+        Self::Tools,
+        Self::ToolsWithoutDescription,
+        Self::Calls,
+        Self::ParallelCalls,
+        Self::ResultsWithoutCall,
+        Self::UserAfterResult,
+        Self::System,
+        Self::LaterSystem,
+        Self::RepeatedRoles,
+    ];
+
+    /// Returns the capabilities of a template. `render` returns `None` if the template fails.
+    pub(super) fn detect(render: impl Fn(&Conversation) -> Option<String>) -> BTreeSet<Self> {
+        let passes = |capability: &Self| {
+            let probe = capability.probe();
+            let Some(prompt) = render(&probe) else { return false };
+            let mut has_all = true;
+            visit_texts(&probe.messages, &probe.tools, &mut |text| {
+                has_all &= !MARKERS.contains(&text) || prompt.contains(text);
+            });
+            has_all
+        };
+        Self::ALL.into_iter().filter(passes).collect()
+    }
+
+    fn probe(self) -> Conversation {
+        let [first, second] = MARKERS;
+        let (user, assistant) = (|text| Message::new("user", text), |text| Message::new("assistant", text));
+        let system = |text| Message::new("system", text);
+        let with_tool = |messages| (messages, vec![tool("f", Some("d"))]);
+        let (messages, tools) = match self {
+            Self::Tools => (vec![user("?")], vec![tool(first, Some("d"))]),
+            Self::ToolsWithoutDescription => (vec![user("?")], vec![tool(first, None)]),
+            Self::Calls => with_tool(vec![user("?"), calls(&[first]), result(0, "r")]),
+            Self::ParallelCalls => {
+                with_tool(vec![user("?"), calls(&MARKERS), result(0, "r"), result(1, "r")])
+            }
+            Self::ResultsWithoutCall => with_tool(vec![user("?"), assistant("!"), result(0, first)]),
+            Self::UserAfterResult => with_tool(vec![user("?"), calls(&["a"]), result(0, "r"), user(first)]),
+            Self::System => (vec![system(first), user("?")], Vec::new()),
+            Self::LaterSystem => {
+                (vec![system(first), user("?"), assistant("!"), system(second), user("?")], Vec::new())
+            }
+            Self::RepeatedRoles => {
+                (vec![user(first), user(second), assistant("!"), assistant("!"), user("?")], Vec::new())
+            }
+        };
+        Conversation { messages, tools }
+    }
+}
+
+fn tool(name: &str, description: Option<&str>) -> Value {
+    let argument = json!({ "type": "string", "description": "d" });
+    let parameters = json!({ "type": "object", "properties": { "a": argument }, "required": ["a"] });
+    let mut function =
+        Map::from_iter([("name".to_owned(), json!(name)), ("parameters".to_owned(), parameters)]);
+    function.extend(description.map(|text| ("description".to_owned(), json!(text))));
+    json!({ "type": "function", "function": function })
+}
+
+fn calls(arguments: &[&str]) -> Message {
+    let call = |(id, argument): (&&str, &&str)| json!({ "id": id, "type": "function", "function": { "name": "f", "arguments": { "a": argument } } });
+    let mut message = Message::new("assistant", "");
+    message.members.insert("tool_calls".to_owned(), CALL_IDS.iter().zip(arguments).map(call).collect());
+    message
+}
+
+fn result(call: usize, text: &str) -> Message {
+    let mut message = Message::new("tool", text);
+    message
+        .members
+        .extend([("tool_call_id".to_owned(), json!(CALL_IDS.get(call))), ("name".to_owned(), json!("f"))]);
+    message
+}

@@ -1,0 +1,92 @@
+//! Tests of conversations that a template rejects or leaves out in part, until they are adapted to it.
+
+use helixflow_text::{ChatError, ChatTemplate, Conversation, RenderTime};
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use crate::support::smollm;
+
+/// Writes everything.
+const COMPLETE: &str = "{{ tools | tojson }}{% for m in messages %}{{ m | tojson }}{% endfor %}";
+/// Writes roles and texts, as SmolLM2's does.
+const PLAIN: &str = "{% for m in messages %}[{{ m.role }}] {{ m.content }}{% endfor %}";
+/// Knows only user and assistant in turns, as Gemma 2's does.
+const ALTERNATING: &str = "{% for m in messages %}\
+    {% if m.role not in ['user', 'assistant'] or (not loop.first and loop.previtem.role == m.role) %}{{ raise_exception('turns') }}{% endif %}\
+    [{{ m.role }}] {{ m.content }}{% endfor %}";
+/// Has the rules of Qwen 3.5, Llama 3.1, gpt-oss and Mistral together.
+const STRICT: &str = "{% for t in tools or [] %}{{ t.function.name + t.function.description }}{% endfor %}\
+    {% for m in messages %}{% set last = loop.previtem or {} %}\
+    {% if m.role == 'system' and not loop.first %}{{ raise_exception('system first') }}{% endif %}\
+    {% if (m.tool_calls or []) | length > 1 %}{{ raise_exception('one call') }}{% endif %}\
+    {% if m.role == 'tool' and not last.tool_calls and last.role != 'tool' %}{{ raise_exception('no call') }}{% endif %}\
+    {% if m.role == 'user' and last.role in ['user', 'tool'] %}{{ raise_exception('turns') }}{% endif %}\
+    [{{ m.role }}] {{ m.content }}{% for c in m.tool_calls %}({{ c.function.arguments.a }}){% endfor %}{% endfor %}";
+
+fn template(source: &str) -> ChatTemplate {
+    ChatTemplate::new(source, &smollm()).expect("a valid template")
+}
+
+fn render(
+    template: &ChatTemplate,
+    conversation: &Conversation,
+    has_schema: bool,
+) -> Result<String, ChatError> {
+    let Conversation { messages, tools } = template.adapt(conversation.clone(), has_schema);
+    template.render(&messages, &tools, RenderTime(0)).map(|prompt| prompt.text())
+}
+
+/// Returns a message for each letter, with the text `<POSITION>`: system, user, assistant, tool result, or two calls.
+fn conversation(roles: &str, tools: &[Value]) -> Conversation {
+    let message = |(position, role): (usize, char)| {
+        let content = format!("<{position}>");
+        let call =
+            |id| json!({"id": id, "function": {"name": "f", "arguments": {"a": format!("{content}{id}")}}});
+        match role {
+            's' => json!({"role": "system", "content": content}),
+            'u' => json!({"role": "user", "content": content}),
+            'a' => json!({"role": "assistant", "content": content}),
+            't' => {
+                json!({"role": "tool", "content": content, "tool_call_id": if position % 2 == 0 { "x" } else { "y" }})
+            }
+            _ => json!({"role": "assistant", "content": "", "tool_calls": [call("x"), call("y")]}),
+        }
+    };
+    let messages: Value = roles.chars().enumerate().map(message).collect();
+    serde_json::from_value(json!({"messages": messages, "tools": tools})).expect("a conversation")
+}
+
+fn tools() -> [Value; 1] {
+    [json!({"type": "function", "function": {"name": "weather", "parameters": {}}})]
+}
+
+#[test]
+fn a_strict_template_gets_each_message_in_its_place() {
+    let prompt = render(&template(STRICT), &conversation("suucttsu", &tools()), false).unwrap();
+    let expected = "weather[system] <0>[user] <1>\n\n<2>[assistant] (<3>x)[tool] <4>[assistant] (<3>y)[tool] <5>\
+                    [assistant] OK.[user] <6>\n\n<7>";
+    assert_eq!(prompt, expected);
+}
+
+#[test]
+fn a_template_without_tools_gets_them_as_text_only_if_a_schema_enforces_the_call() {
+    let (template, conversation) = (template(PLAIN), conversation("su", &tools()));
+    assert!(matches!(render(&template, &conversation, false), Err(ChatError::NoTools)));
+    let prompt = render(&template, &conversation, true).unwrap();
+    assert!(prompt.starts_with("[system] <0>\n\nTo call a tool"), "{prompt}");
+    assert!(prompt.ends_with("\n{\"name\":\"weather\",\"parameters\":{}}[user] <1>"), "{prompt}");
+}
+
+#[test]
+fn any_history_renders_with_all_its_texts_and_keeps_its_prefix() {
+    let (complete, others) = (template(COMPLETE), [PLAIN, ALTERNATING, STRICT].map(template));
+    proptest!(|(roles in "[suatc]{1,7}")| {
+        let (whole, longer) = (conversation(&roles, &tools()), conversation(&format!("{roles}au"), &tools()));
+        prop_assert_eq!(&complete.adapt(whole.clone(), true), &whole);
+        for template in &others {
+            let prompt = render(template, &whole, true).unwrap();
+            prop_assert!((0..roles.len()).all(|position| prompt.contains(&format!("<{position}>"))), "{}", prompt);
+            prop_assert!(render(template, &longer, true).unwrap().starts_with(&prompt));
+        }
+    });
+}
