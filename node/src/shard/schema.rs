@@ -18,8 +18,12 @@ use tonic::Status;
 use super::slow_work::SlowWork;
 use super::text::ModelText;
 
-/// The longest schema in bytes; OpenAI's limit for the strings in one is about the same.
-const MAX_SCHEMA_BYTES: usize = 128 << 10;
+/// The longest schema in bytes. The gateway has removed its annotations, so this holds more than a thousand usual tools.
+const MAX_SCHEMA_BYTES: usize = 1 << 20;
+/// A short schema can take as long to compile as a long one, so it counts as this many bytes while it waits.
+const MIN_QUEUED_BYTES: usize = 128 << 10;
+/// The library follows a chain of references by recursion. Ten bytes of a schema make one level, which takes up to 5 KiB.
+const STACK_PER_BYTE: usize = 512;
 /// The field of the client's request that has the schema.
 const FIELD: &str = "response_format";
 /// The longest token that the library can hold. Longer ones, runs of blanks, are never sampled.
@@ -33,7 +37,8 @@ const MAX_LEXER_STATES: usize = 100_000;
 const TOKENS_BETWEEN_LOOKS: usize = 32;
 
 /// Two schemas are compiled at a time, and some may wait. The library's own limits end each after seconds.
-static COMPILER: SlowWork = SlowWork::new("schema compiler", 2, 32 * (MAX_SCHEMA_BYTES >> 10));
+static COMPILER: SlowWork =
+    SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack_per_byte(STACK_PER_BYTE);
 
 /// Compiles schemas for the vocabulary of one model. Built for the first request that needs it.
 #[derive(Default)]
@@ -65,7 +70,7 @@ pub(super) async fn constraints(
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
-    let compiled = COMPILER.run(MAX_SCHEMA_BYTES, move |_| {
+    let compiled = COMPILER.run(schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
         let start = JsonConstraint(text.schemas.compile(&text.tokenizer, schema)?);
         generated.iter().map(|tokens| start.after(tokens)).collect()
     });
@@ -76,6 +81,14 @@ fn refusal(problem: impl fmt::Display) -> Status {
     invalid_argument(FIELD, format!("the JSON schema {problem}"))
 }
 
+fn not_compiled(reason: &str) -> Status {
+    // The library's advice names an option that clients cannot set.
+    let reason = reason.split(". Enable '").next().unwrap_or_default();
+    let is_unenforceable = ["Unimplemented", "supported"].iter().any(|word| reason.contains(word));
+    let advice = if is_unenforceable { "; remove that keyword, or set strict to false" } else { "" };
+    refusal(format!("cannot be compiled: {reason}{advice}"))
+}
+
 impl SchemaCompiler {
     fn compile(&self, tokenizer: &Tokenizer, mut schema: Value) -> Result<Matcher, Status> {
         let factory = self.0.get_or_init(|| parser_factory(tokenizer)).as_ref();
@@ -83,7 +96,7 @@ impl SchemaCompiler {
         JsonCompileOptions { whitespace_flexible: false, ..JsonCompileOptions::default() }
             .apply_to(&mut schema);
         let parser = factory.create_parser(TopLevelGrammar::from_json_schema(schema));
-        let parser = parser.map_err(|error| refusal(format!("cannot be compiled: {}", reason(&error))))?;
+        let parser = parser.map_err(|error| not_compiled(&reason(&error)))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Some schemas turn out only now to have too many alternatives, or no answer at all.
         matcher

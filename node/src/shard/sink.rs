@@ -10,7 +10,7 @@ use std::time::Duration;
 use helixflow_engine::Sink;
 use helixflow_engine::schedule::{RequestEvent, RequestFailure, SinkResponse};
 use helixflow_model::{FinishReason, Sampling};
-use helixflow_proto::error::{Reason, status};
+use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::generate_response::Event;
 use tokio::sync::mpsc;
@@ -131,7 +131,9 @@ impl Sink for ChunkSink {
 /// Returns the gRPC status for a request that failed in the engine.
 pub(super) fn failure_status(failure: &RequestFailure) -> Status {
     let reason = match failure {
-        RequestFailure::Logits(_) | RequestFailure::Constraint(_) => Reason::Internal,
+        // Every replica would reach the same limit with this schema.
+        RequestFailure::Constraint(_) => return invalid_argument("response_format", failure.to_string()),
+        RequestFailure::Logits(_) => Reason::Internal,
         RequestFailure::Cancelled
         | RequestFailure::Compute(_)
         | RequestFailure::PageAccounting

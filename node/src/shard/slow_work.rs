@@ -17,12 +17,24 @@ pub(super) struct SlowWork {
     name: &'static str,
     places: Semaphore,
     waiting_kib: Semaphore,
+    stack_per_byte: usize,
 }
 
 impl SlowWork {
     /// Allows this many threads at a time, and this many KiB of input that is worked on or waits.
     pub(super) const fn new(name: &'static str, places: usize, waiting_kib: usize) -> Self {
-        Self { name, places: Semaphore::const_new(places), waiting_kib: Semaphore::const_new(waiting_kib) }
+        Self {
+            name,
+            places: Semaphore::const_new(places),
+            waiting_kib: Semaphore::const_new(waiting_kib),
+            stack_per_byte: 0,
+        }
+    }
+
+    /// Grows the stack with the input, for work whose depth of recursion has no other bound. Unused stack takes no memory.
+    pub(super) const fn with_stack_per_byte(mut self, bytes: usize) -> Self {
+        self.stack_per_byte = bytes;
+        self
     }
 
     /// Does work on an input of this many bytes. The work can ask whether its result is still wanted.
@@ -41,7 +53,9 @@ impl SlowWork {
             .ok_or_else(|| status(Reason::QueueFull, is_full()))?;
         let place = self.places.acquire().await.map_err(|_| panicked())?;
         let (sender, result) = oneshot::channel();
-        let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
+        let thread = std::thread::Builder::new()
+            .name(name.to_owned())
+            .stack_size(STACK_BYTES + bytes * self.stack_per_byte);
         let thread = thread.spawn(move || {
             let _place = place;
             // On Linux, `None` means the calling thread. The work can be done with any priority.

@@ -178,6 +178,10 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
         ("[]", "must be an object"),
         (r#"{"type": "text"}"#, "text"),
         (r#"{"type": "array", "uniqueItems": true}"#, "uniqueItems"),
+        (
+            r#"{"oneOf": [{"type": "array"}, {"maxItems": 1}]}"#,
+            "not supported; remove that keyword, or set strict",
+        ),
         (r#"{"type": "integer", "minimum": 2, "maximum": 1}"#, "minimum"),
         (r##"{"$ref": "#/$defs/x"}"##, "$defs"),
         (r#"{"type": "string", "pattern": "("}"#, "unclosed group"),
@@ -195,4 +199,25 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
     let error =
         node.generate(v1::ShardGenerateRequest { json_schema: "{}".to_owned(), ..request("", 4) }).await;
     assert_eq!(field(&error.expect_err("a length that the schema may not allow")), "ignore_eos");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_schema_is_an_error_of_the_server() {
+    let node = TestNode::ready().await;
+    let link = |number: usize| {
+        let next = json!({ "$ref": format!("#/$defs/{}", number + 1) });
+        (number.to_string(), (0..50).fold(next, |items, _| json!({ "items": items })))
+    };
+    let chain = json!({ "$ref": "#/$defs/0", "$defs": (0..1900).map(link).collect::<Value>() });
+    // Each further element doubles the number of ways to read the text so far.
+    let list = json!({ "type": "array", "minItems": 1, "items": { "$ref": "#" } });
+    let ambiguous = json!({ "anyOf": vec![list; 600] });
+    for schema in [chain, ambiguous, json!({ "type": "string", "pattern": ["é".repeat(99)] })] {
+        let error = node.generate(constrained(&schema, MAX_TOKENS)).await.expect_err("a refusal");
+        assert_eq!(
+            (error.code(), field(&error).as_str()),
+            (Code::InvalidArgument, "response_format"),
+            "{error}"
+        );
+    }
 }

@@ -336,3 +336,36 @@ fn a_proxy_passes_everything_on() -> Result<()> {
     check_calls(&ask_from_node(&address, &key, "caller", "tools")?);
     Ok(())
 }
+
+#[test]
+fn a_call_is_forced_among_a_hundred_described_tools() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("counter.gguf");
+    // The prompt stays short, so that only the schema is large.
+    let template = "{{ tools[0].function.name if tools }} {{ messages[0].content }}";
+    Env::real().disk.write_durably(&file, &byte_model::writer(template).to_bytes())?;
+    let file = file.to_str().context("a path in UTF-8")?;
+    let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1", "--model", file])?;
+    let tool = |number: usize| {
+        let field = json!({ "$ref": "#/$defs/Field", "description": "What this field means. ".repeat(600) });
+        let definition = json!({ "const": number, "title": "Field", "format": "int32" });
+        let parameters = json!({
+            "properties": { "a": field }, "required": ["a"], "additionalProperties": false, "propertyNames": { "type": "string" },
+            "$defs": { "Field": definition },
+        });
+        json!({ "type": "function", "function": { "name": number.to_string(), "parameters": parameters, "strict": true } })
+    };
+    let (messages, tools) =
+        ([json!({ "role": "user", "content": "Hi" })], (0..100).map(tool).collect::<Value>());
+    let request =
+        json!({ "model": "counter", "messages": messages, "tools": tools, "tool_choice": "required" });
+    let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    let (_, answer) = http::post_json(&address, "/v1/chat/completions", &request.to_string())?;
+    let call = &serde_json::from_str::<Value>(&answer)?["choices"][0]["message"]["tool_calls"][0]["function"];
+    assert_eq!(
+        call["arguments"],
+        format!(r#"{{"a":{}}}"#, call["name"].as_str().unwrap_or_default()),
+        "{answer}"
+    );
+    Ok(())
+}

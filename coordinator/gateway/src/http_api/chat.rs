@@ -14,6 +14,7 @@ use super::error::ApiError;
 use super::history::{PastCall, Turn};
 use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
+use super::schema::ClientSchema;
 use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
 use crate::inference::ClientPrompt;
@@ -122,15 +123,20 @@ pub(super) enum ResponseFormat {
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct NamedSchema {
     schema: Value,
+    /// Rejects the request if a keyword of the schema cannot be enforced.
+    #[serde(default)]
+    strict: Option<bool>,
 }
 
 impl ResponseFormat {
     /// Returns the schema of the answer; `None` for any text.
-    pub(super) fn into_schema(self) -> Option<Value> {
+    pub(super) fn into_schema(self) -> Option<ClientSchema> {
         match self {
             Self::Text => None,
-            Self::JsonObject => Some(json!({ "type": "object" })),
-            Self::JsonSchema { json_schema } => Some(json_schema.schema),
+            Self::JsonObject => Some(ClientSchema::new(json!({ "type": "object" }), None)),
+            Self::JsonSchema { json_schema } => {
+                Some(ClientSchema::new(json_schema.schema, json_schema.strict))
+            }
         }
     }
 }
@@ -192,7 +198,11 @@ impl TryFrom<ChatTurn> for Turn {
 
 impl ChatRequest {
     /// Returns the prompt, and the names of the tools that the answer may call.
-    fn into_prompt(self, options: SamplingOptions) -> Result<(ClientPrompt, Vec<String>), RequestError> {
+    fn into_prompt(
+        self,
+        options: SamplingOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
         let messages = self.messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?;
         let conversation = Conversation { tools: self.tools.unwrap_or_default(), messages };
         let seed = options.seed();
@@ -201,7 +211,7 @@ impl ChatRequest {
         sampling.logprobs = self.logprobs.unwrap_or_default().then(|| self.top_logprobs.unwrap_or(0));
         let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
         let form = self.response_format.and_then(ResponseFormat::into_schema);
-        conversation.into_request(self.model, sampling, seed, &tool_use, form)
+        conversation.into_request(self.model, sampling, seed, &tool_use, form.as_ref(), ignored)
     }
 }
 
@@ -211,7 +221,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (request, options) = parameters::read::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
-    let (prompt, tools) = request.into_prompt(options)?;
+    let (prompt, tools) = request.into_prompt(options, &ignored)?;
     let relay = api.inference.run(prompt, &context).await?;
     let quota_headers = relay.quota_headers().into_headers();
     let reply = if is_stream {

@@ -93,6 +93,7 @@ impl CompletionRequest {
     fn into_prompts(
         self,
         options: SamplingOptions,
+        ignored: &IgnoredFields,
     ) -> Result<(Vec<ClientPrompt>, Vec<String>), RequestError> {
         // Each prompt gets a copy of the name.
         if self.model.len() > ModelSpec::MAX_ALIAS_BYTES {
@@ -102,7 +103,7 @@ impl CompletionRequest {
             ));
         }
         let schema = self.response_format.and_then(ResponseFormat::into_schema);
-        let json_schema = schema.map(|schema| schema.to_string()).unwrap_or_default();
+        let json_schema = schema.map(|schema| schema.simplify(ignored).to_string()).unwrap_or_default();
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.logprobs = self.logprobs;
@@ -150,7 +151,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let choices = options.choices();
-    let (prompts, echoed) = request.into_prompts(options)?;
+    let (prompts, echoed) = request.into_prompts(options, &ignored)?;
     let relays = try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
     let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
     let messages = join(relays, choices);

@@ -14,6 +14,7 @@ use super::history::{PastCall, SYSTEM, Turn};
 use super::ignored::IgnoredFields;
 use super::messages_reply::{MessageEvents, MessageObject};
 use super::parameters::{self, SamplingOptions};
+use super::schema::ClientSchema;
 use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
 use crate::inference::ClientPrompt;
@@ -130,6 +131,9 @@ struct MessageTool {
     description: Option<String>,
     /// The JSON schema of the arguments.
     input_schema: Map<String, Value>,
+    /// Rejects a forced call if a keyword of the schema cannot be enforced.
+    #[serde(default)]
+    strict: Option<bool>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -153,8 +157,8 @@ impl From<MessageToolChoice> for ToolUse {
 }
 
 impl From<MessageTool> for Tool {
-    fn from(MessageTool { name, description, input_schema }: MessageTool) -> Self {
-        let function = ToolFunction { name, description, parameters: input_schema };
+    fn from(MessageTool { name, description, input_schema, strict }: MessageTool) -> Self {
+        let function = ToolFunction { name, description, parameters: input_schema, strict };
         Self { kind: "function".to_owned(), function }
     }
 }
@@ -204,7 +208,11 @@ fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
 
 impl MessagesRequest {
     /// Returns the prompt, and the names of the tools that the answer may call.
-    fn into_prompt(self, options: SamplingOptions) -> Result<(ClientPrompt, Vec<String>), RequestError> {
+    fn into_prompt(
+        self,
+        options: SamplingOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
         if !options.has_max_tokens() {
             return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens"));
         }
@@ -221,8 +229,8 @@ impl MessagesRequest {
         sampling.n = None;
         let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
         let form = self.output_config.and_then(|config| config.format);
-        let form = form.map(|OutputFormat::JsonSchema { schema }| schema);
-        conversation.into_request(self.model, sampling, seed, &tool_use, form)
+        let form = form.map(|OutputFormat::JsonSchema { schema }| ClientSchema::new(schema, None));
+        conversation.into_request(self.model, sampling, seed, &tool_use, form.as_ref(), ignored)
     }
 }
 
@@ -231,7 +239,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let body = api.bodies.read(request).await?;
     let (request, options) = parameters::read::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let is_stream = request.stream.unwrap_or_default();
-    let (prompt, tools) = request.into_prompt(options)?;
+    let (prompt, tools) = request.into_prompt(options, &ignored)?;
     let relay = api.inference.run(prompt, &context).await?;
     let quota_headers = relay.quota_headers().into_headers();
     let reply = if is_stream {

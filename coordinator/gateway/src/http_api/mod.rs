@@ -13,6 +13,7 @@
 //! unsupported                   the parameters that are rejected
 //! conversation                  messages and tools, as chat templates read them
 //! history, content              the messages, and their repairs
+//! schema                        JSON schemas, as engines compile them
 //! tools                         finds the calls of tools in a text
 //! openapi                       describes all of it
 //! events                        server-sent events
@@ -41,6 +42,7 @@ mod page;
 mod parameters;
 mod reply;
 mod rerank;
+mod schema;
 mod status;
 mod surrogates;
 mod tools;

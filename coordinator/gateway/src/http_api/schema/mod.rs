@@ -1,0 +1,31 @@
+//! JSON schemas for structured output and forced tool calls: turns the schemas that clients write into one that engines compile.
+
+mod calls;
+mod pattern;
+mod references;
+mod simplify;
+
+use serde_json::Value;
+
+pub(super) use calls::call_or_answer;
+
+use super::ignored::IgnoredFields;
+
+/// The JSON schema of an answer, or of a tool's arguments.
+#[derive(Clone, Debug)]
+pub(super) struct ClientSchema {
+    pub(super) schema: Value,
+    /// Whether the engine must enforce every keyword, or else reject the request.
+    pub(super) is_strict: bool,
+}
+
+impl ClientSchema {
+    pub(super) fn new(schema: Value, strict: Option<bool>) -> Self {
+        Self { schema, is_strict: strict.unwrap_or_default() }
+    }
+
+    /// Returns the schema without annotations. Unless it is strict, the keywords that cannot be enforced are ignored too.
+    pub(super) fn simplify(&self, ignored: &IgnoredFields) -> Value {
+        simplify::simplify(self, ignored)
+    }
+}
