@@ -1,13 +1,13 @@
 //! OpenAI-compatible `POST /v1/chat/completions`, with tool calling and structured output (`response_format`).
 
-use axum::Json;
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::chat_reply::{ChatCompletion, ChatEvents};
+use super::adapter::Chat;
+use super::chat_reply::ChatAdapter;
 use super::content::Content;
 use super::conversation::{Conversation, Tool, ToolUse};
 use super::error::ApiError;
@@ -15,9 +15,7 @@ use super::history::{PastCall, Turn};
 use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
 use super::schema::ClientSchema;
-use super::{HttpApi, context, events, unsupported};
-use crate::answer::Answer;
-use crate::inference::ClientPrompt;
+use super::{HttpApi, context, unsupported};
 use crate::request_error::RequestError;
 
 /// Chat templates would pass over a message with another role, or write it as plain text.
@@ -54,6 +52,9 @@ pub(super) struct ChatRequest {
     /// `none`, `auto`, `required`, or the tool that the model must call.
     #[serde(default)]
     tool_choice: Option<ToolChoice>,
+    /// `false` allows one call at most.
+    #[serde(default)]
+    parallel_tool_calls: Option<bool>,
 }
 
 /// How an answer is streamed.
@@ -150,7 +151,7 @@ enum ToolChoice {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-enum ToolMode {
+pub(super) enum ToolMode {
     None,
     Auto,
     Required,
@@ -161,12 +162,20 @@ struct FunctionName {
     name: String,
 }
 
+impl From<ToolMode> for ToolUse {
+    fn from(mode: ToolMode) -> Self {
+        match mode {
+            ToolMode::None => Self::None,
+            ToolMode::Auto => Self::Allowed,
+            ToolMode::Required => Self::Required,
+        }
+    }
+}
+
 impl From<ToolChoice> for ToolUse {
     fn from(choice: ToolChoice) -> Self {
         match choice {
-            ToolChoice::Mode(ToolMode::None) => Self::None,
-            ToolChoice::Mode(ToolMode::Auto) => Self::Allowed,
-            ToolChoice::Mode(ToolMode::Required) => Self::Required,
+            ToolChoice::Mode(mode) => mode.into(),
             ToolChoice::Named { function } => Self::Named(function.name),
         }
     }
@@ -197,21 +206,24 @@ impl TryFrom<ChatTurn> for Turn {
 }
 
 impl ChatRequest {
-    /// Returns the prompt, and the names of the tools that the answer may call.
-    fn into_prompt(
-        self,
-        options: SamplingOptions,
-        ignored: &IgnoredFields,
-    ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
+    fn into_chat(self, options: SamplingOptions, ignored: &IgnoredFields) -> Result<Chat, RequestError> {
         let messages = self.messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?;
-        let conversation = Conversation { tools: self.tools.unwrap_or_default(), messages };
+        let mut conversation = Conversation { tools: Vec::new(), messages };
+        self.tools.into_iter().flatten().try_for_each(|tool| conversation.add_tool(tool, ignored))?;
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.max_tokens = self.max_completion_tokens.or(sampling.max_tokens);
         sampling.logprobs = self.logprobs.unwrap_or_default().then(|| self.top_logprobs.unwrap_or(0));
-        let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
-        let form = self.response_format.and_then(ResponseFormat::into_schema);
-        conversation.into_request(self.model, sampling, seed, &tool_use, form.as_ref(), ignored)
+        Ok(Chat {
+            model: self.model,
+            conversation,
+            sampling,
+            seed,
+            tool_use: self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from),
+            parallel_calls: self.parallel_tool_calls.unwrap_or(true),
+            format: self.response_format.and_then(ResponseFormat::into_schema),
+            is_stream: self.stream.unwrap_or_default(),
+        })
     }
 }
 
@@ -219,15 +231,6 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
     let (request, options) = parameters::read::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
-    let (is_stream, stream_options) =
-        (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
-    let (prompt, tools) = request.into_prompt(options, &ignored)?;
-    let relay = api.inference.run(prompt, &context).await?;
-    let quota_headers = relay.quota_headers().into_headers();
-    let reply = if is_stream {
-        events::respond(relay, ChatEvents::new(tools, stream_options.include_usage))
-    } else {
-        Json(ChatCompletion::new(Answer::read(relay).await?, &tools)).into_response()
-    };
-    Ok((quota_headers, reply).into_response())
+    let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);
+    Ok(request.into_chat(options, &ignored)?.serve(&api.inference, &context, &ignored, adapter).await?)
 }

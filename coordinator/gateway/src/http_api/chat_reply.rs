@@ -1,18 +1,16 @@
 //! Responses of `/v1/chat/completions`, streaming and non-streaming.
 
 use axum::response::sse::Event as ServerEvent;
-use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{ChoiceEnd, FinishReason, TokenChunk, TokenLogprob, TokenLogprobs, Usage};
+use helixflow_proto::v1::{TokenLogprob, TokenLogprobs, Usage};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::adapter::Adapter;
+use super::deltas::{Call, ChatAnswer, ChatAnswerChoice, ChatDelta, Finish};
 use super::events::{self, Convert};
-use super::reply::{Head, UsageObject, call_id, finish_reason};
-use super::tools::{ToolCall, ToolCallReader};
-use crate::answer::{Answer, AnswerChoice};
+use super::reply::{self, Head, UsageObject};
 
 const ID: &str = "chatcmpl";
-const TOOL_CALLS: &str = "tool_calls";
 
 /// A whole answer.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -60,10 +58,10 @@ struct CallFunction {
     arguments: String,
 }
 
-impl CallObject {
-    fn new(stream_id: &str, choice: usize, index: usize, call: ToolCall) -> Self {
+impl From<Call> for CallObject {
+    fn from(call: Call) -> Self {
         let function = CallFunction { name: call.name, arguments: call.arguments.to_string() };
-        Self { index: None, id: call_id(stream_id, choice, index), kind: "function", function }
+        Self { index: None, id: call.id, kind: "function", function }
     }
 }
 
@@ -72,8 +70,8 @@ struct ChatLogprobs {
     content: Vec<TokenObject>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
-struct TokenObject {
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub(super) struct TokenObject {
     token: String,
     logprob: f32,
     bytes: Vec<u8>,
@@ -90,7 +88,7 @@ impl ChatLogprobs {
 }
 
 impl TokenObject {
-    fn new(token: TokenLogprobs) -> Self {
+    pub(super) fn new(token: TokenLogprobs) -> Self {
         let mut texts = token.texts.into_iter();
         let mut object = |logprob: TokenLogprob| {
             let bytes = texts.next().unwrap_or_default();
@@ -102,27 +100,8 @@ impl TokenObject {
     }
 }
 
-impl ChatCompletion {
-    pub(super) fn new(answer: Answer, tools: &[String]) -> Self {
-        let stream_id = &answer.start.stream_id;
-        let choice = |(index, choice): (usize, AnswerChoice)| {
-            let AnswerChoice { text, logprobs, reason, .. } = choice;
-            let (text, calls) =
-                if tools.is_empty() { (text, Vec::new()) } else { ToolCallReader::read(&text, tools) };
-            let calls = calls.into_iter().enumerate();
-            let tool_calls: Vec<_> =
-                calls.map(|(number, call)| CallObject::new(stream_id, index, number, call)).collect();
-            let content = (tool_calls.is_empty() || !text.is_empty()).then_some(text);
-            let finish_reason = if tool_calls.is_empty() { finish_reason(reason) } else { TOOL_CALLS };
-            let message = AssistantMessage { role: "assistant", content, refusal: None, tool_calls };
-            ChatChoice { index, message, logprobs: ChatLogprobs::new(logprobs), finish_reason }
-        };
-        Self {
-            head: Head::new(ID, "chat.completion", &answer.start),
-            choices: answer.choices.into_iter().enumerate().map(choice).collect(),
-            usage: answer.usage.into(),
-        }
-    }
+const fn finish_reason(finish: &Finish) -> &'static str {
+    if finish.has_calls { "tool_calls" } else { reply::finish_reason(finish.reason) }
 }
 
 /// A piece of an answer.
@@ -153,99 +132,90 @@ struct Delta {
     tool_calls: Vec<CallObject>,
 }
 
-/// Turns a stream into pieces of an answer.
-pub(super) struct ChatEvents {
+/// Writes the responses of the Chat Completions API.
+pub(super) struct ChatAdapter {
     head: Head,
-    stream_id: String,
-    /// One for each choice that has begun.
-    readers: Vec<ToolCallReader>,
-    /// The names of the tools that the model may call.
-    tools: Vec<String>,
+    /// The number of choices that have begun.
+    begun: u32,
     include_usage: bool,
 }
 
-impl ChatEvents {
-    pub(super) fn new(tools: Vec<String>, include_usage: bool) -> Self {
-        Self { head: Head::default(), stream_id: String::new(), readers: Vec::new(), tools, include_usage }
+impl ChatAdapter {
+    pub(super) fn new(include_usage: bool) -> Self {
+        Self { head: Head::default(), begun: 0, include_usage }
     }
 
     fn event(&self, choice: ChunkChoice) -> ServerEvent {
         events::json(&ChatChunk { head: &self.head, choices: &[choice], usage: None })
     }
 
-    fn delta(&self, index: u32, delta: Delta) -> ServerEvent {
-        self.event(ChunkChoice { index, delta, logprobs: None, finish_reason: None })
+    /// Returns the first event of each new choice up to this one.
+    fn begin(&mut self, last: u32) -> Vec<ServerEvent> {
+        let first = self.begun;
+        self.begun = first.max(last.saturating_add(1));
+        let delta = || Delta { role: Some("assistant"), content: Some(String::new()), ..Delta::default() };
+        (first..self.begun).map(|index| self.event(ChunkChoice::new(index, delta()))).collect()
     }
 
-    /// Returns the reader of a choice, and the event that begins the choice if it is new.
-    fn begin(&mut self, index: u32) -> Vec<ServerEvent> {
-        let mut events = Vec::new();
-        while self.readers.len() <= index as usize {
-            let number = u32::try_from(self.readers.len()).unwrap_or(u32::MAX);
-            self.readers.push(ToolCallReader::default());
-            let delta = Delta { role: Some("assistant"), content: Some(String::new()), ..Delta::default() };
-            events.push(self.delta(number, delta));
-        }
-        events
-    }
-
-    fn chunk(&mut self, chunk: TokenChunk) -> Vec<ServerEvent> {
-        let mut events = self.begin(chunk.choice);
-        let text = match self.readers.get_mut(chunk.choice as usize).filter(|_| !self.tools.is_empty()) {
-            Some(reader) => reader.push(&chunk.text),
-            None => chunk.text,
-        };
-        let logprobs = ChatLogprobs::new(chunk.logprobs);
-        if !text.is_empty() || logprobs.is_some() {
-            let delta = Delta { content: Some(text), ..Delta::default() };
-            events.push(self.event(ChunkChoice {
-                index: chunk.choice,
-                delta,
-                logprobs,
-                finish_reason: None,
-            }));
-        }
-        events
-    }
-
-    fn choice_end(&mut self, end: &ChoiceEnd) -> Vec<ServerEvent> {
-        let (index, reason) = (end.choice, FinishReason::try_from(end.reason).unwrap_or_default());
-        let mut events = self.begin(index);
-        let reader = self.readers.get_mut(index as usize).map(std::mem::take).unwrap_or_default();
-        let (rest, calls) = reader.end(&self.tools);
-        if !rest.is_empty() {
-            events.push(self.delta(index, Delta { content: Some(rest), ..Delta::default() }));
-        }
-        let finish_reason = if calls.is_empty() { finish_reason(reason) } else { TOOL_CALLS };
-        for (number, call) in calls.into_iter().enumerate() {
-            let call = CallObject::new(&self.stream_id, index as usize, number, call);
-            let tool_calls = vec![CallObject { index: Some(number), ..call }];
-            events.push(self.delta(index, Delta { tool_calls, ..Delta::default() }));
-        }
-        let (delta, finish_reason) = (Delta::default(), Some(finish_reason));
-        events.push(self.event(ChunkChoice { index, delta, logprobs: None, finish_reason }));
-        events
+    fn usage(&self, usage: Usage) -> ServerEvent {
+        events::json(&ChatChunk { head: &self.head, choices: &[], usage: Some(usage.into()) })
     }
 }
 
-impl Convert for ChatEvents {
-    fn next(&mut self, message: Event) -> Vec<ServerEvent> {
-        match message {
-            Event::Start(start) => {
+impl ChunkChoice {
+    const fn new(index: u32, delta: Delta) -> Self {
+        Self { index, delta, logprobs: None, finish_reason: None }
+    }
+}
+
+impl Convert<ChatDelta> for ChatAdapter {
+    fn next(&mut self, delta: ChatDelta) -> Vec<ServerEvent> {
+        let choice = match delta {
+            ChatDelta::Start(start) => {
                 self.head = Head::new(ID, "chat.completion.chunk", &start);
-                self.stream_id = start.stream_id;
-                self.begin(0)
+                return self.begin(0);
             }
-            Event::Chunk(chunk) => self.chunk(chunk),
-            Event::ChoiceEnd(end) => self.choice_end(&end),
-            Event::End(_) => Vec::new(),
-        }
+            ChatDelta::Text { choice, text, logprobs } => {
+                let delta = Delta { content: Some(text), ..Delta::default() };
+                ChunkChoice { logprobs: ChatLogprobs::new(logprobs), ..ChunkChoice::new(choice, delta) }
+            }
+            ChatDelta::Call { choice, call } => {
+                let tool_calls = vec![CallObject { index: Some(call.index), ..call.into() }];
+                ChunkChoice::new(choice, Delta { tool_calls, ..Delta::default() })
+            }
+            ChatDelta::Finish { choice, finish } => ChunkChoice {
+                finish_reason: Some(finish_reason(&finish)),
+                ..ChunkChoice::new(choice, Delta::default())
+            },
+            ChatDelta::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
+        };
+        let mut events = self.begin(choice.index);
+        events.push(self.event(choice));
+        events
     }
 
-    fn end(&mut self, usage: Usage) -> Vec<ServerEvent> {
-        let usage = self.include_usage.then(|| UsageObject::from(usage));
-        let usage = usage
-            .map(|usage| events::json(&ChatChunk { head: &self.head, choices: &[], usage: Some(usage) }));
-        usage.into_iter().chain([events::done()]).collect()
+    fn end(&mut self) -> Vec<ServerEvent> {
+        vec![events::done()]
+    }
+}
+
+impl Adapter for ChatAdapter {
+    fn whole(self, answer: ChatAnswer) -> impl Serialize {
+        let choice = |(index, ChatAnswerChoice { text, logprobs, calls, finish })| {
+            let content = (calls.is_empty() || !text.is_empty()).then_some(text);
+            let tool_calls = calls.into_iter().map(CallObject::from).collect();
+            let message = AssistantMessage { role: "assistant", content, refusal: None, tool_calls };
+            ChatChoice {
+                index,
+                message,
+                logprobs: ChatLogprobs::new(logprobs),
+                finish_reason: finish_reason(&finish),
+            }
+        };
+        ChatCompletion {
+            head: Head::new(ID, "chat.completion", &answer.start),
+            choices: answer.choices.into_values().enumerate().map(choice).collect(),
+            usage: answer.usage.into(),
+        }
     }
 }

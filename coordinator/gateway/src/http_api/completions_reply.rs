@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use axum::response::sse::Event as ServerEvent;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{TokenLogprobs, Usage};
+use helixflow_proto::v1::{GenerateResponse, TokenLogprobs, Usage};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::events::{self, Convert};
 use super::reply::{Head, UsageObject, finish_reason};
-use crate::answer::{Answer, AnswerChoice};
+use crate::answer::{Answer, AnswerChoice, add_usage};
 
 const ID: &str = "cmpl";
 const OBJECT: &str = "text_completion";
@@ -93,11 +93,20 @@ pub(super) struct CompletionEvents {
     /// The length of each choice so far, in characters.
     lengths: BTreeMap<usize, usize>,
     include_usage: bool,
+    /// The sum over all prompts.
+    usage: Usage,
 }
 
 impl CompletionEvents {
     pub(super) fn new(echoed: Vec<String>, choices: u32, include_usage: bool) -> Self {
-        Self { head: Head::default(), echoed, choices, lengths: BTreeMap::new(), include_usage }
+        Self {
+            head: Head::default(),
+            echoed,
+            choices,
+            lengths: BTreeMap::new(),
+            include_usage,
+            usage: Usage::default(),
+        }
     }
 
     fn piece(&mut self, index: usize, text: &str, logprobs: Vec<TokenLogprobs>) -> CompletionChoice {
@@ -115,9 +124,10 @@ impl CompletionEvents {
     }
 }
 
-impl Convert for CompletionEvents {
-    fn next(&mut self, message: Event) -> Vec<ServerEvent> {
-        match message {
+impl Convert<GenerateResponse> for CompletionEvents {
+    fn next(&mut self, message: GenerateResponse) -> Vec<ServerEvent> {
+        let Some(event) = message.event else { return Vec::new() };
+        match event {
             Event::Start(start) => {
                 // Several prompts have several streams, and one answer.
                 if self.lengths.is_empty() {
@@ -133,12 +143,15 @@ impl Convert for CompletionEvents {
                 let last = self.piece(end.choice as usize, "", Vec::new());
                 self.event(CompletionChoice { finish_reason: Some(finish_reason(end.reason())), ..last })
             }
-            Event::End(_) => Vec::new(),
+            Event::End(end) => {
+                add_usage(&mut self.usage, end.usage.unwrap_or_default());
+                Vec::new()
+            }
         }
     }
 
-    fn end(&mut self, usage: Usage) -> Vec<ServerEvent> {
-        let usage = self.include_usage.then(|| UsageObject::from(usage));
+    fn end(&mut self) -> Vec<ServerEvent> {
+        let usage = self.include_usage.then(|| UsageObject::from(self.usage));
         let last = usage.map(|usage| {
             events::json(&Completion { head: self.head.clone(), choices: Vec::new(), usage: Some(usage) })
         });

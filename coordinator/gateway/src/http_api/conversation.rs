@@ -2,7 +2,7 @@
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{ChatMessage, ChatPrompt, Sampling};
+use helixflow_proto::v1::{ChatMessage, ChatPrompt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,7 +10,6 @@ use serde_json::{Map, Value};
 use super::history::{self, Turn};
 use super::ignored::IgnoredFields;
 use super::schema::{ClientSchema, call_or_answer};
-use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
 
 /// Everything that a chat template gets. Tools come first, so that a conversation that goes on begins with the same text.
@@ -23,14 +22,21 @@ pub(super) struct Conversation {
 /// A tool that the model may call.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub(super) struct Tool {
-    /// Always `function`.
+    /// `function`. Tools that a provider hosts, such as `web_search`, are skipped.
     #[serde(rename = "type")]
     pub(super) kind: String,
+    #[serde(default)]
     pub(super) function: ToolFunction,
 }
 
+impl From<ToolFunction> for Tool {
+    fn from(function: ToolFunction) -> Self {
+        Self { kind: "function".to_owned(), function }
+    }
+}
+
 /// What a tool does, and its arguments.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(super) struct ToolFunction {
     pub(super) name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,8 +63,23 @@ pub(super) enum ToolUse {
 }
 
 impl Conversation {
+    /// Adds a tool, or skips and reports it if a provider would have to run it.
+    pub(super) fn add_tool(&mut self, tool: Tool, ignored: &IgnoredFields) -> Result<(), RequestError> {
+        match tool.kind.as_str() {
+            _ if !tool.function.name.is_empty() => self.tools.push(tool),
+            "function" | "custom" => {
+                return Err(RequestError::invalid(
+                    "tools",
+                    "a tool is not a function with a name: see /openapi.json",
+                ));
+            }
+            hosted => ignored.add(&format!("tools.{hosted}")),
+        }
+        Ok(())
+    }
+
     /// Applies a choice of tools, and the form that an answer other than a call must have. Returns the schema of the text; `None` for any text.
-    fn restrict(
+    pub(super) fn restrict(
         &mut self,
         tool_use: &ToolUse,
         form: Option<&ClientSchema>,
@@ -89,28 +110,8 @@ impl Conversation {
         )))
     }
 
-    /// Returns the request for the next message, and the names of the tools that the message may call.
-    pub(super) fn into_request(
-        mut self,
-        model: String,
-        sampling: Sampling,
-        seed: Option<u64>,
-        tool_use: &ToolUse,
-        form: Option<&ClientSchema>,
-        ignored: &IgnoredFields,
-    ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
-        let schema = self.restrict(tool_use, form, ignored)?;
-        let tools = self.tools.iter().map(|tool| tool.function.name.clone()).collect();
-        let request = ClientPrompt {
-            seed,
-            json_schema: schema.map(|schema| schema.to_string()).unwrap_or_default(),
-            ..ClientPrompt::with_model_defaults(model, self.into_prompt()?, sampling)
-        };
-        Ok((request, tools))
-    }
-
     /// Returns the prompt. Nodes of earlier releases know only messages with a role and a text.
-    fn into_prompt(mut self) -> Result<Prompt, RequestError> {
+    pub(super) fn into_prompt(mut self) -> Result<Prompt, RequestError> {
         if self.messages.is_empty() {
             return Err(RequestError::invalid(
                 "messages",

@@ -8,12 +8,10 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt, stream};
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::generate_response::Event as StreamEvent;
-use helixflow_proto::v1::{GenerateResponse, Usage};
 use serde::Serialize;
+use serde_json::Value;
 
 use super::error::ApiError;
-use crate::answer::add_usage;
 use crate::request_error::RequestError;
 
 /// The pause after which a comment shows that the connection lives: proxies close silent ones, mostly after a minute.
@@ -22,33 +20,32 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 const NO_BUFFERING: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
 
-/// Turns a stream into the events of one interface.
-pub(super) trait Convert: Send + 'static {
-    /// Returns the events for a message of the stream.
-    fn next(&mut self, message: StreamEvent) -> Vec<Event>;
-    /// Returns those after the last message.
-    fn end(&mut self, usage: Usage) -> Vec<Event>;
+/// Turns a stream of items into the events of one API.
+pub(super) trait Convert<Item>: Send + 'static {
+    fn next(&mut self, item: Item) -> Vec<Event>;
+
+    /// Returns the events after the last item.
+    fn end(&mut self) -> Vec<Event> {
+        Vec::new()
+    }
+
+    /// Returns the last events of a stream that has failed.
+    fn fail(&mut self, error: RequestError) -> Vec<Event> {
+        vec![failure(error)]
+    }
 }
 
-/// Answers with the events of a stream. An error is the last one.
-pub(super) fn respond(
-    messages: impl Stream<Item = Result<GenerateResponse, RequestError>> + Send + Unpin + 'static,
-    convert: impl Convert,
+/// Answers with the events of a stream.
+pub(super) fn respond<Item: Send + 'static>(
+    items: impl Stream<Item = Result<Item, RequestError>> + Send + Unpin + 'static,
+    convert: impl Convert<Item>,
 ) -> Response {
-    let state = Some((messages, convert, Usage::default()));
-    let batches = stream::unfold(state, |state| async move {
-        let (mut messages, mut convert, mut usage) = state?;
-        Some(match messages.next().await {
-            Some(Ok(GenerateResponse { event: Some(StreamEvent::End(end)) })) => {
-                add_usage(&mut usage, end.usage.unwrap_or_default());
-                (Vec::new(), Some((messages, convert, usage)))
-            }
-            Some(Ok(GenerateResponse { event })) => {
-                let events = event.map(|event| convert.next(event)).unwrap_or_default();
-                (events, Some((messages, convert, usage)))
-            }
-            Some(Err(error)) => (vec![failure(error)], None),
-            None => (convert.end(usage), None),
+    let batches = stream::unfold(Some((items, convert)), |state| async move {
+        let (mut items, mut convert) = state?;
+        Some(match items.next().await {
+            Some(Ok(item)) => (convert.next(item), Some((items, convert))),
+            Some(Err(error)) => (convert.fail(error), None),
+            None => (convert.end(), None),
         })
     });
     let events = batches.flat_map(stream::iter).map(Ok::<_, Infallible>);
@@ -67,6 +64,12 @@ pub(super) fn json(data: &impl Serialize) -> Event {
             format!("the response cannot be serialized ({error}): please report this"),
         ))
     })
+}
+
+/// An event whose name is also the `type` of its data.
+pub(super) fn named(kind: &str, mut data: Value) -> Event {
+    data["type"] = kind.into();
+    Event::default().event(kind).data(data.to_string())
 }
 
 /// The last event of OpenAI's interfaces.

@@ -1,23 +1,21 @@
 //! Anthropic-compatible `POST /v1/messages`, with tool calling and structured output.
 
-use axum::Json;
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use super::adapter::Chat;
 use super::chat::DEFAULT_MAX_TOKENS;
 use super::conversation::{Conversation, Tool, ToolFunction, ToolUse};
 use super::error::ApiError;
 use super::history::{PastCall, SYSTEM, Turn};
 use super::ignored::IgnoredFields;
-use super::messages_reply::{MessageEvents, MessageObject};
+use super::messages_reply::MessagesAdapter;
 use super::parameters::{self, SamplingOptions};
 use super::schema::ClientSchema;
-use super::{HttpApi, context, events, unsupported};
-use crate::answer::Answer;
-use crate::inference::ClientPrompt;
+use super::{HttpApi, context, unsupported};
 use crate::request_error::RequestError;
 
 /// A request for the next message of a conversation.
@@ -42,6 +40,9 @@ pub(super) struct MessagesRequest {
     tool_choice: Option<MessageToolChoice>,
     #[serde(default)]
     output_config: Option<OutputConfig>,
+    /// The earlier name of `output_config.format`.
+    #[serde(default)]
+    output_format: Option<OutputFormat>,
 }
 
 /// The form of the answer.
@@ -126,10 +127,15 @@ struct TextBlock {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct MessageTool {
+    /// Absent or `custom`. Tools that Anthropic defines, such as `web_search_20250305`, are skipped.
+    #[serde(default, rename = "type")]
+    kind: Option<String>,
+    #[serde(default)]
     name: String,
     #[serde(default)]
     description: Option<String>,
     /// The JSON schema of the arguments.
+    #[serde(default)]
     input_schema: Map<String, Value>,
     /// Rejects a forced call if a keyword of the schema cannot be enforced.
     #[serde(default)]
@@ -140,16 +146,22 @@ struct MessageTool {
 #[serde(tag = "type", rename_all = "snake_case")]
 enum MessageToolChoice {
     None,
-    Auto,
+    Auto {
+        /// `true` allows one call at most.
+        #[serde(default)]
+        disable_parallel_tool_use: bool,
+    },
     Any,
-    Tool { name: String },
+    Tool {
+        name: String,
+    },
 }
 
 impl From<MessageToolChoice> for ToolUse {
     fn from(choice: MessageToolChoice) -> Self {
         match choice {
             MessageToolChoice::None => Self::None,
-            MessageToolChoice::Auto => Self::Allowed,
+            MessageToolChoice::Auto { .. } => Self::Allowed,
             MessageToolChoice::Any => Self::Required,
             MessageToolChoice::Tool { name } => Self::Named(name),
         }
@@ -157,9 +169,11 @@ impl From<MessageToolChoice> for ToolUse {
 }
 
 impl From<MessageTool> for Tool {
-    fn from(MessageTool { name, description, input_schema, strict }: MessageTool) -> Self {
-        let function = ToolFunction { name, description, parameters: input_schema, strict };
-        Self { kind: "function".to_owned(), function }
+    fn from(MessageTool { kind, name, description, input_schema, strict }: MessageTool) -> Self {
+        match kind.filter(|kind| kind != "custom" && input_schema.is_empty()) {
+            Some(kind) => Self { kind, function: ToolFunction::default() },
+            None => ToolFunction { name, description, parameters: input_schema, strict }.into(),
+        }
     }
 }
 
@@ -207,12 +221,7 @@ fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
 }
 
 impl MessagesRequest {
-    /// Returns the prompt, and the names of the tools that the answer may call.
-    fn into_prompt(
-        self,
-        options: SamplingOptions,
-        ignored: &IgnoredFields,
-    ) -> Result<(ClientPrompt, Vec<String>), RequestError> {
+    fn into_chat(self, options: SamplingOptions, ignored: &IgnoredFields) -> Result<Chat, RequestError> {
         if !options.has_max_tokens() {
             return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens"));
         }
@@ -220,17 +229,27 @@ impl MessagesRequest {
         for message in self.messages {
             messages.extend(turns(&message.role, message.content)?);
         }
-        let tools = self.tools.into_iter().map(Tool::from).collect();
-        let conversation = Conversation { tools, messages };
+        let mut conversation = Conversation { tools: Vec::new(), messages };
+        self.tools.into_iter().try_for_each(|tool| conversation.add_tool(tool.into(), ignored))?;
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.stop.extend(self.stop_sequences);
-        // The interface has no choices.
+        // The API has no choices.
         sampling.n = None;
-        let tool_use = self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from);
-        let form = self.output_config.and_then(|config| config.format);
-        let form = form.map(|OutputFormat::JsonSchema { schema }| ClientSchema::new(schema, None));
-        conversation.into_request(self.model, sampling, seed, &tool_use, form.as_ref(), ignored)
+        let format = self.output_config.and_then(|config| config.format).or(self.output_format);
+        Ok(Chat {
+            model: self.model,
+            conversation,
+            sampling,
+            seed,
+            parallel_calls: !matches!(
+                self.tool_choice,
+                Some(MessageToolChoice::Auto { disable_parallel_tool_use: true })
+            ),
+            tool_use: self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from),
+            format: format.map(|OutputFormat::JsonSchema { schema }| ClientSchema::new(schema, None)),
+            is_stream: self.stream.unwrap_or_default(),
+        })
     }
 }
 
@@ -238,14 +257,6 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
     let (request, options) = parameters::read::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
-    let is_stream = request.stream.unwrap_or_default();
-    let (prompt, tools) = request.into_prompt(options, &ignored)?;
-    let relay = api.inference.run(prompt, &context).await?;
-    let quota_headers = relay.quota_headers().into_headers();
-    let reply = if is_stream {
-        events::respond(relay, MessageEvents::new(tools))
-    } else {
-        Json(MessageObject::new(Answer::read(relay).await?, &tools)).into_response()
-    };
-    Ok((quota_headers, reply).into_response())
+    let chat = request.into_chat(options, &ignored)?;
+    Ok(chat.serve(&api.inference, &context, &ignored, MessagesAdapter::default()).await?)
 }

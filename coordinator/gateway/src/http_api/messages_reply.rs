@@ -1,16 +1,14 @@
 //! Responses of `/v1/messages`, streaming and non-streaming.
 
 use axum::response::sse::Event as ServerEvent;
-use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{ChoiceEnd, FinishReason, StreamStart, Usage};
+use helixflow_proto::v1::{FinishReason, StreamStart, Usage};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::events::{self, Convert};
-use super::reply::call_id;
-use super::tools::{ToolCall, ToolCallReader};
-use crate::answer::Answer;
+use super::adapter::Adapter;
+use super::deltas::{Call, ChatAnswer, ChatAnswerChoice, ChatDelta, Finish};
+use super::events::{Convert, named};
 
 /// A whole answer.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -55,9 +53,9 @@ impl From<Usage> for MessageUsage {
 }
 
 /// Names why an answer ended.
-const fn stop_reason(reason: FinishReason, has_calls: bool) -> &'static str {
-    match reason {
-        _ if has_calls => "tool_use",
+const fn stop_reason(finish: &Finish) -> &'static str {
+    match finish.reason {
+        _ if finish.has_calls => "tool_use",
         FinishReason::Length => "max_tokens",
         FinishReason::Stop => "stop_sequence",
         FinishReason::EndOfSequence | FinishReason::Unspecified => "end_turn",
@@ -80,131 +78,89 @@ impl MessageObject {
             cached: start.cached.then_some(true),
         }
     }
-
-    pub(super) fn new(answer: Answer, tools: &[String]) -> Self {
-        let Answer { start, choices, usage } = answer;
-        let choice = choices.into_iter().next().unwrap_or_default();
-        let (text, calls) = if tools.is_empty() {
-            (choice.text, Vec::new())
-        } else {
-            ToolCallReader::read(&choice.text, tools)
-        };
-        let stop_reason = Some(stop_reason(choice.reason, !calls.is_empty()));
-        let text = (calls.is_empty() || !text.is_empty()).then_some(ContentBlock::Text { text });
-        let calls = calls.into_iter().enumerate().map(|(number, ToolCall { name, arguments })| {
-            ContentBlock::ToolUse { id: call_id(&start.stream_id, 0, number), name, input: arguments }
-        });
-        Self {
-            content: text.into_iter().chain(calls).collect(),
-            stop_reason,
-            stop_sequence: Some(choice.stop).filter(|stop| !stop.is_empty()),
-            usage: usage.into(),
-            ..Self::begun(&start)
-        }
-    }
 }
 
-/// Turns a stream into the events of an answer.
-pub(super) struct MessageEvents {
-    stream_id: String,
-    reader: ToolCallReader,
-    /// The names of the tools that the model may call.
-    tools: Vec<String>,
-    /// Whether the block with text has begun.
-    has_text: bool,
+/// Writes the responses of the Messages API.
+#[derive(Default)]
+pub(super) struct MessagesAdapter {
+    /// Whether a text block is open.
+    is_in_text: bool,
     /// The number of blocks that have ended.
     blocks: usize,
-    end: ChoiceEnd,
-    has_calls: bool,
+    finish: Finish,
 }
 
-/// Returns an event whose name is also in its data.
-fn event(kind: &'static str, mut data: Value) -> ServerEvent {
-    data["type"] = json!(kind);
-    events::json(&data).event(kind)
-}
+impl MessagesAdapter {
+    fn start_block(&self, block: &ContentBlock) -> ServerEvent {
+        named("content_block_start", json!({ "index": self.blocks, "content_block": block }))
+    }
 
-impl MessageEvents {
-    pub(super) fn new(tools: Vec<String>) -> Self {
-        Self {
-            stream_id: String::new(),
-            reader: ToolCallReader::default(),
-            tools,
-            has_text: false,
-            blocks: 0,
-            end: ChoiceEnd::default(),
-            has_calls: false,
-        }
+    fn delta(&self, delta: &Value) -> ServerEvent {
+        named("content_block_delta", json!({ "index": self.blocks, "delta": delta }))
+    }
+
+    fn stop_block(&mut self) -> ServerEvent {
+        self.blocks += 1;
+        named("content_block_stop", json!({ "index": self.blocks - 1 }))
     }
 
     fn text(&mut self, text: &str) -> Vec<ServerEvent> {
-        if text.is_empty() {
-            return Vec::new();
-        }
-        let index = self.blocks;
-        let begins = !std::mem::replace(&mut self.has_text, true);
-        let begin = begins.then(|| {
-            event(
-                "content_block_start",
-                json!({ "index": index, "content_block": { "type": "text", "text": "" } }),
-            )
-        });
-        let delta = json!({ "index": index, "delta": { "type": "text_delta", "text": text } });
-        begin.into_iter().chain([event("content_block_delta", delta)]).collect()
+        let is_new = !std::mem::replace(&mut self.is_in_text, true);
+        let start = is_new.then(|| self.start_block(&ContentBlock::Text { text: String::new() }));
+        start.into_iter().chain([self.delta(&json!({ "type": "text_delta", "text": text }))]).collect()
     }
 
-    fn call(&mut self, number: usize, call: &ToolCall) -> Vec<ServerEvent> {
-        let index = self.blocks;
-        self.blocks += 1;
-        let id = call_id(&self.stream_id, 0, number);
-        let block = json!({ "type": "tool_use", "id": id, "name": call.name, "input": {} });
-        let delta = json!({ "type": "input_json_delta", "partial_json": call.arguments.to_string() });
-        vec![
-            event("content_block_start", json!({ "index": index, "content_block": block })),
-            event("content_block_delta", json!({ "index": index, "delta": delta })),
-            event("content_block_stop", json!({ "index": index })),
-        ]
+    fn stop_text(&mut self) -> Vec<ServerEvent> {
+        Vec::from_iter(std::mem::take(&mut self.is_in_text).then(|| self.stop_block()))
     }
 
-    fn choice_end(&mut self, end: ChoiceEnd) -> Vec<ServerEvent> {
-        self.end = end;
-        let (rest, calls) = std::mem::take(&mut self.reader).end(&self.tools);
-        let mut events = self.text(&rest);
-        if std::mem::take(&mut self.has_text) {
-            events.push(event("content_block_stop", json!({ "index": self.blocks })));
-            self.blocks += 1;
-        }
-        self.has_calls = !calls.is_empty();
-        events.extend(calls.iter().enumerate().flat_map(|(number, call)| self.call(number, call)));
+    fn call(&mut self, Call { id, name, arguments, .. }: Call) -> Vec<ServerEvent> {
+        let mut events = self.stop_text();
+        events.extend([
+            self.start_block(&ContentBlock::ToolUse { id, name, input: json!({}) }),
+            self.delta(&json!({ "type": "input_json_delta", "partial_json": arguments.to_string() })),
+            self.stop_block(),
+        ]);
         events
     }
 }
 
-impl Convert for MessageEvents {
-    fn next(&mut self, message: Event) -> Vec<ServerEvent> {
-        match message {
-            Event::Start(start) => {
-                let begun = event("message_start", json!({ "message": MessageObject::begun(&start) }));
-                self.stream_id = start.stream_id;
-                vec![begun]
+impl Convert<ChatDelta> for MessagesAdapter {
+    fn next(&mut self, delta: ChatDelta) -> Vec<ServerEvent> {
+        match delta {
+            ChatDelta::Start(start) => {
+                vec![named("message_start", json!({ "message": MessageObject::begun(&start) }))]
             }
-            Event::Chunk(chunk) => {
-                let text = if self.tools.is_empty() { chunk.text } else { self.reader.push(&chunk.text) };
-                self.text(&text)
+            ChatDelta::Text { text, .. } => self.text(&text),
+            ChatDelta::Call { call, .. } => self.call(call),
+            ChatDelta::Finish { finish, .. } => {
+                self.finish = finish;
+                self.stop_text()
             }
-            Event::ChoiceEnd(end) => self.choice_end(end),
-            Event::End(_) => Vec::new(),
+            ChatDelta::End(usage) => {
+                let delta =
+                    json!({ "stop_reason": stop_reason(&self.finish), "stop_sequence": self.finish.stop });
+                let usage = MessageUsage::from(usage);
+                vec![
+                    named("message_delta", json!({ "delta": delta, "usage": usage })),
+                    named("message_stop", json!({})),
+                ]
+            }
         }
     }
+}
 
-    fn end(&mut self, usage: Usage) -> Vec<ServerEvent> {
-        let stop = Some(&self.end.stop).filter(|stop| !stop.is_empty());
-        let delta =
-            json!({ "stop_reason": stop_reason(self.end.reason(), self.has_calls), "stop_sequence": stop });
-        let usage = MessageUsage::from(usage);
-        vec![
-            event("message_delta", json!({ "delta": delta, "usage": usage })),
-            event("message_stop", json!({})),
-        ]
+impl Adapter for MessagesAdapter {
+    fn whole(self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
+        let ChatAnswerChoice { text, calls, finish, .. } = choices.into_values().next().unwrap_or_default();
+        let text = (calls.is_empty() || !text.is_empty()).then_some(ContentBlock::Text { text });
+        let call = |Call { id, name, arguments, .. }| ContentBlock::ToolUse { id, name, input: arguments };
+        MessageObject {
+            content: text.into_iter().chain(calls.into_iter().map(call)).collect(),
+            stop_reason: Some(stop_reason(&finish)),
+            stop_sequence: finish.stop,
+            usage: usage.into(),
+            ..MessageObject::begun(&start)
+        }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! chat, completions, messages   one interface each: its request becomes a prompt, its answer JSON or events
+//! adapter, deltas               run a chat for any of them, as one stream of text and tool calls
 //! embeddings, rerank            vectors of texts, and documents by their relevance
 //! truncation                    what these two do with a text that is too long
 //! models                        what is served
@@ -20,6 +21,7 @@
 //! error                         errors, in a form that both kinds of client read
 //! ```
 
+mod adapter;
 mod body;
 mod chat;
 mod chat_reply;
@@ -27,6 +29,7 @@ mod completions;
 mod completions_reply;
 mod content;
 mod conversation;
+mod deltas;
 mod embeddings;
 mod encoding;
 mod error;

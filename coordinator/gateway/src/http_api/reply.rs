@@ -61,11 +61,6 @@ impl From<Usage> for UsageObject {
     }
 }
 
-/// Returns the id of a call in a stream.
-pub(super) fn call_id(stream_id: &str, choice: usize, call: usize) -> String {
-    short_id(&format!("{stream_id}/{choice}/{call}"))
-}
-
 /// Derives a call id from any text.
 pub(super) fn short_id(text: &str) -> String {
     let hash = digest(&SHA256, text.as_bytes());

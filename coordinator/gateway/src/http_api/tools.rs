@@ -37,14 +37,6 @@ impl ToolCallReader {
         text
     }
 
-    /// Returns the text and the calls of a whole answer, with the names of the tools that there are.
-    pub(super) fn read(answer: &str, tools: &[String]) -> (String, Vec<ToolCall>) {
-        let mut reader = Self::default();
-        let text = reader.push(answer);
-        let (rest, calls) = reader.end(tools);
-        (text + &rest, calls)
-    }
-
     /// Returns the rest of the text, and the calls.
     pub(super) fn end(self, tools: &[String]) -> (String, Vec<ToolCall>) {
         let (text, calls) = split(&self.held, tools);

@@ -108,3 +108,37 @@ async fn a_context_overflow_keeps_its_code_and_has_the_words_that_agents_look_fo
         "prompt is too long: PROMPT_TOO_LONG for the test (context_length_exceeded)"
     );
 }
+
+/// A sentence and two calls.
+pub(super) const CALLS: Behavior = Behavior::Answer(&[
+    "Wait. <tool",
+    r#"_call>{"name": "look", "arguments": {"input": "a"}}</tool_call>"#,
+    r#"<tool_call>{"name": "look", "arguments": {"input": "b"}}</tool_call>"#,
+]);
+
+#[tokio::test(start_paused = true)]
+async fn hosted_tools_are_skipped_and_parallel_calls_can_be_disabled() {
+    let (gateway, messages) = (TestGateway::start([CALLS]).await, json!([{"role": "user", "content": "x"}]));
+    for (is_parallel, calls) in [(true, 2), (false, 1)] {
+        let tools = json!([{"type": "web_search"}, {"type": "function", "function": {"name": "look", "parameters": null}}]);
+        let request =
+            json!({"model": "m", "messages": messages, "tools": tools, "parallel_tool_calls": is_parallel});
+        assert_eq!(
+            send(&gateway, "/v1/chat/completions", request.clone()).await,
+            (200, "tools.web_search".to_owned())
+        );
+        let (_, answer) = gateway.call_http("/v1/chat/completions", Some(request)).await;
+        assert_eq!(answer["choices"][0]["message"]["tool_calls"].as_array().unwrap().len(), calls);
+        let received = conversation(&gateway);
+
+        let tools = json!([{"type": "web_search_20250305", "name": "web_search"}, {"name": "look", "input_schema": {}}]);
+        let choice = json!({"type": "auto", "disable_parallel_tool_use": !is_parallel});
+        let request = json!({"model": "m", "max_tokens": 9, "messages": messages, "tools": tools, "tool_choice": choice});
+        let (_, answer) = gateway.call_http("/v1/messages", Some(request)).await;
+        assert_eq!(
+            (answer["content"].as_array().unwrap().len(), &answer["content"][0]["text"]),
+            (1 + calls, &json!("Wait. "))
+        );
+        assert_eq!(conversation(&gateway), received);
+    }
+}
