@@ -3,8 +3,8 @@
 use axum::extract::{Request, State};
 use axum::response::Response;
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::adapter::Chat;
 use super::chat_reply::ChatAdapter;
@@ -134,7 +134,7 @@ impl ResponseFormat {
     pub(super) fn into_schema(self) -> Option<ClientSchema> {
         match self {
             Self::Text => None,
-            Self::JsonObject => Some(ClientSchema::new(json!({ "type": "object" }), None)),
+            Self::JsonObject => Some(ClientSchema::any_object()),
             Self::JsonSchema { json_schema } => {
                 Some(ClientSchema::new(json_schema.schema, json_schema.strict))
             }
@@ -149,7 +149,7 @@ enum ToolChoice {
     Named { function: FunctionName },
 }
 
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ToolMode {
     None,

@@ -70,7 +70,7 @@ struct ChatLogprobs {
     content: Vec<TokenObject>,
 }
 
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct TokenObject {
     token: String,
     logprob: f32,

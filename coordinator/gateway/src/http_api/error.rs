@@ -47,12 +47,26 @@ struct ErrorObject {
 pub(super) struct ApiError {
     code: StatusCode,
     error: RequestError,
+    /// The `code` of the body.
+    name: &'static str,
 }
 
 impl ApiError {
     /// Answers with another code than that of the reason.
-    pub(super) const fn with_code(code: StatusCode, error: RequestError) -> Self {
-        Self { code, error }
+    pub(super) fn with_code(code: StatusCode, error: RequestError) -> Self {
+        Self { code, name: error.reason.as_str(), error }
+    }
+
+    /// Gives a context overflow OpenAI's code, the only sign of it that Codex reads. The other APIs keep their released code.
+    pub(super) fn for_responses(mut self) -> Self {
+        if self.error.reason == Reason::PromptTooLong {
+            self.name = CONTEXT_OVERFLOW;
+        }
+        self
+    }
+
+    pub(super) const fn name(&self) -> &'static str {
+        self.name
     }
 
     pub(super) fn body(&self) -> ErrorBody {
@@ -66,7 +80,7 @@ impl ApiError {
             message,
             kind: kind(self.code),
             param: self.error.field.clone().filter(|field| !field.is_empty()),
-            code: self.error.reason.as_str(),
+            code: self.name,
         };
         ErrorBody { kind: "error", error }
     }
@@ -74,7 +88,7 @@ impl ApiError {
 
 impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
-        Self { code: http_code(error.reason.code()), error }
+        Self::with_code(http_code(error.reason.code()), error)
     }
 }
 

@@ -123,6 +123,9 @@ struct TextBlock {
     kind: Option<String>,
     #[serde(default)]
     text: String,
+    /// The tool that a `tool_reference` names. The model sees all tools from the start, the deferred ones too.
+    #[serde(default)]
+    tool_name: Option<String>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -180,14 +183,15 @@ impl From<MessageTool> for Tool {
 fn tool_result(call_id: String, content: Option<ResultContent>) -> Turn {
     let mut turn = Turn::tool_result(call_id);
     let blocks = match content {
-        Some(ResultContent::Text(text)) => vec![TextBlock { kind: None, text }],
+        Some(ResultContent::Text(text)) => vec![TextBlock { kind: None, text, tool_name: None }],
         Some(ResultContent::List(blocks)) => blocks,
         None => Vec::new(),
     };
     for block in blocks {
-        match block.kind.filter(|kind| kind != "text") {
-            Some(kind) => turn.push_media(&kind),
-            None => turn.push_text(&block.text),
+        match (block.kind.filter(|kind| kind != "text"), block.tool_name) {
+            (_, Some(tool)) => turn.push_text(&format!("The tool {tool} is available.")),
+            (Some(kind), None) => turn.push_media(&kind),
+            (None, None) => turn.push_text(&block.text),
         }
     }
     turn

@@ -1,7 +1,8 @@
 //! The OpenAI- and Anthropic-compatible HTTP API. Its requests take the same path as gRPC requests.
 //!
 //! ```text
-//! chat, completions, messages   one interface each: its request becomes a prompt, its answer JSON or events
+//! completions                   continues a text
+//! chat, messages, responses     the three chat APIs
 //! adapter, deltas               run a chat for any of them, as one stream of text and tool calls
 //! embeddings, rerank            vectors of texts, and documents by their relevance
 //! truncation                    what these two do with a text that is too long
@@ -45,6 +46,7 @@ mod page;
 mod parameters;
 mod reply;
 mod rerank;
+mod responses;
 mod schema;
 mod status;
 mod surrogates;
@@ -100,6 +102,7 @@ impl HttpApi {
             .route("/v1/chat/completions", post(chat::create))
             .route("/v1/completions", post(completions::create))
             .route("/v1/messages", post(messages::create))
+            .route("/v1/responses", post(responses::create))
             .route("/v1/embeddings", post(embeddings::create))
             .route("/v1/rerank", post(rerank::create))
             .route("/v2/rerank", post(rerank::create))
@@ -124,11 +127,14 @@ impl HttpApi {
 }
 
 fn unknown_path(path: &str) -> ApiError {
-    if path.starts_with("/v1/v1/") {
-        let text = format!("unknown path {path}: remove /v1 from the base URL, because this client adds it");
-        return RequestError::new(Reason::NotServed, text).into();
-    }
-    not_served(&format!("unknown path {path}"))
+    let advice = if path.starts_with("/v1/v1/") {
+        "remove /v1 from the base URL, because this client adds it"
+    } else if path.starts_with("/v1/responses/") {
+        "responses are not stored, so keep what POST /v1/responses returns"
+    } else {
+        return not_served(&format!("unknown path {path}"));
+    };
+    RequestError::new(Reason::NotServed, format!("unknown path {path}: {advice}")).into()
 }
 
 fn not_served(what: &str) -> ApiError {

@@ -15,6 +15,7 @@ use super::messages_reply::MessageObject;
 use super::models::{ModelList, ModelObject};
 use super::parameters::SamplingOptions;
 use super::rerank::{RerankList, RerankRequest};
+use super::responses::{ResponseObject, ResponsesRequest};
 
 /// Where schemas are in the document.
 const SCHEMAS: &str = "/components/schemas";
@@ -142,6 +143,8 @@ pub(super) fn document() -> Value {
     ];
     let event = json!({ "description": "Events as Anthropic defines them", "type": "object" });
     let messages = [schemas.request::<MessagesRequest>(), schemas.answer::<MessageObject>(), event];
+    let event = json!({ "description": "Events as OpenAI defines them", "type": "object" });
+    let responses = [schemas.request::<ResponsesRequest>(), schemas.answer::<ResponseObject>(), event];
     let embeddings = content("application/json", &schemas.answer::<EmbeddingList>());
     let ranking = content("application/json", &schemas.answer::<RerankList>());
     let mut model = read("retrieveModel", "A served model", &schemas.answer::<ModelObject>());
@@ -152,6 +155,7 @@ pub(super) fn document() -> Value {
         "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
         "/v1/completions": generate("createCompletion", "Create a text completion", completions),
         "/v1/messages": generate("createMessage", "Create a message (Anthropic-compatible)", messages),
+        "/v1/responses": generate("createResponse", "Create a model response", responses),
         "/v1/embeddings": create("createEmbedding", "Create embeddings", &schemas.of::<EmbeddingsRequest>(), &embeddings),
         "/v1/rerank": create("createRerank", "Rerank documents", &schemas.of::<RerankRequest>(), &ranking),
         "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),

@@ -12,7 +12,7 @@ use super::unsupported::{self, Unsupported};
 use crate::request_error::RequestError;
 
 /// As `max_tokens`, this leaves the model's context as the only limit.
-const NO_TOKEN_LIMIT: u32 = u32::MAX;
+pub(super) const NO_TOKEN_LIMIT: u32 = u32::MAX;
 
 /// The names that other servers and other endpoints have for a parameter.
 const ALIASES: [(&str, &str); 5] = [

@@ -13,6 +13,7 @@ type Parameter = (&'static str, &'static str, &'static str);
 pub(super) type Unsupported = &'static [&'static [Parameter]];
 
 pub(super) const FOR_CHATS: Unsupported = &[GENERATION, CHAT];
+pub(super) const FOR_RESPONSES: Unsupported = &[GENERATION, CHAT, STORED_STATE];
 pub(super) const FOR_COMPLETIONS: Unsupported = &[GENERATION, PLAIN_TEXT];
 pub(super) const FOR_EMBEDDINGS: Unsupported = &[POOLING, PLAIN_TEXT];
 
@@ -21,6 +22,7 @@ const USE_PENALTY: &str = "leave it out, or use repetition_penalty";
 const USE_SCHEMA: &str = "send a JSON schema in this endpoint's own field, which docs/api.md names";
 const USE_TOOLS: &str = "use tools and tool_choice, in a chat";
 const USE_SYSTEM_MESSAGE: &str = "send the text as a system message";
+const SEND_HISTORY: &str = "responses are not stored, so send the whole conversation as input";
 
 const GENERATION: &[Parameter] = &[
     ("allowed_token_ids", "null", OMIT),
@@ -78,6 +80,13 @@ const CHAT: &[Parameter] = &[
     ("documents", "null", "put the documents into a message"),
 ];
 
+const STORED_STATE: &[Parameter] = &[
+    ("background", "false", "responses are not stored, so stream the response instead"),
+    ("conversation", "null", SEND_HISTORY),
+    ("previous_response_id", "null", SEND_HISTORY),
+    ("prompt", "null", "prompts are not stored, so send instructions and input"),
+];
+
 const PLAIN_TEXT: &[Parameter] = &[("add_special_tokens", "true", "send token ids instead of text")];
 
 const POOLING: &[Parameter] = &[
@@ -119,7 +128,7 @@ mod tests {
 
     #[test]
     fn each_parameter_is_accepted_without_effect_and_rejected_by_name_otherwise() {
-        for unsupported in [FOR_CHATS, FOR_COMPLETIONS, FOR_EMBEDDINGS] {
+        for unsupported in [FOR_RESPONSES, FOR_COMPLETIONS, FOR_EMBEDDINGS] {
             for (name, neutral, _) in unsupported.iter().copied().flatten() {
                 for value in [serde_json::from_str(neutral).unwrap(), json!({}), json!([])] {
                     assert!(check(unsupported, name, &value).unwrap(), "{name}: {value}");

@@ -15,6 +15,7 @@ mod node;
 mod open_inference;
 mod regions;
 mod rerank;
+mod responses;
 mod resume;
 mod slow_clients;
 mod usage;

@@ -5,7 +5,7 @@ mod pattern;
 mod references;
 mod simplify;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 pub(super) use calls::call_or_answer;
 
@@ -22,6 +22,11 @@ pub(super) struct ClientSchema {
 impl ClientSchema {
     pub(super) fn new(schema: Value, strict: Option<bool>) -> Self {
         Self { schema, is_strict: strict.unwrap_or_default() }
+    }
+
+    /// The schema of JSON mode.
+    pub(super) fn any_object() -> Self {
+        Self::new(json!({ "type": "object" }), None)
     }
 
     /// Returns the schema without annotations. Unless it is strict, the keywords that cannot be enforced are ignored too.

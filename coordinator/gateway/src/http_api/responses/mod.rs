@@ -1,0 +1,173 @@
+//! OpenAI-compatible `POST /v1/responses`. No response is stored, so each request has the whole conversation.
+
+mod input;
+mod object;
+mod stream;
+mod tools;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::adapter::Chat;
+use super::conversation::{Conversation, ToolUse};
+use super::error::ApiError;
+use super::ignored::IgnoredFields;
+use super::parameters::{self, NO_TOKEN_LIMIT, SamplingOptions};
+use super::schema::ClientSchema;
+use super::{HttpApi, context, unsupported};
+use crate::request_error::RequestError;
+use input::ResponseInput;
+pub(super) use object::ResponseObject;
+use object::ResponseSettings;
+use stream::ResponsesAdapter;
+use tools::{ResponseTool, ResponseToolChoice, ToolSet};
+
+/// The entry of `include` that asks for log-probabilities.
+const LOGPROBS: &str = "message.output_text.logprobs";
+/// The fields that errors name in the terms of Chat Completions, and their names here.
+const FIELD_NAMES: [(&str, &str); 4] = [
+    ("messages", "input"),
+    ("prompt", "input"),
+    ("max_tokens", "max_output_tokens"),
+    ("response_format", "text.format"),
+];
+
+/// A request for a model response.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct ResponsesRequest {
+    /// The id or an alias of a served model.
+    model: String,
+    input: ResponseInput,
+    /// A system message before the input.
+    #[serde(default)]
+    instructions: Option<String>,
+    /// The maximum number of generated tokens. By default, the model's context is the only limit.
+    #[serde(default)]
+    max_output_tokens: Option<u32>,
+    /// Streams the response as server-sent events.
+    #[serde(default)]
+    stream: Option<bool>,
+    #[serde(default)]
+    text: Option<TextOptions>,
+    /// The tools that the model may call.
+    #[serde(default)]
+    tools: Vec<ResponseTool>,
+    #[serde(default)]
+    tool_choice: Option<ResponseToolChoice>,
+    /// `false` allows one call at most.
+    #[serde(default)]
+    parallel_tool_calls: Option<bool>,
+    /// `message.output_text.logprobs` adds the log-probability of each token. Other entries have no effect.
+    #[serde(default)]
+    include: Vec<String>,
+    /// The number of alternatives for each token.
+    #[serde(default)]
+    top_logprobs: Option<u32>,
+    /// Repeated in the response.
+    #[serde(default)]
+    metadata: Map<String, Value>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+struct TextOptions {
+    #[serde(default)]
+    format: Option<TextFormat>,
+}
+
+/// The format of the output text.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+enum TextFormat {
+    /// Any text.
+    Text,
+    /// Any JSON object.
+    JsonObject,
+    /// JSON that matches a schema.
+    JsonSchema {
+        #[serde(default)]
+        name: String,
+        #[serde(default)]
+        description: Option<String>,
+        schema: Value,
+        /// Rejects the request if a keyword of the schema cannot be enforced.
+        #[serde(default)]
+        strict: bool,
+    },
+}
+
+impl TextFormat {
+    fn into_schema(self) -> Option<ClientSchema> {
+        match self {
+            Self::Text => None,
+            Self::JsonObject => Some(ClientSchema::any_object()),
+            Self::JsonSchema { schema, strict, .. } => Some(ClientSchema::new(schema, Some(strict))),
+        }
+    }
+}
+
+impl ResponsesRequest {
+    fn into_chat(
+        self,
+        options: SamplingOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<(Chat, ResponsesAdapter), RequestError> {
+        let (messages, more_tools) = input::read(self.instructions.as_deref(), self.input, ignored)?;
+        let tools = ToolSet::new(self.tools.into_iter().chain(more_tools), ignored)?;
+        let mut conversation = Conversation { tools: tools.functions(), messages };
+        let tool_use = match &self.tool_choice {
+            Some(choice) => tools.choose(choice, &mut conversation.tools)?,
+            None => ToolUse::Allowed,
+        };
+        let seed = options.seed();
+        let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
+        sampling.max_tokens = self.max_output_tokens.or(sampling.max_tokens);
+        sampling.logprobs =
+            self.include.iter().any(|entry| entry == LOGPROBS).then(|| self.top_logprobs.unwrap_or(0));
+        // The API has no choices.
+        if sampling.n.take().is_some_and(|choices| choices != 1) {
+            return Err(RequestError::invalid("n", "unsupported parameter: n; use /v1/chat/completions"));
+        }
+        let format = self.text.and_then(|text| text.format).unwrap_or(TextFormat::Text);
+        let parallel_calls = self.parallel_tool_calls.unwrap_or(true);
+        let settings = ResponseSettings {
+            instructions: self.instructions,
+            metadata: self.metadata,
+            parallel_tool_calls: parallel_calls,
+            text: json!({ "format": format }),
+            tool_choice: self.tool_choice.map_or_else(|| json!("auto"), |choice| json!(choice)),
+            tools: tools.definitions(),
+            ..ResponseSettings::new(&sampling)
+        };
+        let (format, is_stream) = (format.into_schema(), self.stream.unwrap_or_default());
+        let chat = Chat {
+            model: self.model,
+            conversation,
+            sampling,
+            seed,
+            tool_use,
+            parallel_calls,
+            format,
+            is_stream,
+        };
+        Ok((chat, ResponsesAdapter::new(settings, tools)))
+    }
+}
+
+pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (request, options) =
+        parameters::read::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
+    let (chat, adapter) = request.into_chat(options, &ignored)?;
+    chat.serve(&api.inference, &context, &ignored, adapter).await.map_err(translate)
+}
+
+fn translate(mut error: RequestError) -> ApiError {
+    if let Some((_, name)) = FIELD_NAMES.iter().find(|(other, _)| error.field.as_deref() == Some(other)) {
+        error.field = Some((*name).to_owned());
+    }
+    ApiError::from(error).for_responses()
+}

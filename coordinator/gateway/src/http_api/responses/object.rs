@@ -1,0 +1,251 @@
+//! The response object of the Responses API, and its output items.
+
+use helixflow_proto::v1::{FinishReason, Sampling, StreamStart, Usage};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::tools::{CUSTOM_INPUT, ToolSet};
+use crate::http_api::chat_reply::TokenObject;
+use crate::http_api::deltas::{Call, Finish};
+use crate::http_api::parameters::NO_TOKEN_LIMIT;
+
+/// The state of a response or of an item.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ResponseStatus {
+    #[default]
+    InProgress,
+    Completed,
+    Incomplete,
+    Failed,
+}
+
+impl From<&Finish> for ResponseStatus {
+    fn from(finish: &Finish) -> Self {
+        if finish.reason == FinishReason::Length && !finish.has_calls {
+            Self::Incomplete
+        } else {
+            Self::Completed
+        }
+    }
+}
+
+/// A model response.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub(in crate::http_api) struct ResponseObject {
+    id: String,
+    object: &'static str,
+    /// In seconds since 1970.
+    created_at: i64,
+    model: String,
+    pub(super) status: ResponseStatus,
+    incomplete_details: Option<IncompleteDetails>,
+    pub(super) error: Option<ResponseError>,
+    pub(super) output: Vec<OutputItem>,
+    pub(super) usage: Option<ResponseUsage>,
+    /// Present if the answer comes from the semantic cache.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cached: Option<bool>,
+    #[serde(flatten)]
+    settings: ResponseSettings,
+    #[serde(flatten)]
+    #[schemars(skip)]
+    unused: UnusedFields,
+}
+
+/// The parameters that a response repeats from its request.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub(super) struct ResponseSettings {
+    pub(super) instructions: Option<String>,
+    pub(super) max_output_tokens: Option<u32>,
+    pub(super) metadata: Map<String, Value>,
+    pub(super) parallel_tool_calls: bool,
+    pub(super) temperature: f64,
+    pub(super) text: Value,
+    pub(super) tool_choice: Value,
+    pub(super) tools: Vec<Value>,
+    pub(super) top_logprobs: u32,
+    pub(super) top_p: f64,
+}
+
+/// The fields of features that HelixFlow lacks. Strict clients require them.
+#[derive(Debug, Default, Serialize)]
+struct UnusedFields {
+    background: bool,
+    completed_at: (),
+    frequency_penalty: u8,
+    max_tool_calls: (),
+    presence_penalty: u8,
+    previous_response_id: (),
+    prompt_cache_key: (),
+    reasoning: (),
+    safety_identifier: (),
+    service_tier: &'static str,
+    store: bool,
+    truncation: &'static str,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct IncompleteDetails {
+    reason: &'static str,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ResponseError {
+    pub(super) code: &'static str,
+    pub(super) message: String,
+}
+
+/// The number of tokens that a request used.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ResponseUsage {
+    input_tokens: u32,
+    input_tokens_details: InputDetails,
+    output_tokens: u32,
+    output_tokens_details: OutputDetails,
+    total_tokens: u32,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct InputDetails {
+    cached_tokens: u32,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct OutputDetails {
+    /// Always 0: reasoning is a part of the output text.
+    reasoning_tokens: u32,
+}
+
+impl From<Usage> for ResponseUsage {
+    fn from(usage: Usage) -> Self {
+        Self {
+            input_tokens: usage.prompt_tokens,
+            input_tokens_details: InputDetails { cached_tokens: usage.cached_tokens },
+            output_tokens: usage.generated_tokens,
+            output_tokens_details: OutputDetails { reasoning_tokens: 0 },
+            total_tokens: usage.prompt_tokens.saturating_add(usage.generated_tokens),
+        }
+    }
+}
+
+/// A message or a tool call.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum OutputItem {
+    Message {
+        id: String,
+        status: ResponseStatus,
+        role: &'static str,
+        content: Vec<OutputText>,
+    },
+    FunctionCall {
+        #[serde(flatten)]
+        head: CallHead,
+        /// A JSON object as text.
+        arguments: String,
+    },
+    CustomToolCall {
+        #[serde(flatten)]
+        head: CallHead,
+        input: String,
+    },
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct CallHead {
+    id: String,
+    status: ResponseStatus,
+    /// The item with the tool's output repeats it.
+    call_id: String,
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct OutputText {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    pub(super) text: String,
+    /// Always empty.
+    annotations: Vec<Value>,
+    pub(super) logprobs: Vec<TokenObject>,
+}
+
+impl OutputText {
+    pub(super) const fn new(text: String, logprobs: Vec<TokenObject>) -> Self {
+        Self { kind: "output_text", text, annotations: Vec::new(), logprobs }
+    }
+}
+
+impl ResponseSettings {
+    pub(super) fn new(sampling: &Sampling) -> Self {
+        let max_output_tokens = sampling.max_tokens.filter(|tokens| *tokens != NO_TOKEN_LIMIT);
+        let top_logprobs = sampling.logprobs.unwrap_or(0);
+        let mut settings =
+            Self { max_output_tokens, top_logprobs, temperature: 1.0, top_p: 1.0, ..Self::default() };
+        settings.set_sampling(sampling);
+        settings
+    }
+
+    fn set_sampling(&mut self, sampling: &Sampling) {
+        // A plain conversion would repeat 0.7 as 0.699999988.
+        let widen = |value: Option<f32>| value?.to_string().parse().ok();
+        self.temperature = widen(sampling.temperature).unwrap_or(self.temperature);
+        self.top_p = widen(sampling.top_p).unwrap_or(self.top_p);
+    }
+}
+
+impl ResponseObject {
+    pub(super) fn new(settings: ResponseSettings) -> Self {
+        let unused =
+            UnusedFields { service_tier: "default", truncation: "disabled", ..UnusedFields::default() };
+        Self { object: "response", settings, unused, ..Self::default() }
+    }
+
+    pub(super) fn begin(&mut self, start: StreamStart) {
+        self.id = format!("resp_{}", start.stream_id);
+        (self.created_at, self.model) = (start.render_time_unix_ms / 1000, start.model);
+        self.cached = start.cached.then_some(true);
+        self.settings.set_sampling(&start.default_sampling.unwrap_or_default());
+    }
+
+    pub(super) fn finish(&mut self, finish: &Finish) {
+        self.status = finish.into();
+        let is_incomplete = self.status == ResponseStatus::Incomplete;
+        self.incomplete_details = is_incomplete.then_some(IncompleteDetails { reason: "max_output_tokens" });
+    }
+
+    /// Returns the id of the next output item.
+    pub(super) fn item_id(&self, prefix: &str) -> String {
+        format!("{}_{}", self.id.replacen("resp", prefix, 1), self.output.len())
+    }
+
+    pub(super) fn message(&self, status: ResponseStatus, text: Option<OutputText>) -> OutputItem {
+        OutputItem::Message {
+            id: self.item_id("msg"),
+            status,
+            role: "assistant",
+            content: Vec::from_iter(text),
+        }
+    }
+
+    pub(super) fn call(&self, call: Call, tools: &ToolSet) -> OutputItem {
+        let tool = tools.find(call.name);
+        let id = self.item_id(if tool.is_custom { "ctc" } else { "fc" });
+        let head = CallHead {
+            id,
+            status: ResponseStatus::Completed,
+            call_id: call.id,
+            name: tool.name,
+            namespace: tool.namespace,
+        };
+        match call.arguments[CUSTOM_INPUT].as_str() {
+            _ if !tool.is_custom => OutputItem::FunctionCall { head, arguments: call.arguments.to_string() },
+            Some(input) => OutputItem::CustomToolCall { head, input: input.to_owned() },
+            None => OutputItem::CustomToolCall { head, input: call.arguments.to_string() },
+        }
+    }
+}
