@@ -2,6 +2,7 @@
 //!
 //! The JSON is compact: whitespace between its elements is not allowed, because small models would generate it endlessly.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -22,8 +23,11 @@ use super::text::ModelText;
 const MAX_SCHEMA_BYTES: usize = 1 << 20;
 /// A short schema can take as long to compile as a long one, so it counts as this many bytes while it waits.
 const MIN_QUEUED_BYTES: usize = 128 << 10;
-/// The library follows a chain of references by recursion. Ten bytes of a schema make one level, which takes up to 5 KiB.
-const STACK_PER_BYTE: usize = 512;
+/// The library follows references by recursion, and has no limit of its own that a stack could hold. A schema with a thousand
+/// definitions reaches about half of this bound on the depth.
+const MAX_DEPTH: usize = 10_000;
+/// An unoptimised build needs up to 20 KiB for each level.
+const COMPILER_STACK_BYTES: usize = MAX_DEPTH * (32 << 10);
 /// The field of the client's request that has the schema.
 const FIELD: &str = "response_format";
 /// The longest token that the library can hold. Longer ones, runs of blanks, are never sampled.
@@ -33,12 +37,14 @@ const NO_TEXT: u8 = 0xff;
 /// Bounds the memory of a request's grammar to some 200 MB; usual ones need a thousandth. Each character of a string with a greatest length needs a
 /// dozen.
 const MAX_LEXER_STATES: usize = 100_000;
+/// Bounds the time to compile a schema. The library's default, a quarter of this, is too little for 300 tools with bounded integers.
+const LEXER_FUEL: u64 = 4_000_000;
 /// The library allows a number of steps until the next look at the allowed tokens.
 const TOKENS_BETWEEN_LOOKS: usize = 32;
 
 /// Two schemas are compiled at a time, and some may wait. The library's own limits end each after seconds.
 static COMPILER: SlowWork =
-    SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack_per_byte(STACK_PER_BYTE);
+    SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack(COMPILER_STACK_BYTES);
 
 /// Compiles schemas for the vocabulary of one model. Built for the first request that needs it.
 #[derive(Default)]
@@ -68,6 +74,15 @@ pub(super) async fn constraints(
     generated: &[Vec<TokenId>],
     choices: u32,
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
+    let mut depths = BTreeMap::new();
+    find_references(schema, 0, &mut depths);
+    // Each target is entered once, so no chain is deeper than all references in a row.
+    if depths.values().sum::<usize>() > MAX_DEPTH {
+        return Err(refusal(format!(
+            "refers to {} definitions, which is too many; inline some",
+            depths.len()
+        )));
+    }
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
     let compiled = COMPILER.run(schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
@@ -75,6 +90,18 @@ pub(super) async fn constraints(
         generated.iter().map(|tokens| start.after(tokens)).collect()
     });
     compiled.await?
+}
+
+/// Records the greatest depth at which each target is referred to.
+fn find_references<'a>(value: &'a Value, depth: usize, depths: &mut BTreeMap<&'a str, usize>) {
+    if let Some(target) = value["$ref"].as_str() {
+        let greatest = depths.entry(target).or_default();
+        *greatest = depth.max(*greatest);
+    }
+    let members = value.as_object().into_iter().flat_map(|members| members.values());
+    members
+        .chain(value.as_array().into_iter().flatten())
+        .for_each(|inner| find_references(inner, depth + 1, depths));
 }
 
 fn refusal(problem: impl fmt::Display) -> Status {
@@ -118,8 +145,12 @@ fn parser_factory(tokenizer: &Tokenizer) -> Result<ParserFactory, String> {
     let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
     let mut factory = ParserFactory::new_simple(&environment).map_err(|error| reason(&error))?;
     factory.quiet();
-    *factory.limits_mut() =
-        ParserLimits { max_lexer_states: MAX_LEXER_STATES, verbose_errors: false, ..ParserLimits::default() };
+    *factory.limits_mut() = ParserLimits {
+        max_lexer_states: MAX_LEXER_STATES,
+        initial_lexer_fuel: LEXER_FUEL,
+        verbose_errors: false,
+        ..ParserLimits::default()
+    };
     Ok(factory)
 }
 

@@ -17,7 +17,7 @@ pub(super) struct SlowWork {
     name: &'static str,
     places: Semaphore,
     waiting_kib: Semaphore,
-    stack_per_byte: usize,
+    stack_bytes: usize,
 }
 
 impl SlowWork {
@@ -27,13 +27,13 @@ impl SlowWork {
             name,
             places: Semaphore::const_new(places),
             waiting_kib: Semaphore::const_new(waiting_kib),
-            stack_per_byte: 0,
+            stack_bytes: STACK_BYTES,
         }
     }
 
-    /// Grows the stack with the input, for work whose depth of recursion has no other bound. Unused stack takes no memory.
-    pub(super) const fn with_stack_per_byte(mut self, bytes: usize) -> Self {
-        self.stack_per_byte = bytes;
+    /// Sets the size of each thread's stack. Unused stack takes no memory.
+    pub(super) const fn with_stack(mut self, bytes: usize) -> Self {
+        self.stack_bytes = bytes;
         self
     }
 
@@ -53,9 +53,7 @@ impl SlowWork {
             .ok_or_else(|| status(Reason::QueueFull, is_full()))?;
         let place = self.places.acquire().await.map_err(|_| panicked())?;
         let (sender, result) = oneshot::channel();
-        let thread = std::thread::Builder::new()
-            .name(name.to_owned())
-            .stack_size(STACK_BYTES + bytes * self.stack_per_byte);
+        let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(self.stack_bytes);
         let thread = thread.spawn(move || {
             let _place = place;
             // On Linux, `None` means the calling thread. The work can be done with any priority.

@@ -204,20 +204,31 @@ async fn a_schema_that_cannot_be_followed_is_refused_with_the_reason() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_schema_is_an_error_of_the_server() {
     let node = TestNode::ready().await;
-    let link = |number: usize| {
-        let next = json!({ "$ref": format!("#/$defs/{}", number + 1) });
-        (number.to_string(), (0..50).fold(next, |items, _| json!({ "items": items })))
+    // The last reference leads nowhere.
+    let chain = |links: usize, nesting: usize| {
+        let link = |number: usize| {
+            let next = json!({ "$ref": format!("#/$defs/{}", number + 1) });
+            (
+                number.to_string(),
+                (0..nesting).fold(next, |items, _| json!({ "type": "array", "items": items })),
+            )
+        };
+        json!({ "$ref": "#/$defs/0", "$defs": (0..links).map(link).collect::<Value>() })
     };
-    let chain = json!({ "$ref": "#/$defs/0", "$defs": (0..1900).map(link).collect::<Value>() });
-    // Each further element doubles the number of ways to read the text so far.
-    let list = json!({ "type": "array", "minItems": 1, "items": { "$ref": "#" } });
-    let ambiguous = json!({ "anyOf": vec![list; 600] });
-    for schema in [chain, ambiguous, json!({ "type": "string", "pattern": ["é".repeat(99)] })] {
+    let properties: Value = (0..2500).map(|name| (name.to_string(), json!({ "type": "null" }))).collect();
+    for (schema, reason) in [
+        (chain(5000, 0), "not found"),
+        (chain(190, 50), "not found"),
+        (chain(30_000, 0), "too many"),
+        (json!({ "type": "object", "properties": properties }), "during generation"),
+        (json!({ "type": "string", "pattern": ["é".repeat(99)] }), "cannot be compiled"),
+    ] {
         let error = node.generate(constrained(&schema, MAX_TOKENS)).await.expect_err("a refusal");
         assert_eq!(
             (error.code(), field(&error).as_str()),
             (Code::InvalidArgument, "response_format"),
             "{error}"
         );
+        assert!(error.message().contains(reason), "{error}");
     }
 }

@@ -63,7 +63,12 @@ impl Capability {
             Self::ParallelCalls => {
                 with_tool(vec![user("?"), calls(&MARKERS), result(0, "r"), result(1, "r")])
             }
-            Self::ResultsWithoutCall => with_tool(vec![user("?"), assistant("!"), result(0, first)]),
+            Self::ResultsWithoutCall => {
+                // Some templates need the name of the tool, and some count the turns around a result.
+                let mut orphan = result(0, first);
+                orphan.members.remove("name");
+                with_tool(vec![user("?"), assistant("!"), orphan, assistant("!"), user("?")])
+            }
             Self::UserAfterResult => with_tool(vec![user("?"), calls(&["a"]), result(0, "r"), user(first)]),
             Self::System => (vec![system(first), user("?")], Vec::new()),
             Self::LaterSystem => {

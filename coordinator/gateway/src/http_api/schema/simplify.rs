@@ -59,6 +59,8 @@ const UNENFORCEABLE: [&str; 16] = [
 /// The formats that are enforced. Any other format is an annotation, as the specification has it.
 const FORMATS: [&str; 10] =
     ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"];
+/// Engines compute the bounds of numbers with 64-bit integers.
+const MAX_BOUND: i64 = 9_000_000_000_000_000_000;
 /// The most bytes by which listing the keys of records may grow a schema.
 const MAX_EXPANSION: usize = 256 << 10;
 
@@ -97,6 +99,7 @@ impl Simplifier<'_> {
         self.simplify_unions(&mut keywords, original.contains_key("discriminator"));
         self.list_keys(&mut keywords);
         simplify_format(&mut keywords);
+        clamp_bounds(&mut keywords);
         if !self.is_strict {
             self.relax(&mut keywords);
         }
@@ -185,6 +188,17 @@ fn allows_all(schema: &Value) -> bool {
     *schema == true || schema.as_object().is_some_and(Map::is_empty)
 }
 
+/// Narrows bounds such as those of a 64-bit float. Every number within the new bounds still matches.
+fn clamp_bounds(keywords: &mut Keywords) {
+    for (name, sign) in [("maximum", 1), ("exclusiveMaximum", 1), ("minimum", -1), ("exclusiveMinimum", -1)] {
+        let is_beyond =
+            |bound: &&mut Value| bound.as_f64().is_some_and(|bound| bound * sign as f64 > MAX_BOUND as f64);
+        if let Some(bound) = keywords.get_mut(name).filter(is_beyond) {
+            *bound = (sign * MAX_BOUND).into();
+        }
+    }
+}
+
 fn simplify_format(keywords: &mut Keywords) {
     let Some(format) =
         keywords.get("format").and_then(Value::as_str).filter(|format| !FORMATS.contains(format))
@@ -224,6 +238,10 @@ mod tests {
                 json!({ "properties": { "title": data } }),
             ),
             (json!({ "propertyNames": text, "uniqueItems": false, "minProperties": 0 }), json!({})),
+            (
+                json!({ "minimum": i64::MIN, "maximum": f64::MAX }),
+                json!({ "minimum": -MAX_BOUND, "maximum": MAX_BOUND }),
+            ),
             (json!({ "anyOf": [{ "not": {} }, text] }), json!({ "anyOf": [text] })),
             (json!({ "oneOf": [text], "discriminator": {} }), json!({ "anyOf": [text] })),
             (
