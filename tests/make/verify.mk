@@ -4,7 +4,7 @@
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
-        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies
+        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -174,9 +174,12 @@ verify-page: build model $(BROWSER)/installed ## Use the page of a coordinator i
 	mkdir -p $(PICTURES)
 	$(PRODUCT_TESTS) the_page_works_in_a_browser:: -- --ignored --nocapture
 
-verify-clients: export HELIXFLOW_TEST_BINARY := $(RELEASE)
-verify-clients: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
-verify-clients: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
+verify-clients: build model $(CLIENTS)/installed $(NODE_CLIENTS)/installed ## Call a cluster with the libraries of docs/clients.md, each in its default way
+	$(PRODUCT_TESTS) client_libraries_work:: -- --ignored --nocapture
+
+verify-aiperf: export HELIXFLOW_TEST_BINARY := $(RELEASE)
+verify-aiperf: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf
+verify-aiperf: release model $(AIPERF)/installed ## Measure a cluster with AIPerf, of which a gigabyte is installed, and with `helixflow bench`
 	$(PRODUCT_TESTS) bench_agrees_with_aiperf:: -- --ignored --nocapture
 
 verify-sdk: build model $(VENV)/installed $(NODE)/installed sdk ## Call a cluster with each generated client; needs Node, Go and a JDK

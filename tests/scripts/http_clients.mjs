@@ -1,10 +1,10 @@
 // Asks one coordinator what Node programs ask with OpenAI's unmodified client, and writes what they got as one JSON object, with the same
 // names as http_clients.py.
 //
-//     node http_clients.mjs HOST:PORT MODEL (METRICS | tools)
+//     node http_clients.mjs HOST:PORT MODEL (METRICS | tools | responses)
 //
-// METRICS is the coordinator's HOST:PORT for metrics; with `tools`, the model is made to call some. The packages of node/package.json must
-// be in the current folder. This script judges nothing: the Rust test that runs it does.
+// METRICS is the coordinator's HOST:PORT for metrics; with `tools`, the model is made to call some; `responses` uses the Responses API.
+// The packages of node/package.json must be in the current folder. This script judges nothing: the Rust test that runs it does.
 
 import { createRequire } from "node:module";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -68,6 +68,20 @@ async function ask(client, model, metrics) {
   };
 }
 
+async function askForResponses(client, model) {
+  const options = { model, input: QUESTION.content, temperature: 0, max_output_tokens: 12 };
+  const tools = [{ type: "function", name: "weather", parameters: { ...WEATHER, additionalProperties: false } }];
+  const stream = client.responses.stream({ ...options, tools, tool_choice: "required", max_output_tokens: 50 });
+  const [call] = (await stream.finalResponse()).output;
+  const input = [QUESTION, call, { type: "function_call_output", call_id: call.call_id, output: "rain" }];
+  return {
+    text: (await client.responses.create(options)).output_text,
+    events: await pieces(client.responses.stream(options)),
+    arguments: call.arguments,
+    after: (await client.responses.create({ ...options, input })).output_text,
+  };
+}
+
 async function askForCalls(client, model) {
   const question = { role: "user", content: "How is the weather?" };
   const tools = [{ type: "function", function: { name: "weather", parameters: WEATHER } }];
@@ -87,4 +101,5 @@ async function askForCalls(client, model) {
 const [address, model, more] = process.argv.slice(2);
 // The client insists on a key. It would repeat failed requests, which would hide the failure.
 const client = new OpenAI({ baseURL: `http://${address}/v1`, apiKey: process.env.OPENAI_API_KEY ?? "none", maxRetries: 0, timeout: TIMEOUT });
-console.log(JSON.stringify(await (more === "tools" ? askForCalls(client, model) : ask(client, model, more))));
+const asker = { tools: askForCalls, responses: askForResponses }[more] ?? ask;
+console.log(JSON.stringify(await asker(client, model, more)));

@@ -68,11 +68,32 @@ def ask_openai(client: openai.OpenAI, model: str) -> dict[str, Any]:
         "stop": chat(stop=["blue", "sky"], max_tokens=40).model_dump(),
         "completions": complete(["The capital of France is", "One, two, three,"], logprobs=1).model_dump(),
         "echo": [piece.model_dump() for piece in complete("The capital of France is", echo=True, stream=True)],
+        "responses": ask_for_responses(client, model),
         "request_id": raw.headers["x-request-id"],
         "unknown_model": failure(lambda: chat(model="none")),
         "unknown_parameter": failure(lambda: chat(extra_body={"beam_width": 4})),
         "bad_parameter": failure(lambda: chat(temperature=-1)),
         "embeddings": failure(lambda: client.embeddings.create(model=model, input="text")),
+    }
+
+
+def ask_for_responses(client: openai.OpenAI, model: str) -> dict[str, Any]:
+    options: dict[str, Any] = {"model": model, "input": QUESTION, "temperature": 0, "max_output_tokens": 12}
+    events = list(client.responses.create(stream=True, **options))
+    # The client is lenient, so only this shows that each event has all the fields of OpenAI's types.
+    for event in events:
+        type(event).model_validate(event.to_dict())
+    tool: Any = {"type": "function", "name": "weather", "parameters": WEATHER | {"additionalProperties": False}}
+    forced = options | {"tools": [tool], "tool_choice": "required", "max_output_tokens": 50}
+    with client.responses.stream(**forced) as stream:
+        call = stream.get_final_response().output[0]
+    result = {"type": "function_call_output", "call_id": call.call_id, "output": "rain"}
+    history = [{"role": "user", "content": QUESTION}, call, result]
+    return {
+        "text": client.responses.create(**options).output_text,
+        "events": [event.to_dict() for event in events],
+        "arguments": call.arguments,
+        "after": client.responses.create(**(options | {"input": history})).output_text,
     }
 
 
@@ -135,14 +156,22 @@ def ask_for_calls(address: str, model: str, options: dict[str, Any]) -> dict[str
 def ask_securely(address: str, model: str, key: str, authorities: str) -> dict[str, Any]:
     trust = ssl.create_default_context(cafile=authorities)
 
-    def chat(key: str) -> Any:
+    def connect(key: str) -> openai.OpenAI:
         http = openai.DefaultHttpxClient(verify=trust)
-        client = openai.OpenAI(base_url=f"https://{address}/v1", api_key=key, max_retries=0, http_client=http)
-        return client.chat.completions.create(
-            model=model, max_tokens=1, messages=[{"role": "user", "content": QUESTION}]
-        )
+        return openai.OpenAI(base_url=f"https://{address}/v1", api_key=key, max_retries=0, http_client=http)
 
-    return {"chat": chat(key).model_dump(), "wrong_key": failure(lambda: chat("hfk_0"))}
+    def chat(key: str) -> Any:
+        messages: Any = [{"role": "user", "content": QUESTION}]
+        return connect(key).chat.completions.create(model=model, max_tokens=1, messages=messages)
+
+    def respond(key: str) -> Any:
+        return connect(key).responses.create(model=model, max_output_tokens=1, input=QUESTION)
+
+    return {
+        "chat": chat(key).model_dump(),
+        "response": respond(key).model_dump(),
+        "wrong_key": [failure(lambda: chat("hfk_0")), failure(lambda: respond("hfk_0"))],
+    }
 
 
 def main() -> None:

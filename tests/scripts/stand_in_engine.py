@@ -3,7 +3,8 @@
 Its tokens depend on the seed and their position alone, except that it obeys a schema with a constant. In FOLDER, a file
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
 fault. The files `model` and `key` replace its model's name and its API key while they exist. In the names of files, the
-engine notes its sequences, its key, and each request's `max_tokens` with the cache salt.
+engine notes its sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates
+answers: it holds a JSON object, and the first key that occurs in the prompt selects its value.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang]]
 """
 
@@ -139,12 +140,18 @@ class Handler(BaseHTTPRequestHandler):
         line = f"data: {data}\n\n".encode()
         self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
 
+    def say(self, text: str) -> None:
+        tokens = [FIRST_BYTE + byte for byte in text.encode()]
+        self.send(json.dumps({"choices": [{"index": 0, "text": text, "token_ids": tokens, "finish_reason": "stop"}]}))
+
     def stream(self, request: dict[str, Any]) -> None:
         if "response_format" in request:
-            constant = json.dumps(request["response_format"]["json_schema"]["schema"]["const"])
-            tokens = [FIRST_BYTE + byte for byte in constant.encode()]
-            choice = {"index": 0, "text": constant, "token_ids": tokens, "finish_reason": "stop"}
-            return self.send(json.dumps({"choices": [choice]}))
+            return self.say(json.dumps(request["response_format"]["json_schema"]["schema"]["const"]))
+        prompt = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
+        for key, answer in json.loads(setting("script", "{}")).items():
+            # SentencePiece writes a space as this character.
+            if key.replace(" ", "\u2581").encode() in prompt:
+                return self.say(answer)
         # This fault stays, for every engine, until the test ends it.
         seed = request["seed"] + (FOLDER / "other-tokens").exists()
         for position in range(request["max_tokens"]):

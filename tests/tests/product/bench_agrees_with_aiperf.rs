@@ -23,7 +23,7 @@ fn bench(cluster: &TestCluster, seconds: &str) -> Result<Value> {
 }
 
 fn start_aiperf(cluster: &TestCluster, prompt_tokens: u64) -> Result<TestProcess> {
-    let program = std::env::var_os("HELIXFLOW_TEST_AIPERF").context("use make verify-clients")?;
+    let program = std::env::var_os("HELIXFLOW_TEST_AIPERF").context("use make verify-aiperf")?;
     let api = cluster.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
     TestProcess::start(
         Command::new("timeout")
@@ -51,7 +51,7 @@ fn median(folder: &Path, metric: &str) -> Result<[f64; 3]> {
 }
 
 #[test]
-#[ignore = "needs AIPerf: make verify-clients"]
+#[ignore = "needs AIPerf: make verify-aiperf"]
 fn both_see_no_request_fail_and_the_same_times() -> Result<()> {
     let cluster = TestCluster::start(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
     let trial = bench(&cluster, "8")?;

@@ -104,6 +104,14 @@ fn check_completions(results: &Value) {
     assert!(echo.starts_with("The capital of France is Paris"), "{echo:?}");
 }
 
+fn check_responses(results: &Value) {
+    assert_eq!(results["text"], ANSWER);
+    assert_eq!(texts(&results["events"], "/delta").concat(), ANSWER);
+    assert_eq!(texts(&results["events"], "/response/incomplete_details/reason"), ["max_output_tokens"]);
+    assert!(city(&results["arguments"]).is_some(), "{results}");
+    assert!(results["after"].as_str().is_some_and(|text| !text.is_empty()), "{results}");
+}
+
 fn check_errors(results: &Value) {
     for (request, class, code, param) in [
         ("unknown_model", "NotFoundError", "UNKNOWN_MODEL", Value::Null),
@@ -155,11 +163,9 @@ fn a_client_with_an_api_key_calls_with_tls() -> Result<()> {
     let authorities = authorities.to_str().context("a path in UTF-8")?;
     let results = run_clients(&[key.trim(), authorities])?;
     assert_eq!(results["chat"]["usage"]["completion_tokens"], 1);
-    let refused = &results["wrong_key"];
-    assert_eq!(
-        (&refused["class"], &refused["code"]),
-        (&json!("AuthenticationError"), &json!("UNAUTHENTICATED"))
-    );
+    assert_eq!(results["response"]["usage"]["output_tokens"], 1);
+    assert_eq!(texts(&results["wrong_key"], "/class"), ["AuthenticationError"; 2]);
+    assert_eq!(texts(&results["wrong_key"], "/code"), ["UNAUTHENTICATED"; 2]);
     let token = stdout_of(cluster.run(&["token", "issue", "acme", "--user", "ann"])?)?;
     let options = [token.trim(), authorities];
     assert_eq!(run_clients(&options)?["chat"]["usage"]["completion_tokens"], 1);
@@ -268,6 +274,7 @@ fn http_clients_work_unmodified() -> Result<()> {
     assert_eq!(openai["request_id"], "mine");
     check_chats(openai);
     check_completions(openai);
+    check_responses(&openai["responses"]);
     check_errors(openai);
     check_messages(&results["anthropic"]);
     Ok(())
@@ -280,6 +287,7 @@ fn the_client_for_node_works_unmodified() -> Result<()> {
     assert_eq!(results["request_id"], "mine");
     check_chats(&results);
     check_completions(&results);
+    check_responses(&ask_from_node(&api()?, "none", MODEL, "responses")?);
     assert_eq!(results["stopped_reading"], true, "the coordinator goes on for a client that has gone");
     for (request, class, code) in [
         ("unknown_model", "NotFoundError", "UNKNOWN_MODEL"),

@@ -16,6 +16,7 @@ mod bench_agrees_with_aiperf;
 mod certificates_are_renewed_under_load;
 mod chaos_experiments_give_verdicts;
 mod checkpoints_are_kept_in_an_object_store;
+mod client_libraries_work;
 mod clock_limits_of_a_killed_node_are_released;
 mod commands_refuse_bad_input;
 mod compliance_policies_fail_for_planted_causes;

@@ -39,6 +39,7 @@ const AWAY: Duration = Duration::from_secs(4);
 /// The scripts that read a stream with unmodified clients.
 const OPEN_INFERENCE: &str = "open_inference_stream.py";
 const OPENAI: &str = "openai_stream.py";
+const RESPONSES: &str = "responses_stream.py";
 
 /// What happens to a node, a coordinator or both.
 #[derive(Clone, Copy, Debug)]
@@ -278,8 +279,11 @@ fn busy_node(cluster: &TestCluster) -> Option<u64> {
 /// Reads a stream with a script. Once it has read some tokens, the node that generates them is killed if wanted.
 fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<String> {
     let coordinator = cluster.process("coordinator-1")?;
-    let address =
-        if script == OPENAI { coordinator.api.context("an HTTP interface")? } else { coordinator.grpc };
+    let address = if script == OPEN_INFERENCE {
+        coordinator.grpc
+    } else {
+        coordinator.api.context("an HTTP interface")?
+    };
     let mut client = Command::new(python()?)
         .arg(workspace_root().join("tests/scripts").join(script))
         .args([&address, "smollm2-135m-instruct", "500"])
@@ -301,11 +305,13 @@ fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<
 #[test]
 fn standard_clients_do_not_notice_the_loss_of_a_node() -> Result<()> {
     let cluster = TestCluster::start(&["--threads", "1", "--coordinators", "1", "--nodes", "2"])?;
-    for script in [OPEN_INFERENCE, OPENAI] {
+    for (earlier_kills, script) in [OPEN_INFERENCE, OPENAI, RESPONSES].into_iter().enumerate() {
         cluster.wait_for("two ready nodes", is_healthy)?;
         let expected = read_with_client(&cluster, script, false)?;
         assert_eq!(read_with_client(&cluster, script, true)?, expected, "{script}");
-        cluster.wait_for("a restart", |cluster| cluster.output().contains("ended with signal: 9"))?;
+        cluster.wait_for("a restart", |cluster| {
+            cluster.output().matches("ended with signal: 9").count() > earlier_kills
+        })?;
     }
     Ok(())
 }

@@ -11,14 +11,19 @@ const TOKENS: u64 = 4;
 
 /// Sends a chat with a key, and returns the head and the JSON of the answer.
 fn chat(address: &str, key: &str) -> Result<(String, Value)> {
+    post(address, key, "chat/completions", "messages")
+}
+
+/// `field` is the endpoint's name for the messages.
+fn post(address: &str, key: &str, endpoint: &str, field: &str) -> Result<(String, Value)> {
     let body = format!(
-        r#"{{"model": "{MODEL}", "max_tokens": {TOKENS}, "messages": [{{"role": "user", "content": "Hi"}}]}}"#
+        r#"{{"model": "{MODEL}", "max_tokens": {TOKENS}, "{field}": [{{"role": "user", "content": "Hi"}}]}}"#
     );
     let length = body.len();
     let (head, body) = exchange(
         address,
         &format!(
-            "POST /v1/chat/completions HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {key}\r\n\
+            "POST /v1/{endpoint} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {key}\r\n\
              Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
         ),
     )?;
@@ -40,10 +45,15 @@ fn a_client_above_a_quota_is_refused_and_told_when_to_come_back() -> Result<()> 
     assert!(head.starts_with("http/1.0 200") && head.contains("x-ratelimit-limit-requests: 2\r\n"), "{head}");
     assert!(head.contains("x-ratelimit-remaining-requests: 1\r\n"), "{head}");
     let used = answer["usage"]["total_tokens"].as_u64().context("the usage")?;
-    assert!(chat(&address, key)?.0.starts_with("http/1.0 200"));
-    let (head, refusal) = chat(&address, key)?;
-    assert!(head.starts_with("http/1.0 429") && head.contains("retry-after: "), "{head}");
-    assert_eq!(refusal["error"]["code"], "RATE_LIMIT_EXCEEDED", "{refusal}");
+    let (head, _) = post(&address, key, "responses", "input")?;
+    assert!(
+        head.starts_with("http/1.0 200") && head.contains("x-ratelimit-remaining-requests: 0\r\n"),
+        "{head}"
+    );
+    for (head, refusal) in [chat(&address, key)?, post(&address, key, "responses", "input")?] {
+        assert!(head.starts_with("http/1.0 429") && head.contains("retry-after: "), "{head}");
+        assert_eq!(refusal["error"]["code"], "RATE_LIMIT_EXCEEDED", "{refusal}");
+    }
     let other = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     assert!(chat(&address, other.trim())?.0.starts_with("http/1.0 200"), "each key has its own quota");
 

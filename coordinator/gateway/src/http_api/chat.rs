@@ -93,6 +93,7 @@ struct ChatTurn {
 #[derive(Debug, Deserialize, JsonSchema)]
 struct ChatCall {
     #[serde(default)]
+    #[schemars(!default)]
     id: String,
     /// Always `function`.
     #[serde(default, rename = "type")]
@@ -105,7 +106,7 @@ struct ChatFunction {
     name: String,
     /// A JSON object as text.
     #[serde(default)]
-    #[schemars(with = "String", extend("default" = "{}"))]
+    #[schemars(with = "String", !default)]
     arguments: Value,
 }
 

@@ -26,6 +26,7 @@ pub(super) struct Tool {
     #[serde(rename = "type")]
     pub(super) kind: String,
     #[serde(default)]
+    #[schemars(!default)]
     pub(super) function: ToolFunction,
 }
 

@@ -88,6 +88,7 @@ enum Block {
         id: String,
         name: String,
         #[serde(default)]
+        #[schemars(!default)]
         input: Value,
     },
     /// What a tool answered.
@@ -122,6 +123,7 @@ struct TextBlock {
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
+    #[schemars(!default)]
     text: String,
     /// The tool that a `tool_reference` names. The model sees all tools from the start, the deferred ones too.
     #[serde(default)]
@@ -134,11 +136,13 @@ struct MessageTool {
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
+    #[schemars(!default)]
     name: String,
     #[serde(default)]
     description: Option<String>,
     /// The JSON schema of the arguments.
     #[serde(default)]
+    #[schemars(!default)]
     input_schema: Map<String, Value>,
     /// Rejects a forced call if a keyword of the schema cannot be enforced.
     #[serde(default)]

@@ -1,4 +1,7 @@
 //! The OpenAPI document of the HTTP API, generated from the request and response types.
+//!
+//! A field marked `schemars(!default)` is required in the document, although the gateway tolerates its absence: making it optional
+//! would change the constructors of generated clients.
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};

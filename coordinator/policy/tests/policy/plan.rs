@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use helixflow_model::{
-    Bytes, Epoch, Fence, Generation, LoadReport, NodeId, NodeReport, NumericsClass, ReplicaId, ShardPhase,
-    ShardReport, Zone,
+    Bytes, Epoch, Fence, Generation, LoadReport, NodeId, NodeReport, NumericsClass, RegionStatus, ReplicaId,
+    ShardPhase, ShardReport, Zone,
 };
 use helixflow_policy::{
     check::check,
@@ -367,12 +367,14 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
     )
 }
 
-/// Whether a replica runs on a lost node, or failed.
+/// Whether a replica runs on a lost node or in a failed region, or failed.
 pub(crate) fn is_unhealthy(state: &ClusterState, observed: &PlacementInputs, id: ReplicaId) -> bool {
     let replica = &state.replicas()[&id];
     let fence = Fence { replica: id, generation: replica.generation };
-    replica.shards.iter().any(|shard| state.nodes()[&shard.node].health == NodeHealth::Lost)
-        || observed.failures.iter().any(|failure| failure.fence == fence && replica.runs_on(failure.node))
+    let mut nodes = replica.shards.iter().map(|shard| &state.nodes()[&shard.node]);
+    nodes.any(|node| {
+        node.health == NodeHealth::Lost || state.region(&node.region).status == RegionStatus::Failed
+    }) || observed.failures.iter().any(|failure| failure.fence == fence && replica.runs_on(failure.node))
 }
 
 /// The heat that placement uses for a node.

@@ -110,6 +110,8 @@ pub(super) struct ResponseUsage {
 #[derive(Debug, Serialize, JsonSchema)]
 struct InputDetails {
     cached_tokens: u32,
+    /// Always 0: writes to the prefix cache are not counted.
+    cache_write_tokens: u32,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -122,7 +124,7 @@ impl From<Usage> for ResponseUsage {
     fn from(usage: Usage) -> Self {
         Self {
             input_tokens: usage.prompt_tokens,
-            input_tokens_details: InputDetails { cached_tokens: usage.cached_tokens },
+            input_tokens_details: InputDetails { cached_tokens: usage.cached_tokens, cache_write_tokens: 0 },
             output_tokens: usage.generated_tokens,
             output_tokens_details: OutputDetails { reasoning_tokens: 0 },
             total_tokens: usage.prompt_tokens.saturating_add(usage.generated_tokens),
