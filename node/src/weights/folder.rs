@@ -71,6 +71,11 @@ impl ModelFolder {
         }
     }
 
+    /// Returns the paths of all its files.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
+        self.files.keys()
+    }
+
     /// Returns whether it has weights in safetensors format.
     pub(crate) fn has_safetensors(&self) -> bool {
         selection::has_safetensors(&self.sizes())

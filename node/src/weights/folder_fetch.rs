@@ -18,9 +18,7 @@ use super::progress::ProgressReporter;
 use super::repository::join;
 use super::shard_files::{FileRanges, FolderFiles, ShardFiles};
 use super::source::is_path;
-
-/// The files that every folder of an earlier release has. They were downloaded after the weights.
-const LAST_FILES: [&str; 2] = ["tokenizer.json", "tokenizer_config.json"];
+use super::unlisted_folder;
 
 /// The format of a model's weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,25 +56,15 @@ pub(super) async fn fetch_folder(
     downloads: Downloads,
 ) -> Result<ShardFiles, FetchError> {
     let (path, quantization) = (folder_path(model), spec.quantization.unwrap_or_default());
-    let mut manifest = spec.files.clone();
-    if manifest.is_empty() {
-        if let Some(paths) = earlier_folder(model, &path).await {
-            return Ok(ShardFiles::Folder(FolderFiles {
-                path,
-                paths,
-                ranges: BTreeMap::new(),
-                quantization,
-            }));
-        }
-        manifest = list_earlier_repository(model, &downloads.reporter).await?;
+    let folder = FolderFiles { path, paths: BTreeSet::new(), ranges: BTreeMap::new(), quantization };
+    if spec.files.is_empty() {
+        return fetch_unlisted(model, folder, downloads).await.map(ShardFiles::Folder);
     }
-    let paths = manifest.iter().map(|file| file.path.clone()).collect();
-    let folder = FolderFiles { path, paths, ranges: BTreeMap::new(), quantization };
-    let fetchers = manifest.iter().map(|file| Ok((file.path.clone(), file_fetcher(model, file)?)));
-    let mut fetch = FolderFetch { fetchers: fetchers.collect::<Result<_, FetchError>>()?, folder, downloads };
+    let manifest = &spec.files;
+    let mut fetch = FolderFetch::new(model, manifest, folder, downloads)?;
     match layers.filter(|_| spec.has_safetensors()) {
         _ if on_disk(&spec.sources).is_some() => {
-            verify(&fetch.folder.path, &manifest, &fetch.downloads.reporter)?;
+            verify(&fetch.folder.path, manifest, &fetch.downloads.reporter)?;
         }
         Some(layers) => fetch.fetch_layers(layers).await?,
         None => fetch.fetch_whole_files(|_, _| true).await?,
@@ -128,34 +116,38 @@ fn verify(folder: &Path, manifest: &[FolderFile], reporter: &ProgressReporter) -
     Ok(())
 }
 
-/// Returns the files of a complete folder that an earlier release added. Its hash covers a vocabulary that this release no longer
-/// converts, so it is not verified.
-async fn earlier_folder(model: &Fetcher, path: &Path) -> Option<BTreeSet<String>> {
-    let folder = ModelFolder::on_disk(path).ok().filter(ModelFolder::has_safetensors)?;
-    let paths = folder.select_safetensors().await.ok()?;
-    let is_complete =
-        on_disk(&model.file.sources).is_some() || LAST_FILES.iter().all(|name| paths.contains(*name));
-    // Links to evicted files lead nowhere, and so are not listed.
-    paths
-        .iter()
-        .filter_map(|file| files::open(&path.join(file)).ok())
-        .for_each(|file| files::mark_used(&file));
-    is_complete.then_some(paths)
-}
-
-/// Asks the hub for the files of a repository that an earlier release added.
-async fn list_earlier_repository(
+/// Verifies a folder that has no list of files. One from the hub is fetched first, unless this machine has it intact.
+async fn fetch_unlisted(
     model: &Fetcher,
-    reporter: &ProgressReporter,
-) -> Result<Vec<FolderFile>, FetchError> {
-    let folder = match model.file.sources.iter().find(|source| matches!(source, ModelSource::Hf { .. })) {
-        Some(ModelSource::Hf { repo, revision, file }) => {
-            ModelFolder::on_hub(repo, revision, file, &model.settings).await?
-        }
-        _ => return Err(FetchError::FolderChanged { path: folder_path(model) }),
+    mut folder: FolderFiles,
+    downloads: Downloads,
+) -> Result<FolderFiles, FetchError> {
+    let reporter = downloads.reporter.clone();
+    let is_intact = |path: &Path| {
+        Ok::<_, FetchError>(unlisted_folder::sha256(path, &reporter)?.as_ref() == Some(&model.file.sha256))
     };
-    let paths = folder.select_safetensors().await?;
-    folder.manifest(paths.iter(), &BTreeMap::new(), reporter).await
+    if !is_intact(&folder.path)? {
+        let source = model.file.sources.iter().find(|source| matches!(source, ModelSource::Hf { .. }));
+        let Some(ModelSource::Hf { repo, revision, file }) =
+            source.filter(|_| on_disk(&model.file.sources).is_none())
+        else {
+            return Err(FetchError::FolderChanged { path: folder.path });
+        };
+        let repository = ModelFolder::on_hub(repo, revision, file, &model.settings).await?;
+        let paths = repository.paths().filter(|path| unlisted_folder::is_hashed(path));
+        let manifest = repository.manifest(paths, &BTreeMap::new(), &reporter).await?;
+        let mut fetch = FolderFetch::new(model, &manifest, folder, downloads)?;
+        fetch.fetch_whole_files(|_, _| true).await?;
+        folder = fetch.folder;
+        if !is_intact(&folder.path)? {
+            return Err(FetchError::FolderChanged { path: folder.path });
+        }
+    }
+    folder.paths = unlisted_folder::list(&folder.path).into_keys().collect();
+    for path in &folder.paths {
+        files::mark_used(&files::open(&folder.path.join(path))?);
+    }
+    Ok(folder)
 }
 
 /// The download of a folder.
@@ -167,6 +159,17 @@ struct FolderFetch {
 }
 
 impl FolderFetch {
+    fn new(
+        model: &Fetcher,
+        manifest: &[FolderFile],
+        folder: FolderFiles,
+        downloads: Downloads,
+    ) -> Result<Self, FetchError> {
+        let fetchers = manifest.iter().map(|file| Ok((file.path.clone(), file_fetcher(model, file)?)));
+        let folder = FolderFiles { paths: manifest.iter().map(|file| file.path.clone()).collect(), ..folder };
+        Ok(Self { fetchers: fetchers.collect::<Result<_, FetchError>>()?, folder, downloads })
+    }
+
     /// Fetches the wanted files, and links them into the folder.
     async fn fetch_whole_files(
         &mut self,

@@ -43,6 +43,7 @@ mod settings;
 mod shard_files;
 mod source;
 mod store;
+mod unlisted_folder;
 
 pub use catalogue::{Catalogue, CatalogueError};
 pub use error::{FetchError, HubRefusal, InterruptionCause};

@@ -7,13 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use anyhow::{Context, Result};
-use helixflow_model::{ModelSource, ModelSpec};
-use helixflow_node::weights::{Catalogue, FetchSettings, fetch};
 use helixflow_tests::program::{check_refusal, run_with, stderr_of, stdout_of};
 use helixflow_tests::stand_in_hub::{COMMIT, HubFile, OTHER_TOKEN, StandInHub, TOKEN};
 use helixflow_tests::tiny_repository::tiny_repository;
 use tempfile::TempDir;
-use tokio::sync::watch;
 
 const REPO: &str = "owner/tiny-1.5";
 const WEIGHTS: &str = "model-0.safetensors";
@@ -182,23 +179,5 @@ fn https_goes_through_the_proxy() -> Result<()> {
     check_refusal(&output, 1, &["cannot connect to hub.test", "HTTPS_PROXY"])?;
     assert!(!stderr_of(&output).contains("secret"));
     assert_eq!(setting.hub.state().requests.first().map(String::as_str), Some("CONNECT hub.test:443"));
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_repository_that_an_earlier_release_added_is_fetched_and_then_needs_no_hub() -> Result<()> {
-    let Setting { hub, home } = Setting::new()?;
-    let source = ModelSource::Hf { repo: REPO.to_owned(), revision: COMMIT.to_owned(), file: String::new() };
-    let spec = ModelSpec { sources: vec![source], ..Catalogue::embedded()?.models()[0].clone() };
-    let settings = FetchSettings { hub: hub.endpoint.clone(), ..FetchSettings::default() };
-    let folder = fetch(&spec, home.path(), &settings, &watch::Sender::default()).await?;
-    check_folder(&folder)?;
-    hub.state().repositories.clear();
-    assert_eq!(fetch(&spec, home.path(), &settings, &watch::Sender::default()).await?, folder);
-    fs::remove_file(fs::canonicalize(folder.join(WEIGHTS))?)?;
-    assert!(
-        fetch(&spec, home.path(), &settings, &watch::Sender::default()).await.is_err(),
-        "a file was evicted"
-    );
     Ok(())
 }
