@@ -159,7 +159,8 @@ BUILD_BINARY := $(if $(filter $(DEBUG),$(BINARY)),build)$(if $(filter $(RELEASE)
 verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
 verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache
 
-verify-transformers: $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, predictions, embeddings and reranking with transformers, of which four gigabytes are installed
+verify-transformers: build $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare tokens, perplexity, embeddings and reranking with transformers, of which four gigabytes are installed
+	$(PRODUCT_TESTS) engine_agrees_with_transformers:: -- --ignored --nocapture
 	$(TRANSFORMERS)/bin/python tests/scripts/verify_transformers.py $(BINARY)
 
 verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request: make verify-upgrade FROM=older/helixflow

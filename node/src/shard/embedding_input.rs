@@ -96,10 +96,7 @@ impl EmbeddingInput {
             None if text.is_empty() => Err(text_status(&TextRefusal::Empty { text: index })),
             None => tokenizer.encode_input(text, None, Some(limit)).map_err(|error| encode_status(&error)),
         });
-        let given = self
-            .tokens
-            .iter()
-            .map(|tokens| Ok(tokens.ids.iter().take(limit).copied().map(TokenId).collect()));
+        let given = self.tokens.iter().map(|tokens| read_token_ids(tokenizer, &tokens.ids, limit));
         let (mut all, mut count) = (Vec::new(), 0);
         for (index, ids) in plain.chain(given).enumerate() {
             let ids: Vec<TokenId> = ids?;
@@ -122,7 +119,7 @@ impl EmbeddingInput {
 
     /// Refuses a limit that would leave only the special tokens, and so give all texts the same result.
     fn check_room(&self, tokenizer: &Tokenizer, limit: usize) -> Result<(), Status> {
-        if self.texts.is_empty() || self.truncate_to.is_none() {
+        if self.truncate_to.is_none() {
             return Ok(());
         }
         let second = self.rerank.as_ref().map(|_| "");
@@ -135,6 +132,24 @@ impl EmbeddingInput {
             format!("truncate_prompt_tokens must be at least {least}, since it includes the special tokens");
         Err(invalid_argument("truncate_prompt_tokens", text))
     }
+}
+
+/// Truncates token ids between their special tokens. Refuses ids without those: they are most likely of another vocabulary, and
+/// their embedding would be meaningless.
+fn read_token_ids(tokenizer: &Tokenizer, ids: &[u32], limit: usize) -> Result<Vec<TokenId>, Status> {
+    let ids: Vec<TokenId> = ids.iter().copied().map(TokenId).collect();
+    let [before, after] = tokenizer.special_tokens_around_input();
+    let Some(text) = ids.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)) else {
+        let names: Vec<&str> = before.iter().chain(after).filter_map(|id| tokenizer.text(*id)).collect();
+        let text = format!(
+            "the token ids lack this model's special tokens ({}), so they seem to be of another vocabulary: send text instead; in \
+             LangChain's OpenAIEmbeddings, set check_embedding_ctx_length=False",
+            names.join(" and ")
+        );
+        return Err(invalid_argument("input", text));
+    };
+    let room = limit.saturating_sub(before.len() + after.len());
+    Ok([before, text.get(..room).unwrap_or(text), after].concat())
 }
 
 /// Returns at most `limit` tokens of a query and a document. Each is first cut to its own limit, and then the longer one loses its end.

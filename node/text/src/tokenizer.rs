@@ -93,6 +93,11 @@ impl Tokenizer {
         Ok(self.framing.apply(encode(text)?, second.map(encode).transpose()?, max_tokens))
     }
 
+    /// Returns the special tokens that [`Self::encode_input`] puts before and after a single text.
+    pub fn special_tokens_around_input(&self) -> [&[TokenId]; 2] {
+        self.framing.single.each_ref().map(Vec::as_slice)
+    }
+
     /// Encodes a rendered chat, as long as `proceed` returns true. Control tokens are recognized in the template's
     /// text, but not in the messages.
     ///

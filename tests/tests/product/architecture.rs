@@ -26,9 +26,19 @@ struct Row {
 /// Libraries for IO, concurrency and randomness; each name includes its companions (`tonic` also means `tonic-prost`).
 const IMPURE: &[&str] = &["tokio", "tonic", "ractor", "openraft", "rand"];
 
-/// The libraries that the engine may use: for computing, memory mapping and thread priorities.
-const ENGINE_LIBRARIES: &[&str] =
-    &["bytemuck", "half", "libm", "memmap2", "parking_lot", "rustix", "serde", "serde_json", "thiserror"];
+/// The libraries that the engine may use: for computing, reading model files and thread priorities.
+const ENGINE_LIBRARIES: &[&str] = &[
+    "bytemuck",
+    "half",
+    "libm",
+    "memmap2",
+    "parking_lot",
+    "rustix",
+    "safetensors",
+    "serde",
+    "serde_json",
+    "thiserror",
+];
 
 /// The libraries that the text crate may use: for tokenizing, rendering templates and formatting dates.
 const TEXT_LIBRARIES: &[&str] = &[

@@ -25,6 +25,7 @@ mod databases_agree_on_records;
 mod distant_regions_take_over;
 mod embeddings_are_served;
 mod engine_agrees_with_a_plain_reference;
+mod engine_agrees_with_transformers;
 mod engine_is_exact;
 mod engine_keeps_the_quality_of_f32;
 mod engine_reads_every_tensor_type;

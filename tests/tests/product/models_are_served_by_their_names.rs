@@ -11,12 +11,14 @@ use helixflow_gguf_reference::byte_model;
 use helixflow_model::{Bytes, ModelSpec};
 use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::v1::describe_model_request::Model;
-use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest};
+use helixflow_proto::v1::generate_request::Prompt;
+use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest, GenerateRequest, Sampling};
 use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
 use helixflow_tests::families::{Family, families};
 use helixflow_tests::http::post_json;
 use helixflow_tests::program::{check_refusal, stderr_of, stdout_of};
 use helixflow_tests::stand_in_hub::{HubFile, StandInHub, TOKEN};
+use helixflow_tests::stream::Answer;
 use helixflow_tests::tiny_repository::{TINY_LAYERS, safetensors_header, tiny_repository};
 use serde_json::{Value, json};
 
@@ -56,6 +58,18 @@ fn complete(cluster: &TestCluster, model: &str) -> Result<Value> {
     Ok(post(cluster, "completions", &request)?["choices"][0]["text"].clone())
 }
 
+/// `model` has BERT's vocabulary.
+fn check_token_ids(cluster: &TestCluster, model: &str) -> Result<()> {
+    let embed = |input: Value| {
+        let request = json!({ "model": model, "input": input, "truncate_prompt_tokens": 3 });
+        post(cluster, "embeddings", &request).map(|answer| answer["data"].clone())
+    };
+    assert_eq!(embed(json!([101, 7592, 2088, 102]))?, embed(json!("hello"))?, "truncation keeps [SEP]");
+    let refusal = embed(json!([791, 5021, 374])).err().context("foreign ids were accepted")?.to_string();
+    assert!(refusal.starts_with("400") && refusal.contains("([CLS] and [SEP])"), "{refusal}");
+    Ok(())
+}
+
 #[test]
 fn the_default_model_an_embedding_model_and_a_reranker_are_served_from_hugging_face() -> Result<()> {
     const EMBEDDER: &str = "sentence-transformers/all-MiniLM-L6-v2";
@@ -78,6 +92,7 @@ fn the_default_model_an_embedding_model_and_a_reranker_are_served_from_hugging_f
     let cosine = |index| anyhow::Ok(vector(0)?.iter().zip(vector(index)?).map(|(a, b)| a * b).sum::<f32>());
     assert!(cosine(1)? < 0.2 && cosine(2)? > 0.8, "{} {}", cosine(1)?, cosine(2)?);
     assert_eq!(vector(3)?.len(), 384);
+    check_token_ids(&cluster, EMBEDDER)?;
 
     let ranked =
         post(&cluster, "rerank", &json!({ "model": RERANKER, "query": QUESTION, "documents": texts }))?;
@@ -204,17 +219,35 @@ fn each_form_of_a_name_is_added_rolled_out_and_requested() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_split_model_gives_the_same_tokens_and_no_node_fetches_a_whole_file() -> Result<()> {
+/// Reads a sampled stream. With `kills`, a node is killed in its middle.
+async fn read_stream(cluster: &TestCluster, kills: bool) -> Result<Answer> {
+    let sampling = Sampling { temperature: Some(1.0), max_tokens: Some(1000), ..Default::default() };
+    let (prompt, sampling) = (Some(Prompt::Text("a b c".to_owned())), Some(sampling));
+    let request =
+        GenerateRequest { model: REPO.to_owned(), prompt, sampling, seed: Some(7), ..Default::default() };
+    let mut killed = None;
+    let (answer, replayed) = Answer::read(&client(cluster)?, request, |answer, _| {
+        if kills && killed.is_none() && answer.token_count() >= 8 {
+            killed = Some(cluster.kill("node-2"));
+        }
+    })
+    .await?;
+    ensure!(killed.transpose()?.is_some() == (replayed > 0), "the kill has missed the stream");
+    Ok(answer)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_model_gives_the_same_stream_through_a_kill_and_no_node_fetches_a_whole_file() -> Result<()> {
     let hub = StandInHub::start()?;
     hub.publish(REPO, tiny_repository());
     let mut answers = Vec::new();
     // The model takes 66 MiB, nearly all for its KV cache.
-    for (nodes, memory) in [("--nodes=1", "--memory=200"), ("--nodes=2", "--memory=50")] {
+    for (nodes, memory, kills) in [("--nodes=1", "--memory=200", false), ("--nodes=2", "--memory=50", true)] {
         hub.state().downloads.clear();
         let cluster = start(&hub, &["--coordinators=1", "--threads=1", nodes, memory])?;
         stdout_of(cluster.run(&["model", "add", REPO])?)?;
-        answers.push(complete(&cluster, REPO)?);
+        complete(&cluster, REPO)?;
+        answers.push(read_stream(&cluster, kills).await?);
     }
     assert_eq!(answers[0], answers[1]);
     let downloads = hub.state().downloads.clone();

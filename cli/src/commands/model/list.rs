@@ -44,8 +44,17 @@ fn print_json<T: Serialize>(models: &[T]) -> anyhow::Result<()> {
 }
 
 fn catalogue_table(models: &[ModelSpec]) -> Table {
-    let mut table =
-        table(&["model", "version", "architecture", "layers", "context", "file", "memory", "sources"]);
+    let mut table = table(&[
+        "model",
+        "version",
+        "architecture",
+        "layers",
+        "context",
+        "file",
+        "quantization",
+        "memory",
+        "sources",
+    ]);
     for model in models {
         let sources: Vec<String> = model.sources.iter().map(weights::format_source).collect();
         table.add_row([
@@ -55,9 +64,33 @@ fn catalogue_table(models: &[ModelSpec]) -> Table {
             model.layers.to_string(),
             model.context.to_string(),
             model.size.to_string(),
+            quantization(model),
             model.memory.to_string(),
             sources.join("\n"),
         ]);
     }
     table
+}
+
+/// Says how the built-in engine holds the weights.
+fn quantization(model: &ModelSpec) -> String {
+    if model.has_safetensors() {
+        format!("{} on load", model.quantization.unwrap_or_default().as_str())
+    } else {
+        "as in the file".to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_catalogue_says_which_weights_are_quantized_on_load() {
+        let catalogue = Catalogue::embedded().unwrap();
+        assert_eq!(
+            catalogue.models().iter().map(quantization).collect::<Vec<_>>(),
+            ["as in the file", "q8_0 on load"]
+        );
+    }
 }

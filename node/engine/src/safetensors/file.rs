@@ -4,7 +4,8 @@
 //! length of the JSON (8 bytes, little-endian) | JSON: name → dtype, shape, data_offsets | data
 //! ```
 //!
-//! The `safetensors` crate needs the whole file and refuses types that it does not know, so the header is parsed here.
+//! The entries and their types are those of the `safetensors` crate. Its reader needs the whole file, which a node lacks when it
+//! describes a model or holds only some layers, so the byte ranges are checked here.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,8 +13,9 @@ use std::ops::Range;
 use std::path::Path;
 
 use memmap2::Mmap;
+use safetensors::tensor::TensorInfo;
+use serde::Deserializer;
 use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
 
 use super::SafetensorsError;
 use crate::memory::map_file;
@@ -37,36 +39,24 @@ pub fn header_length(prefix: [u8; 8], file_size: u64) -> Result<u64, Safetensors
     }
 }
 
-/// A tensor's entry in the header.
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct StoredTensor {
-    pub(super) dtype: String,
-    /// Elements along each dimension, the slowest first.
-    pub(super) shape: Vec<usize>,
-    /// Counted from the end of the header.
-    data_offsets: [u64; 2],
+/// Returns the offsets of a tensor, counted from the end of the header.
+const fn offsets(tensor: &TensorInfo) -> [u64; 2] {
+    [tensor.data_offsets.0 as u64, tensor.data_offsets.1 as u64]
 }
 
-impl StoredTensor {
-    /// Returns the problem of an entry in a file with so many bytes of data.
-    fn problem(&self, data_bytes: u64) -> Option<&'static str> {
-        let [start, end] = self.data_offsets;
-        let element_bytes = match self.dtype.as_str() {
-            "F64" | "I64" | "U64" => Some(8),
-            "F32" | "I32" | "U32" => Some(4),
-            "BF16" | "F16" | "I16" | "U16" => Some(2),
-            "BOOL" | "I8" | "U8" | "F8_E4M3" | "F8_E5M2" => Some(1),
-            _ => None,
-        };
-        let bytes =
-            |element| self.shape.iter().try_fold(element, |bytes: u64, size| bytes.checked_mul(*size as u64));
-        if start > end {
-            Some("ends before it begins")
-        } else if element_bytes.is_some_and(|element| bytes(element) != Some(end - start)) {
-            Some("has a size that does not match its shape")
-        } else {
-            (end > data_bytes).then_some("ends beyond the end of the file, which is truncated")
-        }
+/// Returns the problem of an entry in a file with so many bytes of data.
+fn problem(tensor: &TensorInfo, data_bytes: u64) -> Option<&'static str> {
+    let [start, end] = offsets(tensor);
+    let bits = tensor
+        .shape
+        .iter()
+        .try_fold(tensor.dtype.bitsize() as u128, |bits, size| bits.checked_mul(*size as u128));
+    if start > end {
+        Some("ends before it begins")
+    } else if bits != Some(u128::from(end - start) * 8) {
+        Some("has a size that does not match its shape")
+    } else {
+        (end > data_bytes).then_some("ends beyond the end of the file, which is truncated")
     }
 }
 
@@ -74,7 +64,7 @@ impl StoredTensor {
 struct HeaderVisitor;
 
 impl<'de> Visitor<'de> for HeaderVisitor {
-    type Value = BTreeMap<String, StoredTensor>;
+    type Value = BTreeMap<String, TensorInfo>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a safetensors header")
@@ -97,7 +87,7 @@ impl<'de> Visitor<'de> for HeaderVisitor {
 #[derive(Debug)]
 pub struct SafetensorsFile {
     pub(super) name: String,
-    pub(super) tensors: BTreeMap<String, StoredTensor>,
+    pub(super) tensors: BTreeMap<String, TensorInfo>,
     header_bytes: u64,
     size: u64,
     /// The ranges that are present, each with its offset in the file.
@@ -153,9 +143,9 @@ impl SafetensorsFile {
         in_order.sort_unstable_by_key(|(_, tensor)| tensor.data_offsets);
         let mut previous_end = 0;
         for (name, tensor) in in_order {
-            let [start, end] = tensor.data_offsets;
+            let [start, end] = offsets(tensor);
             let overlap = (start < previous_end).then_some("overlaps another tensor");
-            if let Some(reason) = tensor.problem(self.size - self.header_bytes).or(overlap) {
+            if let Some(reason) = problem(tensor, self.size - self.header_bytes).or(overlap) {
                 return Err(self.bad_tensor(name, reason));
             }
             previous_end = end;
@@ -168,13 +158,13 @@ impl SafetensorsFile {
     }
 
     /// Returns the range in the file of one of its tensors.
-    pub(super) fn range(&self, tensor: &StoredTensor) -> Range<u64> {
-        let [start, end] = tensor.data_offsets;
+    pub(super) fn range(&self, tensor: &TensorInfo) -> Range<u64> {
+        let [start, end] = offsets(tensor);
         self.header_bytes + start..self.header_bytes + end
     }
 
     /// Returns the bytes of one of its tensors, if they are present.
-    pub(super) fn bytes(&self, tensor: &StoredTensor) -> Option<&[u8]> {
+    pub(super) fn bytes(&self, tensor: &TensorInfo) -> Option<&[u8]> {
         let Range { start, end } = self.range(tensor);
         self.chunks.iter().find_map(|(offset, content)| {
             let within = |position: u64| usize::try_from(position.checked_sub(*offset)?).ok();

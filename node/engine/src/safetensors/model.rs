@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use helixflow_model::{Bytes, LayerRange, ModelTask, Quantization};
+use safetensors::tensor::TensorInfo;
 
 use super::config::{Settings, SmallFiles};
-use super::file::StoredTensor;
 use super::names::{Names, is_unused};
 use super::quantize::{Dtype, convert, fits_f16};
 use super::{SafetensorsError, SafetensorsFile, decoder, encoder};
@@ -35,7 +35,7 @@ struct Tensor {
     /// The index of its file, and its name and entry there.
     file: usize,
     stored_name: String,
-    stored: StoredTensor,
+    stored: TensorInfo,
 }
 
 /// Tensors by the engine's names.
@@ -155,9 +155,9 @@ impl SafetensorsModel {
 
 impl Tensor {
     fn dtype(&self) -> Result<Dtype, SafetensorsError> {
-        Dtype::from_name(&self.stored.dtype).ok_or_else(|| SafetensorsError::UnsupportedDtype {
+        Dtype::of(self.stored.dtype).ok_or_else(|| SafetensorsError::UnsupportedDtype {
             tensor: self.stored_name.clone(),
-            dtype: self.stored.dtype.clone(),
+            dtype: self.stored.dtype.to_string(),
         })
     }
 }

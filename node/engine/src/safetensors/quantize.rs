@@ -35,11 +35,11 @@ pub(super) enum Dtype {
 }
 
 impl Dtype {
-    pub(super) fn from_name(name: &str) -> Option<Self> {
-        match name {
-            "BF16" => Some(Self::Bf16),
-            "F16" => Some(Self::F16),
-            "F32" => Some(Self::F32),
+    pub(super) const fn of(stored: safetensors::Dtype) -> Option<Self> {
+        match stored {
+            safetensors::Dtype::BF16 => Some(Self::Bf16),
+            safetensors::Dtype::F16 => Some(Self::F16),
+            safetensors::Dtype::F32 => Some(Self::F32),
             _ => None,
         }
     }
