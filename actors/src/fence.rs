@@ -125,6 +125,8 @@ mod tests {
             peer_uuids: Vec::new(),
             chunks: Vec::new(),
             holders: Vec::new(),
+            gpus: Vec::new(),
+            gpu_share: Default::default(),
         };
         let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
         let slot = ShardSlot {

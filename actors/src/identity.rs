@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Bytes, ClusterId, GpuTraits, Region, Zone};
+use helixflow_model::{Bytes, ClusterId, GpuTraits, NodeInventory, Region, Zone};
 
 /// What a node sends when it joins, and in part with every report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,4 +23,6 @@ pub struct NodeIdentity {
     pub weight_rate: Bytes,
     /// The kinds of its GPUs, for models that require one.
     pub gpus: BTreeSet<GpuTraits>,
+    /// Its GPUs and engines, from which placement assigns GPUs.
+    pub inventory: NodeInventory,
 }

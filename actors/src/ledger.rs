@@ -204,6 +204,8 @@ mod tests {
                 peer_uuids: Vec::new(),
                 chunks: Vec::new(),
                 holders: Vec::new(),
+                gpus: Vec::new(),
+                gpu_share: Default::default(),
             },
             spec: ModelSpec {
                 requires: Requirements::default(),
@@ -211,6 +213,7 @@ mod tests {
                 files: Vec::new(),
                 quantization: None,
                 aliases: [].into(),
+                gpus: None,
                 id: model,
                 version: "1".to_owned(),
                 architecture: "llama".parse().expect("a valid name"),

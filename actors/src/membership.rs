@@ -12,7 +12,7 @@ use helixflow_proto::v1;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use crate::channel::{self, internal_request};
 use crate::coordinators::Coordinators;
@@ -24,6 +24,8 @@ use crate::tree::ActorStatus;
 
 /// For the answer to a join, or the first answer to a watch: a write through the Raft log, across regions.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
+/// How often the inventory is offered again while a coordinator of an earlier release cannot record it.
+const REGISTER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the cluster sends to this node.
 #[derive(Debug)]
@@ -74,19 +76,38 @@ impl Membership {
         let channel = channel::open(&self.env, &self.identity.cluster, address)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = ClusterServiceClient::new(channel);
-        let NodeIdentity { uuid, region, advertise, memory, gpus, .. } = self.identity.clone();
+        let NodeIdentity { uuid, region, advertise, memory, gpus, inventory, .. } = self.identity.clone();
         let request = v1::JoinNodeRequest {
             uuid,
             region: region.to_string(),
             advertise,
             memory_bytes: memory.0,
             boards: gpus.into_iter().map(Into::into).collect(),
+            inventory: Some(inventory.into()),
         };
-        let node = in_time(client.join_node(internal_request(&self.env, request))).await?.into_inner().node;
-        self.supervisor.send(MembershipEvent::Joined(NodeId(node)));
-        let request = internal_request(&self.env, v1::WatchNodeRequest { node });
-        let mut updates = in_time(client.watch_node(request)).await?.into_inner();
+        let joined =
+            in_time(client.join_node(internal_request(&self.env, request.clone()))).await?.into_inner();
+        self.supervisor.send(MembershipEvent::Joined(NodeId(joined.node)));
+        let watch = internal_request(&self.env, v1::WatchNodeRequest { node: joined.node });
+        let updates = in_time(client.watch_node(watch)).await?.into_inner();
         self.status.set_running(format!("watching the desired state at {address}"));
+        let register = async {
+            let mut is_pending = joined.inventory_pending;
+            while is_pending {
+                tokio::time::sleep(REGISTER_INTERVAL).await;
+                let answer = in_time(client.join_node(internal_request(&self.env, request.clone()))).await;
+                is_pending = answer.map_or(true, |answer| answer.into_inner().inventory_pending);
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            ended = self.forward(updates) => ended,
+            never = register => never,
+        }
+    }
+
+    async fn forward(&self, mut updates: Streaming<v1::NodePart>) -> Result<(), Status> {
         while let Some(update) = updates.message().await? {
             self.draining
                 .send_if_modified(|known| std::mem::replace(known, update.draining) != update.draining);

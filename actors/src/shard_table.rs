@@ -47,7 +47,7 @@ impl<R: RunningShard> ShardSlot<R> {
             detail: self.status_text.latest(),
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
             load: running.map_or_else(LoadReport::default, RunningShard::load),
-            gpus: running.map_or_else(Vec::new, RunningShard::gpus),
+            gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }
     }
 }

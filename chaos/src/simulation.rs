@@ -1,19 +1,20 @@
 //! Deterministic simulation testing: a whole cluster in one thread and in simulated time, with three regions of coordinators
 //! and nodes, under faults generated from a seed.
 //!
-//! Coordinators are the product's, from Raft to the gateway; nodes are its actors, without GPUs and with a stand-in for the engine.
+//! Coordinators are the product's, from Raft to the gateway; nodes are its actors, with stand-ins for GPUs and the engine.
 //! Network, disks, clocks and random numbers are simulated, so a seed repeats its run. Runner, recorder and checks are those of
-//! [experiments](crate::experiment); in addition, the replicated state is checked, and a panic fails its seed.
+//! [experiments](crate::experiment); in addition, the replicated state and the use of GPUs are checked, and a panic fails its seed.
 //!
 //! ```text
 //! schedule   draws the experiment        machine   starts a process again whenever it ends
 //! cluster    the testbed                 crash     cuts a process off from its network and disk
 //! node       the actors of a node        states    checks the replicated state
-//! panics     notices them in any task
+//! panics     notices them in any task    gpus      engines that are slow to leave their GPUs
 //! ```
 
 mod cluster;
 mod crash;
+mod gpus;
 mod machine;
 mod node;
 mod panics;
@@ -63,6 +64,8 @@ enum PlantedBug {
     ForgottenRestriction,
     /// The coordinator that is to be replaced is never removed.
     StuckReplacement,
+    /// An engine starts without waiting for the previous owner of its GPUs to exit.
+    NoGpuLease,
 }
 
 /// What has happened in all simulated hours. JSON keys are added, never renamed.
@@ -158,5 +161,6 @@ async fn run_and_check(
     }
     let (checked, violation) = cluster.states().outcome();
     result.failures.extend(violation.map(|violation| ("replicated state".to_owned(), violation)));
+    result.failures.extend(cluster.gpu_conflict().map(|conflict| ("GPU ownership".to_owned(), conflict)));
     Ok((result, checked))
 }

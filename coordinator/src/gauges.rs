@@ -173,6 +173,11 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",
         ShortfallReason::NoSuchGpu { .. } => "no-such-board",
+        ShortfallReason::CannotAssignGpus
+        | ShortfallReason::CannotShareGpus
+        | ShortfallReason::TooFewGpus { .. }
+        | ShortfallReason::GpusTooSmall { .. } => "unmet-gpu-request",
+        ShortfallReason::GpusUnknown | ShortfallReason::NoFreeGpus { .. } => "no-free-gpu",
         ShortfallReason::TooHot => "too-hot",
         ShortfallReason::NotEnoughMemory { .. } => "not-enough-memory",
         ShortfallReason::Limit => "limit",

@@ -12,7 +12,7 @@ use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth};
 use helixflow_proto::context::{CallContext, attach};
-use helixflow_proto::convert::model_to_wire;
+use helixflow_proto::convert::{model_to_wire, parse_gpu_request};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::describe_model_request::Model;
@@ -206,6 +206,7 @@ fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
         id: id.map_err(|error| invalid_argument("id", error.to_string()))?,
         engine: given(&request.engine),
         context: request.context,
+        gpus: parse_gpu_request(request.gpu_thousandths)?,
         replicas: request.replicas.unwrap_or(1),
         regions: regions.map_err(|error| invalid_argument("regions", error.to_string()))?,
         replaces_versions: request.replaces_versions,

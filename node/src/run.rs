@@ -19,7 +19,7 @@ use helixflow_env::net::grpc::ANY_NODE;
 use helixflow_env::net::{Listener, Tls};
 use helixflow_env::{Env, service};
 use helixflow_gpu::GpuError;
-use helixflow_model::{Bytes, GpuInfo, GpuTraits, Identity, Requirements, Role, engine_feature};
+use helixflow_model::{Bytes, Identity, NodeInventory, Requirements, Role, engine_feature};
 use helixflow_proto::hello::Hello;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -45,6 +45,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The built-in engine leaves this part of a GPU's memory to the driver and to the buffers of steps.
 const RESERVED_MEMORY_DIVISOR: u64 = 10;
+/// Linux's limit for a host name.
+const MAX_HOST_LETTERS: usize = 64;
 
 /// Runs a node until `shutdown` completes, then drains it. `/metrics` serves `metrics`. `gpus` is the program that
 /// reads the machine's GPUs; without it the node has none.
@@ -80,13 +82,12 @@ async fn run_until(
     let grpc = bind("grpc", config.grpc.listen, &env).await?;
     let http = bind("http", config.http.listen, &env).await?;
     let mut hardware = find_gpus(hardware, &config, &env).await?;
-    let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated);
+    let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
     let plan = node_plan(&config, &env, identity, &gpus);
     let ShardLoader { weights, engines, gpu_memory, .. } = plan.host.as_ref();
     let inspection = InspectionGrpcService::new(weights.settings.clone(), Arc::clone(engines), *gpu_memory);
-    plan.host.gpus.find_partitioned(&gpus.all).await;
     let mut actors = NodeActors::start(plan).await?;
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
@@ -163,11 +164,11 @@ fn register(
 }
 
 /// Models are on the GPUs, unless the built-in engine computes them on the CPU.
-async fn offered_memory(config: &NodeConfig, gpus: &NodeGpus) -> Bytes {
+fn offered_memory(config: &NodeConfig, gpus: &NodeGpus) -> Bytes {
     let of_gpus = match config.processor {
-        Processor::Gpu => gpus.memory().await.map(|all| Bytes(all.0 - all.0 / RESERVED_MEMORY_DIVISOR)),
+        Processor::Gpu => gpus.memory().map(|all| Bytes(all.0 - all.0 / RESERVED_MEMORY_DIVISOR)),
         _ if config.engines.is_empty() => None,
-        _ => gpus.memory().await,
+        _ => gpus.memory(),
     };
     config.memory.or(of_gpus).unwrap_or_else(device::machine_memory)
 }
@@ -212,23 +213,37 @@ async fn node_identity(
     advertise: String,
     gpus: &NodeGpus,
 ) -> Result<NodeIdentity, NodeError> {
+    let memory = offered_memory(config, gpus);
+    let inventory = inventory(config, gpus, memory);
     Ok(NodeIdentity {
         cluster: config.cluster.clone(),
         uuid,
         region: config.region.clone(),
         zone: config.zone.clone(),
         advertise,
-        memory: offered_memory(config, gpus).await,
+        memory,
         weight_rate: measure_weight_rate(config, gpus).await?,
-        gpus: gpus.all.iter().map(|gpu| traits(gpu.info(), &config.engines)).collect(),
+        gpus: inventory.gpus.iter().map(|gpu| gpu.traits.clone()).collect(),
+        inventory,
     })
 }
 
-/// Returns what a model can require of a GPU: its compute features, and the engines that the node has.
-fn traits(gpu: &GpuInfo, engines: &[EngineConfig]) -> GpuTraits {
-    let mut traits = device::traits(gpu);
-    traits.features.extend(engines.iter().filter_map(|engine| engine_feature(&engine.name).ok()));
-    traits
+fn inventory(config: &NodeConfig, gpus: &NodeGpus, memory: Bytes) -> NodeInventory {
+    let mut gpus = gpus.inventory(memory);
+    // A model requires an engine as a feature of its GPUs.
+    for gpu in &mut gpus {
+        gpu.traits
+            .features
+            .extend(config.engines.iter().filter_map(|engine| engine_feature(&engine.name).ok()));
+    }
+    let host = config.machine_name.clone();
+    let host = host.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    NodeInventory {
+        host: host.chars().filter(|letter| !letter.is_control()).take(MAX_HOST_LETTERS).collect(),
+        gpus,
+        engines: config.engines.iter().map(EngineConfig::profile).collect(),
+        built_in_uses_gpus: config.processor != Processor::Cpu,
+    }
 }
 
 async fn measure_weight_rate(config: &NodeConfig, gpus: &NodeGpus) -> Result<Bytes, NodeError> {
@@ -320,6 +335,7 @@ fn node_plan(
         kv_memory: config.kv_memory,
         engines: Arc::new(AttachedEngines::new(config, env.clone())),
         gpus: gpus.allocator(),
+        inventory: identity.inventory.clone(),
     };
     NodePlan {
         identity,

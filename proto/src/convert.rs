@@ -41,6 +41,7 @@ macro_rules! convert_structs {
 
 mod gpu;
 mod identity;
+mod inventory;
 mod model_spec;
 mod placement;
 mod reading;
@@ -49,7 +50,7 @@ mod requirements;
 mod sampling;
 
 pub use identity::role;
-pub use model_spec::{model_from_wire, model_to_wire, parse_quantization};
+pub use model_spec::{model_from_wire, model_to_wire, parse_gpu_request, parse_quantization};
 
 /// A message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

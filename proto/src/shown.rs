@@ -58,6 +58,8 @@ pub struct ShownRegion {
 #[derive(Debug, Serialize)]
 pub struct ShownNode {
     pub id: u64,
+    /// The machine's host name; null for a node of an earlier release.
+    pub host: Option<String>,
     pub region: String,
     /// The part of the region that it is in; null if its configuration names none.
     pub zone: Option<String>,
@@ -190,6 +192,7 @@ impl From<v1::NodeStatus> for ShownNode {
         let operator_duty = SchedulingState::try_from(wire.set_duty()).unwrap_or_default().as_str();
         Self {
             id: wire.node,
+            host: Some(wire.host).filter(|host| !host.is_empty()),
             region: wire.region,
             zone: wire.zone,
             health: wire.health,

@@ -67,7 +67,7 @@ bench-records: release model ## Compare a cluster that records its requests with
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
 	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench records -- --output $(BENCH)/records.json $(ARGS)
 
-bench-placement: ## Measure plans for a thousand nodes, and their distance from the most that could be placed
+bench-placement: ## Measure plans for a thousand nodes of eight GPUs, and the GPUs that they leave stranded
 	mkdir -p $(BENCH)
 	cargo run --profile $(PROFILE) --locked --package helixflow-policy --example plan_bench -- $(BENCH)/placement.json
 

@@ -92,8 +92,8 @@ class Machine:
 class Machines:
     """Three coordinators and two nodes, which are stopped when `lifetime` ends."""
 
-    def __init__(self, binary: Path, folder: Path, lifetime: ExitStack) -> None:
-        self.binary, self.folder = binary, folder
+    def __init__(self, binary: Path, folder: Path, lifetime: ExitStack, node_tables: str = "") -> None:
+        self.binary, self.folder, self.node_tables = binary, folder, node_tables
         # `init` writes the admin's identity into the home directory, which must not be the user's.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("HELIXFLOW_", "XDG_"))}
         self.environment = inherited | {"HOME": str(folder)}
@@ -114,7 +114,7 @@ class Machines:
             command = ["join", f"{HOST}:{first.port}", "--token", token]
         place = ["--region", "local", "--advertise", HOST, "--port", str(machine.port)]
         self.execute([self.binary, *command, *place, "--dir", machine.config.parent], self.environment)
-        config = machine.config.read_text(encoding="utf-8")
+        config = machine.config.read_text(encoding="utf-8") + (self.node_tables if machine.role == "node" else "")
         machine.config.write_text(config.replace("0.0.0.0", HOST), encoding="utf-8")
         machine.start()
         machine.wait_until_ready()

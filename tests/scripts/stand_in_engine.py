@@ -4,12 +4,15 @@ Its tokens depend on the seed and their position alone, except that it obeys a s
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
 fault. The files `model` and `key` replace its model's name and its API key while they exist. In the names of files, the
 engine notes its sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates
-answers: it holds a JSON object, and the first key that occurs in the prompt selects its value.
-Usage: PORT FOLDER [SEQUENCES [vllm|sglang]]
+answers: it holds a JSON object, and the first key that occurs in the prompt selects its value. With the file
+`own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it has a share, and takes a while to exit.
+Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
+import fcntl
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -178,7 +181,24 @@ class Handler(BaseHTTPRequestHandler):
         self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
 
 
+def own_gpus() -> None:
+    """Locks each visible GPU until this process has exited, and notes a GPU that another engine of the node holds."""
+    node = Path(os.readlink("/proc/self/fd/1")).parent.name
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    mode = fcntl.LOCK_SH if "--fraction" in sys.argv else fcntl.LOCK_EX
+    for gpu in gpus:
+        try:
+            fcntl.flock(os.open(FOLDER / f"lock-{node}-{gpu}", os.O_CREAT | os.O_RDWR), mode | fcntl.LOCK_NB)
+        except BlockingIOError:
+            (FOLDER / f"conflict-{node}-{gpu}").touch()
+    note = {"node": node, "gpus": gpus, "arguments": sys.argv[5:]}
+    (FOLDER / f"engine-{os.getpid()}").write_text(json.dumps(note))
+    signal.signal(signal.SIGTERM, lambda *_: threading.Timer(2, os._exit, [0]).start())
+
+
 def main() -> None:
+    if (FOLDER / "own-gpus").exists():
+        own_gpus()
     # A process that leaves the engine's group, as some workers do. Without a node's guard, nothing would end it.
     if not has_fault("no-worker"):
         worker = subprocess.Popen(["sleep", "600"], start_new_session=True)

@@ -1,14 +1,16 @@
 """Uses the page of a coordinator in Chromium as its visitors do, and fails where it does not work.
 
-    python use_page.py API NODE KEY FOLDER
+    python use_page.py API NODE KEY FLEET FOLDER
 
 API and NODE are HOST:PORT: the HTTP interface of the coordinator of a cluster with two nodes, and the HTTP port of one
-of them, which has a simulated GPU. KEY is an API key. Pictures of the page go into FOLDER.
+of them, which has a simulated GPU. KEY is an API key. FLEET is the HTTP interface of a cluster with 16 nodes of eight
+GPUs and 24 replicas. Pictures of the page go into FOLDER.
 """
 
 import json
 import os
 import shutil
+import socket
 import sys
 import urllib.request
 from pathlib import Path
@@ -136,13 +138,26 @@ def visit_with_a_key(browser: Browser, api: str, key: str) -> None:
     expect(page.locator(".gpu")).to_have_count(0)
 
 
-def main(api: str, node: str, key: str, folder: str) -> None:
+def see_a_fleet(browser: Browser, api: str, folder: Path) -> None:
+    """A fleet has a row for each node and a cell for each GPU."""
+    page = browser.new_page()
+    page.goto(f"http://{api}/")
+    expect(page.locator(".node")).to_have_count(16)
+    expect(page.locator(".cell")).to_have_count(128)
+    expect(page.locator(".cell:not(.free)")).to_have_count(24)
+    expect(page.locator(".node").first).to_contain_text(socket.gethostname())
+    look(page, PHONE, folder / "fleet-phone.png")
+    look(page, DESKTOP, folder / "fleet-desktop.png")
+
+
+def main(api: str, node: str, key: str, fleet: str, folder: str) -> None:
     expect.set_options(timeout=TIMEOUT)
     with sync_playwright() as playwright:
         browser = start(playwright)
         operate(browser, api, node, Path(folder))
         lose_the_coordinator(browser, api)
         visit_with_a_key(browser, api, key)
+        see_a_fleet(browser, fleet, Path(folder))
         browser.close()
 
 

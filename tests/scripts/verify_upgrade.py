@@ -4,11 +4,13 @@
 
 The clients are the command lines of both releases. They know all coordinators and retry by themselves. This script
 repeats only a write that ends with OUTCOME_UNKNOWN, once, as that error asks; it reports each such write. The old
-release must be one that has no safetensors in its built-in engine.
+release must be one that does not assign GPUs.
 """
 
 import argparse
 import itertools
+import json
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -33,6 +35,9 @@ REQUESTS_PER_STEP = 20
 SHOWN_FAILURES = 10
 # Every so many of the keys send a request after the restart.
 KEY_STRIDE = 10
+GPUS = 8
+# Models on an attached engine, each with a replica on both nodes.
+ATTACHED = ("attached-1", "attached-2")
 
 
 class Load:
@@ -139,7 +144,10 @@ class Upgrade:
         self.safetensors = write_tiny_folder(cluster.folder / "safetensors")
         cluster.run("model", "add", str(self.model_file), "--replicas", "2")
         cluster.wait_for_replicas(MODEL, 2)
-        self.models = [MODEL]
+        for name in ATTACHED:
+            cluster.run("model", "add", str(self.model_file), "--name", name, "--engine=stand-in", "--replicas=2")
+            cluster.wait_for_replicas(name, 2)
+        self.models = [MODEL, *ATTACHED]
         self.load = Load(cluster, (cluster.binary, new), self.model_file)
 
     @contextmanager
@@ -175,10 +183,10 @@ class Upgrade:
         if self.cluster.leader() != leader.number:
             self.report.add(f"{leader} stays the leader", "another coordinator was elected", False)
 
-    def add(self, name: str, source: Path) -> None:
+    def add(self, name: str, source: Path, *options: str) -> None:
         """Adds a model with the new command line, through the coordinator that is upgraded first."""
         self.cluster.run(
-            "model", "add", str(source), "--name", name, binary=self.new, via=self.cluster.coordinators[:1]
+            "model", "add", str(source), "--name", name, *options, binary=self.new, via=self.cluster.coordinators[:1]
         )
 
     def add_model(self, name: str, source: Path) -> None:
@@ -189,9 +197,9 @@ class Upgrade:
         self.models.append(name)
 
     def expect_refusal(self) -> None:
-        check = "safetensors are refused, with the advice to upgrade"
+        check = "--gpus is refused, with the advice to upgrade"
         try:
-            self.add("too-early", self.safetensors)
+            self.add("too-early", self.model_file, "--gpus=1")
         except CommandError as error:
             self.report.add(check, str(error), any(word in str(error).lower() for word in ("upgrade", "update")))
         else:
@@ -214,6 +222,27 @@ class Upgrade:
             erase()
         self.expect_leader(leader)
 
+    def placed(self) -> set[tuple[int, int]]:
+        """Returns the id and the generation of each replica of the lasting models."""
+        models = [model for model in self.cluster.read("status", "--confirmed")["models"] if model["id"] in self.models]
+        return {(replica["id"], replica["generation"]) for model in models for replica in model["replicas"]}
+
+    def fill_gpus(self) -> None:
+        """New replicas get exactly the GPUs that those of the old release do not use."""
+        total = GPUS * len(self.cluster.nodes)
+        free = total - len(ATTACHED) * len(self.cluster.nodes)
+        self.add("filler", self.model_file, "--engine=stand-in", f"--replicas={free}")
+        self.cluster.wait_for_replicas("filler", free)
+        used = {
+            (node["id"], gpu)
+            for node in self.cluster.read("status")["nodes"]
+            for replica in node["replicas"]
+            for gpu in replica["boards"]
+            if replica["model"] in ("filler", *ATTACHED)
+        }
+        self.report.add("each engine has a GPU of its own", f"{len(used)} of {total} GPUs", len(used) == total)
+        self.cluster.run("model", "remove", "filler")
+
     def roll(self) -> None:
         first, second, third = self.cluster.coordinators
         with self.step("the old release is backed up"):
@@ -225,8 +254,13 @@ class Upgrade:
         # From here on, the cluster depends on what the old coordinator has read from the new one's snapshot.
         self.lead(third, "an old leader has new followers")
         self.send_snapshot(third, second, "an old leader sends a snapshot to a new follower")
+        placed = self.placed()
         for machine in (third, *self.cluster.nodes):
             self.replace(machine)
+        with self.step("the remaining GPUs are filled"):
+            self.fill_gpus()
+        moved = len(placed - self.placed())
+        self.report.add("no replica has moved", f"{moved} of {len(placed)} moved", moved == 0)
         with self.step("all processes are new"):
             try:
                 self.add_model("safetensors", self.safetensors)
@@ -267,14 +301,21 @@ class Upgrade:
         for model in self.models:
             cluster.wait_for_replicas(model, 1)
         keys = [*[load.key] * len(self.models), *list(load.keys.values())[::KEY_STRIDE]]
-        for key, model in zip(keys, itertools.cycle(self.models)):
+        for key, model in zip(keys, itertools.cycle(model for model in self.models if model not in ATTACHED)):
             load.generate(model, key=key)
         self.report.add("keys are valid, and all models answer as before", f"{len(keys)} requests", True)
 
 
+def node_tables(folder: Path) -> str:
+    """Returns the configuration of simulated GPUs and of an attached engine."""
+    command = [sys.executable, str(Path(__file__).with_name("stand_in_engine.py")), "{port}", str(folder)]
+    engine = f'name = "stand-in"\ndialect = "completions"\nmodels = ["none"]\ncommand = {json.dumps(command)}'
+    return f"\n[simulated]\nboards = {GPUS}\n[[engines]]\n{engine}\n"
+
+
 def upgrade(old: Path, new: Path, folder: Path, report: Report) -> None:
     with ExitStack() as lifetime:
-        steps = Upgrade(Machines(old, folder, lifetime), new, report)
+        steps = Upgrade(Machines(old, folder, lifetime, node_tables(folder)), new, report)
         try:
             with steps.load.running():
                 steps.roll()

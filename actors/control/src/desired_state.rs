@@ -61,7 +61,7 @@ pub enum ShardChange {
     Run(DesiredShard),
     /// Stop this shard.
     Stop(Fence),
-    /// This shard goes on. Should it start again, it finds the other nodes at these addresses.
+    /// This shard goes on. Should it start again, it runs on these GPUs and finds the other nodes at these addresses.
     Update(DesiredShard),
 }
 
@@ -103,7 +103,12 @@ impl AcceptedState {
                 }
                 Some(running) if running.fence() == shard.fence() => {
                     let nodes = |DesiredShard { replica, .. }: &DesiredShard| {
-                        (replica.peers.clone(), replica.peer_uuids.clone(), replica.holders.clone())
+                        (
+                            replica.peers.clone(),
+                            replica.peer_uuids.clone(),
+                            replica.holders.clone(),
+                            replica.gpus.clone(),
+                        )
                     };
                     if nodes(running) != nodes(&shard) {
                         changes.push(ShardChange::Update(shard.clone()));

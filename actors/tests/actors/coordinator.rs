@@ -128,6 +128,8 @@ fn assignment(replica: u64, generation: u64) -> v1::Assignment {
         peer_uuids: Vec::new(),
         chunks: Vec::new(),
         holders: Vec::new(),
+        gpus: Vec::new(),
+        gpu_share_permille: 0,
         details: None,
     }
 }
@@ -184,7 +186,7 @@ impl ClusterService for Coordinator {
         &self,
         _: Request<v1::JoinNodeRequest>,
     ) -> Result<Response<v1::JoinNodeResponse>, Status> {
-        Ok(Response::new(v1::JoinNodeResponse { node: NODE, epoch: 1 }))
+        Ok(Response::new(v1::JoinNodeResponse { node: NODE, epoch: 1, inventory_pending: false }))
     }
 
     type WatchNodeStream = ResponseStream<v1::NodePart>;

@@ -161,6 +161,7 @@ pub(crate) async fn start_with<'b>(
         zone: None,
         weight_rate: Bytes(0),
         gpus: [GpuTraits { kind: DeviceKind::Simulated, features: [].into() }].into(),
+        inventory: Default::default(),
     };
     let plan = NodePlan {
         identity,

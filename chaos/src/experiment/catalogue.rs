@@ -35,6 +35,7 @@ const FILES: &[(&str, &str)] = files![
     "sensor-stuck",
     "driver-blocked",
     "board-off-the-bus",
+    "one-gpu-of-eight",
     "ecc-storm",
     "clock-locked-low",
     "engine-wedged",

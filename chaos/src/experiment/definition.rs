@@ -53,6 +53,8 @@ pub struct ClusterDefinition {
     pub nodes: u16,
     /// The replicas of the model.
     pub replicas: u16,
+    /// The simulated GPUs of each node; one by default.
+    pub gpus: Option<u16>,
     /// The regions, which get coordinators and nodes in turn; one if empty.
     pub regions: Vec<Region>,
     /// The memory that each node offers; the machine's by default.
@@ -67,6 +69,7 @@ impl Default for ClusterDefinition {
             coordinators: 3,
             nodes: 3,
             replicas: 2,
+            gpus: None,
             regions: Vec::new(),
             memory_mib: None,
             certificate_life_s: None,
@@ -167,7 +170,9 @@ impl Experiment {
         let Self { cluster, load, faults, .. } = &self;
         within("cluster.coordinators", cluster.coordinators, 1..=9)?;
         within("cluster.nodes", cluster.nodes, 1..=64)?;
-        within("cluster.replicas", cluster.replicas, 1..=cluster.nodes)?;
+        let gpus = cluster.gpus.unwrap_or(1);
+        within("cluster.gpus", gpus, 1..=16)?;
+        within("cluster.replicas", cluster.replicas, 1..=(cluster.nodes * gpus).min(64))?;
         within("load.clients", load.clients, 1..=256)?;
         within("load.tokens", load.tokens, 2..=4096)?;
         within("load.pause_s", load.pause_s, 0.0..=60.0)?;

@@ -43,7 +43,7 @@ impl WallClock for SimulatedClock {
     }
 }
 
-fn model(replicas: u16) -> ModelSpec {
+pub(super) fn model(replicas: u16) -> ModelSpec {
     ModelSpec {
         id: "simulated".to_owned(),
         version: "1".to_owned(),
@@ -76,6 +76,7 @@ impl SimulatedCluster {
             states: StateChecker::default(),
             restarts: 0.into(),
             served: Vec::new().into(),
+            gpu_conflicts: Vec::new().into(),
             replacement: ().into(),
             env,
             endpoints,
@@ -100,6 +101,15 @@ impl SimulatedCluster {
 
     pub(super) fn states(&self) -> &StateChecker {
         &self.world.states
+    }
+
+    /// Describes the first engine that started on a GPU that was in use.
+    pub(super) fn gpu_conflict(&self) -> Option<String> {
+        self.world
+            .gpu_conflicts
+            .lock()
+            .first()
+            .map(|fence| format!("{} started on a GPU that was in use", fence.replica))
     }
 
     /// Waits until no coordinator is being replaced.

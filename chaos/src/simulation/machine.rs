@@ -45,6 +45,8 @@ pub(super) struct World {
     pub(super) restarts: AtomicUsize,
     /// When each replica took a request.
     pub(super) served: Mutex<Vec<(Instant, Fence)>>,
+    /// The replicas whose engines started on a GPU that was in use.
+    pub(super) gpu_conflicts: Mutex<Vec<Fence>>,
     /// The highest id of a coordinator so far.
     pub(super) last_id: AtomicU64,
     /// Held while a coordinator is replaced: operators replace one at a time.

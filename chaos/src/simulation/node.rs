@@ -11,7 +11,7 @@ use helixflow_actors::{
 use helixflow_control::DesiredShard;
 use helixflow_env::net::grpc;
 use helixflow_env::{Env, Randomness, SeededRandom};
-use helixflow_model::{Bytes, ClusterId, LoadReport, NumericsClass, Region, ShardAssignment};
+use helixflow_model::{Bytes, ClusterId, GpuId, LoadReport, NumericsClass, Region, ShardAssignment};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::PlantedBug;
+use super::gpus::{self, Engine, Engines};
 use super::machine::{CLUSTER, Machine, ProcessError, World};
 use super::schedule::MEMORY_MIB;
 
@@ -51,8 +52,12 @@ pub(super) async fn run(
         memory: Bytes(u64::from(MEMORY_MIB) << 20 << u8::from(bug == Some(PlantedBug::OverstatedMemory))),
         weight_rate: Bytes(0),
         gpus: [].into(),
+        inventory: gpus::inventory(Bytes(u64::from(MEMORY_MIB) << 20))?,
     };
-    let (coordinators, host) = (machine.world.endpoints.clone(), Arc::new(Host));
+    let (coordinators, host) = (
+        machine.world.endpoints.clone(),
+        Arc::new(Host { world: Arc::clone(&machine.world), engines: Engines::default() }),
+    );
     let plan = NodePlan { identity, coordinators, folder: "/data".into(), gpus: Vec::new(), host, env };
     let mut actors = NodeActors::start(plan).await?;
     let service =
@@ -66,7 +71,10 @@ pub(super) async fn run(
     Ok(())
 }
 
-struct Host;
+struct Host {
+    world: Arc<World>,
+    engines: Engines,
+}
 
 impl ShardHost for Host {
     type Weights = ();
@@ -81,11 +89,17 @@ impl ShardHost for Host {
         desired: &DesiredShard,
         (): (),
         _: &GpuWatch,
-        _: &ShardStatusText,
+        notes: &ShardStatusText,
     ) -> Result<Shard, ShardError> {
+        let takes_lease = self.world.bug != Some(PlantedBug::NoGpuLease);
+        let engine = self.engines.start(&desired.replica, takes_lease, notes).await?;
+        if engine.has_conflict {
+            self.world.gpu_conflicts.lock().push(desired.fence());
+        }
         sleep(LOAD_TIME).await;
         Ok(Shard {
             assignment: desired.replica.clone(),
+            _engine: engine,
             streams: watch::Sender::new(()),
             requests: watch::Sender::new(()),
         })
@@ -94,6 +108,7 @@ impl ShardHost for Host {
 
 struct Shard {
     assignment: ShardAssignment,
+    _engine: Engine,
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
     requests: watch::Sender<()>,
@@ -106,6 +121,10 @@ impl RunningShard for Shard {
 
     fn load(&self) -> LoadReport {
         LoadReport { active: self.streams.receiver_count() as u32, ..LoadReport::default() }
+    }
+
+    fn gpus(&self) -> Vec<GpuId> {
+        self.assignment.gpus.clone()
     }
 
     fn requests(&self) -> watch::Receiver<()> {

@@ -31,6 +31,7 @@ pub(super) fn draw(seed: u64, seconds: f64) -> Experiment {
             coordinators,
             nodes: NODES,
             replicas: 3,
+            gpus: None,
             regions,
             memory_mib: Some(MEMORY_MIB),
             certificate_life_s: None,

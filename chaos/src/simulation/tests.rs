@@ -4,8 +4,9 @@ use std::cell::RefCell;
 
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::net::grpc::{ChannelOptions, dial};
-use helixflow_proto::v1::WatchNodeRequest;
+use helixflow_env::{Randomness, SeededRandom};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::{AddModelRequest, ModelDetails, ModelSpec, WatchNodeRequest};
 
 use super::*;
 use crate::experiment::{ActiveFault, Direction, Fault, FaultKind, FaultTarget, Testbed};
@@ -139,4 +140,53 @@ fn a_coordinator_that_is_joining_keeps_to_the_regions_of_a_tenant() {
     }
     let (result, _) = simulate_one(&experiment, 886, None);
     assert!(result.failures.is_empty(), "{:?}", result.failures);
+}
+
+/// Scales models that want more GPUs than there are up and down, while processes crash. Returns a conflict, and the replicas placed.
+async fn compete_for_gpus(seed: u64, bug: Option<PlantedBug>) -> (Option<String>, u64) {
+    let mut cluster = SimulatedCluster::start(&crashes(), seed, bug).await.unwrap();
+    let (members, random) = (cluster.members().to_vec(), SeededRandom::new(seed));
+    let endpoints: Vec<String> =
+        members.iter().filter(|one| one.raft.is_some()).map(|one| one.grpc.clone()).collect();
+    let client = Client::new(cluster.env(), &endpoints, ClientOptions::default()).unwrap();
+    for (id, gpu_thousandths) in [("a", 0), ("b", 0), ("c", 2000)] {
+        let model = ModelSpec { id: id.to_owned(), memory_bytes: 0, ..cluster::model(6) };
+        let details = Some(ModelDetails { gpu_thousandths, ..Default::default() });
+        client
+            .add_version(AddModelRequest { model: Some(model), details, ..Default::default() })
+            .await
+            .unwrap();
+    }
+    let mut last_replica = 0;
+    for round in 0..if full_counts() { 60 } else { 12 } {
+        if cluster.gpu_conflict().is_some() {
+            break;
+        }
+        let (id, replicas) = (["a", "b", "c"][round % 3], random.next_u64() % 2 * 8);
+        // A write may fail while the leader restarts.
+        let _ = client.scale_model(id, "1", replicas as u32).await;
+        if round % 5 == 4 {
+            let targets = [members[random.next_u64() as usize % members.len()].id.clone()].into();
+            cluster.trigger(&ActiveFault { kind: FaultKind::Kill {}, targets }).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(500 + random.next_u64() % 3000)).await;
+        let models = client.status().await.map(|status| status.models).unwrap_or_default();
+        let ids = models.iter().flat_map(|model| &model.replicas).filter_map(|one| Some(one.fence?.replica));
+        last_replica = ids.fold(last_replica, u64::max);
+    }
+    (cluster.gpu_conflict().or(cluster.states().outcome().1), last_replica)
+}
+
+#[test]
+fn a_gpu_changes_hands_only_after_its_engine_has_exited() {
+    let run = |seed: u64, bug| {
+        let mut runtime = Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+        runtime.build().unwrap().block_on(compete_for_gpus(seed, bug))
+    };
+    for seed in 1..=if full_counts() { 20 } else { 1 } {
+        let (conflict, placed) = run(seed, None);
+        assert!(conflict.is_none() && placed > 12, "seed {seed}: {conflict:?} with {placed} replicas");
+    }
+    assert!(run(1, Some(PlantedBug::NoGpuLease)).0.is_some_and(|conflict| conflict.contains("in use")));
 }

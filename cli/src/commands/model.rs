@@ -87,7 +87,7 @@ pub(crate) enum Command {
     Add {
         #[command(flatten)]
         source: Source,
-        /// Number of replicas, each on its own node
+        /// Number of replicas; they are spread over zones and nodes first
         #[arg(long, value_name = "N", default_value_t = 1)]
         replicas: u32,
         /// Place replicas only on nodes in these regions
@@ -119,7 +119,7 @@ pub(crate) enum Command {
     },
     /// Roll out another version of a served model without downtime
     #[command(
-        after_help = "The new version is loaded next to the current one, in the same regions and with as many replicas.\n\
+        after_help = "The new version is loaded next to the current one, in the same regions and with as many replicas, so it needs spare GPUs.\n\
             Once it is ready, it receives new requests; the current version finishes its in-flight requests and stops.\n\n  \
             helixflow model rollout tuned.gguf --name assistant --traffic 10   try it with a tenth of the requests\n  \
             helixflow model rollout tuned.gguf --name assistant                then with all\n  \

@@ -1,5 +1,6 @@
 //! `helixflow status`: shows the cluster's status as tables or JSON.
 
+mod nodes;
 #[cfg(test)]
 pub(crate) mod samples;
 mod table;

@@ -44,7 +44,8 @@ const REDRAW_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Keys: q, Esc or Ctrl-C quit; arrows, PageUp, PageDown, Home and End scroll; h, l and n sort by heat,\n\
-                        load and name. NO_COLOR turns colours off.\n\n\
+                        load and name; g shows the details of all GPUs. NO_COLOR turns colours off.\n\n\
+                        Nodes: a temperature for each GPU (* has a replica, ! needs attention).\n\
                         Columns: °C/MEM temperature of GPU and memory (? sensor missing, ! value frozen); HDRM headroom, the\n\
                         degrees from the forecast to the thermal limit; MHZ/LIM clock and clock limit; CONTROL who sets the\n\
                         limit (monitor: only the firmware); REQS active+queued requests; AGE age of the reading."

@@ -94,6 +94,9 @@ pub(crate) struct Args {
     /// GPU to simulate on nodes without one: h100, a100, l4 or mi300x [default: h100]
     #[arg(long, alias = "board", value_name = "PRODUCT")]
     gpu: Option<String>,
+    /// Number of simulated GPUs in each node without a GPU [default: the previous value, initially 1]
+    #[arg(long, value_name = "N")]
+    gpus: Option<u16>,
     /// Inlet air temperature of simulated GPUs in °C; hot air makes them throttle [default: 25]
     #[arg(long, value_name = "DEGREES", allow_negative_numbers = true)]
     inlet: Option<f64>,
@@ -259,9 +262,14 @@ async fn wanted_model(
 fn simulated(args: &Args, earlier: Option<&NodeConfig>) -> anyhow::Result<SimulatedConfig> {
     let mut simulated = earlier.map(|config| config.simulated.clone()).unwrap_or_default();
     simulated.product = args.gpu.clone().unwrap_or(simulated.product);
+    simulated.gpus = args.gpus.unwrap_or(simulated.gpus);
     simulated.inlet = args.inlet.unwrap_or(simulated.inlet);
     simulated.check().map_err(|(key, problem)| {
-        let option = if key == "simulated.product" { "--gpu" } else { "--inlet" };
+        let option = match key {
+            "simulated.product" => "--gpu",
+            "simulated.boards" => "--gpus",
+            _ => "--inlet",
+        };
         anyhow::anyhow!("{option}: {problem}")
     })?;
     Ok(simulated)

@@ -5,6 +5,7 @@
 //! - `exit_code` has the exit codes.
 
 pub(crate) mod exit_code;
+pub(crate) mod gpu_cell;
 pub(crate) mod progress;
 pub(crate) mod terminal;
 pub(crate) mod time;

@@ -1,33 +1,39 @@
-//! Placement benchmark (`make bench-placement`): the planning time for a thousand heterogeneous nodes, and the gap between
-//! the plan and the upper bound of what could be placed.
+//! Placement benchmark (`make bench-placement`): the planning time for a thousand nodes of eight GPUs, and the GPUs that small
+//! fleets leave stranded.
 //!
 //! ```text
 //! plan_bench RESULTS.json
-//! plan-cold-p99          the first plan for all models
+//! plan-cold-p99          the slowest of the plans that place all models
+//! plan-steady-p99        a plan with nothing to do
 //! plan-node-lost-p99     the plan after the loss of one node
 //! plan-region-lost-p99   the plan after the loss of a fifth of all nodes
-//! bound-gap              the memory that an overloaded fleet leaves unused, beside the maximum flow from models to nodes
+//! stranded-at-once       the GPUs that the best packing uses and the plan does not, when all models are added together
+//! stranded-one-by-one    the same when each model is placed before the next one is added
 //! ```
 #![expect(clippy::print_stdout, reason = "the result of a benchmark")]
 
-use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use helixflow_model::{Bytes, ClusterId, Incarnation, ModelId, ModelSpec, NodeId, Region, Requirements};
-use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
+use helixflow_model::{
+    Bytes, ClusterId, DeviceKind, EngineGpus, EngineProfile, Fence, GpuId, GpuScaling, GpuTraits,
+    Incarnation, InventoryGpu, ModelId, ModelSpec, NodeId, NodeInventory, Region, Requirements, WeightFormat,
+};
+use helixflow_policy::placement::{PlacementInputs, plan};
 use helixflow_policy::state::{Capacity, ClusterState, Command, CommandOutcome, NodeHealth, NodeUuid};
 
 const NODES: u64 = 1000;
 const REGIONS: u64 = 5;
-const MODELS: u64 = 100;
-/// The number of fleets, each with one plan for a row.
-const FLEETS: u64 = 200;
-/// The number of overloaded fleets whose bound is computed.
-const OVERLOADED: u64 = 10;
-/// Memory of the nodes in GiB: one card of each kind, and servers with several.
-const NODE_SIZES: [u64; 6] = [24, 48, 80, 141, 320, 640];
+const MODELS: u64 = 300;
+const GPUS: u64 = 8;
+const GPU_MEMORY: u64 = 80 << 30;
+/// The GPUs of one replica, from which each model draws.
+const SIZES: [u64; 8] = [1, 1, 1, 1, 2, 2, 4, 8];
+/// The number of large fleets, each with one figure for a row.
+const FLEETS: u64 = 100;
+/// The number of small fleets, which have two to six nodes.
+const SMALL_FLEETS: u64 = 1000;
 /// The most that a plan may take, in milliseconds, and the goal.
 const BAR: f64 = 250.0;
 const GOAL: f64 = 100.0;
@@ -54,157 +60,147 @@ fn apply(state: &mut ClusterState, command: Command) -> Outcome<()> {
     }
 }
 
-/// Returns a fleet whose models want `load` times a number of replicas that leaves some memory free.
-fn fleet(seed: u64, load: u64) -> Outcome<ClusterState> {
-    let (mut state, random) = (ClusterState::default(), &mut Random(seed));
-    let cluster = ClusterId::new("bench")?;
+/// Returns the inventory of a server with vLLM. Every fourth one has NVLink bridges between pairs instead of a switch.
+fn inventory(node: u64) -> Outcome<NodeInventory> {
+    let gpu = |index: u32| {
+        GpuId::new(format!("GPU-{node:024}-{index:08}")).map(|id| InventoryGpu {
+            id,
+            name: "NVIDIA H100".to_owned(),
+            traits: GpuTraits { kind: DeviceKind::Nvidia, features: [].into() },
+            memory: Bytes(GPU_MEMORY),
+            nvlink_group: if node % 4 == 3 { index / 2 } else { 0 },
+            pcie_group: index / 4,
+            is_partitioned: false,
+        })
+    };
+    let engine = EngineProfile {
+        name: "vllm".to_owned(),
+        models: Vec::new(),
+        format: WeightFormat::Gguf,
+        accepts_safetensors: true,
+        gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::PowerOfTwo, can_share: true }),
+    };
+    let gpus = (0..GPUS as u32).map(gpu).collect::<Result<_, _>>()?;
+    Ok(NodeInventory { host: format!("node-{node}"), gpus, engines: vec![engine], built_in_uses_gpus: false })
+}
+
+fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
+    let (mut state, cluster) = (ClusterState::default(), ClusterId::new("bench")?);
     apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) })?;
-    for node in 0..NODES {
-        let size = NODE_SIZES[usize::try_from(random.range(0, NODE_SIZES.len() as u64))?];
+    for node in 0..nodes {
         let join = Command::JoinNode {
             uuid: NodeUuid(u128::from(node)),
-            region: Region::new(format!("region-{}", node % REGIONS))?,
+            region: Region::new(format!("region-{}", node % regions))?,
             advertise: format!("node-{node}:7400"),
-            capacity: Capacity { gpus: 1, memory: Bytes(size << 30) },
+            capacity: Capacity { gpus: 1, memory: Bytes(GPUS * GPU_MEMORY) },
         };
         apply(&mut state, join)?;
-    }
-    for model in 0..MODELS {
-        let spec = ModelSpec {
-            id: ModelId::new(format!("model-{model}"))?,
-            version: "1".to_owned(),
-            architecture: "llama".parse()?,
-            layers: 80,
-            context: 8192,
-            memory: Bytes(random.range(4, 160) << 30),
-            sha256: format!("{model:064}"),
-            size: Bytes(1 << 30),
-            sources: Vec::new(),
-            replicas: u32::try_from(load * random.range(1, 30))?,
-            requires: Requirements::default(),
-            profile: None,
-            files: Vec::new(),
-            quantization: None,
-            aliases: [].into(),
-        };
-        apply(&mut state, Command::AddVersion { spec, settings: Some(Box::default()) })?;
+        apply(
+            &mut state,
+            Command::RegisterInventory { node: NodeId(node + 1), inventory: inventory(node)? },
+        )?;
     }
     Ok(state)
 }
 
-/// Plans and applies until nothing remains to be moved. Returns the milliseconds of the first plan.
+/// Adds a model whose memory needs a drawn number of GPUs. Returns that number for each replica.
+fn add_model(state: &mut ClusterState, random: &mut Random, most_replicas: u64) -> Outcome<Vec<u64>> {
+    let (number, gpus) = (state.models().len(), SIZES[usize::try_from(random.range(0, SIZES.len() as u64))?]);
+    let replicas = u32::try_from(random.range(1, most_replicas + 1))?;
+    let spec = ModelSpec {
+        id: ModelId::new(format!("model-{number}"))?,
+        version: "1".to_owned(),
+        architecture: "llama".parse()?,
+        layers: 80,
+        context: 8192,
+        memory: Bytes(gpus * GPU_MEMORY / 100 * random.range(50, 90)),
+        sha256: format!("{number:064}"),
+        size: Bytes(1 << 30),
+        sources: Vec::new(),
+        replicas,
+        requires: Requirements::default(),
+        profile: None,
+        files: Vec::new(),
+        quantization: None,
+        aliases: [].into(),
+        gpus: None,
+    };
+    apply(state, Command::AddVersion { spec, settings: Some(Box::default()) })?;
+    Ok(vec![gpus; replicas as usize])
+}
+
+/// Returns the observations of a fleet whose shards are all ready.
+fn observe(state: &ClusterState) -> PlacementInputs {
+    let live = state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Live);
+    let mut inputs =
+        PlacementInputs { live: live.map(|(id, _)| *id).collect(), ..PlacementInputs::default() };
+    for (id, replica) in state.replicas() {
+        for shard in &replica.shards {
+            let key = (Fence { replica: *id, generation: replica.generation }, shard.node);
+            inputs.ready.insert(key);
+            inputs
+                .running_on
+                .insert(key, shard.gpus.set.ids(&state.nodes()[&shard.node].inventory).cloned().collect());
+        }
+    }
+    inputs
+}
+
+/// Plans and applies until nothing remains to be moved. Returns the milliseconds of the slowest plan.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
 fn settle(state: &mut ClusterState) -> Outcome<f64> {
-    let is_live = |(id, node): (&NodeId, &_)| is_live(node).then_some(*id);
-    let live: BTreeSet<NodeId> = state.nodes().iter().filter_map(is_live).collect();
-    let inputs = PlacementInputs { live, ..PlacementInputs::default() };
-    let mut first = None;
+    let mut slowest = 0.0_f64;
     loop {
+        let inputs = observe(state);
         let began = Instant::now();
-        let planned: PlacementPlan = plan(state, &inputs);
-        first.get_or_insert(began.elapsed().as_secs_f64() * 1000.0);
-        let Some(command) = planned.into_command() else { return Ok(first.unwrap_or_default()) };
+        let planned = plan(state, &inputs);
+        slowest = slowest.max(began.elapsed().as_secs_f64() * 1000.0);
+        let Some(command) = planned.into_command() else { return Ok(slowest) };
         apply(state, command)?;
     }
 }
 
-fn is_live(node: &helixflow_policy::state::Node) -> bool {
-    node.health == NodeHealth::Live
-}
-
-/// Loses the nodes that `is_lost` selects and returns the milliseconds of the next plan.
+/// Loses the nodes that `is_lost` selects and returns the milliseconds of the slowest plan that follows.
 fn lose(state: &mut ClusterState, is_lost: impl Fn(u64) -> bool) -> Outcome<f64> {
-    let lost: Vec<_> = state.nodes().iter().filter(|(id, node)| is_live(node) && is_lost(id.0)).collect();
-    let lost: Vec<_> = lost.into_iter().map(|(id, node)| (*id, node.health_since)).collect();
+    let lost = state.nodes().iter().filter(|(id, node)| node.health == NodeHealth::Live && is_lost(id.0));
+    let lost: Vec<_> = lost.map(|(id, node)| (*id, node.health_since)).collect();
     for (node, expected) in lost {
         apply(state, Command::SetNodeHealth { node, health: NodeHealth::Lost, expected })?;
     }
     settle(state)
 }
 
-/// Returns the share of the memory that could be placed at most but is not.
-fn bound_gap(state: &ClusterState) -> f64 {
-    let placed: u64 = state.committed().values().map(|memory| memory.0 >> 20).sum();
-    let bound = MaximumFlow::of(state).run();
-    1.0 - placed as f64 / bound as f64
+/// Returns the most GPUs that these replicas can use. Each size divides the next, so first fit in descending order is optimal.
+fn optimum(mut replicas: Vec<u64>, nodes: u64) -> u64 {
+    replicas.sort_unstable();
+    let mut used = vec![0; nodes as usize];
+    for size in replicas.into_iter().rev() {
+        if let Some(node) = used.iter_mut().find(|used| **used + size <= GPUS) {
+            *node += size;
+        }
+    }
+    used.into_iter().sum()
 }
 
-/// A flow of memory in MiB from the models to the nodes: a model gives a node at most one replica.
-struct MaximumFlow {
-    /// For each vertex its edges: target, remaining capacity, index of the reverse edge.
-    edges: Vec<Vec<(usize, u64, usize)>>,
-}
-
-impl MaximumFlow {
-    fn of(state: &ClusterState) -> Self {
-        let (models, nodes) = (state.models().len(), state.nodes().iter().count());
-        let (source, sink) = (models + nodes, models + nodes + 1);
-        let mut flow = Self { edges: vec![Vec::new(); sink + 1] };
-        for (model, spec) in state.models().values().enumerate() {
-            let memory = spec.memory.0 >> 20;
-            flow.connect(source, model, memory * u64::from(spec.replicas));
-            (0..nodes).for_each(|node| flow.connect(model, models + node, memory));
-        }
-        for (node, (_, known)) in state.nodes().iter().enumerate() {
-            flow.connect(models + node, sink, known.capacity.memory.0 >> 20);
-        }
-        flow
-    }
-
-    fn connect(&mut self, from: usize, to: usize, capacity: u64) {
-        let (forward, backward) = (self.edges[from].len(), self.edges[to].len());
-        self.edges[from].push((to, capacity, backward));
-        self.edges[to].push((from, 0, forward));
-    }
-
-    /// Dinic's algorithm: fills the shortest paths, all of one length at a time.
-    fn run(mut self) -> u64 {
-        let (source, sink) = (self.edges.len() - 2, self.edges.len() - 1);
-        let mut total = 0;
-        loop {
-            let distances = self.distances(source);
-            if distances[sink] == usize::MAX {
-                return total;
-            }
-            let mut next = vec![0; self.edges.len()];
-            while let added @ 1.. = self.fill(source, sink, u64::MAX, &distances, &mut next) {
-                total += added;
+/// Returns the share of all GPUs that small fleets leave stranded. Models are added until they want every GPU.
+fn stranded(places_each_model: bool) -> Outcome<f64> {
+    let (mut stranded, mut all) = (0, 0);
+    for seed in 0..SMALL_FLEETS {
+        let nodes = 2 + seed % 5;
+        let (mut state, random, mut wanted) = (fleet(nodes, 1)?, &mut Random(seed), Vec::new());
+        while wanted.iter().sum::<u64>() < nodes * GPUS {
+            wanted.extend(add_model(&mut state, random, 4)?);
+            if places_each_model {
+                settle(&mut state)?;
             }
         }
+        settle(&mut state)?;
+        let shards = state.replicas().values().flat_map(|replica| &replica.shards);
+        stranded +=
+            optimum(wanted, nodes) - shards.map(|shard| u64::from(shard.gpus.set.count())).sum::<u64>();
+        all += nodes * GPUS;
     }
-
-    fn distances(&self, source: usize) -> Vec<usize> {
-        let mut distances = vec![usize::MAX; self.edges.len()];
-        distances[source] = 0;
-        let mut open = VecDeque::from([source]);
-        while let Some(vertex) = open.pop_front() {
-            for &(to, capacity, _) in &self.edges[vertex] {
-                if capacity > 0 && distances[to] == usize::MAX {
-                    distances[to] = distances[vertex] + 1;
-                    open.push_back(to);
-                }
-            }
-        }
-        distances
-    }
-
-    fn fill(&mut self, from: usize, sink: usize, most: u64, distances: &[usize], next: &mut [usize]) -> u64 {
-        if from == sink {
-            return most;
-        }
-        while let Some(&(to, capacity, reverse)) = self.edges[from].get(next[from]) {
-            if capacity > 0 && distances[to] == distances[from] + 1 {
-                let added = self.fill(to, sink, most.min(capacity), distances, next);
-                if added > 0 {
-                    self.edges[from][next[from]].1 -= added;
-                    self.edges[to][reverse].1 += added;
-                    return added;
-                }
-            }
-            next[from] += 1;
-        }
-        0
-    }
+    Ok(stranded as f64 / all as f64)
 }
 
 fn p99(mut values: Vec<f64>) -> f64 {
@@ -214,29 +210,33 @@ fn p99(mut values: Vec<f64>) -> f64 {
 
 fn main() -> Outcome<ExitCode> {
     let output = std::env::args().nth(1).ok_or("usage: plan_bench RESULTS.json")?;
-    let (mut cold, mut node_lost, mut region_lost) = (Vec::new(), Vec::new(), Vec::new());
+    let mut times = ["plan-cold-p99", "plan-steady-p99", "plan-node-lost-p99", "plan-region-lost-p99"]
+        .map(|row| (row, Vec::new()));
+    let empty = fleet(NODES, REGIONS)?;
     for seed in 0..FLEETS {
-        let mut state = fleet(seed, 1)?;
-        cold.push(settle(&mut state)?);
-        node_lost.push(lose(&mut state, |node| node == 1 + seed % NODES)?);
-        region_lost.push(lose(&mut state, |node| node % REGIONS == seed % REGIONS)?);
+        let (mut state, random) = (empty.clone(), &mut Random(seed));
+        // The models want about 85 % of the GPUs, so that the loss of a region leaves too few.
+        for _ in 0..MODELS {
+            add_model(&mut state, random, 17)?;
+        }
+        let figures = [
+            settle(&mut state)?,
+            settle(&mut state)?,
+            lose(&mut state, |node| node == 1 + seed % NODES)?,
+            lose(&mut state, |node| node % REGIONS == seed % REGIONS)?,
+        ];
+        times.iter_mut().zip(figures).for_each(|((_, all), figure)| all.push(figure));
     }
-    let mut gap = 0.0;
-    for seed in 0..OVERLOADED {
-        let mut state = fleet(seed, 3)?;
-        settle(&mut state)?;
-        gap += bound_gap(&state) / OVERLOADED as f64;
-    }
-    let times =
-        [("plan-cold-p99", cold), ("plan-node-lost-p99", node_lost), ("plan-region-lost-p99", region_lost)];
     let times = times.map(|(row, values)| (row, p99(values)));
+    let mut rows = Vec::new();
     for (row, value) in &times {
         println!("{row:22} {value:7.1} ms   bar {BAR} ms   goal {GOAL} ms");
+        rows.push(format!("{{\"row\":\"{row}\",\"ms\":{value:.2}}}"));
     }
-    println!("{:22} {:7.2} %    goal 2 %", "bound-gap", 100.0 * gap);
-    let mut rows: Vec<String> =
-        times.iter().map(|(row, value)| format!("{{\"row\":\"{row}\",\"ms\":{value:.2}}}")).collect();
-    rows.push(format!("{{\"row\":\"bound-gap\",\"share\":{gap:.5}}}"));
+    for (row, share) in [("stranded-at-once", stranded(false)?), ("stranded-one-by-one", stranded(true)?)] {
+        println!("{row:22} {:7.2} %    goal 2 %", 100.0 * share);
+        rows.push(format!("{{\"row\":\"{row}\",\"share\":{share:.5}}}"));
+    }
     #[expect(clippy::disallowed_methods, reason = "a benchmark writes its result to the real disk")]
     std::fs::write(output, format!("[{}]\n", rows.join(",")))?;
     let missed = times.iter().any(|(_, value)| *value > BAR);

@@ -15,7 +15,7 @@ use crate::state::{ClusterState, Command, Heat, MAX_HEAT_CHANGES};
 /// soon enough.
 pub const HEAT_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node's heat according to its report: that of its best GPU, since the next shard runs on one that takes it. `None` if it reported no GPU.
+/// A node's heat according to its report: that of its best GPU, which tells whether any GPU takes shards. `None` if it reported no GPU.
 pub fn heat_of(report: &NodeReport) -> Option<Heat> {
     let heat = |gpu: &GpuReport| Heat { scheduling: gpu.assessment.scheduling, band: gpu.assessment.band };
     report.gpus.iter().map(heat).min_by_key(|heat| (!heat.takes_shards(), *heat))

@@ -1,10 +1,12 @@
-//! Chooses the engine and the context length of a model that is about to be added.
+//! Chooses the engine, the GPUs and the context length of a model that is about to be added.
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSource, ModelSpec, Region};
+use helixflow_model::{Bytes, GpuRequest, InspectedModel, ModelId, ModelSource, ModelSpec, Region};
 
-use crate::placement::{PlacementInputs, longest_context};
+use crate::placement::{
+    PlacementInputs, ShortfallReason, gpu_memory_limit, longest_context, longest_context_within,
+};
 use crate::state::{ClusterState, ModelKey, NodeHealth};
 
 /// What the user has chosen.
@@ -16,6 +18,8 @@ pub struct ModelChoices {
     pub engine: Option<String>,
     /// The maximum context length.
     pub context: Option<u32>,
+    /// The GPUs of each replica.
+    pub gpus: Option<GpuRequest>,
     /// The number of replicas.
     pub replicas: u32,
     /// The regions in which it may run; any if empty.
@@ -60,22 +64,20 @@ pub fn set_up(
     model.spec.replicas = choices.replicas;
     let mut notes = std::mem::take(&mut model.notes);
     let (spec, engine) = choose_engine(&model, choices.engine.as_deref(), offers, &mut notes)?;
-    let pinned = |spec: ModelSpec| match engine {
-        Some(name) => spec.with_engine(name).map_err(|error| error.to_string()),
-        None => Ok(spec),
+    let pinned = |spec: ModelSpec| {
+        let spec = choices.gpus.into_iter().fold(spec, ModelSpec::with_gpus);
+        engine.into_iter().try_fold(spec, ModelSpec::with_engine).map_err(|error| error.to_string())
     };
     let context = match choices.context {
         Some(context) => Some(context),
         None => {
             let limits = offers.iter().filter(|offer| offer.refusal.is_none()).map(|offer| offer.memory);
             let limit = limits.collect::<Option<Vec<Bytes>>>().and_then(|limits| limits.into_iter().max());
-            fit_context(
-                state,
-                &pinned(spec.clone())?,
-                choices,
-                limit.filter(|_| engine.is_some()),
-                &mut notes,
-            )
+            let spec = pinned(spec.clone())?;
+            // Nodes whose GPUs placement does not assign name their engine's limit themselves.
+            let limit =
+                gpu_memory_limit(state, &spec, &choices.regions).or(limit.filter(|_| engine.is_some()));
+            fit_context(state, &spec, choices, limit, &mut notes)
         }
     };
     let mut spec = pinned(spec.within_context(context))?;
@@ -112,7 +114,8 @@ fn choose_engine<'a>(
     }
 }
 
-/// Returns the longest context that fits. A model that fits nowhere keeps its own, since nodes may join later.
+/// Returns the longest context that fits. A model that fits nowhere keeps its own, since nodes may join later. One that waits for
+/// GPUs gets the longest that those will hold.
 fn fit_context(
     state: &ClusterState,
     spec: &ModelSpec,
@@ -124,14 +127,21 @@ fn fit_context(
     let (observed, own) =
         (PlacementInputs { live: live.collect(), ..PlacementInputs::default() }, spec.context);
     let fit = longest_context(state, &observed, spec, &choices.regions, choices.replaces_versions, limit);
-    match &fit {
-        Ok(context) if *context < own => notes.push(format!(
+    let context = match fit {
+        Ok(context) => context,
+        Err(why) => {
+            notes.push(format!("no replica can be placed now: {why}"));
+            let waits_for_gpus =
+                matches!(why.reason, ShortfallReason::NoFreeGpus { .. } | ShortfallReason::GpusUnknown);
+            longest_context_within(spec, limit.filter(|_| waits_for_gpus)?)?
+        }
+    };
+    if context < own {
+        notes.push(format!(
             "its context is {context} tokens instead of {own}, the longest that fits into memory; --context sets another"
-        )),
-        Ok(_) => {}
-        Err(why) => notes.push(format!("no replica can be placed now: {why}")),
+        ));
     }
-    fit.ok()
+    Some(context)
 }
 
 /// A later commit with the same files, such as an edit of the README, is the same version.

@@ -9,7 +9,9 @@ use futures::stream::BoxStream;
 use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{Bytes, ClusterId, CoordinatorId, GpuTraits, Incarnation, NodeId, Region};
+use helixflow_model::{
+    Bytes, ClusterId, CoordinatorId, GpuTraits, Incarnation, NodeId, NodeInventory, Region,
+};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, MAX_COORDINATORS, NodeUuid, SESSION_TTL,
@@ -99,23 +101,32 @@ impl Service {
         check_outcome(self.raft.propose(command, context).await?)
     }
 
-    /// Records the kinds of a node's GPUs if they have changed. A coordinator whose build cannot read the record is no reason
-    /// to refuse the node: models with requirements wait until it is updated.
-    async fn describe_gpus(
+    /// Records the kinds of a node's GPUs and its inventory, if they have changed. Returns whether the inventory is pending.
+    async fn describe_node(
         &self,
         node: NodeId,
         gpus: BTreeSet<GpuTraits>,
+        inventory: NodeInventory,
         context: CallContext,
-    ) -> Result<(), Status> {
-        let is_known = |state: &ClusterState| state.nodes().get(&node).is_some_and(|n| n.gpus == gpus);
-        if gpus.is_empty() || is_known(&self.state.borrow()) {
-            return Ok(());
+    ) -> Result<bool, Status> {
+        let known = self.state.borrow().nodes().get(&node).cloned();
+        if !gpus.is_empty() && known.as_ref().is_none_or(|known| known.gpus != gpus) {
+            self.write_if_supported(Command::DescribeGpus { node, gpus }, context.clone()).await?;
         }
-        match self.raft.propose(Command::DescribeGpus { node, gpus }, context).await {
-            Ok(applied) => check_outcome(applied).map(drop),
+        if *known.map(|known| known.inventory).unwrap_or_default() == inventory {
+            return Ok(false);
+        }
+        Ok(!self.write_if_supported(Command::RegisterInventory { node, inventory }, context).await?)
+    }
+
+    /// Writes a command about a node, or returns false if a coordinator could not read it. That is no reason to refuse the node: models
+    /// with requirements wait until the coordinator is upgraded.
+    async fn write_if_supported(&self, command: Command, context: CallContext) -> Result<bool, Status> {
+        match self.raft.propose(command, context).await {
+            Ok(applied) => check_outcome(applied).map(|_| true),
             Err(error @ ProposeError::LevelTooLow { .. }) => {
-                tracing::info!(%node, %error, "the kinds of a node's GPUs are not recorded yet");
-                Ok(())
+                tracing::debug!(%error, "a node's GPUs are not recorded yet");
+                Ok(false)
             }
             Err(error) => Err(error.into()),
         }
@@ -202,12 +213,12 @@ impl ClusterService for Service {
         };
         check_node(&context.peer, &request.uuid, &state)?;
         check_region(&context.peer, &request.region)?;
-        let JoinCommands { join, gpus } = join_commands(request)?;
+        let JoinCommands { join, gpus, inventory } = join_commands(request)?;
         let applied = self.write(join, context.clone()).await?;
         match applied.outcome {
             CommandOutcome::Joined { node } => {
-                self.describe_gpus(node, gpus, context).await?;
-                Ok(Response::new(JoinNodeResponse { node: node.0, epoch: applied.index }))
+                let inventory_pending = self.describe_node(node, gpus, inventory, context).await?;
+                Ok(Response::new(JoinNodeResponse { node: node.0, epoch: applied.index, inventory_pending }))
             }
             other => Err(unexpected_outcome(&other)),
         }
@@ -474,19 +485,20 @@ impl ClusterService for Service {
     }
 }
 
-/// What a join writes: the node, and then the kinds of its GPUs.
+/// What a join writes: the node, and then the kinds of its GPUs and its inventory.
 struct JoinCommands {
     join: Command,
     gpus: BTreeSet<GpuTraits>,
+    inventory: NodeInventory,
 }
 
 fn join_commands(request: JoinNodeRequest) -> Result<JoinCommands, Status> {
-    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus } = request;
+    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory } = request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
     let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
     check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;
-    // A join names the memory of all GPUs together; placement does not need more yet.
     let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
     let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
-    Ok(JoinCommands { join: Command::JoinNode { uuid, region, advertise, capacity }, gpus })
+    let inventory = inventory.unwrap_or_default().try_into()?;
+    Ok(JoinCommands { join: Command::JoinNode { uuid, region, advertise, capacity }, gpus, inventory })
 }

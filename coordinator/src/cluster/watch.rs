@@ -83,8 +83,19 @@ fn coordinators(state: &ClusterState, node: NodeId) -> Vec<String> {
 
 /// Returns an assignment with the spec of its model; `None` if the model has been removed.
 fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignment> {
-    let ShardAssignment { fence, epoch, model, version, layers, peers, peer_uuids, chunks, holders } =
-        assignment;
+    let ShardAssignment {
+        fence,
+        epoch,
+        model,
+        version,
+        layers,
+        peers,
+        peer_uuids,
+        chunks,
+        holders,
+        gpus,
+        gpu_share,
+    } = assignment;
     let (model, details) = model_to_wire(state.models().get(&ModelKey { id: model, version })?.clone());
     Some(Assignment {
         fence: Some(fence.into()),
@@ -97,5 +108,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         peer_uuids,
         chunks: chunks.into_iter().map(Into::into).collect(),
         holders,
+        gpus: gpus.iter().map(ToString::to_string).collect(),
+        gpu_share_permille: gpu_share.0.into(),
     })
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{
-    Bytes, DeviceKind, Fence, GpuReport, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
+    Bytes, DeviceKind, Fence, GpuId, GpuReport, NodeId, NodeReport, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs};
-use helixflow_policy::state::{ClusterState, Command};
+use helixflow_policy::state::{ClusterState, Command, Heat};
 use tokio::time::Instant;
 
 /// When nodes reported, and which shards failed on them.
@@ -122,8 +122,26 @@ impl NodeMonitor {
                 .filter_map(|(id, received)| Some((id, received.report.zone.clone()?)))
                 .collect(),
             gpus: reports.iter().flat_map(|(_, received)| shard_gpus(&received.report)).collect(),
+            gpu_heat: reports.iter().map(|(id, received)| (id, gpu_heat(&received.report))).collect(),
+            running_on: reports.iter().flat_map(|(_, received)| running_on(&received.report)).collect(),
         }
     }
+}
+
+/// Returns the heat of the GPUs that are not both cool and active.
+fn gpu_heat(report: &NodeReport) -> BTreeMap<GpuId, Heat> {
+    let heat = |gpu: &GpuReport| {
+        let heat = Heat { scheduling: gpu.assessment.scheduling, band: gpu.assessment.band };
+        (heat != Heat::default()).then(|| (gpu.info.gpu.clone(), heat))
+    };
+    report.gpus.iter().filter_map(heat).collect()
+}
+
+/// Returns the GPUs of the ready shards.
+fn running_on(report: &NodeReport) -> impl Iterator<Item = ((Fence, NodeId), Vec<GpuId>)> {
+    let ready =
+        report.replicas.iter().filter(|shard| shard.phase == ShardPhase::Ready && !shard.gpus.is_empty());
+    ready.map(|shard| ((shard.fence, report.node), shard.gpus.clone()))
 }
 
 /// Returns the shards that their nodes report as ready.

@@ -37,6 +37,7 @@ async fn join(cluster: &Cluster, at: u64) -> u64 {
         advertise: cluster.running[&at].addresses.grpc.clone(),
         memory_bytes: 1 << 30,
         boards: Vec::new(),
+        inventory: None,
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }

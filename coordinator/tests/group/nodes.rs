@@ -30,6 +30,7 @@ async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
         advertise: node_address(cluster),
         memory_bytes: 1 << 30,
         boards: Vec::new(),
+        inventory: None,
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }

@@ -47,6 +47,7 @@ impl Node {
             advertise: advertise.clone(),
             memory_bytes: 1 << 30,
             boards: gpus,
+            inventory: None,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
         let report = NodeReport {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{ModelId, ModelTask};
+use helixflow_model::{ModelId, ModelTask, Permille};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -27,6 +27,8 @@ const DEFAULT_STALL_LIMIT_S: u32 = 120;
 const MAX_GPUS: usize = 64;
 /// The KV cache in tokens that placement counts for a replica, unless the context is longer.
 const MIN_SHARED_KV_TOKENS: u64 = 16_384;
+/// The fraction of its GPU memory that an engine may fill. The rest is for the driver's context and for activations.
+const MEMORY_FRACTION: f64 = 0.9;
 /// The longest limit: a day.
 const MAX_LIMIT_S: u32 = 86_400;
 
@@ -44,6 +46,9 @@ pub struct EngineConfig {
     /// Arguments that are appended to the command for an embedding model.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub embedding_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a model that has only a share of a GPU.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub share_arguments: Vec<String>,
     /// Environment variables for the program, in addition to those of the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -65,7 +70,7 @@ pub struct EngineConfig {
     /// The maximum number of concurrent sequences.
     #[serde(default = "default_sequences")]
     pub sequences: u32,
-    /// The number of GPUs that each replica computes on.
+    /// The number of GPUs of each replica, unless its model requests another or needs more.
     #[serde(default = "default_gpus", alias = "boards")]
     pub gpus: usize,
     /// The startup timeout: seconds until the engine must have generated its first token.
@@ -122,6 +127,8 @@ pub(super) struct Placeholders {
     pub(super) sequences: u32,
     pub(super) threads: usize,
     pub(super) gpus: usize,
+    /// The replica's share of its GPU; `None` for whole GPUs.
+    pub(super) share: Option<Permille>,
 }
 
 /// Returns the name under which an engine that the node starts serves a model. SGLang reserves `:` for LoRA adapters, and an
@@ -165,6 +172,11 @@ impl Placeholders {
                 }
                 "threads" => filled.push_str(&self.threads.to_string()),
                 "gpus" | "boards" => filled.push_str(&self.gpus.to_string()),
+                "memory_fraction" => {
+                    let share =
+                        f64::from(self.share.unwrap_or(Permille::WHOLE).0) / f64::from(Permille::WHOLE.0);
+                    filled.push_str(&((share * MEMORY_FRACTION * 1e4).round() / 1e4).to_string());
+                }
                 unknown => return Err(unknown.to_owned()),
             }
             rest = &after[name.len() + 2..];
@@ -220,7 +232,8 @@ impl EngineConfig {
     /// Returns the command for a model with its placeholders filled in, or the name of an unknown one.
     pub(super) fn command(&self, task: ModelTask, values: &Placeholders) -> Result<Vec<String>, String> {
         let appended = if task == ModelTask::Embed { self.embedding_arguments.as_slice() } else { &[] };
-        self.command.iter().chain(appended).map(|argument| values.fill(argument)).collect()
+        let for_share = values.share.iter().flat_map(|_| &self.share_arguments);
+        self.command.iter().chain(appended).chain(for_share).map(|argument| values.fill(argument)).collect()
     }
 
     fn problem(&self) -> Option<String> {
@@ -246,10 +259,11 @@ impl EngineConfig {
         if self.served_model_name.is_some() && models.len() != 1 {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
         }
-        if let Err(unknown) = self.command(ModelTask::Embed, &Placeholders::default()) {
+        let values = Placeholders { share: Some(Permille::WHOLE), ..Placeholders::default() };
+        if let Err(unknown) = self.command(ModelTask::Embed, &values) {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
-                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}}, {{gpus}} and {{api_key}}"
+                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}}, {{gpus}}, {{memory_fraction}} and {{api_key}}"
             ));
         }
         if !command.is_empty() && !self.has_placeholder("{port}") {
@@ -302,7 +316,17 @@ mod tests {
 
     fn values(context: u32) -> Placeholders {
         let [model, name, api_key] = ["/m.gguf", "m", "secret"].map(str::to_owned);
-        Placeholders { model, name, api_key, port: 81, context, sequences: 4, threads: 2, gpus: 1 }
+        Placeholders {
+            model,
+            name,
+            api_key,
+            port: 81,
+            context,
+            sequences: 4,
+            threads: 2,
+            gpus: 1,
+            share: None,
+        }
     }
 
     fn known_command(name: &str, task: ModelTask, context: u32) -> String {
@@ -320,6 +344,17 @@ mod tests {
             for unwanted in [flag, "--trust-remote-code", "--enable-deterministic-inference"] {
                 assert!(!command.contains(unwanted), "{command}");
             }
+        }
+    }
+
+    #[test]
+    fn only_a_replica_with_a_share_of_a_gpu_has_its_memory_limited() {
+        for (name, flag) in [("vllm", "--gpu-memory-utilization"), ("sglang", "--mem-fraction-static")] {
+            let shared = Placeholders { share: Some(Permille(250)), ..values(512) };
+            let command =
+                EngineConfig::known(name).expect("an engine")[0].command(ModelTask::Generate, &shared);
+            assert!(command.expect("known placeholders").join(" ").ends_with(&format!("{flag} 0.225")));
+            assert!(!known_command(name, ModelTask::Generate, 512).contains(flag));
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{LayerRange, ModelSpec};
+use helixflow_model::{LayerRange, ModelSpec, Permille};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -19,6 +19,7 @@ use super::config::{EngineConfig, Placeholders, served_name};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
+use super::log_names::LogNames;
 use super::partial_tokens::PartialTokens;
 use super::process::{EngineCommand, EngineProcess, Stopping};
 use super::readiness::StartupProbe;
@@ -45,6 +46,7 @@ pub(crate) struct AttachedEngines {
     data_dir: PathBuf,
     threads: usize,
     stopping: Stopping,
+    log_names: LogNames,
 }
 
 /// What an engine needs of a shard.
@@ -59,7 +61,14 @@ pub(crate) struct EngineShardFiles<'a> {
 impl AttachedEngines {
     pub(crate) fn new(config: &NodeConfig, env: Env) -> Self {
         let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
-        Self { engines, env, data_dir, threads: config.threads(), stopping: Stopping::default() }
+        Self {
+            engines,
+            env,
+            data_dir,
+            threads: config.threads(),
+            stopping: Stopping::default(),
+            log_names: LogNames::default(),
+        }
     }
 
     /// Returns the engine with which this node would run a whole replica of a model.
@@ -82,8 +91,11 @@ impl AttachedEngines {
         shard: EngineShardFiles<'_>,
         notes: &ShardStatusText,
     ) -> Result<Arc<dyn Backend>, ShardError> {
-        check_gpus(config, shard.gpu)?;
         let mut config = config.clone();
+        if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
+            config.gpus = assigned.gpus().len();
+        }
+        check_gpus(&config, shard.gpu)?;
         // The loop ends, since each further start has fewer sequences.
         loop {
             let error = match self.attach(&config, &shard, notes).await {
@@ -187,6 +199,10 @@ impl AttachedEngines {
             sequences: config.sequences,
             threads: self.threads,
             gpus: config.gpus,
+            share: shard
+                .gpu
+                .and_then(DeviceAllocation::assigned_share)
+                .filter(|share| (1..Permille::WHOLE.0).contains(&share.0)),
         };
         let arguments = config
             .command(spec.task(), &values)
@@ -198,9 +214,15 @@ impl AttachedEngines {
         let variables = gpus.into_iter().chain(config.environment.clone()).chain(key.variables());
         let variables = variables.map(|(name, value)| (name, OsString::from(value)));
         let environment = variables.chain([("PATH".to_owned(), path)]).collect();
-        let log =
-            self.data_dir.join(format!("{}-{}.log", config.name, served_name(&spec.id).replace('/', "-")));
-        let command = EngineCommand { arguments, environment, log };
+        let name =
+            self.log_names.take(&format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-")));
+        let log = self.data_dir.join(&name.file);
+        let command = EngineCommand {
+            arguments,
+            environment,
+            log,
+            held: (name, shard.gpu.and_then(DeviceAllocation::lease)),
+        };
         let guard = DriverProgram::this_binary(&super::GUARD_ARGUMENTS)?;
         EngineProcess::start(&guard, command, self.stopping.clone())
     }
@@ -288,16 +310,16 @@ mod tests {
     fn a_partitioned_gpu_is_refused_unless_the_configuration_names_a_partition() {
         let gpu = GpuId::new("GPU-0").expect("a valid name");
         let traits = GpuTraits { kind: DeviceKind::Nvidia, features: Default::default() };
-        let allocator = DeviceAllocator::new([(gpu.clone(), traits, None)]);
-        let allocation = allocator.allocate(&Requirements::default(), 1, Bytes(1), |_| true);
-        let check = |rest: &str| {
+        let mut allocator = DeviceAllocator::new([(gpu.clone(), traits, None)]);
+        let check = |allocator: &DeviceAllocator, rest: &str| {
+            let allocation = allocator.allocate(&Requirements::default(), 1, Bytes(1), |_| true);
             let text = format!("name = \"a\"\ndialect = \"completions\"\n{rest}");
             let config: EngineConfig = toml::from_str(&text).expect("an engine");
             check_gpus(&config, allocation.as_ref()).map_err(|error| error.to_string())
         };
-        assert_eq!(check(""), Ok(()));
+        assert_eq!(check(&allocator, ""), Ok(()));
         allocator.mark_partitioned(&gpu);
-        assert!(check("").is_err_and(|error| error.contains("GPU-0 is divided into partitions")));
-        assert_eq!(check("environment = { CUDA_VISIBLE_DEVICES = \"MIG-a\" }"), Ok(()));
+        assert!(check(&allocator, "").is_err_and(|error| error.contains("GPU-0 is divided into partitions")));
+        assert_eq!(check(&allocator, "environment = { CUDA_VISIBLE_DEVICES = \"MIG-a\" }"), Ok(()));
     }
 }

@@ -30,6 +30,7 @@ mod engine_log;
 mod error;
 mod guard;
 mod launch;
+mod log_names;
 mod partial_tokens;
 mod process;
 mod readiness;

@@ -7,12 +7,14 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_actors::GpuLease;
 use helixflow_env::disk;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::engine_log::EngineLog;
+use super::log_names::LogName;
 use crate::device::DriverProgram;
 
 /// How often the length of the log is checked.
@@ -25,6 +27,8 @@ pub(super) struct EngineCommand {
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, OsString)>,
     pub(super) log: PathBuf,
+    /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
+    pub(super) held: (LogName, Option<Arc<GpuLease>>),
 }
 
 /// An engine that was started. Dropping it ends it.
@@ -53,7 +57,7 @@ impl EngineProcess {
         command: EngineCommand,
         stopping: Stopping,
     ) -> io::Result<Self> {
-        let EngineCommand { arguments, environment, log } = command;
+        let EngineCommand { arguments, environment, log, held } = command;
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
@@ -70,7 +74,7 @@ impl EngineProcess {
             .process_group(0)
             .spawn()?;
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
-        tokio::spawn(supervise(child, log, stop.clone(), reason, stopping.clone()));
+        tokio::spawn(supervise(child, log, held, stop.clone(), reason, stopping.clone()));
         Ok(Self { ended, stop, stopping })
     }
 
@@ -90,6 +94,7 @@ impl Drop for EngineProcess {
 async fn supervise(
     mut guard: Child,
     mut log: EngineLog,
+    held: impl Send,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
     stopping: Stopping,
@@ -110,6 +115,7 @@ async fn supervise(
     };
     reason.send_replace(Some(description(status, &log)));
     stop.cancelled().await;
+    drop(held);
     stopping.0.send_modify(|count| *count -= 1);
 }
 

@@ -1,10 +1,13 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{ModelSpec, ModelTask};
+use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, ModelTask, WeightFormat};
 
 use super::config::EngineConfig;
 use super::dialect::Dialect;
-use crate::weights::WeightFormat;
+use crate::weights::weight_format;
+
+/// The variables by which a configuration pins an engine to devices.
+const DEVICE_VARIABLES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
 
 /// The engine with which a node would run a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +51,33 @@ pub(super) fn select<'a>(
 impl EngineConfig {
     /// Returns whether this engine runs a model that requires none.
     pub fn serves(&self, spec: &ModelSpec) -> bool {
-        claims(self, spec) && check(self, spec).is_ok()
+        self.profile().serves(spec, weight_format(spec))
+    }
+
+    /// Returns what placement needs to know about the engine.
+    pub(crate) fn profile(&self) -> EngineProfile {
+        // llama.cpp spreads a model over all GPUs that it sees, and takes only the memory that the model needs.
+        let is_llama = self.dialect == Dialect::LlamaServer;
+        let scaling = match (is_llama, self.has_placeholder("{gpus}") || self.has_placeholder("{boards}")) {
+            (true, _) => GpuScaling::Any,
+            (false, true) => GpuScaling::PowerOfTwo,
+            (false, false) => GpuScaling::Fixed,
+        };
+        let can_share =
+            is_llama || !self.share_arguments.is_empty() || self.has_placeholder("{memory_fraction}");
+        let is_pinned = DEVICE_VARIABLES.iter().any(|name| self.environment.contains_key(*name));
+        EngineProfile {
+            name: self.name.clone(),
+            models: self.models.clone(),
+            format: if is_llama { WeightFormat::Gguf } else { WeightFormat::Safetensors },
+            // An engine that gets no files has weights of its own, whose format does not matter.
+            accepts_safetensors: !is_llama || !self.has_placeholder("{model}"),
+            gpus: (self.address.is_none() && !is_pinned).then_some(EngineGpus {
+                count: self.gpus as u32,
+                scaling,
+                can_share,
+            }),
+        }
     }
 }
 
@@ -68,28 +97,13 @@ pub(super) fn choose(engines: &[EngineConfig], spec: &ModelSpec) -> EngineChoice
     }
 }
 
-/// Returns whether an engine is meant for a model that requires none. BERT models are too small to be worth an engine's GPU.
-fn claims(engine: &EngineConfig, spec: &ModelSpec) -> bool {
-    if !engine.models.is_empty() {
-        return engine.models.contains(&spec.id);
-    }
-    let native = match engine.dialect {
-        Dialect::LlamaServer => WeightFormat::Gguf,
-        Dialect::Completions => WeightFormat::Safetensors,
-    };
-    WeightFormat::of(spec) == native && spec.architecture.as_str() != "bert"
-}
-
 /// Checks that an engine can run a model.
 fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
-    // Any other engine has weights of its own, whose format does not matter.
-    let gets_files = engine.has_placeholder("{model}");
-    let is_safetensors = WeightFormat::of(spec) == WeightFormat::Safetensors;
     if spec.task() == ModelTask::Rerank {
         Err(EngineRefusal::Rerank(engine.name.clone()))
     } else if spec.quantization.is_some() {
         Err(EngineRefusal::Quantization(engine.name.clone()))
-    } else if gets_files && is_safetensors && engine.dialect == Dialect::LlamaServer {
+    } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else {
         Ok(())
@@ -142,6 +156,7 @@ mod tests {
             files: paths.iter().map(listed).collect(),
             quantization: None,
             aliases: BTreeSet::new(),
+            gpus: None,
         }
     }
 

@@ -158,5 +158,6 @@ fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> Mod
         files,
         quantization: None,
         aliases: BTreeSet::new(),
+        gpus: None,
     }
 }

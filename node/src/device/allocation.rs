@@ -1,18 +1,15 @@
-//! GPU allocation: assigns each replica to the GPUs with the most free memory, avoiding hot or draining ones.
+//! GPU allocation: gives a shard the GPUs that placement assigned to it. A shard without an assignment gets the GPUs with the most
+//! free memory, avoiding hot or draining ones.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures::future::join_all;
-use helixflow_actors::Gpu;
+use helixflow_actors::{GpuLease, GpuLeases, ShardError, ShardStatusText};
 use helixflow_engine::Throttle;
-use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Requirements};
+use helixflow_model::{Bytes, DeviceKind, GpuId, GpuTraits, Permille, Requirements, ShardAssignment};
+use parking_lot::Mutex;
 
 use super::simulated::{GpuPace, SimulatedGpu};
-
-/// Time limit for the reading that shows the partitions of a GPU.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A GPU, and the memory that its replicas use.
 #[derive(Clone)]
@@ -23,19 +20,27 @@ struct SharedGpu {
     simulated: Option<Arc<SimulatedGpu>>,
     used: Arc<AtomicU64>,
     /// Whether it has several MIG instances or AMD compute partitions. Its id then selects one of them at most.
-    is_partitioned: Arc<AtomicBool>,
+    is_partitioned: bool,
 }
 
-/// Assigns replicas to the GPUs of a node.
+/// Gives replicas their GPUs.
 #[derive(Default)]
-pub(crate) struct DeviceAllocator(Vec<SharedGpu>);
+pub(crate) struct DeviceAllocator {
+    gpus: Vec<SharedGpu>,
+    leases: GpuLeases,
+    /// Held while GPUs are chosen, so that two shards do not get the same ones.
+    choosing: Mutex<()>,
+}
 
 /// The GPUs that a replica runs on, all of one kind. Dropping it frees the allocation.
 pub(crate) struct DeviceAllocation {
     first: SharedGpu,
     others: Vec<SharedGpu>,
     /// The memory that it uses of each.
-    share: u64,
+    memory: u64,
+    /// The share of each that placement assigned; `None` if the node chose them.
+    assigned: Option<Permille>,
+    lease: Option<Arc<GpuLease>>,
 }
 
 impl DeviceAllocator {
@@ -46,26 +51,42 @@ impl DeviceAllocator {
             traits,
             simulated,
             used: Arc::default(),
-            is_partitioned: Arc::default(),
+            is_partitioned: false,
         };
-        Self(gpus.into_iter().map(idle).collect())
-    }
-
-    /// Reads which GPUs are partitioned. Call it before the GPUs' actors start, which must get every later reading.
-    pub(crate) async fn find_partitioned(&self, gpus: &[Arc<dyn Gpu>]) {
-        let readings = join_all(gpus.iter().map(|gpu| tokio::time::timeout(READ_TIMEOUT, gpu.read()))).await;
-        for (gpu, reading) in gpus.iter().zip(readings) {
-            if matches!(reading, Ok(Ok(reading)) if reading.devices.len() > 1) {
-                self.mark_partitioned(&gpu.info().gpu);
-            }
-        }
+        Self { gpus: gpus.into_iter().map(idle).collect(), ..Self::default() }
     }
 
     /// Records that a GPU is partitioned.
-    pub(crate) fn mark_partitioned(&self, gpu: &GpuId) {
-        if let Some(known) = self.0.iter().find(|known| known.gpu == *gpu) {
-            known.is_partitioned.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_partitioned(&mut self, gpu: &GpuId) {
+        if let Some(known) = self.gpus.iter_mut().find(|known| known.gpu == *gpu) {
+            known.is_partitioned = true;
         }
+    }
+
+    /// Takes the GPUs of an assignment, once their previous owner has left.
+    pub(crate) async fn acquire(
+        &self,
+        shard: &ShardAssignment,
+        memory: Bytes,
+        notes: &ShardStatusText,
+    ) -> Result<Option<DeviceAllocation>, ShardError> {
+        let find = |id: &GpuId| {
+            let missing =
+                || ShardError::lasting(format!("this node has no GPU {id} any more: check the GPU's driver"));
+            self.gpus.iter().find(|known| known.gpu == *id).cloned().ok_or_else(missing)
+        };
+        let gpus = shard.gpus.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        let lease = self.leases.acquire(&shard.gpus, shard.gpu_share, notes).await?;
+        let mut allocation = DeviceAllocation::new(gpus, memory);
+        if let Some(allocation) = &mut allocation {
+            (allocation.assigned, allocation.lease) = (Some(shard.gpu_share), Some(Arc::new(lease)));
+        }
+        Ok(allocation)
+    }
+
+    /// Makes later owners of an unassigned shard's GPUs wait for the shard to exit.
+    pub(crate) fn occupy(&self, allocation: &mut DeviceAllocation) {
+        allocation.lease = self.leases.occupy(&allocation.gpus()).map(Arc::new);
     }
 
     /// Allocates memory on the `count` least used GPUs, preferring whole ones that meet the requirements and accept new
@@ -79,28 +100,37 @@ impl DeviceAllocator {
     ) -> Option<DeviceAllocation> {
         let load = |known: &&SharedGpu| {
             let used = known.used.load(Ordering::Relaxed);
-            let is_partitioned = known.is_partitioned.load(Ordering::Relaxed);
-            (!requires.is_met_by(&known.traits), is_partitioned, !takes_shards(&known.gpu), used)
+            (!requires.is_met_by(&known.traits), known.is_partitioned, !takes_shards(&known.gpu), used)
         };
-        let mut least_used: Vec<&SharedGpu> = self.0.iter().collect();
+        let _choosing = self.choosing.lock();
+        let mut least_used: Vec<&SharedGpu> = self.gpus.iter().collect();
         least_used.sort_by_key(load);
-        let (first, others) = least_used.split_first()?;
-        let alike = others.iter().filter(|other| other.traits.kind == first.traits.kind);
-        let others = alike.take(count.saturating_sub(1)).map(|other| (*other).clone()).collect();
-        let allocation = DeviceAllocation {
-            first: (*first).clone(),
-            others,
-            share: (memory.0 / count.max(1) as u64).max(1),
-        };
-        // Two concurrent calls may get the same GPUs, which is only less than ideal.
-        for gpu in allocation.all() {
-            gpu.used.fetch_add(allocation.share, Ordering::Relaxed);
-        }
-        Some(allocation)
+        let kind = least_used.first()?.traits.kind;
+        let alike = least_used.into_iter().filter(|gpu| gpu.traits.kind == kind);
+        DeviceAllocation::new(alike.take(count.max(1)).cloned().collect(), memory)
     }
 }
 
 impl DeviceAllocation {
+    fn new(gpus: Vec<SharedGpu>, memory: Bytes) -> Option<Self> {
+        let memory = (memory.0 / gpus.len().max(1) as u64).max(1);
+        for gpu in &gpus {
+            gpu.used.fetch_add(memory, Ordering::Relaxed);
+        }
+        let mut gpus = gpus.into_iter();
+        Some(Self { first: gpus.next()?, others: gpus.collect(), memory, assigned: None, lease: None })
+    }
+
+    /// Returns the share of each GPU that placement assigned; `None` if the node chose the GPUs.
+    pub(crate) const fn assigned_share(&self) -> Option<Permille> {
+        self.assigned
+    }
+
+    /// Returns the lease, for a process that outlives the allocation.
+    pub(crate) fn lease(&self) -> Option<Arc<GpuLease>> {
+        self.lease.clone()
+    }
+
     fn all(&self) -> impl Iterator<Item = &SharedGpu> {
         std::iter::once(&self.first).chain(&self.others)
     }
@@ -112,7 +142,7 @@ impl DeviceAllocation {
 
     /// Returns one of the GPUs that is partitioned.
     pub(crate) fn partitioned(&self) -> Option<&GpuId> {
-        self.all().find(|known| known.is_partitioned.load(Ordering::Relaxed)).map(|known| &known.gpu)
+        self.all().find(|known| known.is_partitioned).map(|known| &known.gpu)
     }
 
     /// Returns the compute features of the first one.
@@ -120,7 +150,8 @@ impl DeviceAllocation {
         &self.first.traits
     }
 
-    /// Returns the environment variable that limits a program to these GPUs; `None` for simulated ones.
+    /// Returns the environment variable that limits a program to these GPUs; `None` for simulated ones that the node
+    /// chose, since they stand for the whole machine.
     pub(crate) fn visible_devices(&self) -> Option<(String, String)> {
         let (variables, names): (Vec<_>, Vec<_>) =
             self.each_visible_device().into_iter().collect::<Option<_>>()?;
@@ -136,7 +167,9 @@ impl DeviceAllocation {
                 let id = known.gpu.as_str().strip_prefix("amd-").filter(|id| !id.contains(':'))?;
                 Some(("ROCR_VISIBLE_DEVICES".to_owned(), format!("GPU-{id}")))
             }
-            DeviceKind::Simulated => None,
+            DeviceKind::Simulated => {
+                self.assigned.map(|_| ("CUDA_VISIBLE_DEVICES".to_owned(), known.gpu.to_string()))
+            }
         };
         self.all().map(visible).collect()
     }
@@ -151,7 +184,7 @@ impl DeviceAllocation {
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         for gpu in self.all() {
-            gpu.used.fetch_sub(self.share, Ordering::Relaxed);
+            gpu.used.fetch_sub(self.memory, Ordering::Relaxed);
         }
     }
 }
@@ -198,7 +231,7 @@ mod tests {
     fn a_partitioned_gpu_is_allocated_only_if_the_whole_ones_do_not_suffice() {
         let [divided, whole] = ["GPU-0", "GPU-1"].map(|id| GpuId::new(id).expect("a valid name"));
         let traits = GpuTraits { kind: DeviceKind::Nvidia, features: BTreeSet::new() };
-        let allocator =
+        let mut allocator =
             DeviceAllocator::new([&divided, &whole].map(|gpu| (gpu.clone(), traits.clone(), None)));
         allocator.mark_partitioned(&divided);
         let allocate = |count| allocator.allocate(&Requirements::default(), count, Bytes(1), |_| true);

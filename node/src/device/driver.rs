@@ -8,6 +8,8 @@ use std::time::Duration;
 use helixflow_model::{FaultEvent, GpuInfo, GpuReading, MegaHertz, MilliWatts, SensorValue};
 use serde::{Deserialize, Serialize};
 
+use super::topology::GpuLinks;
+
 /// A driver, or one of its GPUs, that is yet to be opened. Opening may fail or hang; a failure is retried.
 pub(super) struct Probe<T> {
     /// The name for people: `NVIDIA GPU 3`.
@@ -32,6 +34,9 @@ pub(super) type FaultSink = Arc<dyn Fn(FaultEvent) + Send + Sync>;
 pub(super) trait Driver: Send {
     /// Returns the GPU's identity and limits.
     fn info(&self) -> &GpuInfo;
+
+    /// Returns how the GPU is connected to the others. Called once after opening.
+    fn links(&self) -> GpuLinks;
 
     /// Subscribes to fault events, where the driver has any. Called once after opening and before each reading, because
     /// a driver that refuses now may accept later.

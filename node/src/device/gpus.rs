@@ -16,6 +16,7 @@ use super::clock::{ClockLimiter, SetError, SharedJournal, release};
 use super::journal::{Journal, JournalError};
 use super::protocol::{Inventory, Operation, Response};
 use super::supervisor::{DriverClient, DriverProgram, Timeouts};
+use super::topology::GpuLinks;
 
 /// All GPUs, and the driver process that reads them.
 #[derive(Debug)]
@@ -78,6 +79,11 @@ impl HardwareGpus {
     pub fn gpus(&self) -> Vec<Arc<dyn Gpu>> {
         let gpus = self.inventory.iter().flat_map(|inventory| &inventory.gpus);
         gpus.map(|info| Arc::new(self.gpu(info.clone())) as Arc<dyn Gpu>).collect()
+    }
+
+    /// Returns the links of a GPU that was found.
+    pub(super) fn links(&self, gpu: &GpuId) -> GpuLinks {
+        self.inventory.as_ref().and_then(|inventory| inventory.links.get(gpu)).cloned().unwrap_or_default()
     }
 
     fn gpu(&self, info: GpuInfo) -> HardwareGpu {

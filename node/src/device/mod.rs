@@ -24,6 +24,7 @@ mod nvml;
 mod protocol;
 mod simulated;
 mod supervisor;
+mod topology;
 mod traits;
 
 use std::path::Path;
@@ -36,7 +37,6 @@ pub(crate) use allocation::{DeviceAllocation, DeviceAllocator};
 pub(crate) use node_gpus::NodeGpus;
 pub use simulated::SimulatedConfig;
 pub(crate) use simulated::router as simulated_router;
-pub(crate) use traits::traits;
 
 pub use driver_process::{DriverPaths, DriverProcessError, run_driver_process};
 pub use gpus::{ActiveClockLimit, HardwareGpus};

@@ -4,10 +4,13 @@
 //! time that it changes, and one response to each request, in any order. Fault events are sent as they occur: an event
 //! that explains a hang must not wait behind the call that hangs.
 
+use std::collections::BTreeMap;
+
 use helixflow_model::{FaultEvent, GpuId, GpuInfo, GpuReading, MegaHertz, MilliWatts};
 use serde::{Deserialize, Serialize};
 
 use super::driver::DriverError;
+use super::topology::GpuLinks;
 
 /// The longest line, in bytes. A reading takes about two thousand; an inventory grows with the number of GPUs.
 pub(super) const MAX_LINE: usize = 1 << 20;
@@ -60,6 +63,9 @@ pub(super) enum Message {
 pub(super) struct Inventory {
     /// GPUs that are open.
     pub(super) gpus: Vec<GpuInfo>,
+    /// Their links.
+    #[serde(default)]
+    pub(super) links: BTreeMap<GpuId, GpuLinks>,
     /// Why drivers have no GPUs: they are not installed, or list none that can be used. These are no errors.
     pub(super) absent: Vec<String>,
     /// Drivers and GPUs that failed to open.

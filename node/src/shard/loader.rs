@@ -8,7 +8,7 @@ use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
-use helixflow_model::{Bytes, LayerRange, ModelSpec, ModelTask};
+use helixflow_model::{Bytes, GpuUse, LayerRange, ModelSpec, ModelTask, NodeInventory};
 use tokio::sync::watch;
 
 use super::engine_shard::EngineShard;
@@ -34,8 +34,9 @@ pub(crate) struct ShardLoader {
     pub(crate) kv_memory: Option<Bytes>,
     /// The engines that can compute in place of the built-in one.
     pub(crate) engines: Arc<AttachedEngines>,
-    /// Assigns shards to GPUs.
+    /// Gives shards their GPUs.
     pub(crate) gpus: DeviceAllocator,
+    pub(crate) inventory: NodeInventory,
 }
 
 impl ShardHost for ShardLoader {
@@ -73,8 +74,7 @@ impl ShardHost for ShardLoader {
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
-        let (count, memory) = self.gpu_demand(assignment, engine);
-        let gpu = self.gpus.allocate(&assignment.spec.requires, count, memory, |gpu| gpus.takes_shards(gpu));
+        let gpu = self.allocate(assignment, engine, gpus, notes).await?;
         if let Some(config) = engine {
             return self.attach(config, assignment, weights, gpu, notes).await;
         }
@@ -110,13 +110,29 @@ impl ShardHost for ShardLoader {
 }
 
 impl ShardLoader {
-    /// Returns the number of GPUs that a shard needs, and its memory.
-    fn gpu_demand(&self, shard: &DesiredShard, engine: Option<&EngineConfig>) -> (usize, Bytes) {
+    /// Takes the GPUs that are assigned to a shard, or else chooses some.
+    async fn allocate(
+        &self,
+        shard: &DesiredShard,
+        engine: Option<&EngineConfig>,
+        gpus: &GpuWatch,
+        notes: &ShardStatusText,
+    ) -> Result<Option<DeviceAllocation>, ShardError> {
         let memory = shard.spec.memory.0 / u64::from(shard.spec.layers.max(1))
             * u64::from(shard.replica.layers.count());
+        if !shard.replica.gpus.is_empty() {
+            return self.gpus.acquire(&shard.replica, Bytes(memory), notes).await;
+        }
         let own =
             if self.processor == Processor::Cpu { 1 } else { memory.div_ceil(self.gpu_memory.0.max(1)) };
-        (engine.map_or(own as usize, |config| config.gpus), Bytes(memory))
+        let count = engine.map_or(own as usize, |config| config.gpus);
+        let mut chosen =
+            self.gpus.allocate(&shard.spec.requires, count, Bytes(memory), |gpu| gpus.takes_shards(gpu));
+        let gpu_use = self.inventory.gpu_use(&shard.spec, engine.map(EngineConfig::profile).as_ref());
+        if let (Some(chosen), GpuUse::Owned(_) | GpuUse::ByMemory) = (&mut chosen, gpu_use) {
+            self.gpus.occupy(chosen);
+        }
+        Ok(chosen)
     }
 
     /// Starts an attached engine for the shard, or connects to one.

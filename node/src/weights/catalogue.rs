@@ -89,6 +89,8 @@ struct EntryFields {
     quantization: Option<Quantization>,
     #[serde(skip)]
     aliases: BTreeSet<String>,
+    #[serde(skip)]
+    gpus: Option<helixflow_model::GpuRequest>,
 }
 
 impl Catalogue {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use helixflow_model::{Bytes, FolderFile, LayerRange, ModelSource, ModelSpec};
+use helixflow_model::{Bytes, FolderFile, LayerRange, ModelSource, ModelSpec, WeightFormat};
 
 use super::downloads::Downloads;
 use super::error::FetchError;
@@ -20,18 +20,10 @@ use super::shard_files::{FileRanges, FolderFiles, ShardFiles};
 use super::source::is_path;
 use super::unlisted_folder;
 
-/// The format of a model's weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WeightFormat {
-    Gguf,
-    Safetensors,
-}
-
-impl WeightFormat {
-    pub(crate) fn of(spec: &ModelSpec) -> Self {
-        let is_unlisted = spec.files.is_empty() && is_folder(spec);
-        if spec.has_safetensors() || is_unlisted { Self::Safetensors } else { Self::Gguf }
-    }
+/// Returns the format of a model's weights.
+pub(crate) fn weight_format(spec: &ModelSpec) -> WeightFormat {
+    let is_unlisted = spec.files.is_empty() && is_folder(spec);
+    if spec.has_safetensors() || is_unlisted { WeightFormat::Safetensors } else { WeightFormat::Gguf }
 }
 
 /// Returns whether the model is a folder. One that an earlier release added has no list of files.
@@ -69,7 +61,7 @@ pub(super) async fn fetch_folder(
         Some(layers) => fetch.fetch_layers(layers).await?,
         None => fetch.fetch_whole_files(|_, _| true).await?,
     }
-    Ok(match manifest.first().filter(|_| WeightFormat::of(spec) == WeightFormat::Gguf) {
+    Ok(match manifest.first().filter(|_| weight_format(spec) == WeightFormat::Gguf) {
         Some(first) => ShardFiles::Whole(fetch.folder.path.join(&first.path)),
         None => ShardFiles::Folder(fetch.folder),
     })

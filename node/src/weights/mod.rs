@@ -49,7 +49,7 @@ pub use catalogue::{Catalogue, CatalogueError};
 pub use error::{FetchError, HubRefusal, InterruptionCause};
 pub use fetch::{fetch, link_by_name};
 pub(crate) use folder::{ModelFolder, SmallFiles, is_weights, manifest_sha256};
-pub(crate) use folder_fetch::WeightFormat;
+pub(crate) use folder_fetch::weight_format;
 pub(crate) use holders::{open_stored, read_message};
 pub use hub_name::{HubName, InvalidHubName};
 pub(crate) use local::folder_id;

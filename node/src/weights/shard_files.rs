@@ -293,6 +293,8 @@ mod tests {
             peer_uuids: Vec::new(),
             chunks,
             holders: Vec::new(),
+            gpus: Vec::new(),
+            gpu_share: Default::default(),
         };
         let hello = Hello::new(ClusterId::new("test").expect("a valid name"));
         let cache = WeightCache {

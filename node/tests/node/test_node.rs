@@ -174,6 +174,8 @@ fn desired_state(
         peer_uuids: Vec::new(),
         chunks: Vec::new(),
         holders: Vec::new(),
+        gpus: Vec::new(),
+        gpu_share_permille: 0,
         details: None,
     };
     change(&mut assignment);

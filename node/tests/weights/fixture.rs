@@ -76,6 +76,7 @@ impl Fixture {
             files: Vec::new(),
             quantization: None,
             aliases: [].into(),
+            gpus: None,
         }
     }
 

@@ -6,9 +6,11 @@
 mod clock_reasons;
 mod deprecated;
 mod gpu;
+mod gpu_request;
 mod identity;
 mod ids;
 mod inspected_model;
+mod inventory;
 mod model_profile;
 mod model_spec;
 mod placement;
@@ -27,6 +29,7 @@ pub use deprecated::{
     Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
 };
 pub use gpu::{Band, ClockControl, DeviceKind, GpuInfo, GpuLimits, SchedulingState};
+pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use identity::{Identity, Peer, Role};
 pub use ids::{
     ArchitectureName, ClusterId, CoordinatorId, DeviceFeature, DeviceId, Epoch, FeatureLevel, Generation,
@@ -34,6 +37,9 @@ pub use ids::{
     SessionId, StreamId, TenantId, Zone,
 };
 pub use inspected_model::InspectedModel;
+pub use inventory::{
+    EngineGpus, EngineProfile, GpuScaling, GpuUse, InventoryGpu, NodeInventory, WeightFormat,
+};
 pub use model_profile::{KvProfile, ModelProfile, ModelTask};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, Quantization, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};

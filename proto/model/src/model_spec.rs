@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ArchitectureName, Bytes, InvalidName, KvProfile, ModelId, ModelProfile, ModelTask, Requirements,
-    engine_feature,
+    ArchitectureName, Bytes, GpuRequest, InvalidName, KvProfile, ModelId, ModelProfile, ModelTask,
+    Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -160,6 +160,9 @@ pub struct ModelSpec {
     /// Other names by which clients may request it, such as `OWNER/NAME@REVISION`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub aliases: BTreeSet<String>,
+    /// The GPUs of each replica. Without a request, placement derives their number from the model's memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpus: Option<GpuRequest>,
 }
 
 impl ModelSpec {
@@ -204,6 +207,12 @@ impl ModelSpec {
         self.requires.features.insert(engine_feature(name)?);
         self.version = format!("{}-{name}", self.version);
         Ok(self)
+    }
+
+    /// Returns another version of the model, whose replicas get these GPUs.
+    #[must_use]
+    pub fn with_gpus(self, gpus: GpuRequest) -> Self {
+        Self { version: format!("{}-gpus-{gpus}", self.version), gpus: Some(gpus), ..self }
     }
 
     /// Returns the model with a context of at most this length.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, Generation, ModelId, ReplicaId, WeightChunk};
+use crate::{Epoch, Generation, GpuId, ModelId, Permille, ReplicaId, WeightChunk};
 
 /// A contiguous range of model layers, from `first` up to but not including `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,6 +59,16 @@ pub struct ShardAssignment {
     /// Other nodes that run the model, `host:port` each, from which its file can be fetched.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<String>,
+    /// The GPUs that the shard must run on; empty if the node chooses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuId>,
+    /// The share of each of these GPUs that is reserved for the shard.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub gpu_share: Permille,
+}
+
+fn is_zero(share: &Permille) -> bool {
+    share.0 == 0
 }
 
 /// The progress of a shard on its node.

@@ -83,7 +83,7 @@ pub struct ShardReport {
     pub numerics: NumericsClass,
     /// Its load.
     pub load: LoadReport,
-    /// The GPUs on which it runs.
+    /// The GPUs on which it runs, or that are assigned to it.
     pub gpus: Vec<GpuId>,
 }
 

@@ -1,8 +1,8 @@
 //! Model specifications.
 
 use helixflow_model::{
-    ArchitectureName, Bytes, FolderFile, InspectedModel, KvProfile, ModelId, ModelProfile, ModelSource,
-    ModelSpec, ModelTask, Quantization, Requirements, WeightChunk,
+    ArchitectureName, Bytes, FolderFile, GpuRequest, InspectedModel, KvProfile, ModelId, ModelProfile,
+    ModelSource, ModelSpec, ModelTask, Quantization, Requirements, WeightChunk,
 };
 
 use super::InvalidMessage;
@@ -16,6 +16,7 @@ pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails
         files: spec.files.iter().cloned().map(Into::into).collect(),
         quantization: spec.quantization.map_or("", Quantization::as_str).to_owned(),
         aliases: spec.aliases.iter().cloned().collect(),
+        gpu_thousandths: spec.gpus.map_or(0, GpuRequest::thousandths),
     };
     (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
 }
@@ -26,12 +27,14 @@ pub fn model_from_wire(
     details: Option<v1::ModelDetails>,
 ) -> Result<ModelSpec, InvalidMessage> {
     let spec = ModelSpec::try_from(model.ok_or_else(|| InvalidMessage::missing("model"))?)?;
-    let v1::ModelDetails { profile, files, quantization, aliases } = details.unwrap_or_default();
+    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths } =
+        details.unwrap_or_default();
     Ok(ModelSpec {
         profile: profile.map(Into::into),
         files: files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
         quantization: parse_quantization(&quantization)?,
         aliases: aliases.into_iter().collect(),
+        gpus: parse_gpu_request(gpu_thousandths)?,
         ..spec
     })
 }
@@ -82,6 +85,7 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             files: Vec::new(),
             quantization: None,
             aliases: [].into(),
+            gpus: None,
         })
     }
 }
@@ -109,6 +113,13 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
         Ok(Self { spec, built_in, notes })
     }
+}
+
+/// Parses the field `gpu_thousandths` of a message; `None` if it is 0.
+pub fn parse_gpu_request(thousandths: u32) -> Result<Option<GpuRequest>, InvalidMessage> {
+    let invalid =
+        |_| InvalidMessage::new("gpu_thousandths", "must be below 1000, or a multiple of 1000 up to 64000");
+    (thousandths > 0).then(|| GpuRequest::from_thousandths(thousandths).map_err(invalid)).transpose()
 }
 
 /// Parses the field `quantization` of a message; `None` if it is empty.
@@ -273,6 +284,7 @@ mod tests {
             }],
             quantization: Some(Quantization::Q4K),
             aliases: ["owner/name".to_owned()].into(),
+            gpus: None,
         }
     }
 

@@ -1,6 +1,8 @@
 //! Fences, shards, and the status of regions.
 
-use helixflow_model::{Epoch, Fence, Generation, LayerRange, RegionStatus, ReplicaId, ShardAssignment};
+use helixflow_model::{
+    Epoch, Fence, Generation, GpuId, LayerRange, Permille, RegionStatus, ReplicaId, ShardAssignment,
+};
 
 use super::InvalidMessage;
 use crate::v1;
@@ -32,6 +34,7 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
         if layers.count() == 0 || layers.end > model.layers {
             return Err(InvalidMessage::new("end_layer", format!("layers {layers:?} of {}", model.layers)));
         }
+        let gpus: Result<_, _> = wire.gpus.iter().map(GpuId::new).collect();
         Ok(Self {
             fence: wire.fence.ok_or_else(|| InvalidMessage::missing("fence"))?.into(),
             epoch: Epoch(wire.epoch),
@@ -43,6 +46,8 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
             peer_uuids: wire.peer_uuids.clone(),
             chunks: wire.chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?,
             holders: wire.holders.clone(),
+            gpus: gpus.map_err(|e| InvalidMessage::new("gpus", e))?,
+            gpu_share: Permille::clamped(wire.gpu_share_permille),
         })
     }
 }

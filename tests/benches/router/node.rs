@@ -77,6 +77,7 @@ impl Node {
             advertise: address.clone(),
             memory_bytes: 1 << 30,
             boards: Vec::new(),
+            inventory: None,
         };
         let id = cluster.join_node(join).await?.into_inner().node;
         let model = ModelSpec {

@@ -112,6 +112,7 @@ impl Fleet {
                     region: node_report::REGION.to_owned(),
                     advertise: advertise.clone(),
                     memory_bytes: MEMORY,
+                    inventory: None,
                 };
                 let id = client.join_node(request).await?.into_inner().node;
                 Ok::<_, Status>(Node::new(id, advertise))

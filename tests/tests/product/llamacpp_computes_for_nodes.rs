@@ -23,8 +23,8 @@ client = anthropic.Anthropic(base_url='http://' + sys.argv[1], api_key='none')
 question = {'role': 'user', 'content': sys.argv[3]}
 print(client.messages.create(model=sys.argv[2], max_tokens=30, messages=[question], extra_body={'temperature': 0}).content[0].text)";
 
-/// Starts two nodes that compute with llama.cpp.
-fn start() -> Result<TestCluster> {
+/// Starts nodes that compute with llama.cpp.
+fn start(nodes: &[&str]) -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let program = [python()?, workspace_root().join("tests/scripts/llama_server.py")];
     let program = program.map(|path| path.to_string_lossy().into_owned());
@@ -39,11 +39,11 @@ fn start() -> Result<TestCluster> {
     let file = data_dir.path().join("engine.toml");
     std::fs::write(&file, toml::to_string(&serde_json::json!({ "engines": [engine] }))?)?;
     let file = file.to_string_lossy().into_owned();
-    let options = ["--coordinators", "1", "--nodes", "2", "--threads", "1", "--engine", &file];
+    let options = ["--coordinators", "1", "--threads", "1", "--engine", &file];
     // llama.cpp reads the GGUF version of the model.
     let gguf = model_file()?.to_string_lossy().into_owned();
     let model = ["--model", &gguf, "--context", "1024"];
-    TestCluster::start_in(data_dir, &[&options[..], &model[..]].concat(), &[])
+    TestCluster::start_in(data_dir, &[&options[..], &model[..], nodes].concat(), &[])
 }
 
 fn client(cluster: &TestCluster) -> Result<Client> {
@@ -182,9 +182,36 @@ fn a_model_that_names_an_engine_runs_only_there(cluster: &TestCluster) -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_llamacpp_serves_as_one_with_the_built_in_engine() -> Result<()> {
-    let cluster = start()?;
+    let cluster = start(&["--nodes=2"])?;
     answers_have_every_token_and_obey_the_request(&cluster).await?;
     survives_the_death_of_its_node(&cluster, &client(&cluster)?, request("Once upon a time", 3)).await?;
     let _node = a_model_has_replicas_with_both_engines(&cluster).await?;
     a_model_that_names_an_engine_runs_only_there(&cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_replicas_run_on_one_node() -> Result<()> {
+    let cluster = start(&["--nodes=1", "--gpus=2", "--replicas=2"])?;
+    let replicas = |status: Value| status["nodes"][0]["replicas"].as_array().cloned().unwrap_or_default();
+    let ready = |cluster: &TestCluster| {
+        let all = cluster.status().map(replicas).unwrap_or_default().into_iter();
+        all.filter(|one| one["phase"] == "ready")
+            .map(|one| one["boards"].to_string())
+            .collect::<BTreeSet<_>>()
+    };
+    cluster.wait_for("replicas on two GPUs", |cluster| ready(cluster).len() == 2)?;
+    assert!(numerics(&cluster.status()?).iter().all(|class| class.contains("llama.cpp")));
+    let (client, asked) = (client(&cluster)?, std::cell::RefCell::new(BTreeSet::new()));
+    let ask = |seed| {
+        Answer::read(&client, request("One", seed), |_, replica| {
+            asked.borrow_mut().insert(replica);
+        })
+    };
+    for round in 0..20 {
+        tokio::try_join!(ask(2 * round), ask(2 * round + 1))?;
+        if asked.borrow().len() == 2 {
+            return Ok(());
+        }
+    }
+    bail!("only the replica {:?} was asked", asked.borrow())
 }

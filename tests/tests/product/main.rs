@@ -57,6 +57,7 @@ mod pipeline_parallelism_serves_a_large_model;
 mod records_survive_lost_databases;
 mod regions_are_lost_and_return;
 mod removed_coordinators_are_not_restarted;
+mod replicas_own_their_gpus;
 mod requests_and_actions_are_recorded;
 mod requests_go_on_without_leader_or_quorum;
 mod sdk_versions_follow_the_document;

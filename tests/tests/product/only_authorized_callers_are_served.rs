@@ -82,6 +82,7 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
         advertise: "127.0.0.1:9".to_owned(),
         memory_bytes: 1,
         boards: Vec::new(),
+        inventory: None,
     };
     let refused = client.join_node(claimed).await.map(drop);
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "another node's name");

@@ -208,7 +208,7 @@ async fn a_created_cluster_serves_models_by_command() -> Result<()> {
     run_until_success(at, &["model", "scale", "assistant", "2"]).await?;
     wait_for_replicas(at, "assistant", 2).await?;
     let status = run_until_success(at, &["status"]).await?;
-    assert!(status.contains("eu-1, rack-of-node-2"), "{status}");
+    assert!(status.contains("rack-of-node-2"), "{status}");
 
     let rollout = ["model", "rollout", &second, "--name", "assistant", "--context", "1024"];
     let switched = run_until_success(at, &rollout).await?;

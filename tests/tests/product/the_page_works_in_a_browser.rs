@@ -21,8 +21,11 @@ fn visitors_see_the_cluster_and_chat() -> Result<()> {
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
     let api = cluster.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
     let node = cluster.process("node-1")?.http.context("the node has no HTTP port")?;
+    let fleet = TestCluster::start_tiny(&["--coordinators=1", "--nodes=16", "--gpus=8", "--replicas=24"])?;
+    let fleet_api = fleet.process("coordinator-1")?.api.context("the coordinator has no HTTP interface")?;
     let script = workspace_root().join("tests/scripts/use_page.py");
-    let visit = Command::new(python).arg(script).args([&api, &node, key.trim(), &pictures]).status()?;
+    let visit =
+        Command::new(python).arg(script).args([&api, &node, key.trim(), &fleet_api, &pictures]).status()?;
     ensure!(visit.success(), "the page does not work: see above");
     Ok(())
 }

@@ -18,6 +18,8 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             peer_uuids: Vec::new(),
             chunks: Vec::new(),
             holders: Vec::new(),
+            gpus: Vec::new(),
+            gpu_share: Default::default(),
         },
         spec: ModelSpec {
             requires: Requirements::default(),
@@ -25,6 +27,7 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             files: Vec::new(),
             quantization: None,
             aliases: [].into(),
+            gpus: None,
             id: model,
             version: "1".to_owned(),
             architecture: "llama".parse().expect("a valid name"),

@@ -278,14 +278,22 @@ impl RunArgs {
     }
 
     fn up_options(&self, experiment: &Experiment) -> Vec<OsString> {
-        let ClusterDefinition { coordinators, nodes, replicas, regions, memory_mib, certificate_life_s } =
-            &experiment.cluster;
+        let ClusterDefinition {
+            coordinators,
+            nodes,
+            replicas,
+            gpus,
+            regions,
+            memory_mib,
+            certificate_life_s,
+        } = &experiment.cluster;
         let mut options = vec![
             "--allow-faults".to_owned(),
             format!("--coordinators={coordinators}"),
             format!("--nodes={nodes}"),
             format!("--replicas={replicas}"),
         ];
+        options.extend(gpus.map(|gpus| format!("--gpus={gpus}")));
         options.extend(regions.iter().map(|region| format!("--regions={region}")));
         options.extend(memory_mib.map(|mib| format!("--memory={mib}")));
         options.extend(certificate_life_s.map(|life| format!("--certificate-life={life}")));

@@ -144,7 +144,7 @@ async fn wait_until_ready(
             Readiness::Blocked(reason) => {
                 if blocked_since.get_or_insert_with(Instant::now).elapsed() > GIVE_UP {
                     bail!(
-                        "{reason}\nThe current version is still serving. Free some memory, roll out with fewer --replicas, \
+                        "{reason}\nThe current version is still serving. A rollout needs spare GPUs and memory beside it: free some, roll out with fewer --replicas, \
                          or remove the new version with `helixflow model remove {id} --version {version}`"
                     );
                 }

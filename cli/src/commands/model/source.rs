@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use helixflow_checkpoints::is_store_address;
 use helixflow_client::{Client, ClientError};
 use helixflow_env::config::expand_path;
-use helixflow_model::{InspectedModel, ModelId, Quantization};
+use helixflow_model::{GpuRequest, InspectedModel, ModelId, Quantization};
 use helixflow_node::weights::{Catalogue, FetchProgress, FetchSettings, HubName};
 use helixflow_node::{ModelDescription, describe, describe_on_hub};
 use helixflow_proto::error::Reason;
@@ -41,6 +41,9 @@ pub(crate) struct Source {
     /// it, else the built-in engine]
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
+    /// GPUs for each replica: the tensor-parallel size, or a share of one GPU such as 0.25 [default: as many as the model needs]
+    #[arg(long, value_name = "N")]
+    gpus: Option<GpuRequest>,
     /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
     #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
     quantize: Option<Quantization>,
@@ -96,9 +99,25 @@ impl Source {
             id: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
             engine: self.engine.clone().unwrap_or_default(),
             context: self.context,
+            gpu_thousandths: self.gpus.map_or(0, GpuRequest::thousandths),
             quantization: self.quantize.map_or("", Quantization::as_str).to_owned(),
             ..request
         };
+        let model = self.describe_with(client, request).await?;
+        // A coordinator of an earlier release ignores the request.
+        let has_gpus = model.details.as_ref().is_some_and(|details| details.gpu_thousandths > 0);
+        ensure!(
+            has_gpus || self.gpus.is_none(),
+            "--gpus needs a later release: upgrade the coordinators and the nodes first"
+        );
+        Ok(model)
+    }
+
+    async fn describe_with(
+        &self,
+        client: &Client,
+        request: DescribeModelRequest,
+    ) -> anyhow::Result<DescribedModel> {
         if matches!(Place::of(&self.model)?, Place::Hub(_)) {
             // The query of a URL may contain a token.
             let name = self.model.split('?').next().map(|name| Model::Name(name.to_owned()));

@@ -2,7 +2,7 @@
 
 use helixflow_model::ClockReasons;
 use helixflow_proto::v1::{
-    Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, CoordinatorMember,
+    self, Band, BoardLimits, BoardReading, BoardReport, BoardStanding, ClockControl, CoordinatorMember,
     CoordinatorStatus, DeviceKind, DeviceReading, Duty, FaultEvent, Fence, LoadReport, NodeStatus, Partition,
     ReplicaPhase, ReplicaReport, Sensor, StatusResponse,
 };
@@ -119,6 +119,7 @@ pub(crate) fn node(
         replicas,
         report_own_age_ms: 0,
         set_duty: Duty::Full.into(),
+        host: format!("gpu-{id}"),
     }
 }
 
@@ -148,5 +149,36 @@ pub(crate) fn fleet() -> StatusResponse {
             lost,
         ],
         ..Default::default()
+    }
+}
+
+/// Sixteen servers with eight GPUs. Each has a busy replica on four GPUs and an idle one on another.
+pub(crate) fn servers() -> StatusResponse {
+    let server = |id: u64| {
+        let gpus = (0..8).map(|index| cool_gpu(&format!("GPU-{index}"), 50_000 + 1000 * index)).collect();
+        let boards = (0..4).map(|index| format!("GPU-{index}")).collect();
+        let replicas =
+            vec![ReplicaReport { boards, ..replica(2 * id, "", 3, 2) }, replica(2 * id + 1, "GPU-6", 0, 0)];
+        NodeStatus {
+            host: format!("gpu-server-{id}-in-frankfurt.example.com"),
+            ..node(id, "eu-central-1", gpus, replicas)
+        }
+    };
+    let nodes: Vec<NodeStatus> = (1..=16).map(server).collect();
+    let placed = |node: &NodeStatus| {
+        let parts = vec![v1::PlacedPart { node: node.node, ..Default::default() }];
+        let placed = move |fence| v1::PlacedReplica { fence, parts: parts.clone(), reason: String::new() };
+        node.replicas.iter().map(|replica| replica.fence).map(placed).collect::<Vec<_>>()
+    };
+    let model = v1::ModelSpec {
+        id: "Qwen/Qwen3-Coder-30B-A3B-Instruct".to_owned(),
+        replicas: 32,
+        ..Default::default()
+    };
+    let replicas = nodes.iter().flat_map(placed).collect();
+    StatusResponse {
+        nodes,
+        models: vec![v1::ModelStatus { model: Some(model), replicas, ..Default::default() }],
+        ..fleet()
     }
 }

@@ -4,26 +4,27 @@ use std::fmt::Write;
 
 use comfy_table::Table;
 use helixflow_model::RegionStatus;
-use helixflow_proto::shown::{
-    PlacedReplica, RecordedHeat, ShownGpu, ShownModel, ShownNode, ShownReplica, ShownStatus,
-};
+use helixflow_proto::shown::{PlacedReplica, ShownModel, ShownNode, ShownReplica, ShownStatus};
 
+use super::nodes::{nodes, notes};
 use crate::output::terminal::table;
+
+/// The width that the tables are laid out for.
+const WIDTH: usize = 100;
 
 /// Renders one table per kind of resource, then all problems.
 pub(crate) fn render(status: &ShownStatus) -> String {
     let leader = status.leader.map_or_else(|| "none".to_owned(), |id| format!("coordinator-{id}"));
-    let mut text = format!(
-        "cluster {}   leader {leader}   term {}   log index {}   {}\n\n{}\n\n{}\n{}\n{}\n",
-        status.cluster,
-        status.term,
-        status.applied_index,
+    let ShownStatus { cluster, term, applied_index, .. } = status;
+    let (title, consistency) = (
+        format!("cluster {cluster}   leader {leader}   term {term}   log index {applied_index}"),
         consistency(status),
-        coordinators(status),
-        nodes(status),
-        monitoring_note(status),
-        models(status)
     );
+    let gap = if title.len() + consistency.len() + 3 > WIDTH { "\n" } else { "   " };
+    let notes: String = notes(status).iter().flat_map(|note| [" ", note, "\n"]).collect();
+    let tables = [coordinators(status), nodes(status), replicas(status)].map(|table| table.trim_fmt());
+    let [coordinators, nodes, replicas] = tables;
+    let mut text = format!("{title}{gap}{consistency}\n\n{coordinators}\n\n{nodes}\n\n{notes}\n{replicas}\n");
     for region in status.regions.iter().filter(|region| region.status != RegionStatus::Healthy.as_str()) {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "\nregion {} is {}", region.region, region.status);
@@ -69,98 +70,64 @@ fn coordinators(status: &ShownStatus) -> Table {
     table
 }
 
-fn nodes(status: &ShownStatus) -> Table {
-    let mut table = table(&[
-        "node",
-        "region",
-        "health",
-        "GPU",
-        "temperature",
-        "clock",
-        "replica",
-        "active",
-        "queued",
-        "tokens/s",
-        "last report",
-    ]);
-    for node in &status.nodes {
+/// One row for each version of a model, with its load and its GPUs.
+fn replicas(status: &ShownStatus) -> Table {
+    let mut table = table(&["model", "ready", "active", "queued", "tok/s", "placed on"]);
+    for model in &status.models {
+        let is_placed = |replica: &&ShownReplica| model.replicas.iter().any(|placed| placed.id == replica.id);
+        let reports = || {
+            status
+                .nodes
+                .iter()
+                .filter(|node| node.health == "live")
+                .flat_map(|node| &node.replicas)
+                .filter(is_placed)
+        };
+        let has_versions = status.models.iter().filter(|other| other.id == model.id).count() > 1;
+        let ready = model.replicas.iter().filter(|placed| is_ready(status, placed)).count();
+        let ready = format!("{ready}/{}", model.replicas_wanted);
         table.add_row([
-            format!("node-{}", node.id),
-            node.zone.iter().fold(node.region.clone(), |region, zone| format!("{region}, {zone}")),
-            health(node),
-            each(&node.gpus, gpu),
-            each(&node.gpus, temperature),
-            each(&node.gpus, clock),
-            each(&node.replicas, replica),
-            each(&node.replicas, |r| r.active.to_string()),
-            each(&node.replicas, |r| r.queued.to_string()),
-            each(&node.replicas, |r| format!("{:.1}", r.current_tokens_per_second())),
-            node.report_age_ms.map_or_else(|| "never".to_owned(), ago),
+            if has_versions { format!("{}\n  {}", model.id, model.version) } else { model.id.clone() },
+            requests(model).iter().fold(ready, |text, requests| format!("{text}\n{requests}")),
+            reports().map(|replica| u64::from(replica.active)).sum::<u64>().to_string(),
+            reports().map(|replica| u64::from(replica.queued)).sum::<u64>().to_string(),
+            format!("{:.1}", reports().fold(0.0, |sum, replica| sum + replica.current_tokens_per_second())),
+            status.nodes.iter().filter_map(|node| place(model, node)).collect::<Vec<_>>().join("\n"),
         ]);
     }
     table
 }
 
-/// The node's health, what an operator has set, and the state of its GPUs.
-fn health(node: &ShownNode) -> String {
-    let recorded = node.recorded_heat.as_ref().and_then(RecordedHeat::restriction);
-    let notes = [node.set_by_operator(), recorded].into_iter().flatten();
-    notes.fold(node.health.clone(), |text, note| format!("{text}, {note}"))
-}
-
-/// A cell with one line per item.
-fn each<T>(items: &[T], line: impl Fn(&T) -> String) -> String {
-    if items.is_empty() {
-        return "–".to_owned();
-    }
-    items.iter().map(line).collect::<Vec<_>>().join("\n")
-}
-
-/// The GPU's name, with its kind unless the name contains it.
-fn gpu(gpu: &ShownGpu) -> String {
-    if gpu.name.contains(gpu.kind) { gpu.name.clone() } else { format!("{} ({})", gpu.name, gpu.kind) }
-}
-
-/// The temperature, with thermal band and scheduling state unless they are normal.
-fn temperature(gpu: &ShownGpu) -> String {
-    let celsius = gpu.temperature_celsius;
-    let celsius = celsius.map_or_else(|| "unknown".to_owned(), |celsius| format!("{celsius:.1} °C"));
-    let states = gpu.elevated_band().into_iter().chain(gpu.scheduling_restriction());
-    states.fold(celsius, |text, state| format!("{text}, {state}"))
-}
-
-/// The clock, its limit if there is one, and who controls it if not the node.
-fn clock(gpu: &ShownGpu) -> String {
-    let now = gpu.core_clock_mhz.map(|clock| format!("{clock} MHz"));
-    let limit = gpu.target_clock_mhz.map(|clock| format!("limit {clock}"));
-    let control = if gpu.is_only_monitored() {
-        Some(MONITORED.to_owned())
-    } else {
-        gpu.is_clocked_by_others().then(|| "set by another program".to_owned())
+/// The GPUs of a model on a node, such as `node-1 GPU 0-3,6`; `None` if it is not placed there.
+fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
+    let placed: Vec<u64> = model
+        .replicas
+        .iter()
+        .filter(|placed| placed.nodes.contains(&node.id))
+        .map(|placed| placed.id)
+        .collect();
+    let has_gpu = |id: &String| {
+        node.replicas.iter().any(|replica| placed.contains(&replica.id) && replica.gpus.contains(id))
     };
-    let parts: Vec<String> = [now, limit, control].into_iter().flatten().collect();
-    if parts.is_empty() { "–".to_owned() } else { parts.join(", ") }
-}
-
-/// Marks a clock that the node only monitors.
-const MONITORED: &str = "monitored";
-
-/// Explains the mark, if it is used.
-fn monitoring_note(status: &ShownStatus) -> &'static str {
-    let monitored = status.nodes.iter().flat_map(|node| &node.gpus).any(ShownGpu::is_only_monitored);
-    if monitored {
-        "\nmonitored: the node cannot limit this GPU's clock; placement and routing still consider its temperature\n"
-    } else {
-        ""
+    let mut ranges: Vec<(usize, usize)> = Vec::new();
+    for (index, _) in node.gpus.iter().enumerate().filter(|(_, gpu)| has_gpu(&gpu.id)) {
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == index => *last = index,
+            _ => ranges.push((index, index)),
+        }
     }
+    let range = |(first, last): &(usize, usize)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    };
+    let gpus = if ranges.is_empty() {
+        String::new()
+    } else {
+        format!(" GPU {}", ranges.iter().map(range).collect::<Vec<_>>().join(","))
+    };
+    (!placed.is_empty()).then(|| format!("node-{}{gpus}", node.id))
 }
 
-fn replica(replica: &ShownReplica) -> String {
-    let ShownReplica { model, phase, detail, .. } = replica;
-    if detail.is_empty() { format!("{model} {phase}") } else { format!("{model} {phase}: {detail}") }
-}
-
-fn ago(milliseconds: u64) -> String {
+pub(super) fn ago(milliseconds: u64) -> String {
     format!("{:.1} s ago", milliseconds as f64 / 1000.0)
 }
 
@@ -185,7 +152,7 @@ pub(crate) fn models(status: &ShownStatus) -> Table {
             model.layers.to_string(),
             model.context.to_string(),
             format!("{ready} of {} ready", model.replicas_wanted),
-            requests(model),
+            requests(model).unwrap_or_else(|| "–".to_owned()),
             placed.collect::<Vec<_>>().join("\n"),
         ]);
     }
@@ -202,7 +169,7 @@ fn is_ready(status: &ShownStatus, placed: &PlacedReplica) -> bool {
 }
 
 /// Which requests the version gets, unless it gets all that no newer version takes, and where it may run.
-fn requests(model: &ShownModel) -> String {
+fn requests(model: &ShownModel) -> Option<String> {
     let part = match model.traffic_percent {
         None | Some(100) => None,
         Some(0) => Some("none yet".to_owned()),
@@ -210,7 +177,7 @@ fn requests(model: &ShownModel) -> String {
     };
     let regions = (!model.regions.is_empty()).then(|| format!("in {}", model.regions.join(", ")));
     let text = part.into_iter().chain(regions).collect::<Vec<_>>().join(" ");
-    if text.is_empty() { "–".to_owned() } else { text }
+    (!text.is_empty()).then_some(text)
 }
 
 #[cfg(test)]
@@ -225,21 +192,28 @@ mod tests {
         let text = render(&samples::fleet().into());
         assert!(text.contains("86.5 °C, hot, no-new-shards"), "{text}");
         assert!(text.contains("1500 MHz, limit 1450"), "{text}");
-        assert!(text.contains("40.0 °C  "), "a cool GPU shows only its temperature: {text}");
+        assert!(text.contains(" 40*") && !text.contains("40.0 °C"), "a cool GPU has only its cell: {text}");
     }
 
     #[test]
-    fn only_a_busy_replica_shows_a_token_rate() {
-        let text = render(&samples::fleet().into());
-        let row = |node| text.lines().find(|line| line.contains(node)).expect("a node's row");
-        assert!(row("node-2").contains("41.5"), "{text}");
-        assert!(row("node-1").contains("0.0") && !row("node-1").contains("41.5"), "{text}");
+    fn a_fleet_has_a_row_for_each_node_and_fits_a_hundred_columns() {
+        let text = render(&samples::servers().into());
+        assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        for fact in [
+            "node-12 gpu-serv…frankfurt eu-central-1 live 50* 51* 52* 53* 54 55 56* 57 node-13",
+            "128 × ",
+            ", 80 in use",
+            "Qwen/Qwen3-Coder-30B-A3B-Instruct 32/32 48 32 664.0 node-1 GPU 0-3,6 node-2",
+        ] {
+            assert!(words.contains(fact), "{fact} in\n{text}");
+        }
     }
 
     #[test]
     fn a_monitored_clock_is_marked_and_explained() {
         let mut fleet = samples::fleet();
-        assert!(render(&fleet.clone().into()).contains("\nmonitored: the node cannot limit"));
+        assert!(render(&fleet.clone().into()).contains("1 only monitored: the node cannot limit"));
         fleet.nodes.remove(0);
         let text = render(&fleet.into());
         assert!(!text.contains("monitored"), "{text}");

@@ -19,6 +19,7 @@ pub(super) struct App {
     outage: Option<Outage>,
     history: History,
     sort: Sort,
+    shows_all_gpus: bool,
     /// The first visible line of the scrolled part.
     offset: usize,
     /// Height of the page and number of lines in the last frame.
@@ -38,7 +39,17 @@ impl App {
         let mut history = History::default();
         history.add(&status);
         let sort = Sort::default();
-        Self { status, received: now, outage: None, history, sort, offset: 0, page: 0, lines: 0 }
+        Self {
+            status,
+            received: now,
+            outage: None,
+            history,
+            sort,
+            shows_all_gpus: false,
+            offset: 0,
+            page: 0,
+            lines: 0,
+        }
     }
 
     /// Replaces the status.
@@ -58,6 +69,7 @@ impl App {
         match action {
             Action::Quit => return ControlFlow::Break(()),
             Action::SortBy(sort) => self.sort = sort,
+            Action::ToggleGpus => self.shows_all_gpus = !self.shows_all_gpus,
             Action::Scroll(scroll) => self.scroll(scroll),
             // Every action is followed by a new frame.
             Action::Redraw => {}
@@ -96,6 +108,10 @@ impl App {
 
     pub(super) const fn sort(&self) -> Sort {
         self.sort
+    }
+
+    pub(super) const fn shows_all_gpus(&self) -> bool {
+        self.shows_all_gpus
     }
 
     /// The rows at `now`.

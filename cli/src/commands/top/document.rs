@@ -1,18 +1,26 @@
-//! Renders the scrollable area as lines: problems, regions, GPUs, replicas and warnings. Pure.
+//! Renders the scrollable area as lines: problems, regions, nodes, GPUs, replicas and warnings. Pure.
 
 use helixflow_proto::shown::ShownStatus;
-use ratatui::text::Line;
+use ratatui::text::{Line, Span};
 
 use super::columns::{Column, fit, header, row, wrap};
-use super::palette::{ERROR, WARM};
-use super::sections::{gpu_notes, gpus, regions, replicas};
-use super::view::View;
+use super::palette::{DIM, ERROR, TITLE, WARM};
+use super::sections::{cell, gpu_notes, gpus, nodes, regions, replicas};
+use super::view::{NodeRow, View};
+use crate::output::gpu_cell::CELL_WIDTH;
 
 /// Indentation of the notes below a row.
 const INDENT: &str = "        ";
+/// The GPUs that get a row with details unless all are asked for, and the cells in one line of a node.
+const FEW_GPUS: usize = 8;
 
 /// Renders all lines.
-pub(super) fn lines(status: &ShownStatus, view: &View<'_>, width: u16) -> Vec<Line<'static>> {
+pub(super) fn lines(
+    status: &ShownStatus,
+    view: &View<'_>,
+    shows_all_gpus: bool,
+    width: u16,
+) -> Vec<Line<'static>> {
     let mut lines = Vec::new();
     let labelled = |label: &'static str, texts: &[String]| {
         let text = move |text: &String| wrap(&format!("{label}: {text}"), usize::from(width));
@@ -24,12 +32,39 @@ pub(super) fn lines(status: &ShownStatus, view: &View<'_>, width: u16) -> Vec<Li
         lines.push(Line::styled(problem, ERROR));
     }
     section(&mut lines, &regions(), &view.regions, width, |_| String::new());
-    section(&mut lines, &gpus(), &view.gpus, width, gpu_notes);
+    node_section(&mut lines, &view.nodes, width);
+    let (shown, hidden) =
+        view.gpus.split_at(view.gpus.len().min(if shows_all_gpus { usize::MAX } else { FEW_GPUS }));
+    section(&mut lines, &gpus(), shown, width, gpu_notes);
+    if !hidden.is_empty() {
+        lines.push(Line::styled(format!("{INDENT}{} more GPUs: press g", hidden.len()), DIM));
+    }
     section(&mut lines, &replicas(), &view.replicas, width, |row| row.replica.detail.clone());
     for warning in labelled("warning", &status.warnings) {
         lines.push(Line::styled(warning, WARM));
     }
     lines
+}
+
+/// Adds an empty line, the header, and a row for each node with a cell for each of its GPUs.
+fn node_section(lines: &mut Vec<Line<'static>>, rows: &[NodeRow<'_>], width: u16) {
+    let Some(most) = rows.iter().map(|row| row.node.gpus.len()).max() else { return };
+    let (columns, cells) = (nodes(), most.clamp(2, FEW_GPUS));
+    let visible = fit(&columns, width.saturating_sub((cells * CELL_WIDTH) as u16));
+    let mut title = header(&visible);
+    let indent = " ".repeat(title.width());
+    title.push_span(Span::styled("  GPUS °C", TITLE));
+    lines.extend([Line::default(), title]);
+    for one in rows {
+        let mut line = row(&visible, one);
+        for (index, gpu) in one.node.gpus.iter().enumerate() {
+            if index > 0 && index % cells == 0 {
+                lines.push(std::mem::replace(&mut line, Line::raw(indent.clone())));
+            }
+            line.push_span(cell(one.node, gpu));
+        }
+        lines.push(line);
+    }
 }
 
 /// Adds an empty line, the header, and each row with its notes.

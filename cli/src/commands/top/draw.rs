@@ -25,7 +25,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, is_coloured: bool, now:
     let parts = [Constraint::Length(head_height), Constraint::Min(0), Constraint::Length(1)];
     let [head, body, foot] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(Paragraph::new(summary), head);
-    let mut lines = document::lines(app.status(), &app.view(now), body.width);
+    let mut lines = document::lines(app.status(), &app.view(now), app.shows_all_gpus(), body.width);
     let (all, visible) = (lines.len(), app.visible_lines(lines.len(), usize::from(body.height)));
     let position = if visible.len() < all {
         format!("  {}–{} of {all}", visible.start + 1, visible.end)
@@ -86,7 +86,7 @@ fn totals(status: &ShownStatus) -> String {
 
 /// The key help, with the current sort order highlighted.
 fn keys(sort: Sort, position: String) -> Line<'static> {
-    let mut spans = vec![Span::raw("q quit  ↑↓ PgUp PgDn Home End scroll  sort")];
+    let mut spans = vec![Span::raw("q quit  ↑↓ PgUp PgDn scroll  g GPUs  sort")];
     for (key, by) in [("h heat", Sort::Heat), ("l load", Sort::Load), ("n name", Sort::Name)] {
         let (text, style) =
             if by == sort { (format!(" [{key}]"), TITLE) } else { (format!(" {key}"), PLAIN) };

@@ -14,6 +14,8 @@ pub(super) enum Action {
     Quit,
     Scroll(Scroll),
     SortBy(Sort),
+    /// Switches between the details of a few GPUs and of all.
+    ToggleGpus,
     /// The terminal was resized.
     Redraw,
 }
@@ -81,6 +83,7 @@ fn action(event: &Event) -> Option<Action> {
         KeyCode::PageDown => Action::Scroll(Scroll::PageDown),
         KeyCode::Home => Action::Scroll(Scroll::Top),
         KeyCode::End => Action::Scroll(Scroll::Bottom),
+        KeyCode::Char('g') => Action::ToggleGpus,
         KeyCode::Char('h') => Action::SortBy(Sort::Heat),
         KeyCode::Char('l') => Action::SortBy(Sort::Load),
         KeyCode::Char('n') => Action::SortBy(Sort::Name),
@@ -103,6 +106,7 @@ mod tests {
         }
         assert_eq!(action_of(KeyCode::Char('c'), KeyModifiers::CONTROL), Some(Action::Quit));
         let sort_action = |key| action_of(KeyCode::Char(key), KeyModifiers::NONE);
+        assert_eq!(sort_action('g'), Some(Action::ToggleGpus));
         assert_eq!(sort_action('h'), Some(Action::SortBy(Sort::Heat)));
         assert_eq!(sort_action('l'), Some(Action::SortBy(Sort::Load)));
         assert_eq!(sort_action('n'), Some(Action::SortBy(Sort::Name)));

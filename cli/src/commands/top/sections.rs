@@ -1,4 +1,4 @@
-//! The columns of regions, GPUs and replicas, and which of them are hidden on a narrow terminal.
+//! The columns of regions, nodes, GPUs and replicas, and which of them are hidden on a narrow terminal.
 //!
 //! The GPUs' columns with priority 0 fill exactly 80 cells. Other facts are in the notes below each row.
 
@@ -10,7 +10,8 @@ use ratatui::text::Span;
 
 use super::columns::{Column, truncate};
 use super::palette::{DIM, ERROR, HOT, PLAIN, WARM, of_band};
-use super::view::{GpuRow, Load, RegionRow, ReplicaRow, STALE, is_live};
+use super::view::{GpuRow, Load, NodeRow, RegionRow, ReplicaRow, STALE, is_live};
+use crate::output::gpu_cell;
 
 /// The content of an empty cell.
 const EMPTY: &str = "–";
@@ -37,6 +38,36 @@ pub(super) fn regions<'a>() -> [Column<RegionRow<'a>>; 7] {
         column("QUEUED", 6, 6, 0, Right, |row, _| queued(row.load)),
         column("TOKENS/S", 8, 9, 0, Right, |row, _| tokens(row.load)),
     ]
+}
+
+/// The columns of nodes, which the cells of their GPUs follow.
+pub(super) fn nodes<'a>() -> [Column<NodeRow<'a>>; 6] {
+    [
+        column("NODE", 8, 8, 0, Left, |row, _| node(row.node)),
+        column("HOST", 12, 24, 0, Left, |row, width| Span::raw(gpu_cell::host(row.node, width))),
+        column("REGION", 8, 14, 2, Left, |row, _| Span::raw(row.node.region.clone())),
+        column("HEALTH", 8, 11, 0, Left, |row, _| health(row.node)),
+        column("REQS", 5, 7, 0, Right, |row, _| requests(row.load)),
+        column("AGE", 4, 4, 1, Right, |row, _| age(row.age)),
+    ]
+}
+
+/// The cell of a GPU in its node's row.
+pub(super) fn cell(node: &ShownNode, gpu: &ShownGpu) -> Span<'static> {
+    let style = match (is_live(node), gpu.scheduling_restriction()) {
+        (false, _) => DIM,
+        (true, Some(_)) if matches!(gpu.band, "cool" | "warm") => ERROR,
+        (true, _) => of_band(gpu.band),
+    };
+    Span::styled(format!(" {}", gpu_cell::cell(node, gpu)), style)
+}
+
+fn health(node: &ShownNode) -> Span<'static> {
+    match (is_live(node), node.set_by_operator()) {
+        (false, _) => Span::styled(node.health.clone(), ERROR),
+        (true, Some(setting)) => Span::styled(setting, WARM),
+        (true, None) => Span::raw("live"),
+    }
 }
 
 /// The columns of GPUs.

@@ -1,4 +1,4 @@
-//! Turns a status into sorted rows of regions, GPUs and replicas. Pure.
+//! Turns a status into sorted rows of regions, nodes, GPUs and replicas. Pure.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +65,14 @@ pub(super) struct RegionRow<'a> {
     pub(super) load: Load,
 }
 
+/// One node.
+pub(super) struct NodeRow<'a> {
+    pub(super) node: &'a ShownNode,
+    pub(super) load: Load,
+    /// Age of its report.
+    pub(super) age: Option<Duration>,
+}
+
 /// One GPU. A node without GPUs has one row, too.
 pub(super) struct GpuRow<'a> {
     pub(super) node: &'a ShownNode,
@@ -87,6 +95,7 @@ pub(super) struct ReplicaRow<'a> {
 /// All rows.
 pub(super) struct View<'a> {
     pub(super) regions: Vec<RegionRow<'a>>,
+    pub(super) nodes: Vec<NodeRow<'a>>,
     pub(super) gpus: Vec<GpuRow<'a>>,
     pub(super) replicas: Vec<ReplicaRow<'a>>,
 }
@@ -103,7 +112,13 @@ impl<'a> View<'a> {
         let mut replicas: Vec<_> = status.nodes.iter().flat_map(|node| replicas(node, status_age)).collect();
         gpus.sort_by(|one, other| compare_gpus(one, other, sort));
         replicas.sort_by(|one, other| compare_replicas(one, other, sort));
-        Self { regions: regions(status), gpus, replicas }
+        let row = |node: &'a ShownNode| NodeRow {
+            node,
+            load: Load::of_nodes([node]),
+            age: age_now(node.data_age_ms, status_age),
+        };
+        // Nodes keep their places, so that the cells of a fleet do not jump around.
+        Self { regions: regions(status), nodes: status.nodes.iter().map(row).collect(), gpus, replicas }
     }
 }
 

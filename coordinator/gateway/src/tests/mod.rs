@@ -328,7 +328,11 @@ fn state_with(nodes: &[FakeNode], spec: ModelSpec) -> ClusterState {
         let place = Move::PlaceReplica {
             model: ModelId::new("m").expect("a valid name"),
             version: "1".to_owned(),
-            shards: vec![Shard { node: NodeId(node), layers: LayerRange { first: 0, end: 4 } }],
+            shards: vec![Shard {
+                node: NodeId(node),
+                layers: LayerRange { first: 0, end: 4 },
+                gpus: Default::default(),
+            }],
             reason: MoveReason::BelowTarget { target: 1 },
         };
         let based_on = state.epoch();
@@ -344,6 +348,7 @@ fn spec() -> ModelSpec {
         files: Vec::new(),
         quantization: None,
         aliases: [].into(),
+        gpus: None,
         id: ModelId::new("m").expect("a valid name"),
         version: "1".to_owned(),
         architecture: "llama".parse().expect("a valid name"),

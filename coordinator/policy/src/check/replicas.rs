@@ -1,9 +1,9 @@
-//! Invariants of replicas: every layer once, each node once, existing models and nodes, supported GPUs, allocated
-//! ids.
+//! Invariants of replicas: every layer once, each node once, existing models and nodes, supported GPUs that are not
+//! overcommitted, allocated ids.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{LayerRange, ReplicaId};
+use helixflow_model::{LayerRange, NodeId, NodeInventory, ReplicaId};
 
 use super::{Violation, invalid_epoch, over_limit, unallocated_id};
 use crate::state::{ClusterState, MAX_LAYERS, MAX_SHARDS, Replica, Shard};
@@ -18,6 +18,24 @@ pub(super) fn check(state: &ClusterState, violations: &mut Vec<Violation>) {
             regions(state, replica),
         ];
         violations.extend(problems.into_iter().flatten().map(|problem| Violation::of(id, problem)));
+    }
+    check_claims(state, violations);
+}
+
+fn check_claims(state: &ClusterState, violations: &mut Vec<Violation>) {
+    let mut claimed: BTreeMap<(NodeId, usize), u32> = BTreeMap::new();
+    for Shard { node, gpus, .. } in state.replicas.values().flat_map(|replica| &replica.shards) {
+        for index in (0..NodeInventory::MAX_GPUS).filter(|index| gpus.set.contains(*index)) {
+            *claimed.entry((*node, index)).or_default() += u32::from(gpus.share.0);
+        }
+    }
+    for ((node, index), thousandths) in claimed {
+        if state.nodes.get(&node).is_some_and(|node| index >= node.inventory.gpus.len()) {
+            violations
+                .push(Violation::of(node, format!("a shard claims GPU {index}, which it does not have")));
+        } else if thousandths > 1000 {
+            violations.push(Violation::of(node, format!("GPU {index} is given out twice")));
+        }
     }
 }
 

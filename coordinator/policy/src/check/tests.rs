@@ -30,11 +30,12 @@ fn spec() -> ModelSpec {
         files: Vec::new(),
         quantization: None,
         aliases: [].into(),
+        gpus: None,
     }
 }
 
 fn shard(node: u64, first: u32, end: u32) -> Shard {
-    Shard { node: NodeId(node), layers: LayerRange { first, end } }
+    Shard { node: NodeId(node), layers: LayerRange { first, end }, gpus: Default::default() }
 }
 
 /// Two nodes, and one replica split over both.

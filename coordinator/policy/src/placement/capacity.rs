@@ -1,321 +1,261 @@
-//! Free capacity during planning: memory, the nodes with replicas of each model, and the replicas in each region.
+//! Free capacity during planning: the memory and the GPUs of each node, and where the shards of each model are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Band, Bytes, LayerRange, ModelSpec, NodeId, Region, ReplicaId, Zone};
+use helixflow_model::{Bytes, NodeId, NodeInventory, Region, ReplicaId};
 
-use super::{
-    Obstacle, PlacementInputs, ShortfallReason,
-    pipeline::{Candidate, SplitModel, split},
-};
-use crate::state::{ClusterState, ModelKey, ModelMemory, Node, Replica, Shard, VersionSettings};
+use super::{PlacementInputs, gpu_pool::GpuPool};
+use crate::state::{ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard};
 
 /// Load is compared in millionths of a node's memory.
 const MILLION: u128 = 1_000_000;
 
-/// A model that needs a replica, with what every node is compared with.
-struct Wanted<'a> {
-    key: &'a ModelKey,
-    spec: &'a ModelSpec,
-    settings: &'a VersionSettings,
-    /// The nodes with a replica of it.
-    holders: Option<&'a BTreeSet<(NodeId, u64)>>,
-}
-
-/// The order in which nodes get a new replica: the lowest one first, compared field by field.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
+/// A node after the moves so far.
+pub(super) struct NodeCapacity<'a> {
+    pub(super) id: NodeId,
+    pub(super) node: &'a Node,
+    /// Whether it may receive replicas: it is live in the state and within its lease.
+    pub(super) is_usable: bool,
     /// Whether it was lost several times lately.
-    is_unsteady: bool,
-    /// Shards of the model in the node's region.
-    in_region: usize,
-    /// Shards of the model in the node's zone.
-    in_zone: usize,
-    /// The thermal band of its best GPU.
-    band: Band,
-    /// Whether it would have to fetch the model's file.
-    lacks_file: bool,
-    /// The share of its memory that would be used.
-    load: u128,
-    node: NodeId,
+    pub(super) is_unsteady: bool,
+    pub(super) heat: Heat,
+    /// The numbers of its region and of its zone, if it has told one.
+    pub(super) region: usize,
+    pub(super) zone: Option<usize>,
+    /// Its index in [`FreeCapacity::inventories`].
+    pub(super) inventory: usize,
+    pub(super) gpus: GpuPool,
+    /// The number of its shards that use GPUs which are not known yet.
+    pub(super) unknown_shards: usize,
+    committed: u64,
 }
 
-/// The numbers of shards of one model in regions and in their zones.
-#[derive(Default)]
-pub(super) struct ShardsByPlace<'a> {
-    regions: BTreeMap<&'a Region, usize>,
-    zones: BTreeMap<(&'a Region, &'a Zone), usize>,
+/// The GPUs of a shard where they differ from its claim in the state.
+#[derive(Clone, Copy)]
+pub(super) enum ActualGpus {
+    /// The plan replaces the claim with these.
+    Adopted(GpuClaim),
+    /// It runs on these, but cannot claim them.
+    Unclaimed(GpuClaim),
+    /// Its node has not reported them yet.
+    Unknown,
 }
 
-impl ShardsByPlace<'_> {
-    fn region(&self, region: &Region) -> usize {
-        self.regions.get(region).copied().unwrap_or(0)
-    }
+/// The numbers of shards of one model in each region, zone and node.
+pub(super) struct ShardsByPlace {
+    regions: Vec<usize>,
+    zones: Vec<usize>,
+    /// By the index of the node.
+    pub(super) nodes: Vec<usize>,
+}
 
-    fn zone(&self, region: &Region, zone: Option<&Zone>) -> usize {
-        zone.and_then(|zone| self.zones.get(&(region, zone)).copied()).unwrap_or(0)
+impl ShardsByPlace {
+    /// Returns the shards in a node's region, and in its zone.
+    pub(super) fn around(&self, node: &NodeCapacity<'_>) -> (usize, usize) {
+        (self.regions[node.region], node.zone.map_or(0, |zone| self.zones[zone]))
     }
 }
 
 /// The nodes after the moves so far.
 pub(super) struct FreeCapacity<'a> {
-    state: &'a ClusterState,
-    /// The nodes that may receive replicas: live in the state and within their lease.
-    usable: Vec<(NodeId, &'a Node)>,
-    /// Their regions, and for each node the index of its own.
-    regions: Vec<&'a Region>,
-    region_of: Vec<usize>,
-    /// The zones of the nodes that have told theirs.
-    zones: &'a BTreeMap<NodeId, Zone>,
-    committed: BTreeMap<NodeId, u64>,
-    /// The nodes with a shard of each model, once for each replica.
-    holders: BTreeMap<&'a ModelKey, BTreeSet<(NodeId, u64)>>,
+    pub(super) state: &'a ClusterState,
+    pub(super) observed: &'a PlacementInputs,
+    /// All nodes, in the order of their ids.
+    pub(super) nodes: Vec<NodeCapacity<'a>>,
+    /// One inventory of each kind. A fleet has few, so a model's needs are derived once for many nodes.
+    pub(super) inventories: Vec<&'a NodeInventory>,
+    region_count: usize,
+    zone_count: usize,
+    /// For each shard of a model: the index of its node, and its GPUs.
+    holders: BTreeMap<&'a ModelKey, Vec<(usize, GpuSet)>>,
     /// The models with each file, by its hash.
     models_of_file: BTreeMap<&'a str, Vec<&'a ModelKey>>,
-    /// The nodes whose address nobody can connect to.
-    unreachable: &'a BTreeSet<NodeId>,
-    unsteady: &'a BTreeSet<NodeId>,
-    /// The nodes where a model failed recently.
-    failed: BTreeSet<(&'a ModelKey, NodeId)>,
-    /// The weights that nodes multiply in a second, in bytes.
-    speeds: &'a BTreeMap<NodeId, u64>,
-    /// The speed of nodes that have not measured theirs.
-    usual_speed: u64,
-    /// The next temporary number for a replica without an id.
-    next_holder: u64,
+    actual: BTreeMap<(ReplicaId, NodeId), ActualGpus>,
+}
+
+impl NodeCapacity<'_> {
+    pub(super) fn free(&self) -> Bytes {
+        Bytes(self.node.capacity.memory.0.saturating_sub(self.committed))
+    }
+
+    /// The share of the node's memory that would be used, in millionths.
+    pub(super) fn load_with(&self, more: Bytes) -> u128 {
+        (u128::from(self.committed) + u128::from(more.0)) * MILLION
+            / u128::from(self.node.capacity.memory.0.max(1))
+    }
 }
 
 impl<'a> FreeCapacity<'a> {
     pub(super) fn of(state: &'a ClusterState, observed: &'a PlacementInputs) -> Self {
-        let usable = |id: &NodeId, node: &Node| !state.is_lost(node) && observed.live.contains(id);
-        let usable: Vec<(NodeId, &Node)> =
-            state.nodes().iter().filter(|(id, n)| usable(id, n)).map(|(id, n)| (*id, n)).collect();
-        let regions: BTreeSet<&Region> = usable.iter().map(|(_, node)| &node.region).collect();
+        let regions: BTreeSet<&Region> = state.nodes().values().map(|node| &node.region).collect();
         let regions: Vec<&Region> = regions.into_iter().collect();
-        let region_of = |(_, node): &(NodeId, &Node)| regions.binary_search(&&node.region).unwrap_or(0);
+        let (mut zones, mut kinds, mut inventories) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let mut nodes = Vec::with_capacity(state.nodes().len());
+        for (id, node) in state.nodes() {
+            let NodeInventory { gpus, engines, built_in_uses_gpus, .. } = &*node.inventory;
+            let gpus: Vec<_> =
+                gpus.iter().map(|gpu| (gpu.memory, gpu.is_partitioned, &gpu.name, &gpu.traits)).collect();
+            let inventory = *kinds.entry((gpus, engines, built_in_uses_gpus)).or_insert_with(|| {
+                inventories.push(&*node.inventory);
+                inventories.len() - 1
+            });
+            let next_zone = zones.len();
+            nodes.push(NodeCapacity {
+                id: *id,
+                node,
+                is_usable: !state.is_lost(node) && observed.live.contains(id),
+                is_unsteady: observed.unsteady.contains(id),
+                heat: state.effective_heat(*id, node),
+                region: regions.binary_search(&&node.region).unwrap_or(0),
+                zone: observed
+                    .zones
+                    .get(id)
+                    .map(|zone| *zones.entry((&node.region, zone)).or_insert(next_zone)),
+                inventory,
+                gpus: GpuPool::new(&node.inventory, observed.gpu_heat.get(id)),
+                unknown_shards: 0,
+                committed: 0,
+            });
+        }
         let mut capacity = Self {
             state,
-            region_of: usable.iter().map(region_of).collect(),
-            regions,
-            zones: &observed.zones,
-            usable,
-            committed: state.committed().into_iter().map(|(node, memory)| (node, memory.0)).collect(),
+            observed,
+            nodes,
+            inventories,
+            region_count: regions.len(),
+            zone_count: zones.len(),
             holders: BTreeMap::new(),
             models_of_file: BTreeMap::new(),
-            unreachable: &observed.unreachable,
-            unsteady: &observed.unsteady,
-            failed: observed.failures.iter().map(|failure| (&failure.model, failure.node)).collect(),
-            speeds: &observed.speeds,
-            usual_speed: median(observed.speeds.values().copied().collect()),
-            next_holder: u64::MAX,
+            actual: BTreeMap::new(),
         };
         for (key, spec) in state.models() {
             capacity.models_of_file.entry(&spec.sha256).or_default().push(key);
         }
-        for (id, replica) in state.replicas() {
-            let nodes = replica.shards.iter().map(|shard| (shard.node, id.0));
-            capacity.holders.entry(&replica.model).or_default().extend(nodes);
+        for replica in state.replicas().values() {
+            capacity.reserve(&replica.model, &replica.shards);
         }
         capacity
     }
 
-    /// Frees the memory of a replica.
+    pub(super) fn index_of(&self, id: NodeId) -> Option<usize> {
+        self.nodes.binary_search_by_key(&id, |node| node.id).ok()
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> Option<&NodeCapacity<'a>> {
+        self.nodes.get(self.index_of(id)?)
+    }
+
+    /// Frees the memory and the GPUs of a replica.
     pub(super) fn release(&mut self, id: ReplicaId, replica: &'a Replica) {
-        let holders = self.holders.entry(&replica.model).or_default();
-        for (node, memory) in replica.memory(self.state.model_memory(&replica.model)) {
-            let committed = self.committed.entry(node).or_default();
-            *committed = committed.saturating_sub(memory.0);
-            holders.remove(&(node, id.0));
+        for shard in &replica.shards {
+            self.release_shard(id, &replica.model, shard);
         }
     }
 
     /// Undoes [`Self::release`], for a replica that stays.
     pub(super) fn restore(&mut self, id: ReplicaId, replica: &'a Replica) {
-        let holders = self.holders.entry(&replica.model).or_default();
-        for (node, memory) in replica.memory(self.state.model_memory(&replica.model)) {
-            let committed = self.committed.entry(node).or_default();
-            *committed = committed.saturating_add(memory.0);
-            holders.insert((node, id.0));
+        for shard in &replica.shards {
+            self.reserve_shard(&replica.model, shard, self.actual.get(&(id, shard.node)).copied());
         }
     }
 
-    /// Reserves the memory of a new replica.
+    /// Reserves the memory and the GPUs of a new replica.
     pub(super) fn reserve(&mut self, key: &'a ModelKey, shards: &[Shard]) {
-        let memory = self.state.model_memory(key);
         for shard in shards {
-            let committed = self.committed.entry(shard.node).or_default();
-            *committed = committed.saturating_add(memory.of(shard.layers).0);
-            self.holders.entry(key).or_default().insert((shard.node, self.next_holder));
-        }
-        self.next_holder = self.next_holder.saturating_sub(1);
-    }
-
-    /// The shards of a new replica: a single one on the best node, or several if no node has enough memory for all layers.
-    pub(super) fn shards(&self, key: &ModelKey, spec: &ModelSpec) -> Result<Vec<Shard>, ShortfallReason> {
-        match self.best(key, spec) {
-            Ok(node) => Ok(vec![Shard { node, layers: LayerRange { first: 0, end: spec.layers } }]),
-            Err(reason @ ShortfallReason::NotEnoughMemory { .. }) if can_be_split(spec) => {
-                self.split(key, spec).ok_or(reason)
-            }
-            Err(reason) => Err(reason),
+            self.reserve_shard(key, shard, None);
         }
     }
 
-    /// Splits a replica over nodes of one region, and of one of its zones unless that takes more nodes. Among such places the one with the
-    /// fewest shards of the model is chosen.
-    fn split(&self, key: &ModelKey, spec: &ModelSpec) -> Option<Vec<Shard>> {
-        let wanted = self.wanted(key, spec);
-        let mut candidates: BTreeMap<(&Region, Option<&Zone>), Vec<Candidate>> = BTreeMap::new();
-        for (id, node) in &self.usable {
-            let obstacle = self.obstacle(&wanted, *id, node);
-            if matches!(obstacle, None | Some(Obstacle::NotEnoughMemory { .. })) {
-                let speed = self.speeds.get(id).copied().unwrap_or(self.usual_speed);
-                let candidate = Candidate { node: *id, free: self.free(*id, node), speed };
-                let zone = self.zones.get(id).map(|zone| (&node.region, Some(zone)));
-                for place in zone.into_iter().chain([(&node.region, None)]) {
-                    candidates.entry(place).or_default().push(candidate);
-                }
-            }
+    /// Counts a shard with the GPUs that it really uses.
+    pub(super) fn set_actual(&mut self, id: ReplicaId, key: &'a ModelKey, shard: &Shard, actual: ActualGpus) {
+        self.release_shard(id, key, shard);
+        self.actual.insert((id, shard.node), actual);
+        self.reserve_shard(key, shard, Some(actual));
+    }
+
+    /// Returns whether a shard could exchange its claim for this one.
+    pub(super) fn can_claim(&mut self, shard: &Shard, claim: GpuClaim) -> bool {
+        let Some(index) = self.index_of(shard.node) else { return false };
+        let pool = &mut self.nodes[index].gpus;
+        pool.remove(shard.gpus);
+        let has_room = pool.with_room(claim.set, claim.share) == claim.set;
+        pool.add(shard.gpus);
+        has_room
+    }
+
+    fn reserve_shard(&mut self, key: &'a ModelKey, shard: &Shard, actual: Option<ActualGpus>) {
+        let Some(index) = self.index_of(shard.node) else { return };
+        let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
+        node.committed = node.committed.saturating_add(self.state.model_memory(key).of(shard.layers).0);
+        node.unknown_shards += usize::from(matches!(actual, Some(ActualGpus::Unknown)));
+        node.gpus.add(claim);
+        node.gpus.add(other);
+        self.holders.entry(key).or_default().push((index, claim.set.with(other.set)));
+    }
+
+    fn release_shard(&mut self, id: ReplicaId, key: &'a ModelKey, shard: &Shard) {
+        let Some(index) = self.index_of(shard.node) else { return };
+        let actual = self.actual.get(&(id, shard.node)).copied();
+        let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
+        node.committed = node.committed.saturating_sub(self.state.model_memory(key).of(shard.layers).0);
+        node.unknown_shards =
+            node.unknown_shards.saturating_sub(matches!(actual, Some(ActualGpus::Unknown)).into());
+        node.gpus.remove(claim);
+        node.gpus.remove(other);
+        let holders = self.holders.entry(key).or_default();
+        if let Some(position) =
+            holders.iter().position(|holder| *holder == (index, claim.set.with(other.set)))
+        {
+            holders.swap_remove(position);
         }
-        let model = split_model(self.state.model_memory(key), spec, wanted.settings);
-        let shards_in = self.shards_by_place(key);
-        let splits = candidates.into_iter().filter_map(|((region, zone), nodes)| {
-            let shards = split(&model, nodes)?;
-            let (in_region, in_zone) = (shards_in.region(region), shards_in.zone(region, zone));
-            Some(((shards.len(), in_region, zone.is_none(), in_zone), shards))
-        });
-        splits.min_by_key(|(rank, _)| *rank).map(|(_, shards)| shards)
     }
 
-    /// The best node for a new replica by its [`Rank`]. The error contains the last condition that no node met.
-    fn best(&self, key: &ModelKey, spec: &ModelSpec) -> Result<NodeId, ShortfallReason> {
-        let shards_in = self.shards_by_place(key);
-        let wanted = self.wanted(key, spec);
-        let in_region: Vec<usize> = self.regions.iter().map(|region| shards_in.region(region)).collect();
-        let with_file = self.with_file(key, spec);
-        let (mut best, mut nearest) = (None, Obstacle::NotLive);
-        for ((id, node), region) in self.usable.iter().zip(&self.region_of) {
-            let rank = Rank {
-                is_unsteady: self.unsteady.contains(id),
-                in_region: in_region[*region],
-                in_zone: shards_in.zone(&node.region, self.zones.get(id)),
-                band: node.heat.heat.band,
-                lacks_file: !with_file.contains(id),
-                load: self.load_with(*id, node, spec.memory),
-                node: *id,
-            };
-            // Most nodes are no better than the best so far, whatever their obstacles.
-            if best.is_some_and(|best| rank >= best) {
-                continue;
-            }
-            match self.obstacle(&wanted, *id, node) {
-                Some(obstacle) => nearest = nearest.max(obstacle),
-                None => best = Some(rank),
-            }
-        }
-        best.map(|rank| rank.node).ok_or_else(|| nearest.into_reason(spec))
+    /// Returns for each shard of a model the index of its node, and its GPUs.
+    pub(super) fn holders(&self, key: &ModelKey) -> &[(usize, GpuSet)] {
+        self.holders.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The nodes that have a model's file or a part of it, because they run another model or version with the same one.
-    fn with_file(&self, key: &ModelKey, spec: &ModelSpec) -> BTreeSet<NodeId> {
-        let models = self.models_of_file.get(spec.sha256.as_str()).into_iter().flatten();
-        let models = models.filter(|other| **other != key);
-        models.filter_map(|key| self.holders.get(key)).flatten().map(|(node, _)| *node).collect()
+    /// Returns the indices of the nodes that have a file or a part of it, because they run a model with it.
+    pub(super) fn with_file(&self, sha256: &str) -> impl Iterator<Item = usize> {
+        let models = self.models_of_file.get(sha256).into_iter().flatten();
+        models.flat_map(|key| self.holders(key)).map(|(index, _)| *index)
     }
 
-    /// What keeps each node from taking a replica of a model; nodes that could are absent.
-    pub(super) fn obstacles(&self, key: &ModelKey, spec: &ModelSpec) -> BTreeMap<NodeId, Obstacle> {
-        let (nodes, wanted) = (self.state.nodes().iter(), self.wanted(key, spec));
-        let mut obstacles: BTreeMap<_, _> = nodes.map(|(id, _)| (*id, Obstacle::NotLive)).collect();
-        for (id, node) in &self.usable {
-            match self.obstacle(&wanted, *id, node) {
-                Some(obstacle) => obstacles.insert(*id, obstacle),
-                None => obstacles.remove(id),
-            };
-        }
-        obstacles
+    /// The order in which surplus replicas are removed: from the fullest region first, then from its fullest zone, then from the node
+    /// with the most replicas of the model, then from the most loaded node.
+    pub(super) fn crowding(
+        &self,
+        shards: &ShardsByPlace,
+        replica: &Replica,
+    ) -> ((usize, usize), usize, u128) {
+        let Some(index) = replica.head().and_then(|id| self.index_of(id)) else { return ((0, 0), 0, 0) };
+        (shards.around(&self.nodes[index]), shards.nodes[index], self.nodes[index].load_with(Bytes(0)))
     }
 
-    fn wanted<'b>(&'b self, key: &'b ModelKey, spec: &'b ModelSpec) -> Wanted<'b> {
-        Wanted { key, spec, settings: self.state.version_settings(key), holders: self.holders.get(key) }
-    }
-
-    /// What keeps a live node from taking a replica of a model.
-    fn obstacle(&self, wanted: &Wanted<'_>, id: NodeId, node: &Node) -> Option<Obstacle> {
-        let Wanted { key, spec, settings, holders } = *wanted;
-        let is_holder = |holders: &BTreeSet<_>| holders.range((id, 0)..=(id, u64::MAX)).next().is_some();
-        let heat = self.state.effective_heat(id, node);
-        let free = self.free(id, node);
-        Some(if !settings.permits(&node.region) {
-            Obstacle::OutsideRegions
-        } else if holders.is_some_and(is_holder) {
-            Obstacle::HasReplica
-        } else if self.unreachable.contains(&id) {
-            Obstacle::Unreachable
-        } else if self.failed.contains(&(key, id)) {
-            Obstacle::Failed
-        } else if !node.supports(spec) {
-            Obstacle::WrongGpus
-        } else if !heat.takes_shards() {
-            Obstacle::Restricted(heat)
-        } else if spec.memory > free {
-            Obstacle::NotEnoughMemory { free }
-        } else {
-            return None;
-        })
-    }
-
-    /// The order in which surplus replicas are removed: from the fullest region first, then from its fullest zone, then from the most
-    /// loaded node.
-    pub(super) fn crowding(&self, shards: &ShardsByPlace<'_>, replica: &Replica) -> (usize, usize, u128) {
-        let head = replica.head().and_then(|id| self.state.nodes().get(&id).map(|node| (id, node)));
-        head.map_or((0, 0, 0), |(id, node)| {
-            let in_zone = shards.zone(&node.region, self.zones.get(&id));
-            (shards.region(&node.region), in_zone, self.load_with(id, node, Bytes(0)))
-        })
-    }
-
-    /// Counts the shards of a model in each region and zone.
-    pub(super) fn shards_by_place(&self, key: &ModelKey) -> ShardsByPlace<'a> {
-        let mut shards = ShardsByPlace::default();
-        for (id, _) in self.holders.get(key).into_iter().flatten() {
-            let Some(node) = self.state.nodes().get(id) else { continue };
-            *shards.regions.entry(&node.region).or_default() += 1;
-            if let Some(zone) = self.zones.get(id) {
-                *shards.zones.entry((&node.region, zone)).or_default() += 1;
+    /// Counts the shards of a model in each region, zone and node.
+    pub(super) fn shards_by_place(&self, key: &ModelKey) -> ShardsByPlace {
+        let mut shards = ShardsByPlace {
+            regions: vec![0; self.region_count],
+            zones: vec![0; self.zone_count],
+            nodes: vec![0; self.nodes.len()],
+        };
+        for (index, _) in self.holders(key) {
+            let node = &self.nodes[*index];
+            shards.nodes[*index] += 1;
+            shards.regions[node.region] += 1;
+            if let Some(zone) = node.zone {
+                shards.zones[zone] += 1;
             }
         }
         shards
     }
+}
 
-    fn free(&self, id: NodeId, node: &Node) -> Bytes {
-        Bytes(node.capacity.memory.0.saturating_sub(self.committed.get(&id).copied().unwrap_or(0)))
+/// Returns the GPUs that a shard keeps from others.
+fn claims(shard: &Shard, actual: Option<ActualGpus>) -> [GpuClaim; 2] {
+    match actual {
+        Some(ActualGpus::Adopted(claim)) => [claim, GpuClaim::default()],
+        Some(ActualGpus::Unclaimed(claim)) => [shard.gpus, claim],
+        Some(ActualGpus::Unknown) | None => [shard.gpus, GpuClaim::default()],
     }
-
-    /// The share of a node's memory that would be used, in millionths.
-    fn load_with(&self, id: NodeId, node: &Node, more: Bytes) -> u128 {
-        let committed = u128::from(self.committed.get(&id).copied().unwrap_or(0)) + u128::from(more.0);
-        committed * MILLION / u128::from(node.capacity.memory.0.max(1))
-    }
-}
-
-/// Only the built-in engine computes parts of a model, and not of every one.
-pub(super) fn can_be_split(spec: &ModelSpec) -> bool {
-    spec.requires.engine().is_none() && spec.effective_profile().can_be_split
-}
-
-/// The middle one of some speeds; 1 if there are none.
-fn median(mut speeds: Vec<u64>) -> u64 {
-    let middle = speeds.len() / 2;
-    if speeds.is_empty() { 1 } else { *speeds.select_nth_unstable(middle).1 }
-}
-
-/// Returns the weights that a token reads: of a layer, and of the output layer, which is the largest chunk outside the layers.
-/// Without chunks it counts as all weights outside them, as it is in a model with tied embeddings.
-fn split_model(memory: ModelMemory, spec: &ModelSpec, settings: &VersionSettings) -> SplitModel {
-    let outside = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
-    let output =
-        outside.map(|chunk| chunk.size).max().map_or(memory.outside, |size| size.min(memory.outside)).0;
-    let in_layers = spec.effective_profile().weights.0.saturating_sub(memory.outside.0);
-    SplitModel { memory, layer: (in_layers / u64::from(spec.layers.max(1))).max(1), output }
 }

@@ -10,8 +10,10 @@ use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId, Region};
 
 use super::{
     Obstacle, PlacementInputs, ShortfallReason,
-    capacity::{FreeCapacity, can_be_split},
+    capacity::FreeCapacity,
+    gpu_needs::owned_memory,
     plan,
+    search::{Search, can_be_split},
 };
 use crate::state::{ClusterState, ModelKey, VersionSettings};
 
@@ -86,6 +88,29 @@ pub fn longest_context(
     all.map_or_else(|| trial.longest(1), Ok)
 }
 
+/// Returns the memory of the GPUs that a replica would own; `None` if it would own none on any live node. Without a request, these are
+/// the fewest GPUs that hold a context of 32,768 tokens, so that a model does not take more GPUs only for a very long context.
+pub(crate) fn gpu_memory_limit(
+    state: &ClusterState,
+    spec: &ModelSpec,
+    regions: &BTreeSet<Region>,
+) -> Option<Bytes> {
+    let ample = spec.clone().within_context(Some(AMPLE));
+    let nodes = state.nodes().values().filter(|node| !state.is_lost(node));
+    let nodes = nodes.filter(|node| regions.is_empty() || regions.contains(&node.region));
+    nodes.filter_map(|node| owned_memory(&node.inventory, &ample)).max()
+}
+
+/// Returns the longest context with which a replica needs at most `limit`; `None` if the shortest one needs more.
+pub(crate) fn longest_context_within(spec: &ModelSpec, limit: Bytes) -> Option<u32> {
+    if spec.memory <= limit {
+        return Some(spec.context);
+    }
+    let contexts: Vec<u32> = (SHORTEST..spec.context).step_by(STEP as usize).collect();
+    let fitting = contexts.partition_point(|context| spec.with_context(*context).memory <= limit);
+    contexts[..fitting].last().copied()
+}
+
 /// A copy of the state in which the model is placed with one context after another.
 struct Trial<'a> {
     state: ClusterState,
@@ -124,15 +149,19 @@ impl Trial<'_> {
         let mut spec =
             if context == self.spec.context { self.spec.clone() } else { self.spec.with_context(context) };
         if let Some(free) = self.limit.filter(|limit| spec.memory > *limit) {
-            let reason = ShortfallReason::NotEnoughMemory { needed: spec.memory, free };
+            let reason = match spec.gpus {
+                Some(_) => ShortfallReason::GpusTooSmall { needed: spec.memory, available: free },
+                None => ShortfallReason::NotEnoughMemory { needed: spec.memory, free },
+            };
             return Err(NoContextFits { context, reason, obstacles: BTreeMap::new(), needs_one_node: true });
         }
         spec.profile = Some(ModelProfile { can_be_split: may_split, ..spec.effective_profile() });
         Arc::make_mut(&mut self.state.models).insert(self.key.clone(), spec.clone());
         let mut capacity = FreeCapacity::of(&self.state, self.observed);
         for _ in 0..replicas {
-            let shards = capacity.shards(&self.key, &spec).map_err(|reason| {
-                let obstacles = capacity.obstacles(&self.key, &spec);
+            let search = Search::new(&capacity, &self.key, &spec);
+            let shards = search.shards().map_err(|reason| {
+                let obstacles = search.obstacles();
                 NoContextFits { context, reason, obstacles, needs_one_node: !may_split }
             })?;
             capacity.reserve(&self.key, &shards);

@@ -2,9 +2,12 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use helixflow_model::{ModelSpec, NodeId, ReplicaId, SchedulingState};
+use helixflow_model::{GpuRequest, ModelSpec, ReplicaId, SchedulingState};
 
 use crate::state::{ModelKey, MoveReason, Replica};
+
+/// The key by which models are served, the lowest first.
+pub(super) type Urgency<'a> = (u32, Reverse<(u32, u64)>, &'a ModelKey);
 
 /// The desired and the existing replicas of a model.
 pub(super) struct Demand<'a> {
@@ -24,8 +27,8 @@ pub(super) struct Demand<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct DrainingReplica<'a> {
     pub(super) replica: &'a Replica,
-    /// The node with these GPUs; the worst one if the replica is split over several.
-    pub(super) node: NodeId,
+    /// Names the node with these GPUs; the worst one if the replica is split over several.
+    pub(super) reason: MoveReason,
     pub(super) scheduling: SchedulingState,
 }
 
@@ -68,7 +71,7 @@ impl<'a> Demand<'a> {
     }
 
     /// The order in which models are served: the fewest replicas first, then the largest model.
-    pub(super) fn urgency(&self) -> (u32, Reverse<u64>, &'a ModelKey) {
-        (self.serving, Reverse(self.spec.memory.0), self.key)
+    pub(super) fn urgency(&self) -> Urgency<'a> {
+        (self.serving, Reverse((self.spec.gpus.map_or(1, GpuRequest::count), self.spec.memory.0)), self.key)
     }
 }

@@ -12,7 +12,7 @@ use super::{
     demand::Demand,
     planner::{Freed, Planner},
 };
-use crate::state::{MAX_MOVES, Move, MoveReason, Replica};
+use crate::state::{MAX_MOVES, Move, Replica};
 
 /// The maximum number of replacements in progress in the whole cluster. An overheated row of machines is drained
 /// within minutes, and its neighbours are not heated by loading all of its models at once.
@@ -41,8 +41,7 @@ impl<'a> Planner<'a> {
             self.capacity.release(id, draining.replica);
             self.replicas = self.replicas.saturating_sub(1);
             let fence = Fence { replica: id, generation: draining.replica.generation };
-            self.moves
-                .push(Move::RemoveReplica { fence, reason: MoveReason::GpusDrain { node: draining.node } });
+            self.moves.push(Move::RemoveReplica { fence, reason: draining.reason });
         }
     }
 
@@ -59,7 +58,7 @@ impl<'a> Planner<'a> {
                 if in_progress >= MAX_REPLACEMENTS || self.moves.len() >= MAX_MOVES {
                     return freed;
                 }
-                match self.serve(demand, MoveReason::GpusDrain { node: draining.node }) {
+                match self.serve(demand, draining.reason) {
                     Ok(Freed::Memory) => freed = Freed::Memory,
                     Ok(Freed::Nothing) => {}
                     Err(reason) => {

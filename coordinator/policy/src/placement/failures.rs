@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{Fence, NodeId, NodeReport, ShardPhase};
+use helixflow_model::{Fence, GpuId, NodeId, NodeReport, ShardPhase, ShardReport};
 
 use crate::state::ModelKey;
 
@@ -21,40 +21,42 @@ pub struct ShardFailure {
     pub node: NodeId,
     /// The replica, at the generation that failed.
     pub fence: Fence,
+    /// The GPUs that were assigned to it; empty if the node chose them.
+    pub gpus: Vec<GpuId>,
 }
 
-/// The recent failures, at most one for each model on each node: soft state of the leader.
+/// The recent failures, with the time of their last report: soft state of the leader.
 #[derive(Clone, Debug, Default)]
 pub struct FailureLog {
-    failures: BTreeMap<(ModelKey, NodeId), (Fence, Duration)>,
+    failures: BTreeMap<NodeId, BTreeMap<ShardFailure, Duration>>,
 }
 
 impl FailureLog {
     /// Records the failures in a report; `now` counts from an origin that the caller chooses once. A model that is
-    /// ready on the node has recovered there.
+    /// ready on the same GPUs has recovered there.
     pub fn record(&mut self, report: &NodeReport, now: Duration) {
-        for replica in &report.replicas {
-            let model = ModelKey { id: replica.model.clone(), version: replica.version.clone() };
-            match replica.phase {
-                ShardPhase::Failed => {
-                    self.failures.insert((model, report.node), (replica.fence, now));
-                }
-                ShardPhase::Ready => {
-                    self.failures.remove(&(model, report.node));
-                }
-                ShardPhase::Fetching | ShardPhase::Loading | ShardPhase::Draining => {}
-            }
+        let known = self.failures.entry(report.node).or_default();
+        let in_phase = |phase| report.replicas.iter().filter(move |replica| replica.phase == phase);
+        let is_at = |failure: &ShardFailure, replica: &ShardReport| {
+            (&failure.model.id, &failure.model.version) == (&replica.model, &replica.version)
+                && (failure.gpus.is_empty() || failure.gpus == replica.gpus)
+        };
+        // A failure that is still reported is inserted again below.
+        let settled = || in_phase(ShardPhase::Ready).chain(in_phase(ShardPhase::Failed));
+        known.retain(|failure, _| !settled().any(|replica| is_at(failure, replica)));
+        for ShardReport { model, version, fence, gpus, .. } in in_phase(ShardPhase::Failed).cloned() {
+            known.insert(
+                ShardFailure { model: ModelKey { id: model, version }, node: report.node, fence, gpus },
+                now,
+            );
         }
     }
 
     /// Returns the failures that still count, and forgets the others.
     pub fn recent(&mut self, now: Duration) -> BTreeSet<ShardFailure> {
-        self.failures.retain(|_, (_, reported)| now.saturating_sub(*reported) < RETRY_AFTER);
-        let failure = |((model, node), (fence, _)): (&(ModelKey, NodeId), &(Fence, Duration))| ShardFailure {
-            model: model.clone(),
-            node: *node,
-            fence: *fence,
-        };
-        self.failures.iter().map(failure).collect()
+        for known in self.failures.values_mut() {
+            known.retain(|_, reported| now.saturating_sub(*reported) < RETRY_AFTER);
+        }
+        self.failures.values().flat_map(BTreeMap::keys).cloned().collect()
     }
 }

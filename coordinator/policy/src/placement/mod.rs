@@ -1,24 +1,29 @@
 //! Placement: [`plan()`] compares the desired replicas with the existing ones and returns the moves, each with its
 //! reason.
 //!
-//! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory, at most one on each node; `Rank` in
-//! `capacity` orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
-//! their activations travel from one to the next. A healthy one is never moved. A model with
-//! too few replicas is reported as a [`Shortfall`]. GPUs count as well: a model's requirements limit their kinds, nodes whose GPUs
-//! are all hot receive no shards, and shards are moved away from draining GPUs.
+//! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory and free GPUs; `Rank` in `search`
+//! orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
+//! their activations travel from one to the next. A healthy one is never moved. A model with too few replicas is reported as a
+//! [`Shortfall`]. A model's requirements limit the kinds of its GPUs, hot GPUs receive no shards, and shards are moved away from
+//! draining GPUs.
 
+mod adoption;
 mod capacity;
 mod context_fit;
 mod demand;
 mod drain;
 mod failures;
+mod gpu_needs;
+mod gpu_pool;
 mod losses;
 mod obstacle;
 mod pipeline;
 mod plan;
 mod planner;
+mod search;
 
 pub use context_fit::{NoContextFits, longest_context};
+pub(crate) use context_fit::{gpu_memory_limit, longest_context_within};
 pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};
 pub use losses::LossLog;

@@ -15,7 +15,7 @@ pub enum Obstacle {
     NotLive,
     /// The model may not run in its region.
     OutsideRegions,
-    /// It has a replica of the model.
+    /// It has a replica of the model, on each GPU that could run one.
     HasReplica,
     /// No connection to it succeeds.
     Unreachable,
@@ -23,8 +23,33 @@ pub enum Obstacle {
     Failed,
     /// None of its GPUs meets the model's requirements.
     WrongGpus,
+    /// The model requests GPUs, but the node cannot assign any to its engine.
+    CannotAssignGpus,
+    /// The model requests a share of a GPU, but the node's engine would take the whole.
+    CannotShareGpus,
+    /// It has fewer GPUs of one kind than a replica needs.
+    TooFewGpus {
+        /// The GPUs that it has.
+        found: u32,
+        /// The GPUs of one replica.
+        needed: u32,
+    },
+    /// The requested GPUs cannot hold the model.
+    GpusTooSmall {
+        /// Their memory.
+        available: Bytes,
+    },
     /// Its GPUs are hot, or an operator or a fault restricts them.
     Restricted(Heat),
+    /// It has not reported which GPUs some of its replicas use.
+    GpusUnknown,
+    /// Other replicas own its GPUs.
+    NoFreeGpus {
+        /// The GPUs that are left.
+        free: u32,
+        /// The GPUs of one replica.
+        needed: u32,
+    },
     /// It has too little free memory.
     NotEnoughMemory {
         /// What it has left.
@@ -42,6 +67,14 @@ impl Obstacle {
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
             Self::WrongGpus => ShortfallReason::NoSuchGpu { requires: spec.requires.clone() },
+            Self::CannotAssignGpus => ShortfallReason::CannotAssignGpus,
+            Self::CannotShareGpus => ShortfallReason::CannotShareGpus,
+            Self::TooFewGpus { found, needed } => ShortfallReason::TooFewGpus { needed, found },
+            Self::GpusTooSmall { available } => {
+                ShortfallReason::GpusTooSmall { needed: spec.memory, available }
+            }
+            Self::GpusUnknown => ShortfallReason::GpusUnknown,
+            Self::NoFreeGpus { needed, .. } => ShortfallReason::NoFreeGpus { needed },
             Self::Restricted(_) => ShortfallReason::TooHot,
             Self::NotEnoughMemory { free } => ShortfallReason::NotEnoughMemory { needed: spec.memory, free },
         }
@@ -57,6 +90,13 @@ impl fmt::Display for Obstacle {
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),
             Self::WrongGpus => f.write_str("has no GPU that meets the model's requirements"),
+            Self::CannotAssignGpus => f.write_str("cannot assign GPUs to the model's engine"),
+            Self::CannotShareGpus => f.write_str("has an engine that cannot share a GPU"),
+            Self::TooFewGpus { found, needed } => write!(f, "has {found} of the {needed} GPUs needed"),
+            Self::GpusTooSmall { available } => write!(f, "has only {available} on the requested GPUs"),
+            Self::GpusUnknown => f.write_str("has not yet reported the GPUs of its replicas"),
+            Self::NoFreeGpus { free: 0, .. } => f.write_str("has no free GPU"),
+            Self::NoFreeGpus { free, needed } => write!(f, "has only {free} of {needed} GPUs free"),
             Self::Restricted(heat) if heat.scheduling.accepts_shards() => {
                 write!(f, "is {}", heat.band.as_str())
             }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use helixflow_model::{Bytes, LayerRange, NodeId};
 
-use crate::state::{MAX_SHARDS, ModelMemory, Shard};
+use crate::state::{GpuClaim, MAX_SHARDS, ModelMemory, Shard};
 
 /// Times are compared in these parts of a second.
 const NANOSECONDS: u128 = 1_000_000_000;
@@ -88,7 +88,7 @@ fn shards(nodes: &[Candidate], layers: &[u32]) -> Vec<Shard> {
     let shard = |(candidate, count): (&Candidate, &u32)| {
         let layers = LayerRange { first, end: first + count };
         first = layers.end;
-        Shard { node: candidate.node, layers }
+        Shard { node: candidate.node, layers, gpus: GpuClaim::default() }
     };
     nodes.iter().zip(layers).filter(|(_, count)| **count > 0).map(shard).collect()
 }

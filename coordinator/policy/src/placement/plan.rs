@@ -5,10 +5,10 @@ use std::{
     fmt,
 };
 
-use helixflow_model::{Bytes, Epoch, Fence, NodeId, Requirements, SchedulingState, Zone};
+use helixflow_model::{Bytes, Epoch, Fence, GpuId, NodeId, Requirements, SchedulingState, Zone};
 
 use super::{Obstacle, ShardFailure};
-use crate::state::{Command, ModelKey, Move};
+use crate::state::{Command, Heat, ModelKey, Move};
 
 /// The leader's knowledge beyond the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,10 @@ pub struct PlacementInputs {
     pub zones: BTreeMap<NodeId, Zone>,
     /// The scheduling states of the GPUs that shards run on, as far as nodes report them.
     pub gpus: BTreeMap<(Fence, NodeId), SchedulingState>,
+    /// The heat of the GPUs that are not both cool and active.
+    pub gpu_heat: BTreeMap<NodeId, BTreeMap<GpuId, Heat>>,
+    /// The GPUs that ready shards run on.
+    pub running_on: BTreeMap<(Fence, NodeId), Vec<GpuId>>,
 }
 
 /// The moves to make, and the replicas that cannot be placed.
@@ -130,6 +134,47 @@ pub enum ShortfallReason {
         "every other suitable live node is hot, cordoned or draining: wait until one has cooled, or start more nodes"
     )]
     TooHot,
+    /// The model requests GPUs, but the remaining nodes cannot give it any.
+    #[error(
+        "it requests GPUs, but no node can assign any, because the node is of an earlier release or its engine runs on the CPU or \
+         on fixed devices: add the model without --gpus"
+    )]
+    CannotAssignGpus,
+    /// The model requests a share of a GPU, but its engine would take the whole.
+    #[error(
+        "its engine cannot be limited to a share of a GPU: set the engine's `share_arguments`, or request whole GPUs"
+    )]
+    CannotShareGpus,
+    /// The remaining nodes have fewer GPUs than one replica needs.
+    #[error(
+        "it needs {needed} GPUs of one kind in one node, but the largest node has {found}: lower --gpus, or start a larger node"
+    )]
+    TooFewGpus {
+        /// The GPUs of one replica.
+        needed: u32,
+        /// The GPUs of the largest node.
+        found: u32,
+    },
+    /// The requested GPUs cannot hold the model.
+    #[error("it needs {needed}, but the requested GPUs have {available}: raise --gpus, or lower --context")]
+    GpusTooSmall {
+        /// The memory of one replica.
+        needed: Bytes,
+        /// The memory of the requested GPUs.
+        available: Bytes,
+    },
+    /// The remaining nodes have replicas whose GPUs are not known yet.
+    #[error("the nodes have not yet reported the GPUs of their replicas: wait until those are ready")]
+    GpusUnknown,
+    /// Other replicas own the GPUs.
+    #[error(
+        "no node has {}: scale another model down, add a node, or let small models share a GPU with --gpus 0.5",
+        if *needed == 1 { "a free GPU".to_owned() } else { format!("{needed} free GPUs") }
+    )]
+    NoFreeGpus {
+        /// The GPUs of one replica.
+        needed: u32,
+    },
     /// The remaining nodes have too little free memory.
     #[error(
         "it needs {needed}, more than all nodes of any region have free together (one has {free}): start a node"

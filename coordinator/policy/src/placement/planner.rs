@@ -1,24 +1,23 @@
 //! The planner: removes surplus replicas, moves unhealthy ones, places missing ones, and replaces those on draining
 //! GPUs.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{Fence, NodeId, ReplicaId, SchedulingState};
 
 use super::{
     BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason,
+    adoption::GpuConflicts,
     capacity::FreeCapacity,
-    demand::{Demand, DrainingReplica},
+    demand::{Demand, DrainingReplica, Urgency},
+    search::Search,
 };
 use crate::state::{ClusterState, MAX_MOVES, MAX_REPLICAS, ModelKey, Move, MoveReason, Replica, Shard};
 
 /// Plans the moves that lead to the desired replicas; none if they exist.
 ///
 /// The same arguments give the same plan. Every model gets its first replica before any gets its second. Among equals
-/// the model with the largest memory goes first, because it is the hardest to place.
+/// the model with the most GPUs or the largest memory goes first, because it is the hardest to place.
 pub fn plan(state: &ClusterState, observed: &PlacementInputs) -> PlacementPlan {
     let (planner, demands) = make(state, observed);
     planner.into_plan(&demands)
@@ -34,7 +33,8 @@ pub fn explain(state: &ClusterState, observed: &PlacementInputs) -> (PlacementPl
 /// Makes the moves, and returns what they leave of each model's demand.
 fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<'a>, Vec<Demand<'a>>) {
     let mut planner = Planner::of(state, observed);
-    let mut demands: Vec<Demand<'_>> = planner.demands();
+    let conflicts = planner.adopt_gpus();
+    let mut demands: Vec<Demand<'_>> = planner.demands(&conflicts);
     for demand in &mut demands {
         planner.remove_replaced(demand);
         planner.remove_surplus(demand);
@@ -80,19 +80,25 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn demands(&self) -> Vec<Demand<'a>> {
+    fn demands(&self, conflicts: &GpuConflicts) -> Vec<Demand<'a>> {
         let mut demands: BTreeMap<&ModelKey, Demand<'a>> = BTreeMap::new();
         for (key, spec) in self.state.models() {
             demands.insert(key, Demand::of(key, spec));
         }
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };
-            if let Some(reason) = self.problem(*id, replica) {
+            let outdated = conflicts.outdated.get(id).map(|node| MoveReason::GpusChanged { node: *node });
+            if let Some(reason) = self.problem(*id, replica).or(outdated) {
                 demand.unhealthy.insert(*id, (replica, reason));
                 continue;
             }
             demand.serving += 1;
-            match self.draining(*id, replica) {
+            let shared = conflicts.shared.get(id).map(|node| DrainingReplica {
+                replica,
+                reason: MoveReason::GpusShared { node: *node },
+                scheduling: SchedulingState::Draining,
+            });
+            match self.draining(*id, replica).or(shared) {
                 Some(draining) => {
                     demand.draining.insert(*id, draining);
                 }
@@ -115,7 +121,7 @@ impl<'a> Planner<'a> {
         };
         let worst: Option<(SchedulingState, NodeId)> = replica.shards.iter().filter_map(scheduling).max();
         let (scheduling, node) = worst.filter(|(scheduling, _)| !scheduling.keeps_shards())?;
-        Some(DrainingReplica { replica, node, scheduling })
+        Some(DrainingReplica { replica, reason: MoveReason::GpusDrain { node }, scheduling })
     }
 
     /// Whether every shard of a replica is ready.
@@ -124,18 +130,19 @@ impl<'a> Planner<'a> {
         replica.shards.iter().all(|shard| self.ready.contains(&(fence, shard.node)))
     }
 
+    pub(super) fn has_failed(&self, fence: Fence, node: NodeId) -> bool {
+        self.failed.get(&fence).is_some_and(|nodes| nodes.contains(&node))
+    }
+
     /// Why a replica is unhealthy; `None` for a healthy one.
     fn problem(&self, id: ReplicaId, replica: &Replica) -> Option<MoveReason> {
         let fence = Fence { replica: id, generation: replica.generation };
-        let failed = self.failed.get(&fence);
         replica.shards.iter().find_map(|shard| {
             let node = shard.node;
             if self.state.is_node_lost(node) {
                 Some(MoveReason::NodeLost { node })
             } else {
-                failed
-                    .is_some_and(|nodes| nodes.contains(&node))
-                    .then_some(MoveReason::ReplicaFailed { node })
+                self.has_failed(fence, node).then_some(MoveReason::ReplicaFailed { node })
             }
         })
     }
@@ -171,7 +178,7 @@ impl<'a> Planner<'a> {
 
     /// Adds a replica for the most urgent demand, repeatedly, until none can be placed.
     fn fill(&mut self, demands: &mut [Demand<'a>]) {
-        let mut open: BTreeMap<(u32, Reverse<u64>, &ModelKey), &mut Demand<'a>> =
+        let mut open: BTreeMap<Urgency<'a>, &mut Demand<'a>> =
             demands.iter_mut().map(|demand| (demand.urgency(), demand)).collect();
         let mut failed = Vec::new();
         while let Some((_, demand)) = open.pop_first() {
@@ -209,7 +216,9 @@ impl<'a> Planner<'a> {
                 self.relocate(demand, id, replica, problem).inspect_err(|_| {
                     demand.unhealthy.insert(id, (replica, problem));
                 })?;
-                Freed::Memory
+                let is_usable =
+                    |shard: &Shard| self.capacity.node(shard.node).is_some_and(|node| node.is_usable);
+                if replica.shards.iter().any(is_usable) { Freed::Memory } else { Freed::Nothing }
             }
             None => {
                 self.place(demand, reason)?;
@@ -228,10 +237,8 @@ impl<'a> Planner<'a> {
         reason: MoveReason,
     ) -> Result<(), ShortfallReason> {
         self.capacity.release(id, replica);
-        let shards = self
-            .capacity
-            .shards(demand.key, demand.spec)
-            .inspect_err(|_| self.capacity.restore(id, replica))?;
+        let shards = Search::new(&self.capacity, demand.key, demand.spec).shards();
+        let shards = shards.inspect_err(|_| self.capacity.restore(id, replica))?;
         self.capacity.reserve(demand.key, &shards);
         let fence = Fence { replica: id, generation: replica.generation };
         self.moves.push(Move::MoveReplica { fence, shards, reason });
@@ -242,7 +249,7 @@ impl<'a> Planner<'a> {
         if self.replicas >= MAX_REPLICAS {
             return Err(ShortfallReason::Limit);
         }
-        let shards = self.capacity.shards(demand.key, demand.spec)?;
+        let shards = Search::new(&self.capacity, demand.key, demand.spec).shards()?;
         self.capacity.reserve(demand.key, &shards);
         self.replicas += 1;
         let ModelKey { id: model, version } = demand.key.clone();
@@ -261,7 +268,7 @@ impl<'a> Planner<'a> {
         let reason = self.unplaced.get(demand.key).filter(|_| missing > 0 || is_draining)?.clone();
         // Replicas that are to be replaced keep no node from taking the next one.
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.release(*id, replica));
-        let obstacles = self.capacity.obstacles(demand.key, demand.spec);
+        let obstacles = Search::new(&self.capacity, demand.key, demand.spec).obstacles();
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.restore(*id, replica));
         Some(BlockedModel { model: demand.key.clone(), missing, reason, obstacles })
     }
@@ -278,7 +285,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Whether a move freed memory on another node.
+/// Whether a move freed memory or GPUs on a live node.
 pub(super) enum Freed {
     /// A replica was moved away.
     Memory,

@@ -16,12 +16,12 @@ use std::{
 
 use helixflow_model::{
     ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId, ModelId, ModelSpec,
-    NodeId, Region, RegionStatus, SchedulingState, TenantId, UnixMillis,
+    NodeId, NodeInventory, Region, RegionStatus, SchedulingState, TenantId, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Capacity, Consumer, Coordinator, Heat, JoinToken, Key, KeyDigest, Month, NodeHealth, NodeUuid,
+    Capacity, Consumer, Coordinator, GpuClaim, Heat, JoinToken, Key, KeyDigest, Month, NodeHealth, NodeUuid,
     PrivateKey, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, VersionSettings, Voting,
 };
 
@@ -144,6 +144,13 @@ pub enum Command {
     },
     /// Opens a session. Its id is the log index of this entry.
     OpenSession,
+    /// Records a node's GPUs and engines, so that plans can assign its GPUs.
+    RegisterInventory {
+        /// Which node.
+        node: NodeId,
+        /// Its inventory.
+        inventory: NodeInventory,
+    },
     /// Records the kinds of a node's GPUs.
     #[strum(serialize = "describe-boards")]
     DescribeGpus {
@@ -299,6 +306,15 @@ pub enum Move {
         /// Why.
         reason: MoveReason,
     },
+    /// Records the GPUs that a node chose for a running shard. The generation stays, so the shard is not restarted.
+    AdoptGpus {
+        /// The replica, at the generation that the planner saw.
+        fence: Fence,
+        /// The shard's node.
+        node: NodeId,
+        /// The GPUs that the shard runs on.
+        gpus: GpuClaim,
+    },
 }
 
 impl fmt::Display for Move {
@@ -318,16 +334,19 @@ impl fmt::Display for Move {
                 write_nodes(f, shards)?;
                 reason
             }
+            Self::AdoptGpus { fence, node, gpus } => {
+                return write!(f, "keep {} on {node} ({gpus}): it already runs there", fence.replica);
+            }
         };
         write!(f, ": {reason}")
     }
 }
 
 fn write_nodes(f: &mut fmt::Formatter<'_>, shards: &[Shard]) -> fmt::Result {
-    if let [Shard { node, .. }] = shards {
-        return write!(f, "{node}");
+    if let [Shard { node, gpus, .. }] = shards {
+        return if gpus.is_empty() { write!(f, "{node}") } else { write!(f, "{node} ({gpus})") };
     }
-    for Shard { node, layers } in shards {
+    for Shard { node, layers, .. } in shards {
         write!(f, "{node} (layers {} to {}), ", layers.first, layers.end.saturating_sub(1))?;
     }
     f.write_str("since no node has enough free memory for all layers")
@@ -361,6 +380,16 @@ pub enum MoveReason {
         /// The node.
         node: NodeId,
     },
+    /// A node chose GPUs for the replica that belong to another replica.
+    GpusShared {
+        /// The node.
+        node: NodeId,
+    },
+    /// The configuration of a node changed, so that the replica needs other GPUs.
+    GpusChanged {
+        /// The node.
+        node: NodeId,
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -371,6 +400,8 @@ impl fmt::Display for MoveReason {
             Self::NodeLost { node } => write!(f, "{node} is lost"),
             Self::ReplicaFailed { node } => write!(f, "it failed on {node}"),
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
+            Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
+            Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
         }
     }
 }

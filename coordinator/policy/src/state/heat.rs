@@ -1,7 +1,8 @@
 //! The GPUs in the replicated state: their kinds, which a node reports when it joins, and the heat of each node.
 //!
 //! Sensor readings are not replicated. A regional reporter proposes only changed bands and scheduling states, for
-//! many nodes in one entry. A node with several GPUs is represented by its best one: the next shard runs on one that takes it.
+//! many nodes in one entry. The record of a node with several GPUs is that of its best one, and so tells whether any GPU takes
+//! shards. The heat of each GPU is soft state of the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = NAMED_FIELDS;
+pub const FEATURE_LEVEL: FeatureLevel = GPU_OWNERSHIP;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -20,6 +20,8 @@ const OPERATOR_SETTINGS: FeatureLevel = FeatureLevel(4);
 /// Commands and the state are stored with the names of their fields. Models have any architecture, a profile, files, a quantization
 /// and aliases.
 pub const NAMED_FIELDS: FeatureLevel = FeatureLevel(5);
+/// Nodes register their GPUs, shards claim them, and models request them.
+const GPU_OWNERSHIP: FeatureLevel = FeatureLevel(6);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -27,6 +29,8 @@ impl Command {
         match self {
             Self::AddVersion { spec, settings: None } => level_of_spec(spec),
             Self::AddVersion { spec, settings: Some(_) } => level_of_spec(spec).max(OPERATOR_SETTINGS),
+            Self::RegisterInventory { .. } => GPU_OWNERSHIP,
+            Self::ApplyPlan { moves, .. } if moves.to_old().is_none() => GPU_OWNERSHIP,
             Self::Bootstrap { .. }
             | Self::RegisterCoordinator { .. }
             | Self::JoinNode { .. }
@@ -66,7 +70,9 @@ impl Command {
 
 fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
     let is_in_store = spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_)));
-    if spec.to_old().is_none() {
+    if spec.gpus.is_some() {
+        GPU_OWNERSHIP
+    } else if spec.to_old().is_none() {
         NAMED_FIELDS
     } else if is_in_store || spec.architecture.as_str() != "llama" {
         OPERATOR_SETTINGS

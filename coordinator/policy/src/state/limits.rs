@@ -40,6 +40,8 @@ pub const MAX_DISPLAY_NAME_BYTES: usize = 256;
 pub const MAX_KEYS: usize = 16_384;
 /// Maximum number of GPU kinds in one node: machines are built with one or two.
 pub const MAX_GPU_KINDS: usize = 16;
+/// Maximum number of attached engines of a node.
+pub const MAX_ENGINES: usize = 16;
 /// Maximum number of features of a GPU, or in a model's requirements.
 pub const MAX_FEATURES: usize = 32;
 /// Maximum number of nodes in one heat record: an entry of a few kilobytes. The next record, a

@@ -1,7 +1,7 @@
 //! Applies the commands that bootstrap the cluster and that change nodes and their health. For coordinators see
 //! [`super::coordinators`].
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use helixflow_model::{Bytes, ClusterId, Epoch, Incarnation, NodeId, Region, ReplicaId};
 
@@ -75,6 +75,7 @@ impl ClusterState {
             health_since: epoch,
             gpus: BTreeSet::new(),
             heat: HeatRecord::default(),
+            inventory: Arc::default(),
         };
         self.nodes.insert(NodeId(number), node);
         Ok(CommandOutcome::Joined { node: NodeId(number) })

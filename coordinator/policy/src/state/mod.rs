@@ -7,6 +7,7 @@
 mod access_tokens;
 mod command;
 mod coordinators;
+mod gpus;
 mod heat;
 mod legacy;
 mod level;
@@ -39,15 +40,16 @@ use serde::{Deserialize, Serialize};
 
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use command::{Command, Move, MoveReason};
+pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
 pub use level::{FEATURE_LEVEL, NAMED_FIELDS};
 use limits::MAX_HOLDERS;
 pub use limits::{
-    MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_FEATURES, MAX_GPU_KINDS,
-    MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_FILES, MAX_MODEL_REGIONS,
-    MAX_MODELS, MAX_MOVES, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS, MAX_SOURCE_BYTES, MAX_SOURCES,
-    MAX_TENANTS, MAX_USAGES, MAX_VERSION_BYTES,
+    MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_ENGINES, MAX_FEATURES,
+    MAX_GPU_KINDS, MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_FILES,
+    MAX_MODEL_REGIONS, MAX_MODELS, MAX_MOVES, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS,
+    MAX_SOURCE_BYTES, MAX_SOURCES, MAX_TENANTS, MAX_USAGES, MAX_VERSION_BYTES,
 };
 pub use model_memory::ModelMemory;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
@@ -191,6 +193,7 @@ impl ClusterState {
             Command::SetLeaderRegions { regions } => self.set_leader_regions(regions),
             Command::OpenSession => self.open_session(),
             Command::DescribeGpus { node, gpus } => self.describe_gpus(node, gpus),
+            Command::RegisterInventory { node, inventory } => self.register_inventory(node, inventory),
             Command::RecordHeat { changes } => self.record_heat(&changes),
             Command::SetTraffic { model, version, traffic } => {
                 self.set_traffic(ModelKey { id: model, version }, traffic)
@@ -310,7 +313,8 @@ impl ClusterState {
             Some((first, others)) if first.layers == layers => others.iter().filter_map(peer).unzip(),
             _ => Default::default(),
         };
-        let assignment = |(id, replica): (&ReplicaId, &Replica), layers: LayerRange| {
+        let Some(Node { inventory, .. }) = self.nodes.get(&node) else { return Vec::new() };
+        let assignment = |(id, replica): (&ReplicaId, &Replica), &Shard { layers, gpus, .. }: &Shard| {
             let (peers, peer_uuids) = peers(replica, layers);
             ShardAssignment {
                 fence: Fence { replica: *id, generation: replica.generation },
@@ -322,13 +326,15 @@ impl ClusterState {
                 peer_uuids,
                 chunks: Vec::new(),
                 holders: Vec::new(),
+                gpus: gpus.set.ids(inventory).cloned().collect(),
+                gpu_share: gpus.share,
             }
         };
         self.replicas
             .iter()
             .flat_map(|entry| entry.1.shards.iter().map(move |shard| (entry, shard)))
             .filter(|(_, shard)| shard.node == node)
-            .map(|(entry, shard)| assignment(entry, shard.layers))
+            .map(|(entry, shard)| assignment(entry, shard))
             .collect()
     }
 

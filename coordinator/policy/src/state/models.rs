@@ -135,7 +135,6 @@ fn is_same_model(known: &ModelSpec, spec: &ModelSpec) -> bool {
     *known == spec
 }
 
-/// A node runs at most one replica of a model.
 fn check_replicas(replicas: u32) -> Result<(), CommandRefusal> {
     if replicas as usize <= MAX_NODES {
         Ok(())

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, Epoch, Fence, Generation, ModelSpec, NodeId, ReplicaId};
+use helixflow_model::{Bytes, Epoch, Fence, Generation, ModelSpec, NodeId, Permille, ReplicaId};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, MAX_MOVES, MAX_REPLICAS, MAX_SHARDS, ModelKey, Move,
-    MoveReason, Replica, Shard,
+    ClusterState, CommandOutcome, CommandRefusal, GpuClaim, MAX_MOVES, MAX_REPLICAS, MAX_SHARDS, ModelKey,
+    Move, MoveReason, Replica, Shard,
     members::{check_limit, next_number},
     outcome::Resource,
 };
@@ -46,13 +46,22 @@ struct Draft<'a> {
     state: &'a ClusterState,
     replicas: BTreeMap<ReplicaId, Replica>,
     committed: BTreeMap<NodeId, Bytes>,
+    /// The claimed share of each GPU, by node and index, in thousandths.
+    shares: BTreeMap<(NodeId, usize), u32>,
     last_replica: u64,
 }
 
 impl<'a> Draft<'a> {
     fn of(state: &'a ClusterState) -> Self {
+        let mut shares: BTreeMap<(NodeId, usize), u32> = BTreeMap::new();
+        for Shard { node, gpus, .. } in state.replicas.values().flat_map(|replica| &replica.shards) {
+            for index in gpus.set.indices() {
+                *shares.entry((*node, index)).or_default() += u32::from(gpus.share.0);
+            }
+        }
         Self {
             state,
+            shares,
             replicas: state.replicas.clone(),
             committed: state.committed(),
             last_replica: state.last_replica,
@@ -66,6 +75,36 @@ impl<'a> Draft<'a> {
             }
             Move::RemoveReplica { fence, .. } => self.remove(fence).map(drop),
             Move::MoveReplica { fence, shards, reason } => self.relocate(fence, shards, reason),
+            Move::AdoptGpus { fence, node, gpus } => self.adopt(fence, node, gpus),
+        }
+    }
+
+    fn adopt(&mut self, fence: Fence, node: NodeId, gpus: GpuClaim) -> Result<(), CommandRefusal> {
+        let replica =
+            self.replicas.get_mut(&fence.replica).filter(|replica| replica.generation == fence.generation);
+        let shard = replica.and_then(|replica| replica.shards.iter_mut().find(|shard| shard.node == node));
+        let shard = shard.ok_or(CommandRefusal::ReplicaChanged { fence })?;
+        let before = std::mem::replace(&mut shard.gpus, gpus);
+        self.release_gpus(node, before);
+        self.claim_gpus(node, gpus)
+    }
+
+    fn claim_gpus(&mut self, node: NodeId, gpus: GpuClaim) -> Result<(), CommandRefusal> {
+        let count = self.state.nodes.get(&node).map_or(0, |node| node.inventory.gpus.len());
+        // An empty claim is not stored, so its share would be lost.
+        let mut is_valid = !gpus.is_empty() || gpus == GpuClaim::default();
+        for index in gpus.set.indices() {
+            let share = self.shares.entry((node, index)).or_default();
+            *share += u32::from(gpus.share.0);
+            is_valid &= index < count && *share <= u32::from(Permille::WHOLE.0);
+        }
+        if is_valid { Ok(()) } else { Err(CommandRefusal::GpuUnavailable { node }) }
+    }
+
+    fn release_gpus(&mut self, node: NodeId, gpus: GpuClaim) {
+        for index in gpus.set.indices() {
+            let share = self.shares.entry((node, index)).or_default();
+            *share = share.saturating_sub(gpus.share.0.into());
         }
     }
 
@@ -99,7 +138,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Removes a replica and frees its memory.
+    /// Removes a replica and frees its memory and its GPUs.
     fn remove(&mut self, fence: Fence) -> Result<Replica, CommandRefusal> {
         let is_current = self.replicas.get(&fence.replica).is_some_and(|r| r.generation == fence.generation);
         let removed = if is_current { self.replicas.remove(&fence.replica) } else { None };
@@ -108,10 +147,13 @@ impl<'a> Draft<'a> {
             let committed = self.committed.entry(node).or_default();
             committed.0 = committed.0.saturating_sub(memory.0);
         }
+        for shard in &replica.shards {
+            self.release_gpus(shard.node, shard.gpus);
+        }
         Ok(replica)
     }
 
-    /// Checks the shards of a replica and reserves their memory.
+    /// Checks the shards of a replica and reserves their memory and their GPUs.
     fn reserve(&mut self, model: &ModelKey, shards: &[Shard]) -> Result<(), CommandRefusal> {
         let spec = self
             .state
@@ -125,6 +167,7 @@ impl<'a> Draft<'a> {
                 return Err(CommandRefusal::DuplicateNode { node: shard.node });
             }
             self.reserve_shard(model, spec, shard)?;
+            self.claim_gpus(shard.node, shard.gpus)?;
         }
         Ok(())
     }

@@ -263,6 +263,12 @@ pub enum CommandRefusal {
         /// The level of the cluster.
         needed: FeatureLevel,
     },
+    /// A shard claims a GPU that its node lacks, or more of one than is free.
+    #[error("{node} has no such free GPU: plan again")]
+    GpuUnavailable {
+        /// The shard's node.
+        node: NodeId,
+    },
 }
 
 /// A resource of which the state holds a limited number.
@@ -375,6 +381,8 @@ pub enum Field {
     Files,
     /// A model's aliases.
     Aliases,
+    /// A node's inventory.
+    Inventory,
 }
 
 impl Field {
@@ -387,7 +395,7 @@ impl Field {
             Self::Context => "at least 1",
             Self::Sha256 => "64 lower-case hexadecimal digits",
             Self::Sources => "at most 16, none with a text longer than 4096 bytes",
-            Self::ReplicaCount => "at most 4096, one for each node",
+            Self::ReplicaCount => "at most 16384",
             Self::DisplayName => "at most 256 bytes",
             Self::LeaderRegions => "at most 16 regions, each once",
             Self::Gpus => "at most 16 kinds of at most 32 features",
@@ -406,6 +414,9 @@ impl Field {
                  lower-case hexadecimal digits"
             }
             Self::Aliases => "at most 16 for each version, of 1 to 512 bytes without control characters",
+            Self::Inventory => {
+                "at most 64 GPUs with distinct ids and 16 engines, with names of at most 259 bytes"
+            }
         }
     }
 }
@@ -435,6 +446,7 @@ impl std::fmt::Display for Field {
             Self::Usage => "record of usage",
             Self::Files => "list of files",
             Self::Aliases => "list of aliases",
+            Self::Inventory => "node's inventory",
         })
     }
 }

@@ -1,14 +1,14 @@
 //! The records of the replicated state: the cluster, coordinators, nodes, model keys, replicas and their shards.
 
-use std::{collections::BTreeSet, fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr, sync::Arc};
 
 use helixflow_model::{
     Bytes, ClusterId, Epoch, FeatureLevel, Generation, GpuTraits, Incarnation, LayerRange, ModelId,
-    ModelSpec, NodeId, Region,
+    ModelSpec, NodeId, NodeInventory, Region,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{HeatRecord, ModelMemory, MoveReason};
+use super::{GpuClaim, HeatRecord, ModelMemory, MoveReason};
 
 /// The cluster's id and incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,13 +62,19 @@ pub struct Node {
     pub gpus: BTreeSet<GpuTraits>,
     /// The heat of its GPUs, as far as placement uses it.
     pub heat: HeatRecord,
+    /// Its GPUs and engines; empty for a node of an earlier release. Shared between copies of the state.
+    #[serde(default, with = "super::shared", skip_serializing_if = "is_unregistered")]
+    pub inventory: Arc<NodeInventory>,
+}
+
+fn is_unregistered(inventory: &NodeInventory) -> bool {
+    *inventory == NodeInventory::default()
 }
 
 /// The resources that a node offers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Always 1, since placement treats a node's GPUs as one pool of memory. It stays because log entries and
-    /// snapshots contain it.
+    /// Always 1; the inventory lists the GPUs. The field stays because log entries and snapshots contain it.
     pub gpus: u32,
     /// Memory for replicas, summed over all GPUs.
     pub memory: Bytes,
@@ -142,6 +148,9 @@ pub struct Shard {
     pub node: NodeId,
     /// Its layers.
     pub layers: LayerRange,
+    /// Its GPUs.
+    #[serde(default, skip_serializing_if = "GpuClaim::is_empty")]
+    pub gpus: GpuClaim,
 }
 
 /// A replica: every layer of a model, on one node or split over several.

@@ -234,6 +234,7 @@ fn shards_with_a_gap_an_overlap_or_a_shared_node_are_refused() {
         let shard = |&(node, first, end): &(u64, u32, u32)| Shard {
             node: NodeId(node),
             layers: LayerRange { first, end },
+            gpus: Default::default(),
         };
         refused(apply_move(&mut state, place("m", shards.iter().map(shard).collect())))
     };
@@ -252,8 +253,8 @@ fn a_replica_split_over_two_nodes_uses_its_share_of_memory_on_each() {
     let mut state = cluster(&[("a", 10), ("a", 10)]);
     apply(&mut state, add_version(spec("m", 10, 1)));
     let shards = vec![
-        Shard { node: NodeId(1), layers: LayerRange { first: 0, end: 1 } },
-        Shard { node: NodeId(2), layers: LayerRange { first: 1, end: 4 } },
+        Shard { node: NodeId(1), layers: LayerRange { first: 0, end: 1 }, gpus: Default::default() },
+        Shard { node: NodeId(2), layers: LayerRange { first: 1, end: 4 }, gpus: Default::default() },
     ];
     assert_eq!(apply_move(&mut state, place("m", shards)), CommandOutcome::Applied);
     let committed: Vec<_> = state.committed().into_iter().collect();

@@ -11,7 +11,11 @@ fn a_node_learns_the_chunks_and_who_has_its_layers_near_ones_first() {
     let chunks = vec![WeightChunk { size: Bytes(1), sha256: "0".repeat(64), layer: None }];
     let settings = VersionSettings { chunks: chunks.clone(), ..Default::default() };
     apply(&mut state, Command::AddVersion { spec: spec("m", 8, 3), settings: Some(settings.into()) });
-    let shard = |node, first, end| Shard { node: NodeId(node), layers: LayerRange { first, end } };
+    let shard = |node, first, end| Shard {
+        node: NodeId(node),
+        layers: LayerRange { first, end },
+        gpus: Default::default(),
+    };
     for shards in
         [vec![shard(1, 0, 4)], vec![shard(2, 0, 2), shard(3, 2, 4)], vec![shard(4, 0, 1), shard(5, 1, 4)]]
     {

@@ -49,7 +49,7 @@ fn missing(state: &ClusterState, observed: &PlacementInputs) -> Vec<(u32, Shortf
 fn failure(name: &str, node: u64, replica: u64, generation: u64) -> ShardFailure {
     let model = ModelKey { id: model(name), version: "1".to_owned() };
     let fence = Fence { replica: ReplicaId(replica), generation: Generation(generation) };
-    ShardFailure { model, node: NodeId(node), fence }
+    ShardFailure { model, node: NodeId(node), fence, gpus: Vec::new() }
 }
 
 #[test]
@@ -352,7 +352,12 @@ fn any_situation() -> impl Strategy<Value = (ClusterState, PlacementInputs)> {
             let failures = failed.into_iter().filter_map(|pick| {
                 let (id, replica) = state.replicas().iter().nth(usize::from(pick % 8))?;
                 let fence = Fence { replica: *id, generation: replica.generation };
-                Some(ShardFailure { model: replica.model.clone(), node: replica.head()?, fence })
+                Some(ShardFailure {
+                    model: replica.model.clone(),
+                    node: replica.head()?,
+                    fence,
+                    gpus: Vec::new(),
+                })
             });
             let failures = failures.collect();
             // Every second replica is ready.

@@ -222,7 +222,8 @@ fn with_a_replacement() -> ClusterState {
 fn failed(state: &ClusterState, id: u64) -> PlacementInputs {
     let replica = &state.replicas()[&ReplicaId(id)];
     let fence = Fence { replica: ReplicaId(id), generation: replica.generation };
-    let failure = ShardFailure { model: replica.model.clone(), node: replica.head().unwrap(), fence };
+    let failure =
+        ShardFailure { model: replica.model.clone(), node: replica.head().unwrap(), fence, gpus: Vec::new() };
     PlacementInputs { failures: [failure].into(), ..observed(state, |_| false) }
 }
 

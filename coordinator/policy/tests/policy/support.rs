@@ -46,6 +46,7 @@ pub(crate) fn spec(name: &str, memory: u64, replicas: u32) -> ModelSpec {
         files: Vec::new(),
         quantization: None,
         aliases: [].into(),
+        gpus: None,
     }
 }
 
@@ -88,7 +89,7 @@ pub(crate) fn cluster(nodes: &[(&str, u64)]) -> ClusterState {
 }
 
 pub(crate) fn whole(node: u64) -> Vec<Shard> {
-    vec![Shard { node: NodeId(node), layers: LayerRange { first: 0, end: 4 } }]
+    vec![Shard { node: NodeId(node), layers: LayerRange { first: 0, end: 4 }, gpus: Default::default() }]
 }
 
 pub(crate) fn place(name: &str, shards: Vec<Shard>) -> Move {
@@ -159,8 +160,12 @@ fn any_shards() -> impl Strategy<Value = Vec<Shard>> {
     let gap = prop_oneof![4 => Just(0), 1 => Just(1)];
     let split = (1..=FEW, 1..=FEW, 0..6_u32, gap).prop_map(|(first, second, at, gap)| {
         vec![
-            Shard { node: NodeId(first), layers: LayerRange { first: 0, end: at } },
-            Shard { node: NodeId(second), layers: LayerRange { first: at + gap, end: 4 } },
+            Shard { node: NodeId(first), layers: LayerRange { first: 0, end: at }, gpus: Default::default() },
+            Shard {
+                node: NodeId(second),
+                layers: LayerRange { first: at + gap, end: 4 },
+                gpus: Default::default(),
+            },
         ]
     });
     prop_oneof![2 => (0..=FEW).prop_map(whole), 1 => split]

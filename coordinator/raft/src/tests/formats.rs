@@ -114,6 +114,7 @@ fn spec(name: &str, requires: Requirements) -> ModelSpec {
         files: Vec::new(),
         quantization: None,
         aliases: [].into(),
+        gpus: None,
     }
 }
 
@@ -131,6 +132,7 @@ fn place(name: &str, shards: &[(u64, u32, u32)], reason: MoveReason) -> Move {
     let shard = |&(node, first, end): &(u64, u32, u32)| Shard {
         node: NodeId(node),
         layers: LayerRange { first, end },
+        gpus: Default::default(),
     };
     let model = ModelId::new(name).expect("a valid name");
     let shards = shards.iter().map(shard).collect();
@@ -209,7 +211,11 @@ fn models_and_replicas(index: u64) -> Vec<Command> {
                 place("demanding", &[(2, 0, 4)], drained),
                 Move::MoveReplica {
                     fence: fence(1),
-                    shards: vec![Shard { node: NodeId(2), layers: LayerRange { first: 0, end: 4 } }],
+                    shards: vec![Shard {
+                        node: NodeId(2),
+                        layers: LayerRange { first: 0, end: 4 },
+                        gpus: Default::default(),
+                    }],
                     reason: lost,
                 },
             ],

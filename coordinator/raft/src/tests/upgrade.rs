@@ -45,6 +45,7 @@ fn add_described_model() -> Command {
         files: vec![FolderFile { path: "config.json".to_owned(), size: Bytes(9), sha256: "0".repeat(64) }],
         quantization: Some(Quantization::Q4K),
         aliases: ["Qwen/Qwen3-8B@main".to_owned()].into(),
+        gpus: None,
         ..demanding()
     };
     Command::AddVersion { spec, settings: Some(Box::default()) }

@@ -22,6 +22,7 @@ use super::sysfs::{
     saturate, temperature,
 };
 use crate::device::driver::{Driver, DriverError, whole_watts, zip};
+use crate::device::topology::GpuLinks;
 
 /// The file of the power cap, in microwatts.
 const POWER_CAP: &str = "power1_cap";
@@ -163,6 +164,12 @@ impl Card {
 impl Driver for Card {
     fn info(&self) -> &GpuInfo {
         &self.info
+    }
+
+    fn links(&self) -> GpuLinks {
+        let text = |name: &str| sysfs::read_text(&self.file(name)).ok();
+        let hive = text("xgmi_hive_info/xgmi_hive_id").filter(|id| id.trim() != "0");
+        GpuLinks { fabric: hive.into_iter().collect(), numa_node: text("numa_node").unwrap_or_default() }
     }
 
     fn read(&mut self) -> GpuReading {

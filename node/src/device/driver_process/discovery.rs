@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::requests::{RequestQueues, send, serve_gpu};
 use crate::device::driver::{Driver, Enumeration, FaultSink, Probe, sleep};
 use crate::device::protocol::{Inventory, Message};
+use crate::device::topology::GpuLinks;
 
 /// The delays between attempts to open a driver or a GPU. A GPU that is being reset is back within seconds, and one
 /// that is broken costs a call a minute.
@@ -29,7 +30,7 @@ type Key = (usize, usize);
 /// The state of a driver or a GPU.
 enum State {
     Opening(String),
-    Open(GpuInfo),
+    Open(GpuInfo, GpuLinks),
     Absent(String),
     Error(String),
 }
@@ -90,7 +91,7 @@ impl Discovery {
         let faults: FaultSink = Arc::new(move |event| send(&Message::Fault(gpu.clone(), event)));
         // Before the GPU is listed, so that no fault from then on is missed.
         driver.subscribe_faults(&faults);
-        self.set(key, State::Open(info));
+        self.set(key, State::Open(info, driver.links()));
         serve_gpu(driver.as_mut(), &requests, &faults);
     }
 
@@ -129,7 +130,10 @@ fn inventory(states: &BTreeMap<Key, State>) -> Inventory {
     for state in states.values() {
         match state {
             State::Opening(name) => inventory.opening.push(name.clone()),
-            State::Open(info) => inventory.gpus.push(info.clone()),
+            State::Open(info, links) => {
+                inventory.gpus.push(info.clone());
+                inventory.links.insert(info.gpu.clone(), links.clone());
+            }
             State::Absent(reason) => inventory.absent.push(reason.clone()),
             State::Error(error) => inventory.errors.push(error.clone()),
         }

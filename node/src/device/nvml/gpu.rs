@@ -13,11 +13,16 @@ use nvml_wrapper::{Device, Nvml};
 use super::xid_events::XidListener;
 use super::{celsius, ffi, is_unsupported, sensed};
 use crate::device::driver::{Driver, DriverError, FaultSink, zip};
+use crate::device::topology::GpuLinks;
 
 /// Fans that are read of one GPU; GPUs have up to four.
 const MAX_FANS: u32 = 8;
 /// MIG instances that are read of one GPU; the hardware supports at most seven.
 const MAX_INSTANCES: u32 = 16;
+/// `NVML_NVLINK_MAX_LINKS` (nvml.h).
+const MAX_NVLINKS: u32 = 18;
+/// The words of a CPU mask, enough for 1,024 CPUs.
+const CPU_MASK_WORDS: usize = 16;
 
 /// The field `NVML_FI_DEV_GET_GPU_RECOVERY_ACTION` (nvml.h).
 const RECOVERY_ACTION: u32 = 230;
@@ -95,6 +100,17 @@ impl NvidiaGpu {
 impl Driver for NvidiaGpu {
     fn info(&self) -> &GpuInfo {
         &self.info
+    }
+
+    fn links(&self) -> GpuLinks {
+        let Ok(device) = self.device() else { return GpuLinks::default() };
+        let links = (0..MAX_NVLINKS).map(|number| device.link_wrapper_for(number));
+        let ends =
+            links.filter(|link| matches!(link.is_active(), Ok(true))).map(|link| link.remote_pci_info());
+        GpuLinks {
+            fabric: ends.chain([device.pci_info()]).flatten().map(|end| end.bus_id).collect(),
+            numa_node: format!("{:?}", device.cpu_affinity(CPU_MASK_WORDS).unwrap_or_default()),
+        }
     }
 
     fn subscribe_faults(&mut self, sink: &FaultSink) {

@@ -21,7 +21,7 @@ use helixflow_control::ClockLimitMethod;
 use helixflow_model::{
     Bytes, DeviceId, DeviceKind, DeviceReading, GpuId, GpuInfo, GpuReading, InvalidName, MegaHertz, Partition,
 };
-use helixflow_physics::{Airflow, GpuFault, Parameters, SensorReadError, ThermalModel};
+use helixflow_physics::{Airflow, GpuFault, L4, Parameters, SensorReadError, ThermalModel};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -29,6 +29,8 @@ pub use config::SimulatedConfig;
 pub(crate) use http_control::router;
 pub(crate) use pace::GpuPace;
 use real_time::RealTimeGpu;
+
+use super::topology::GpuLinks;
 
 /// A GPU that stands in for a GPU.
 pub(crate) struct SimulatedGpu {
@@ -47,6 +49,14 @@ pub(crate) struct SimulatedGpu {
 pub(crate) fn gpus(config: &SimulatedConfig) -> Result<Vec<Arc<SimulatedGpu>>, InvalidName> {
     let product = config.product();
     (0..config.gpus).map(|number| SimulatedGpu::new(product, config, number).map(Arc::new)).collect()
+}
+
+/// Returns the links of a server with four GPUs for each CPU socket. All products but the L4 have a fabric between all GPUs.
+pub(super) fn links(config: &SimulatedConfig) -> Vec<GpuLinks> {
+    let fabric = (config.product().key != L4.key).then(|| "switch".to_owned());
+    let links =
+        |number| GpuLinks { fabric: fabric.iter().cloned().collect(), numa_node: format!("{}", number / 4) };
+    (0..config.gpus).map(links).collect()
 }
 
 impl SimulatedGpu {

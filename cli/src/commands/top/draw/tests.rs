@@ -73,7 +73,7 @@ fn a_band_is_a_word_and_a_colour() {
     for (coloured, expected) in [(true, Some(ratatui::style::Color::Red)), (false, None)] {
         terminal.draw(|frame| draw(frame, &mut app, coloured, now)).expect("drawn");
         let buffer = terminal.backend().buffer();
-        let row = (0..24).find(|y| buffer[(5, *y)].symbol() == "2").expect("node-2's row");
+        let row = (0..24).rfind(|y| buffer[(5, *y)].symbol() == "2").expect("the row of node-2's GPU");
         let cell = &buffer[(20, row)];
         assert_eq!(cell.symbol(), "h");
         assert_eq!(cell.style().fg.filter(|c| *c != ratatui::style::Color::Reset), expected);
@@ -134,6 +134,7 @@ fn a_large_fleet_scrolls_and_shows_the_position() {
     let gpus = (0..60).map(|id| samples::cool_gpu(&format!("b{id:02}"), 40_000)).collect();
     let nodes = vec![samples::node(1, "eu-1", gpus, vec![])];
     let mut app = App::new(StatusResponse { nodes, ..samples::fleet() }.into(), now);
+    assert!(app.apply(Action::ToggleGpus).is_continue());
     let text = frame_lines(&mut app, (80, 24), now).join("\n");
     assert!(text.contains("1–20 of "), "{text}");
     assert!(app.apply(Action::Scroll(Scroll::Bottom)).is_continue());
@@ -146,5 +147,15 @@ fn a_large_fleet_scrolls_and_shows_the_position() {
 fn every_terminal_size_can_be_drawn() {
     for size in [(1, 1), (3, 2), (10, 4), (20, 5), (40, 10), (79, 24), (400, 3)] {
         frame_text(samples::fleet(), size);
+    }
+}
+
+#[test]
+fn each_node_has_a_row_with_its_host_and_a_cell_for_each_gpu() {
+    for width in [80, 100] {
+        let text = frame_text(samples::servers(), (width, 40));
+        let row = text.lines().find(|line| line.starts_with("node-16")).expect("the last node");
+        assert!(row.contains("gpu-s") && row.ends_with("50*  51*  52*  53*  54   55   56*  57"), "{text}");
+        assert!(text.contains("120 more GPUs"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-// Turns a status, as /v1/status gives it, into elements: totals, problems, regions with their GPUs, and models.
+// Turns a status, as /v1/status gives it, into elements: totals, problems, regions with their nodes and GPUs, and models.
 
 import { element } from "./dom.js";
 
@@ -6,8 +6,10 @@ import { element } from "./dom.js";
 const OLD_MS = 5000;
 /** So many temperatures of a GPU are drawn: those of the last three minutes. */
 const TREND = 90;
-/** So many GPUs of a region are shown, the hottest ones. */
-const MOST_GPUS = 200;
+/** So many nodes of a region are shown, those that need attention first. */
+const MOST_NODES = 100;
+/** So many GPUs of a region get a card with details. In a larger region, only those that need attention do. */
+const MOST_CARDS = 6;
 const SEVERITY = { cool: 0, warm: 1, hot: 2, critical: 3 };
 
 const trends = new Map();
@@ -19,6 +21,10 @@ const severity = (gpu) => SEVERITY[gpu.band] ?? SEVERITY.hot;
 const isLive = (node) => node.health === "live";
 const gpusOf = (nodes) => nodes.flatMap((node) => node.boards.map((gpu) => ({ node, gpu })));
 const idOf = ({ node, gpu }) => `node-${node.id} ${gpu.id}`;
+const replicasOn = ({ node, gpu }) => node.replicas.filter((replica) => replica.boards.includes(gpu.id));
+const needsAttention = (gpu) => severity(gpu) > 1 || gpu.duty !== "full";
+const limitOf = (gpu) =>
+  gpu.limits.slowdown_celsius ?? (gpu.headroom_celsius === null ? undefined : gpu.forecast_celsius + gpu.headroom_celsius);
 const plural = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
 
 /** Adds the temperatures of a status to the trends. */
@@ -63,6 +69,7 @@ function totals(status) {
   const hot = gpus.filter(({ gpu }) => severity(gpu) > 1).length;
   return element("dl", { class: "figures" },
     figure("Nodes live", `${live} of ${status.nodes.length}`, live < status.nodes.length),
+    figure("GPUs in use", `${gpus.filter((one) => replicasOn(one).length > 0).length} of ${gpus.length}`),
     figure("GPUs hot", `${hot} of ${gpus.length}`, hot > 0),
     figure("Active", `${active}`),
     figure("Queued", `${queued}`, queued > 0),
@@ -116,24 +123,49 @@ function notes(gpu) {
 const limited = (value, limit, unit) =>
   value === null ? "–" : `${round(value)}${limit === null ? "" : ` of ${round(limit)}`} ${unit}`;
 
-const title = (node, band, gpu) => element("div", { class: "row" },
-  element("h4", { title: gpu?.name }, `node-${node.id}`, element("span", {}, gpu ? ` ${gpu.id}` : "")),
-  element("strong", { class: "band" }, band));
+/** A GPU in its node's row: temperature, trend, and its models. */
+function cell(one, index) {
+  const { node, gpu } = one;
+  const replicas = replicasOn(one);
+  const models = [...new Set(replicas.map((replica) => replica.model))];
+  const waiting = replicas.find((replica) => replica.phase !== "ready");
+  const state = gpu.duty !== "full" ? gpu.duty : gpu.band !== "cool" ? gpu.band : waiting?.phase;
+  const details = [
+    `GPU ${index}: ${gpu.name}`,
+    `${limited(gpu.core_clock_mhz, gpu.target_clock_mhz, "MHz")}, ${limited(gpu.power_watts, gpu.power_limit_watts, "W")}`,
+    ...models,
+    ...notes(gpu),
+  ];
+  const band = !isLive(node) ? node.health : gpu.duty !== "full" && severity(gpu) < 2 ? gpu.duty : gpu.band;
+  return element("li", { class: models.length > 0 ? "cell" : "cell free", "data-band": band, title: details.join("\n") },
+    element("p", {}, element("b", {}, gpu.temperature_celsius === null ? "–" : `${round(gpu.temperature_celsius)}°`), state ? ` ${state}` : ""),
+    trend(one, limitOf(gpu)),
+    element("p", { class: "soft" }, models.map((id) => id.split("/").pop()).join(", ") || "free"));
+}
 
-/** A GPU, or a node that reports none. */
+/** A node, with a cell for each of its GPUs. */
+function row(node) {
+  const setting = { "no-new-shards": "cordoned", drain: "draining" }[node.operator_duty];
+  const state = isLive(node) ? setting : node.health;
+  return element("li", { class: "node" },
+    element("div", {},
+      element("h4", {}, `node-${node.id}`, state && element("strong", { class: "alarm" }, ` ${state}`)),
+      element("p", { class: "soft", title: node.host ?? undefined }, node.host ?? "")),
+    node.boards.length > 0 ? element("ul", { class: "cells" }, gpusOf([node]).map(cell)) : element("p", { class: "soft" }, "no GPUs reported"));
+}
+
+/** The details of a GPU. */
 function card(one) {
   const { node, gpu } = one;
-  if (!gpu) {
-    return element("li", { class: "gpu", "data-band": node.health }, title(node, node.health),
-      element("p", { class: "heat" }, "no GPUs reported"));
-  }
   const band = isLive(node) ? gpu.band : node.health;
   const celsius = gpu.temperature_celsius;
-  const limit = gpu.limits.slowdown_celsius ?? (gpu.headroom_celsius === null ? undefined : gpu.forecast_celsius + gpu.headroom_celsius);
-  const here = load(node.replicas.filter((replica) => replica.boards.includes(gpu.id)));
+  const limit = limitOf(gpu);
+  const here = load(replicasOn(one));
   const unusual = notes(gpu);
   return element("li", { class: "gpu", "data-band": band },
-    title(node, band, gpu),
+    element("div", { class: "row" },
+      element("h4", { title: `${gpu.name}, ${gpu.id}` }, `node-${node.id}`, element("span", {}, ` GPU ${node.boards.indexOf(gpu)}`)),
+      element("strong", { class: "band" }, band)),
     element("p", { class: "heat" },
       element("b", {}, celsius === null ? "–" : round(celsius)),
       limit === undefined ? " °C" : ` of ${round(limit)} °C`),
@@ -152,19 +184,31 @@ function region(status, name) {
   const { active, queued, speed } = loadOf(nodes);
   const live = nodes.filter(isLive).length;
   const heat = ({ gpu }) => severity(gpu) * 1000 - (gpu.headroom_celsius ?? 500);
-  const bare = nodes.filter((node) => node.boards.length === 0).map((node) => ({ node }));
-  const gpus = [...bare, ...gpusOf(nodes).sort((one, other) => heat(other) - heat(one))];
-  const rest = gpus.length - MOST_GPUS;
+  const gpus = gpusOf(nodes).sort((one, other) => heat(other) - heat(one));
+  const cards = gpus.filter(({ gpu }) => gpus.length <= MOST_CARDS || needsAttention(gpu)).slice(0, MOST_CARDS);
+  const products = [...new Set(gpus.map(({ gpu }) => gpu.name))];
+  const isFine = (node) => isLive(node) && !node.boards.some(needsAttention);
+  const shown = nodes.toSorted((one, other) => isFine(one) - isFine(other)).slice(0, MOST_NODES).sort((one, other) => one.id - other.id);
+  const rest = nodes.length - shown.length;
   return element("section", { class: "region" },
     element("h3", {}, `Region ${name}`, state !== "healthy" && element("strong", { class: "alarm" }, ` ${state}`)),
     element("p", { class: "soft" }, [
       ...coordinators.map(({ id, role }) => `coordinator-${id} (${role})`),
       `${live} of ${plural(nodes.length, "node")} live`,
+      ...products.map((product) => `${gpus.filter(({ gpu }) => gpu.name === product).length} × ${product}`),
       `${active} active, ${queued} queued`,
       `${round(speed, 1)} tokens/s`,
     ].join(" · ")),
-    element("ul", { class: "gpus" }, gpus.slice(0, MOST_GPUS).map(card)),
-    rest > 0 && element("p", { class: "soft" }, `${plural(rest, "cooler GPU")} not shown`));
+    shown.length > 0 && element("ul", { class: "nodes" }, shown.map(row)),
+    rest > 0 && element("p", { class: "soft" }, `${plural(rest, "more node")} not shown`),
+    cards.length > 0 && element("ul", { class: "gpus" }, cards.map(card)));
+}
+
+/** Where a shard runs: its node, and its GPUs if they are reported. */
+function place(status, id, report) {
+  const gpus = status.nodes.find((node) => node.id === id)?.boards ?? [];
+  const indices = gpus.flatMap((gpu, index) => (report?.boards.includes(gpu.id) ? [index] : []));
+  return indices.length > 0 ? `node-${id} GPU ${indices.join(",")}` : `node-${id}`;
 }
 
 function replica(status, placed) {
@@ -174,7 +218,7 @@ function replica(status, placed) {
   const waiting = reports.find((one) => one?.phase !== "ready");
   const phase = reports.every((one) => one?.phase === "ready") ? "ready" : waiting?.phase ?? "placed";
   const used = first?.kv_pages_total > 0 ? `${round(100 - (100 * first.kv_pages_free) / first.kv_pages_total)} %` : "–";
-  const cells = [placed.nodes.map((id) => `node-${id}`).join(", "), [phase, waiting?.detail].filter(Boolean).join(": ")];
+  const cells = [placed.nodes.map((id, shard) => place(status, id, reports[shard])).join("; "), [phase, waiting?.detail].filter(Boolean).join(": ")];
   const numbers = [first?.active ?? "–", first?.queued ?? "–"];
   const extra = [first ? round(load([first]).speed, 1) : "–", used];
   return element("tr", {},
@@ -198,7 +242,7 @@ function model(status, served) {
     element("h4", {}, served.id),
     element("p", { class: "soft" }, facts.filter(Boolean).join(" · ")),
     served.replicas.length > 0 && element("table", {},
-      element("thead", {}, element("tr", {}, column("Replica"), column("Nodes"), column("State"),
+      element("thead", {}, element("tr", {}, column("Replica"), column("Placed on"), column("State"),
         column("Active", "number"), column("Queued", "number"),
         column("Tokens/s", "number extra"), column("Cache", "number extra"))),
       element("tbody", {}, served.replicas.map((placed) => replica(status, placed)))));

@@ -58,7 +58,7 @@ copy_of_struct! {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32,
     }
-    newer { requires, profile, files, quantization, aliases }
+    newer { requires, profile, files, quantization, aliases, gpus }
 }
 
 freeze_enums! {
@@ -102,6 +102,7 @@ freeze_enums! {
         RecordUsage { month: Month, tokens: Vec<(Consumer, u64)> },
     }
     to_old {
+        Self::RegisterInventory { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -119,7 +120,8 @@ freeze_enums! {
         PlaceReplica { model: ModelId, version: String, shards: Vec<Shard>, reason: MoveReason },
         RemoveReplica { fence: Fence, reason: MoveReason },
         MoveReplica { fence: Fence, shards: Vec<Shard>, reason: MoveReason },
-    };
+    }
+    to_old { Self::AdoptGpus { .. } => None, };
 }
 
 freeze_enums! {
@@ -162,7 +164,7 @@ freeze_enums! {
         NoAuthority,
         JoinTokenOfRegion { region: Region },
     }
-    to_old { Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } => None, };
+    to_old { Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } => None, };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],
         Sessions, HeatChanges, Authorities, RevokedCertificates, JoinTokens, RevokedTokens, Usages,
@@ -172,5 +174,5 @@ freeze_enums! {
         Address, Version, Layers, Context, Sha256, Sources, ReplicaCount, DisplayName, LeaderRegions, Gpus,
         Requirements, ModelRegions, Traffic, Scheduling, Chunks, Authority, JoinToken, SigningKey, AccessToken, Usage,
     }
-    to_old { Self::Files | Self::Aliases => None, };
+    to_old { Self::Files | Self::Aliases | Self::Inventory => None, };
 }

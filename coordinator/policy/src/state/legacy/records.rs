@@ -56,7 +56,7 @@ freeze_structs! {
     Node {
         uuid: NodeUuid, region: Region, advertise: String, capacity: Capacity, joined: Epoch, health: NodeHealth,
         health_since: Epoch, gpus: BTreeSet<GpuTraits>, heat: HeatRecord,
-    };
+    } newer { inventory };
     Capacity { gpus: u32, memory: Bytes };
     GpuTraits { kind: DeviceKind, features: BTreeSet<DeviceFeature> };
     HeatRecord { heat: Heat, since: Epoch };
@@ -70,14 +70,14 @@ freeze_structs! {
     ModelSpec {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32, requires: Requirements,
-    } newer { profile, files, quantization, aliases };
+    } newer { profile, files, quantization, aliases, gpus };
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,
     };
     WeightChunk { size: Bytes, sha256: String, layer: Option<u32> };
     Replica { generation: Generation, model: ModelKey, shards: Vec<Shard>, placed: Epoch, reason: MoveReason };
-    Shard { node: NodeId, layers: LayerRange };
+    Shard { node: NodeId, layers: LayerRange } newer { gpus };
     LayerRange { first: u32, end: u32 };
     Fence { replica: ReplicaId, generation: Generation };
     OperatorSettings {
@@ -135,6 +135,7 @@ freeze_enums! {
         NodeLost { node: NodeId },
         ReplicaFailed { node: NodeId },
         GpusDrain { node: NodeId },
-    };
+    }
+    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

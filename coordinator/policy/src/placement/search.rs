@@ -1,0 +1,292 @@
+//! The search for the nodes and the GPUs of one new replica.
+
+use std::{cell::OnceCell, collections::BTreeMap};
+
+use helixflow_model::{Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region};
+
+use super::{
+    Obstacle, ShortfallReason,
+    capacity::{FreeCapacity, NodeCapacity, ShardsByPlace},
+    gpu_needs::GpuNeeds,
+    gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
+    pipeline::{Candidate, SplitModel, split},
+};
+use crate::state::{GpuSet, ModelKey, ModelMemory, Shard, VersionSettings};
+
+/// A model that fails on this many sets of a node's GPUs, and runs on none, is not tried on the others.
+const MAX_FAILURES: u32 = 2;
+
+/// The order in which nodes get a new replica: the lowest one first, compared field by field.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether the node was lost several times lately.
+    is_unsteady: bool,
+    /// Whether the model failed recently on other GPUs of the node.
+    has_failed: bool,
+    /// Shards of the model in the node's region, and in its zone.
+    around: (usize, usize),
+    has_replica: bool,
+    interconnect: Interconnect,
+    band: Band,
+    fragmentation: Fragmentation,
+    /// Replicas of the model on the node.
+    replicas: usize,
+    /// The idle GPUs that would be left: the best fit leaves the fewest.
+    left: u32,
+    /// Whether the node would have to fetch the model's file.
+    lacks_file: bool,
+    /// The share of the node's memory that would be used.
+    load: u128,
+}
+
+/// What a node has of the model.
+#[derive(Clone, Copy, Default)]
+struct Presence {
+    gpus: ModelGpus,
+    has_file: bool,
+    failures: u32,
+    /// Whether the failures rule out the whole node.
+    is_ruled_out: bool,
+}
+
+/// The search for one replica of a model.
+pub(super) struct Search<'a> {
+    capacity: &'a FreeCapacity<'a>,
+    key: &'a ModelKey,
+    spec: &'a ModelSpec,
+    settings: &'a VersionSettings,
+    shards: ShardsByPlace,
+    /// By the index of the node.
+    presence: Vec<Presence>,
+    /// By the index of the inventory.
+    needs: Vec<OnceCell<GpuNeeds>>,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(capacity: &'a FreeCapacity<'a>, key: &'a ModelKey, spec: &'a ModelSpec) -> Self {
+        let mut presence = vec![Presence::default(); capacity.nodes.len()];
+        for (index, gpus) in capacity.holders(key) {
+            presence[*index].gpus.held = presence[*index].gpus.held.with(*gpus);
+        }
+        for index in capacity.with_file(&spec.sha256) {
+            presence[index].has_file = true;
+        }
+        for failure in capacity.observed.failures.iter().filter(|failure| failure.model == *key) {
+            let Some(index) = capacity.index_of(failure.node) else { continue };
+            let gpus =
+                GpuSet::of_ids(&capacity.nodes[index].node.inventory, &failure.gpus).unwrap_or_default();
+            let here = &mut presence[index];
+            here.gpus.failed = here.gpus.failed.with(gpus);
+            here.failures += 1;
+            here.is_ruled_out |= gpus.is_empty()
+                || (here.failures == MAX_FAILURES && !is_ready_on(capacity, key, failure.node));
+        }
+        let (settings, shards) = (capacity.state.version_settings(key), capacity.shards_by_place(key));
+        let needs = vec![OnceCell::new(); capacity.inventories.len()];
+        Self { capacity, key, spec, settings, shards, presence, needs }
+    }
+
+    /// The shards of a new replica: a single one on the best node, or several if no node has enough memory for all layers. The error
+    /// contains the last condition that no node met.
+    pub(super) fn shards(&self) -> Result<Vec<Shard>, ShortfallReason> {
+        if let Some(shard) = self.best() {
+            return Ok(vec![shard]);
+        }
+        let nearest =
+            self.usable().filter_map(|index| self.fit(index).err()).max().unwrap_or(Obstacle::NotLive);
+        let may_split = matches!(nearest, Obstacle::NotEnoughMemory { .. }) && can_be_split(self.spec);
+        may_split.then(|| self.split()).flatten().ok_or_else(|| nearest.into_reason(self.spec))
+    }
+
+    /// What keeps each node from taking a replica; nodes that could are absent.
+    pub(super) fn obstacles(&self) -> BTreeMap<NodeId, Obstacle> {
+        let obstacle = |(index, node): (usize, &NodeCapacity<'_>)| {
+            Some((node.id, if node.is_usable { self.fit(index).err()? } else { Obstacle::NotLive }))
+        };
+        self.capacity.nodes.iter().enumerate().filter_map(obstacle).collect()
+    }
+
+    fn usable(&self) -> impl Iterator<Item = usize> {
+        (0..self.capacity.nodes.len()).filter(|index| self.capacity.nodes[*index].is_usable)
+    }
+
+    fn needs(&self, node: &NodeCapacity<'_>) -> &GpuNeeds {
+        let inventory = self.capacity.inventories[node.inventory];
+        self.needs[node.inventory].get_or_init(|| GpuNeeds::of_replica(inventory, self.spec, self.settings))
+    }
+
+    /// The shard on the node with the lowest [`Rank`]; among equals, on the one with the lowest id.
+    fn best(&self) -> Option<Shard> {
+        let mut best: Option<(Rank, Shard)> = None;
+        for index in self.usable() {
+            let node = &self.capacity.nodes[index];
+            // Most nodes are full, or no better than the best so far, which is cheap to tell.
+            let best_case = match self.needs(node) {
+                GpuNeeds::Unmet(_) => continue,
+                GpuNeeds::OneOf(needs) => match &needs[..] {
+                    [need] if node.gpus.available(need, self.presence[index].gpus).count() < need.count => {
+                        continue;
+                    }
+                    [need] => node.gpus.best_case(need),
+                    _ => GpuChoice::default(),
+                },
+                GpuNeeds::Unassigned => GpuChoice::default(),
+            };
+            let is_better = |rank: Rank| best.as_ref().is_none_or(|(best, _)| rank < *best);
+            if is_better(self.rank(index, best_case))
+                && let Ok(choice) = self.fit(index)
+                && is_better(self.rank(index, choice))
+            {
+                let layers = LayerRange { first: 0, end: self.spec.layers };
+                best = Some((self.rank(index, choice), Shard { node: node.id, layers, gpus: choice.claim }));
+            }
+        }
+        best.map(|(_, shard)| shard)
+    }
+
+    fn rank(&self, index: usize, choice: GpuChoice) -> Rank {
+        let (node, presence, replicas) =
+            (&self.capacity.nodes[index], &self.presence[index], self.shards.nodes[index]);
+        Rank {
+            is_unsteady: node.is_unsteady,
+            has_failed: presence.failures > 0,
+            around: self.shards.around(node),
+            has_replica: replicas > 0,
+            interconnect: choice.interconnect,
+            band: choice.band.max(node.heat.band),
+            fragmentation: choice.fragmentation,
+            replicas,
+            left: choice.left,
+            lacks_file: !presence.has_file,
+            load: node.load_with(self.spec.memory),
+        }
+    }
+
+    /// The GPUs that a live node would give a whole replica, or what keeps the node from taking one.
+    fn fit(&self, index: usize) -> Result<GpuChoice, Obstacle> {
+        let node = &self.capacity.nodes[index];
+        let needs = self.needs(node);
+        self.check_node(index, *needs == GpuNeeds::Unassigned)?;
+        let choice = self.choose_gpus(index, needs)?;
+        if self.spec.memory > node.free() {
+            Err(Obstacle::NotEnoughMemory { free: node.free() })
+        } else {
+            Ok(choice)
+        }
+    }
+
+    /// Checks the conditions that concern a node as a whole. With `is_pooled`, its GPUs count as one device.
+    fn check_node(&self, index: usize, is_pooled: bool) -> Result<(), Obstacle> {
+        let (node, presence) = (&self.capacity.nodes[index], &self.presence[index]);
+        Err(if !self.settings.permits(&node.node.region) {
+            Obstacle::OutsideRegions
+        } else if is_pooled && self.shards.nodes[index] > 0 {
+            Obstacle::HasReplica
+        } else if self.capacity.observed.unreachable.contains(&node.id) {
+            Obstacle::Unreachable
+        } else if presence.is_ruled_out || (is_pooled && presence.failures > 0) {
+            Obstacle::Failed
+        } else if !node.node.supports(self.spec) {
+            Obstacle::WrongGpus
+        } else if !node.heat.takes_shards() {
+            Obstacle::Restricted(node.heat)
+        } else {
+            return Ok(());
+        })
+    }
+
+    fn choose_gpus(&self, index: usize, needs: &GpuNeeds) -> Result<GpuChoice, Obstacle> {
+        let (node, model) = (&self.capacity.nodes[index], self.presence[index].gpus);
+        match needs {
+            GpuNeeds::Unassigned => Ok(GpuChoice::default()),
+            GpuNeeds::Unmet(obstacle) => Err(*obstacle),
+            GpuNeeds::OneOf(_) if node.unknown_shards > 0 => Err(Obstacle::GpusUnknown),
+            GpuNeeds::OneOf(needs) => {
+                needs.iter().find_map(|need| node.gpus.choose(need, model)).ok_or_else(|| {
+                    needs
+                        .iter()
+                        .map(|need| node.gpus.obstacle(need, model))
+                        .max()
+                        .unwrap_or(Obstacle::WrongGpus)
+                })
+            }
+        }
+    }
+
+    /// Splits a replica over nodes of one region, and of one of its zones unless that takes more nodes. Among such places the one with the
+    /// fewest shards of the model is chosen.
+    fn split(&self) -> Option<Vec<Shard>> {
+        let speeds = &self.capacity.observed.speeds;
+        let usual_speed = median(speeds.values().copied().collect());
+        let mut candidates: BTreeMap<(&Region, Option<usize>), Vec<Candidate>> = BTreeMap::new();
+        for index in self.usable() {
+            let node = &self.capacity.nodes[index];
+            let Some(free) = self.free_for_part(index) else { continue };
+            let candidate = Candidate {
+                node: node.id,
+                free,
+                speed: speeds.get(&node.id).copied().unwrap_or(usual_speed),
+            };
+            for zone in node.zone.map(Some).into_iter().chain([None]) {
+                candidates.entry((&node.node.region, zone)).or_default().push(candidate);
+            }
+        }
+        let memory = self.capacity.state.model_memory(self.key);
+        let model = split_model(memory, self.spec, self.settings);
+        let splits = candidates.into_iter().filter_map(|((_, zone), nodes)| {
+            // A single shard is a whole replica, which may run on another engine and which no node has taken.
+            let mut shards = split(&model, nodes).filter(|shards| shards.len() > 1)?;
+            for shard in &mut shards {
+                let index = self.capacity.index_of(shard.node)?;
+                let inventory = &self.capacity.nodes[index].node.inventory;
+                let needs = GpuNeeds::of_part(inventory, self.spec, memory.of(shard.layers));
+                shard.gpus = self.choose_gpus(index, &needs).ok()?.claim;
+            }
+            let (in_region, in_zone) = self.shards.around(self.capacity.node(shards.first()?.node)?);
+            Some(((shards.len(), in_region, zone.is_none(), zone.map_or(0, |_| in_zone)), shards))
+        });
+        splits.min_by_key(|(rank, _)| *rank).map(|(_, shards)| shards)
+    }
+
+    /// The memory that a node has for one shard of a split replica; `None` if it takes none.
+    fn free_for_part(&self, index: usize) -> Option<Bytes> {
+        self.check_node(index, true).ok()?;
+        let node = &self.capacity.nodes[index];
+        let needs = GpuNeeds::of_part(&node.node.inventory, self.spec, Bytes(1));
+        self.choose_gpus(index, &needs).ok()?;
+        let GpuNeeds::OneOf(needs) = needs else { return Some(node.free()) };
+        let on_gpus = needs.iter().filter(|need| need.count == 1 && need.share.0 > 0);
+        let on_gpus = on_gpus.map(|need| node.gpus.free_memory(need, self.presence[index].gpus)).max();
+        Some(on_gpus.map_or_else(|| node.free(), |free| free.min(node.free())))
+    }
+}
+
+/// Whether a node has a ready replica of a model.
+fn is_ready_on(capacity: &FreeCapacity<'_>, key: &ModelKey, node: NodeId) -> bool {
+    let mut replicas = capacity.state.replicas().iter().filter(|(_, replica)| replica.runs_on(node));
+    replicas.any(|(id, replica)| {
+        let fence = Fence { replica: *id, generation: replica.generation };
+        replica.model == *key && capacity.observed.ready.contains(&(fence, node))
+    })
+}
+
+/// Only the built-in engine computes parts of a model, and not of every one. Requested GPUs are those of one node.
+pub(super) fn can_be_split(spec: &ModelSpec) -> bool {
+    spec.requires.engine().is_none() && spec.gpus.is_none() && spec.effective_profile().can_be_split
+}
+
+/// The middle one of some speeds; 1 if there are none.
+fn median(mut speeds: Vec<u64>) -> u64 {
+    let middle = speeds.len() / 2;
+    if speeds.is_empty() { 1 } else { *speeds.select_nth_unstable(middle).1 }
+}
+
+/// Returns the weights that a token reads: of a layer, and of the output layer, which is the largest chunk outside the layers.
+/// Without chunks it counts as all weights outside them, as it is in a model with tied embeddings.
+fn split_model(memory: ModelMemory, spec: &ModelSpec, settings: &VersionSettings) -> SplitModel {
+    let outside = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
+    let output =
+        outside.map(|chunk| chunk.size).max().map_or(memory.outside, |size| size.min(memory.outside)).0;
+    let in_layers = spec.effective_profile().weights.0.saturating_sub(memory.outside.0);
+    SplitModel { memory, layer: (in_layers / u64::from(spec.layers.max(1))).max(1), output }
+}
