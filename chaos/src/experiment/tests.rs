@@ -198,7 +198,9 @@ fn plant(measure: Measure, run: &mut Recording) {
             .nodes
             .extend([2, 3].map(|id| (id, NodeSample { is_lost: true, ..NodeSample::default() }))),
         Measure::FailedRegions => run.samples[5].failed_regions = ["a", "b"].map(str::to_owned).into(),
-        Measure::PlacedReplicas => run.samples[5].shards[0].fence.replica = ReplicaId(2),
+        Measure::PlacedReplicas => {
+            (5..7).for_each(|second| run.samples[second].shards[0].fence.replica = ReplicaId(second as u64));
+        }
         Measure::RestrictedNodes => node(run, 5).is_restricted = true,
         Measure::PeakCelsius => node(run, 5).celsius = Some(110.0),
         Measure::SlowestClockMhz => node(run, 2).clock_mhz = Some(900),

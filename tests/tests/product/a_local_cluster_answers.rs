@@ -197,7 +197,7 @@ fn the_tables_of_status_name_every_process() -> Result<()> {
     for process in CLUSTER.get()?.record()?.processes {
         assert!(text.contains(&process.id), "{} is missing:\n{text}", process.id);
     }
-    assert!(text.contains(MODEL) && text.contains("3 of 3"), "{text}");
+    assert!(text.contains(MODEL) && text.contains(" 3/3 "), "{text}");
     Ok(())
 }
 

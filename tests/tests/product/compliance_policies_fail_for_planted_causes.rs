@@ -80,12 +80,13 @@ fn check_reports(cluster: &TestCluster, home: &Path) -> Result<()> {
     check_refusal(&compliance(&["verify", text(&reports)?])?, 1, &["report 2 was changed"])
 }
 
-/// Flips a bit in each file of a folder.
+/// Inverts the second half of each file of a folder. A single bit in a compressed block may not change its content.
 fn damage(folder: &Path) -> Result<()> {
     for file in std::fs::read_dir(folder)? {
         let path = file?.path();
         let mut bytes = std::fs::read(&path)?;
-        bytes.iter_mut().skip(20).take(1).for_each(|byte| *byte ^= 1);
+        let middle = bytes.len() / 2;
+        bytes[middle..].iter_mut().for_each(|byte| *byte = !*byte);
         std::fs::write(path, bytes)?;
     }
     Ok(())
