@@ -1,4 +1,5 @@
-//! Text processing around the engine: tokenizer, chat template, detokenizer, stop strings.
+//! Text processing around the engine: tokenizer, chat template, detokenizer, stop strings, and the parsers
+//! for reasoning and tool calls.
 //!
 //! Everything is built from the model's own files, so that text processing always matches the weights. For a GGUF file
 //! ([`Vocabulary`]) the reference is llama.cpp, for a Hugging Face folder ([`Tokenizer::from_hugging_face`]) it is
@@ -7,6 +8,7 @@
 //!
 //! The crate does no IO and uses neither clocks nor random numbers. The engine reads the model file and samples tokens.
 
+mod answer;
 mod bpe;
 mod byte_alphabet;
 mod chat;
@@ -24,8 +26,12 @@ mod tokenizer;
 mod vocabulary;
 mod word_piece;
 
+pub use answer::{
+    AnswerDelta, AnswerFormat, AnswerOptions, AnswerParser, Guidance, Opening, SchemaGuide, SchemaScope,
+};
 pub use chat::{
-    ChatError, ChatPrompt, ChatTemplate, Conversation, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message, RenderTime,
+    ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
+    RenderOptions, RenderTime,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

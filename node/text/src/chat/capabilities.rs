@@ -51,7 +51,7 @@ impl Capability {
         Self::ALL.into_iter().filter(passes).collect()
     }
 
-    fn probe(self) -> Conversation {
+    pub(super) fn probe(self) -> Conversation {
         let [first, second] = MARKERS;
         let (user, assistant) = (|text| Message::new("user", text), |text| Message::new("assistant", text));
         let system = |text| Message::new("system", text);

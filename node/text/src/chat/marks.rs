@@ -22,7 +22,10 @@ const MARKS: std::ops::RangeInclusive<char> = '\u{F0000}'..='\u{FFFFD}';
 const MAX_BEGINNING: usize = 48;
 
 /// Returns a character that no message and no tool contains.
-pub(crate) fn unused_mark(messages: &[Message], tools: &[Value]) -> Option<char> {
+pub(crate) fn unused_mark<'a>(
+    messages: &[Message],
+    tools: impl IntoIterator<Item = &'a Value>,
+) -> Option<char> {
     let mut used: BTreeSet<char> = BTreeSet::new();
     visit_texts(messages, tools, &mut |text| {
         used.extend(text.chars().filter(|character| MARKS.contains(character)));

@@ -6,13 +6,16 @@
 mod capabilities;
 mod dialect;
 mod environment;
+mod history;
 mod json;
 mod marks;
+mod options;
 mod polyfills;
 mod prompt;
 mod sorting;
 mod template;
 mod values;
 
+pub use options::{Ending, RenderOptions};
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
 pub use template::{ChatError, ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};

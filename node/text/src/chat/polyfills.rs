@@ -16,7 +16,7 @@ const ASSISTANT: &str = "assistant";
 const TOOL: &str = "tool";
 const CALLS: &str = "tool_calls";
 
-/// Introduces the tools if the template does not. The schema of the answer enforces this form.
+/// Introduces the tools if the template does not.
 const TOOLS_PROMPT: &str = r#"To call a tool, answer with JSON of the form {"name": NAME, "arguments": ARGUMENTS}. These are the tools:"#;
 
 type Polyfill = fn(Vec<Message>) -> Vec<Message>;
@@ -34,14 +34,15 @@ const POLYFILLS: [(Capability, Polyfill); 7] = [
     (Capability::RepeatedRoles, merge_repeated_roles),
 ];
 
-/// Adapts a conversation to a template with these capabilities. `has_schema` tells whether a JSON schema constrains the answer.
+/// Adapts a conversation to a template with these capabilities. `can_call` tells whether the model calls tools even if its
+/// template lists none, because it is trained to or because a JSON schema constrains the answer.
 pub(super) fn apply(
     mut conversation: Conversation,
     supported: &BTreeSet<Capability>,
-    has_schema: bool,
+    can_call: bool,
 ) -> Conversation {
-    // Without a schema, a model that has not been trained to call tools would only pretend to.
-    if has_schema && !supported.contains(&Capability::Tools) {
+    // Any other model would only pretend to call them.
+    if can_call && !supported.contains(&Capability::Tools) {
         describe_tools(&mut conversation);
     }
     if !supported.contains(&Capability::ToolsWithoutDescription) {

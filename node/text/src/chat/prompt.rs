@@ -3,6 +3,8 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::answer::Opening;
+
 /// The member of a message that has its text.
 pub(super) const CONTENT: &str = "content";
 
@@ -36,7 +38,11 @@ impl Message {
 }
 
 /// Shows all texts that must not produce control tokens: those of messages and tools, with the names of their members.
-pub(crate) fn visit_texts(messages: &[Message], tools: &[Value], visit: &mut dyn FnMut(&str)) {
+pub(crate) fn visit_texts<'a>(
+    messages: &[Message],
+    tools: impl IntoIterator<Item = &'a Value>,
+    visit: &mut dyn FnMut(&str),
+) {
     for (name, member) in messages.iter().flat_map(|message| &message.members) {
         // A plain message is as long as its text.
         if name != CONTENT {
@@ -44,7 +50,7 @@ pub(crate) fn visit_texts(messages: &[Message], tools: &[Value], visit: &mut dyn
         }
         visit_value(member, visit);
     }
-    tools.iter().for_each(|tool| visit_value(tool, visit));
+    tools.into_iter().for_each(|tool| visit_value(tool, visit));
 }
 
 fn visit_value(value: &Value, visit: &mut dyn FnMut(&str)) {
@@ -62,7 +68,7 @@ fn visit_value(value: &Value, visit: &mut dyn FnMut(&str)) {
 /// The current time for a template, in seconds since 1970-01-01 00:00:00 UTC.
 ///
 /// The caller passes it, so that a continued stream renders the same prompt again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RenderTime(pub i64);
 
 /// A rendered chat, with marks that break control tokens in messages.
@@ -70,11 +76,17 @@ pub struct RenderTime(pub i64);
 pub struct ChatPrompt {
     marked: String,
     mark: char,
+    opening: Opening,
 }
 
 impl ChatPrompt {
-    pub(crate) fn new(marked: String, mark: char) -> Self {
-        Self { marked, mark }
+    pub(crate) fn new(marked: String, mark: char, opening: Opening) -> Self {
+        Self { marked, mark, opening }
+    }
+
+    /// Returns where the prompt leaves the answer.
+    pub const fn opening(&self) -> Opening {
+        self.opening
     }
 
     /// Returns the prompt's text, for display only. Tokenize the prompt itself: this text can inject control tokens.

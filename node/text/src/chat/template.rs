@@ -2,19 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use minijinja::{Environment, ErrorKind, Value};
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json};
 
 use super::capabilities::Capability;
 use super::dialect::translate;
 use super::environment::{TIME_VARIABLE, TemplateException, environment};
+use super::history::{self, ReasoningField};
 use super::marks::{self, ControlText};
+use super::options::{Ending, RenderOptions};
 use super::polyfills;
-use super::prompt::{ChatPrompt, Conversation, Message, RenderTime, visit_texts};
+use super::prompt::{CONTENT, ChatPrompt, Conversation, Message, RenderTime, visit_texts};
 use super::sorting::MARK_VARIABLE;
-use super::values::ChatValues;
+use super::values::{ChatValues, value};
+use crate::answer::AnswerFormat;
 use crate::encoding::MAX_TEXT_BYTES;
 use crate::tokenizer::Tokenizer;
 
@@ -25,6 +28,8 @@ pub const MAX_MESSAGES: usize = 4096;
 /// Maximum length of a role's name in bytes.
 const MAX_ROLE_BYTES: usize = 32;
 const TEMPLATE_NAME: &str = "chat";
+/// Follows the text of a message that the model continues, and tells where to cut the prompt.
+const CUT: &str = "CUT7THE7PROMPT7HERE";
 
 /// The chat cannot be rendered.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +65,11 @@ pub enum ChatError {
         "the model's chat template does not support tools; omit them, force a call with tool_choice, or use a model with tool calling"
     )]
     NoTools,
+    /// The template does not write the text of the message that the model is to continue.
+    #[error(
+        "the model's chat template does not write the last message, so it cannot be continued; end with a user message"
+    )]
+    CannotContinue,
     /// The template raised an exception.
     #[error("the model's chat template refuses these messages: {0}")]
     Refused(String),
@@ -75,10 +85,24 @@ pub enum ChatError {
 
 /// A model's chat template, shared by all requests.
 pub struct ChatTemplate {
-    environment: Environment<'static>,
+    jinja: Jinja,
+    source: String,
     control: Vec<ControlText>,
+    format: Arc<AnswerFormat>,
+    capabilities: OnceLock<(BTreeSet<Capability>, ReasoningField)>,
+}
+
+struct Jinja {
+    environment: Environment<'static>,
     named_tokens: BTreeMap<String, String>,
-    capabilities: OnceLock<BTreeSet<Capability>>,
+}
+
+/// The variables of a rendering, apart from messages and tools.
+#[derive(Default)]
+struct Globals {
+    time: RenderTime,
+    ending: Ending,
+    variables: Vec<(String, Value)>,
 }
 
 impl ChatTemplate {
@@ -89,12 +113,21 @@ impl ChatTemplate {
         }
         let mut environment = environment().map_err(ChatError::Syntax)?;
         environment.add_template_owned(TEMPLATE_NAME, translate(source)).map_err(ChatError::Syntax)?;
+        let jinja = Jinja { environment, named_tokens: tokenizer.named_tokens.clone() };
+        // Some templates assemble their markers from parts, and others name them only in their instructions.
+        let written = jinja.render_probe(&history::probe()).unwrap_or_default() + source;
         Ok(Self {
-            environment,
+            jinja,
+            source: source.to_owned(),
             control: marks::control_texts(&tokenizer.control_texts(), source),
-            named_tokens: tokenizer.named_tokens.clone(),
+            format: Arc::new(AnswerFormat::detect(&written, tokenizer)),
             capabilities: OnceLock::new(),
         })
+    }
+
+    /// Returns how the model writes reasoning and tool calls.
+    pub const fn answer_format(&self) -> &Arc<AnswerFormat> {
+        &self.format
     }
 
     /// Rewrites what the template would reject or leave out, such as a system message in the middle of a chat. If a JSON schema
@@ -104,16 +137,16 @@ impl ChatTemplate {
         if conversation.messages.len() > MAX_MESSAGES {
             return conversation;
         }
-        let render = |Conversation { messages, tools }: &Conversation| {
-            let values =
-                ChatValues::new(messages, tools, marks::unused_mark(messages, tools)?, &str::to_owned);
-            self.render_text(&values, RenderTime(0)).ok()
-        };
-        polyfills::apply(
-            conversation,
-            self.capabilities.get_or_init(|| Capability::detect(render)),
-            has_schema,
-        )
+        let render = |probe: &Conversation| self.jinja.render_probe(probe);
+        let (capabilities, reasoning) =
+            self.capabilities.get_or_init(|| (Capability::detect(render), ReasoningField::detect(render)));
+        let can_call = has_schema || self.format.needs_tool_descriptions();
+        let mut conversation = polyfills::apply(conversation, capabilities, can_call);
+        reasoning.apply(&mut conversation.messages);
+        if self.format.has_names_in_ids() {
+            history::put_names_into_ids(&mut conversation.messages);
+        }
+        conversation
     }
 
     /// Renders a chat up to the start of the assistant's response. The model may call the tools, which are described as in
@@ -122,23 +155,72 @@ impl ChatTemplate {
         &self,
         messages: &[Message],
         tools: &[Json],
-        time: RenderTime,
+        options: impl Into<RenderOptions>,
     ) -> Result<ChatPrompt, ChatError> {
-        let bytes = validate(messages, tools)?;
-        let mark = marks::unused_mark(messages, tools).ok_or(ChatError::TooLong(bytes))?;
-        let marked =
-            ChatValues::new(messages, tools, mark, &|text| marks::insert_marks(text, &self.control, mark));
-        let rendered = self.render_text(&marked, time)?;
+        let options = options.into();
+        let (mut text, mark, opening) = if options.ending == Ending::ContinueLast {
+            let (messages, prefill) = with_cut(messages)?;
+            let (mut text, mark) = self.render_any_effort(&messages, tools, &options)?;
+            text.truncate(text.rfind(CUT).ok_or(ChatError::CannotContinue)?);
+            (text, mark, Some(self.format.opening_after(&prefill)))
+        } else {
+            let (text, mark) = self.render_any_effort(messages, tools, &options)?;
+            (text, mark, None)
+        };
+        // Some templates open the reasoning whatever their variables say.
+        if opening.is_none() && options.wants_thinking() == Some(false) {
+            text.extend(self.format.missing_close(&text));
+        }
+        let opening = opening.unwrap_or_else(|| self.format.opening(&text));
+        Ok(ChatPrompt::new(text, mark, opening))
+    }
+
+    /// Each template knows other levels of effort, and some refuse the rest. Those render with their default.
+    fn render_any_effort(
+        &self,
+        messages: &[Message],
+        tools: &[Json],
+        options: &RenderOptions,
+    ) -> Result<(String, char), ChatError> {
+        let mut variables = options.variables_for(&self.source);
+        let rendered = self.render_marked(messages, tools, options, &variables);
+        let count = variables.len();
+        variables.retain(|name, _| !name.ends_with("_effort") || options.variables.contains_key(name));
+        match rendered {
+            Err(ChatError::Refused(_)) if variables.len() < count => {
+                self.render_marked(messages, tools, options, &variables)
+            }
+            rendered => rendered,
+        }
+    }
+
+    /// Returns the text of the prompt, and the mark that breaks control tokens in it.
+    fn render_marked(
+        &self,
+        messages: &[Message],
+        tools: &[Json],
+        options: &RenderOptions,
+        variables: &Map<String, Json>,
+    ) -> Result<(String, char), ChatError> {
+        let extra = Json::Object(variables.clone());
+        let values = || tools.iter().chain([&extra]);
+        let bytes = validate(messages, values())?;
+        let mark = marks::unused_mark(messages, values()).ok_or(ChatError::TooLong(bytes))?;
+        let insert_marks = |text: &str| marks::insert_marks(text, &self.control, mark);
+        let variables = variables.iter().map(|(name, json)| (name.clone(), value(json, mark, &insert_marks)));
+        let globals = Globals { time: options.time, ending: options.ending, variables: variables.collect() };
+        let marked = ChatValues::new(messages, tools, mark, &insert_marks);
+        let rendered = self.jinja.render(&marked, &globals)?;
 
         // What the template ignores can change without changing the prompt. No marked text has two marks in a row.
         let changed = ChatValues::new(messages, tools, mark, &|text| format!("{text}{mark}{mark}"));
-        let is_same = |values| self.render_text(&values, time).is_ok_and(|other| other == rendered);
+        let is_same = |values| self.jinja.render(&values, &globals).is_ok_and(|other| other == rendered);
         for role in messages.iter().map(|message| message.role.as_str()).collect::<BTreeSet<_>>() {
             let values = marked.messages.iter().zip(&changed.messages).zip(messages);
             let values =
                 values.map(|((same, other), message)| if message.role == role { other } else { same });
             if is_same(ChatValues { messages: values.cloned().collect(), ..marked.clone() })
-                && !self.writes_role(role, mark, time)
+                && !self.writes_role(role, mark, &globals)
             {
                 return Err(ChatError::UnknownRole(role.to_owned()));
             }
@@ -146,30 +228,38 @@ impl ChatTemplate {
         if !tools.is_empty() && is_same(ChatValues { tools: changed.tools, ..marked }) {
             return Err(ChatError::NoTools);
         }
-        Ok(ChatPrompt::new(rendered, mark))
+        Ok((rendered, mark))
     }
 
     /// Returns whether the template writes a message of this role in a simple chat. Some leave it out only in certain
     /// turns, as Mistral Nemo's does with the system message while it answers a tool.
-    fn writes_role(&self, role: &str, mark: char, time: RenderTime) -> bool {
+    fn writes_role(&self, role: &str, mark: char, globals: &Globals) -> bool {
         let (probe, user) = (Message::new(role, mark), Message::new("user", "?"));
         [[probe.clone(), user.clone()], [user, probe]].iter().any(|messages| {
             let values = ChatValues::new(messages, &[], mark, &str::to_owned);
-            self.render_text(&values, time).is_ok_and(|text| text.contains(mark))
+            self.jinja.render(&values, globals).is_ok_and(|text| text.contains(mark))
         })
     }
+}
 
-    fn render_text(&self, chat: &ChatValues, time: RenderTime) -> Result<String, ChatError> {
+impl Jinja {
+    fn render_probe(&self, Conversation { messages, tools }: &Conversation) -> Option<String> {
+        let values = ChatValues::new(messages, tools, marks::unused_mark(messages, tools)?, &str::to_owned);
+        self.render(&values, &Globals::default()).ok()
+    }
+
+    fn render(&self, chat: &ChatValues, globals: &Globals) -> Result<String, ChatError> {
         // Templates ask whether there are tools, not how many.
         let tools = Some(&chat.tools).filter(|tools| !tools.is_empty());
         let tokens = self.named_tokens.iter().map(|(name, text)| (name.as_str(), Value::from(text.as_str())));
-        let mut variables: BTreeMap<&str, Value> = tokens.collect();
+        let given = globals.variables.iter().map(|(name, value)| (name.as_str(), value.clone()));
+        let mut variables: BTreeMap<&str, Value> = given.chain(tokens).collect();
+        variables.entry("documents").or_insert_with(|| Value::from(()));
         variables.extend([
             ("messages", Value::from(chat.messages.clone())),
-            ("add_generation_prompt", Value::from(true)),
+            ("add_generation_prompt", Value::from(globals.ending == Ending::NewTurn)),
             ("tools", Value::from(tools.cloned())),
-            ("documents", Value::from(())),
-            (TIME_VARIABLE, Value::from(time.0)),
+            (TIME_VARIABLE, Value::from(globals.time.0)),
             (MARK_VARIABLE, Value::from(chat.mark)),
         ]);
         let template = self.environment.get_template(TEMPLATE_NAME).map_err(ChatError::Failed)?;
@@ -177,9 +267,23 @@ impl ChatTemplate {
     }
 }
 
+/// Returns the messages with [`CUT`] after the text of the last one, and that text.
+fn with_cut(messages: &[Message]) -> Result<(Vec<Message>, String), ChatError> {
+    let mut messages = messages.to_vec();
+    let content = messages.last_mut().ok_or(ChatError::NoMessages)?.members.get_mut(CONTENT);
+    let text = match content {
+        Some(Json::Array(blocks)) => blocks.last_mut().and_then(|block| block.get_mut("text")),
+        text => text,
+    };
+    let Some(Json::String(text)) = text else { return Err(ChatError::CannotContinue) };
+    let prefill = text.clone();
+    text.push_str(CUT);
+    Ok((messages, prefill))
+}
+
 /// Validates the messages, and returns the length of all texts. A role is rendered next to control tokens, so it must be a
 /// plain name.
-fn validate(messages: &[Message], tools: &[Json]) -> Result<usize, ChatError> {
+fn validate<'a>(messages: &[Message], values: impl Iterator<Item = &'a Json>) -> Result<usize, ChatError> {
     if messages.is_empty() {
         return Err(ChatError::NoMessages);
     }
@@ -187,7 +291,7 @@ fn validate(messages: &[Message], tools: &[Json]) -> Result<usize, ChatError> {
         return Err(ChatError::TooManyMessages(messages.len()));
     }
     let mut bytes = 0;
-    visit_texts(messages, tools, &mut |text| bytes += text.len());
+    visit_texts(messages, values, &mut |text| bytes += text.len());
     if bytes > MAX_TEXT_BYTES {
         return Err(ChatError::TooLong(bytes));
     }

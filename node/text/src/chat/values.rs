@@ -39,7 +39,7 @@ impl ChatValues {
     }
 }
 
-fn value(json: &Json, mark: char, text: &dyn Fn(&str) -> String) -> Value {
+pub(super) fn value(json: &Json, mark: char, text: &dyn Fn(&str) -> String) -> Value {
     match json {
         Json::String(string) => Value::from(text(string)),
         Json::Array(items) => items.iter().map(|item| value(item, mark, text)).collect(),

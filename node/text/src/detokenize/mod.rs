@@ -31,6 +31,7 @@ pub struct TextDelta {
 }
 
 /// Decodes the ids of one choice. A continued stream creates a new one and [replays](Self::replay) the earlier ids.
+#[derive(Clone)]
 pub struct Detokenizer {
     tokenizer: Arc<Tokenizer>,
     decoder: Utf8Decoder,

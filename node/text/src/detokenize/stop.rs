@@ -1,6 +1,7 @@
 //! Stop string matching: finds the first complete stop string, and the suffix of the text that may still become one.
 
 /// The stop strings of a request.
+#[derive(Clone)]
 pub(crate) struct StopStrings {
     strings: Vec<String>,
 }

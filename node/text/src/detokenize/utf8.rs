@@ -4,7 +4,7 @@
 const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
 
 /// Decodes bytes incrementally. The result equals `String::from_utf8_lossy` of all bytes together.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Utf8Decoder {
     /// A partial character: at most 3 bytes between calls.
     partial: Vec<u8>,

@@ -2,6 +2,8 @@
 #![expect(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod agrees_with_llamacpp;
+mod answer_formats;
+mod answers;
 mod bad_vocabularies;
 mod byte_level_bpe;
 mod chat;
@@ -10,6 +12,7 @@ mod gguf_families;
 mod hugging_face;
 mod hugging_face_files;
 mod polyfills;
+mod reasoning;
 mod sentence_piece;
 mod support;
 mod tools;

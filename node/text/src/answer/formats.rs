@@ -1,0 +1,161 @@
+//! How each model family writes reasoning and tool calls.
+
+use Marker::{
+    CallClose, CallOpen, Element, HeaderEnd, Ignored, KeyClose, KeyOpen, MessageEnd, NameEnd, Quote,
+    SectionClose, SectionOpen, ValueClose, ValueOpen,
+};
+
+/// The meaning of a piece of syntax.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Marker {
+    ReasoningOpen,
+    /// A `ReasoningOpen` with a control token. No text is mistaken for it, so it also counts in the middle of an answer.
+    LateReasoningOpen,
+    ReasoningClose,
+    /// Surrounds calls. Models sometimes leave it out.
+    SectionOpen,
+    SectionClose,
+    CallOpen,
+    NameEnd,
+    CallClose,
+    KeyOpen,
+    KeyClose,
+    /// Ends the attributes that follow a key.
+    ValueOpen,
+    ValueClose,
+    /// Surrounds a string that has no escapes.
+    Quote,
+    /// Begins the tag of an XML element.
+    Element,
+    /// Ends the header of a Harmony message.
+    HeaderEnd,
+    MessageEnd,
+    Ignored,
+}
+
+/// The syntax of the arguments that follow a tool's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ArgumentSyntax {
+    /// Name and arguments are members of one JSON object.
+    Envelope,
+    Json,
+    Tags,
+    /// Tags with each value on lines of its own.
+    TagLines,
+    Elements,
+}
+
+/// Whether an answer that begins with JSON, without a marker, can be a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BareCalls {
+    Never,
+    /// Small models forget their markers.
+    Tolerated,
+    Usual,
+}
+
+/// The format of tool calls.
+#[derive(Debug)]
+pub(super) struct CallFormat {
+    pub(super) name: &'static str,
+    /// A chat template has this format if it writes all of these texts.
+    pub(super) signs: &'static [&'static str],
+    pub(super) markers: &'static [(Marker, &'static str)],
+    /// May stand before a tool's name.
+    pub(super) name_prefix: &'static str,
+    pub(super) arguments: ArgumentSyntax,
+    pub(super) bare_calls: BareCalls,
+}
+
+const fn format(
+    name: &'static str,
+    signs: &'static [&'static str],
+    arguments: ArgumentSyntax,
+    markers: &'static [(Marker, &'static str)],
+) -> CallFormat {
+    CallFormat { name, signs, markers, name_prefix: "", arguments, bare_calls: BareCalls::Never }
+}
+
+pub(super) const HARMONY: &str = "harmony";
+pub(super) const KIMI_K2: &str = "kimi-k2";
+
+/// The markers around reasoning. A template has each pair of which it writes one.
+pub(super) const REASONING: [(&str, &str); 6] = [
+    ("<think>", "</think>"),
+    ("[THINK]", "[/THINK]"),
+    ("<|channel>thought", "<channel|>"),
+    ("<|open|>think<|sep|>", "<|close|>think<|sep|>"),
+    ("<mm:think>", "</mm:think>"),
+    ("<seed:think>", "</seed:think>"),
+];
+
+/// Qwen 2.5 and 3, Hermes, Mistral Nemo, Granite, Nemotron Nano 2, MiniMax M1, and any template that matches no other format.
+#[rustfmt::skip]
+pub(super) static JSON: CallFormat = CallFormat { bare_calls: BareCalls::Tolerated, ..format("json", &[], ArgumentSyntax::Envelope, &[
+    (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"), (CallOpen, "<tool_calls>"), (CallClose, "</tool_calls>"),
+    (CallOpen, "<TOOLCALL>"), (CallClose, "</TOOLCALL>"),
+    (CallOpen, "[TOOL_CALLS]"), (CallOpen, "<|python_tag|>"), (CallOpen, "<|tool_call|>"), (CallOpen, "<|function_call|>"),
+])};
+
+/// The first format whose signs match applies.
+#[rustfmt::skip]
+pub(super) static FORMATS: [CallFormat; 14] = [
+    CallFormat { name_prefix: "functions.", ..format(HARMONY, &["<|channel|>", "<|message|>"], ArgumentSyntax::Json, &[
+        (HeaderEnd, "<|message|>"), (MessageEnd, "<|end|>"), (MessageEnd, "<|call|>"), (MessageEnd, "<|return|>"),
+    ])},
+    CallFormat { name_prefix: "call:", ..format("gemma-4", &["<|tool_call>"], ArgumentSyntax::Json, &[
+        (CallOpen, "<|tool_call>"), (NameEnd, "{"), (Quote, "<|\"|>"), (CallClose, "<tool_call|>"),
+    ])},
+    format("kimi-k3", &["<|open|>call tool="], ArgumentSyntax::Tags, &[
+        (SectionOpen, "<|open|>tools<|sep|>"), (SectionClose, "<|close|>tools<|sep|>"),
+        (CallOpen, "<|open|>call tool=\""), (NameEnd, "<|sep|>"), (CallClose, "<|close|>call<|sep|>"),
+        (KeyOpen, "<|open|>argument key=\""), (KeyClose, "\""), (ValueOpen, "<|sep|>"), (ValueClose, "<|close|>argument<|sep|>"),
+        (Ignored, "<|open|>response<|sep|>"), (Ignored, "<|close|>response<|sep|>"), (Ignored, "<|close|>message<|sep|>"),
+    ]),
+    CallFormat { name_prefix: "functions.", ..format(KIMI_K2, &["<|tool_call_argument_begin|>"], ArgumentSyntax::Json, &[
+        (SectionOpen, "<|tool_calls_section_begin|>"), (SectionClose, "<|tool_calls_section_end|>"),
+        (CallOpen, "<|tool_call_begin|>"), (NameEnd, "<|tool_call_argument_begin|>"), (CallClose, "<|tool_call_end|>"),
+    ])},
+    format("deepseek-dsml", &["｜DSML｜"], ArgumentSyntax::Tags, &[
+        (SectionOpen, "<｜DSML｜function_calls>"), (SectionClose, "</｜DSML｜function_calls>"),
+        (SectionOpen, "<｜DSML｜tool_calls>"), (SectionClose, "</｜DSML｜tool_calls>"),
+        (CallOpen, "<｜DSML｜invoke name=\""), (NameEnd, ">"), (CallClose, "</｜DSML｜invoke>"),
+        (KeyOpen, "<｜DSML｜parameter name=\""), (KeyClose, "\""), (ValueOpen, ">"), (ValueClose, "</｜DSML｜parameter>"),
+    ]),
+    CallFormat { bare_calls: BareCalls::Tolerated, ..format("deepseek-r1", &["<｜tool▁sep｜>", "```json"], ArgumentSyntax::Json, &[
+        (SectionOpen, "<｜tool▁calls▁begin｜>"), (SectionClose, "<｜tool▁calls▁end｜>"),
+        (CallOpen, "<｜tool▁call▁begin｜>function<｜tool▁sep｜>"), (NameEnd, "```json"), (CallClose, "```<｜tool▁call▁end｜>"),
+    ])},
+    CallFormat { bare_calls: BareCalls::Tolerated, ..format("deepseek-v3.1", &["<｜tool▁sep｜>"], ArgumentSyntax::Json, &[
+        (SectionOpen, "<｜tool▁calls▁begin｜>"), (SectionClose, "<｜tool▁calls▁end｜>"),
+        (CallOpen, "<｜tool▁call▁begin｜>"), (NameEnd, "<｜tool▁sep｜>"), (CallClose, "<｜tool▁call▁end｜>"),
+    ])},
+    format("minimax-m3", &["]<]minimax[>["], ArgumentSyntax::Elements, &[
+        (SectionOpen, "]<]minimax[>[<tool_call>"), (SectionClose, "]<]minimax[>[</tool_call>"),
+        (CallOpen, "]<]minimax[>[<invoke name=\""), (NameEnd, ">"), (Element, "]<]minimax[>[<"),
+    ]),
+    format("minimax-m2", &["<minimax:tool_call>"], ArgumentSyntax::Tags, &[
+        (SectionOpen, "<minimax:tool_call>"), (SectionClose, "</minimax:tool_call>"),
+        (CallOpen, "<invoke name=\""), (NameEnd, ">"), (CallClose, "</invoke>"),
+        (KeyOpen, "<parameter name=\""), (KeyClose, "\">"), (ValueClose, "</parameter>"),
+    ]),
+    format("seed", &["<seed:tool_call>"], ArgumentSyntax::Tags, &[
+        (SectionOpen, "<seed:tool_call>"), (SectionClose, "</seed:tool_call>"),
+        (CallOpen, "<function="), (NameEnd, ">"), (CallClose, "</function>"),
+        (KeyOpen, "<parameter="), (KeyClose, ">"), (ValueClose, "</parameter>"),
+    ]),
+    format("qwen-xml", &["<function=", "<parameter="], ArgumentSyntax::TagLines, &[
+        (SectionOpen, "<tool_call>"), (SectionClose, "</tool_call>"),
+        (CallOpen, "<function="), (NameEnd, ">"), (CallClose, "</function>"),
+        (KeyOpen, "<parameter="), (KeyClose, ">"), (ValueClose, "</parameter>"),
+    ]),
+    format("glm", &["<arg_key>"], ArgumentSyntax::Tags, &[
+        (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"),
+        (KeyOpen, "<arg_key>"), (KeyClose, "</arg_key>"), (ValueOpen, "<arg_value>"), (ValueClose, "</arg_value>"),
+    ]),
+    format("mistral", &["[TOOL_CALLS]", "[ARGS]"], ArgumentSyntax::Json, &[(CallOpen, "[TOOL_CALLS]"), (NameEnd, "[ARGS]")]),
+    CallFormat { bare_calls: BareCalls::Usual, ..format("llama", &["ipython", "header_"], ArgumentSyntax::Json, &[
+        (CallOpen, "<|python_tag|>"), (CallOpen, "<function="), (NameEnd, ">"), (CallClose, "</function>"),
+        (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"),
+    ])},
+];

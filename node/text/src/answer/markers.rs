@@ -1,0 +1,164 @@
+//! A model's answer format, with its markers spelled in the model's vocabulary.
+//!
+//! Where the vocabulary has a control token for a marker, only that token counts: a model that writes the same characters
+//! is writing about the marker.
+
+use std::collections::VecDeque;
+
+use helixflow_model::TokenId;
+
+use super::formats::{BareCalls, CallFormat, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING};
+use super::parser::Opening;
+use crate::tokenizer::Tokenizer;
+
+/// The smallest part of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Symbol {
+    Char(char),
+    Control(TokenId),
+}
+
+/// A symbol, or a whole marker with its text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lexeme {
+    Char(char),
+    Control,
+    Marker(Marker, &'static str),
+}
+
+#[derive(Debug)]
+struct SpelledMarker {
+    marker: Marker,
+    text: &'static str,
+    symbols: Vec<Symbol>,
+}
+
+/// How a model writes reasoning and tool calls.
+#[derive(Debug)]
+pub struct AnswerFormat {
+    pub(super) calls: &'static CallFormat,
+    reasoning: Vec<(&'static str, &'static str)>,
+    markers: Vec<SpelledMarker>,
+}
+
+impl AnswerFormat {
+    /// Chooses the format by the texts that a chat template writes.
+    pub(crate) fn detect(template_text: &str, tokenizer: &Tokenizer) -> Self {
+        let has = |sign: &&str| template_text.contains(sign);
+        let calls = FORMATS.iter().find(|format| format.signs.iter().all(has)).unwrap_or(&JSON);
+        let reasoning: Vec<_> =
+            REASONING.into_iter().filter(|(open, close)| has(open) || has(close)).collect();
+        let is_control = |(id, text): &(TokenId, &str)| {
+            text.len() > 1 && tokenizer.token_bytes(*id).is_ok_and(<[u8]>::is_empty)
+        };
+        let controls: Vec<_> =
+            (0..).map(TokenId).zip(tokenizer.texts.iter().map(String::as_str)).filter(is_control).collect();
+        let spell = |(marker, text)| SpelledMarker { marker, text, symbols: spell(text, &controls) };
+        let mut markers: Vec<_> = calls.markers.iter().copied().map(spell).collect();
+        for (open, close) in &reasoning {
+            let late = spell((Marker::LateReasoningOpen, open));
+            markers.extend(matches!(late.symbols.first(), Some(Symbol::Control(_))).then_some(late));
+            markers.extend([(Marker::ReasoningOpen, *open), (Marker::ReasoningClose, *close)].map(spell));
+        }
+        Self { calls, reasoning, markers }
+    }
+
+    /// Returns the name of the format of calls, such as `qwen-xml`.
+    pub const fn name(&self) -> &'static str {
+        self.calls.name
+    }
+
+    /// Whether an answer consists of messages with headers.
+    pub(crate) fn is_harmony(&self) -> bool {
+        self.calls.name == HARMONY
+    }
+
+    /// Whether the template lacks nothing but a description of the tools, as those of DeepSeek R1 and V3.1 do.
+    pub(crate) fn needs_tool_descriptions(&self) -> bool {
+        self.calls.name != JSON.name && self.calls.bare_calls == BareCalls::Tolerated
+    }
+
+    /// Whether the id of a call contains the name of its tool.
+    pub(crate) fn has_names_in_ids(&self) -> bool {
+        self.calls.name == KIMI_K2
+    }
+
+    pub(super) fn has(&self, marker: Marker) -> bool {
+        self.markers.iter().any(|spelled| spelled.marker == marker)
+    }
+
+    /// Returns the marker that would close the reasoning which a prompt has just opened.
+    pub(crate) fn missing_close(&self, prompt: &str) -> Option<&'static str> {
+        self.reasoning.iter().find(|(open, _)| prompt.trim_end().ends_with(open)).map(|(_, close)| *close)
+    }
+
+    /// Returns where the answer to a prompt begins.
+    pub(crate) fn opening(&self, prompt: &str) -> Opening {
+        if self.missing_close(prompt).is_some() {
+            Opening::Reasoning
+        } else if self.reasoning.iter().any(|(_, close)| prompt.trim_end().ends_with(close)) {
+            Opening::AfterReasoning
+        } else {
+            Opening::Turn
+        }
+    }
+
+    /// Returns where the answer begins if it continues this text of the assistant.
+    pub(crate) fn opening_after(&self, prefill: &str) -> Opening {
+        let is_open =
+            |(open, close): &(&str, &str)| prefill.trim_start().starts_with(open) && !prefill.contains(close);
+        if self.reasoning.iter().any(is_open) { Opening::Reasoning } else { Opening::Text }
+    }
+
+    /// Removes the next lexeme from `pending`. Returns `None` while more symbols could complete one of the `active` markers.
+    pub(super) fn next(
+        &self,
+        pending: &mut VecDeque<Symbol>,
+        active: &[Marker],
+        at_end: bool,
+    ) -> Option<Lexeme> {
+        let first = *pending.front()?;
+        let mut is_partial = false;
+        for spelled in &self.markers {
+            let SpelledMarker { marker, text, symbols } = spelled;
+            if symbols.first() == Some(&first)
+                && active.contains(marker)
+                && symbols.iter().zip(&*pending).all(|(expected, found)| expected == found)
+            {
+                if pending.len() >= symbols.len() {
+                    pending.drain(..symbols.len());
+                    return Some(Lexeme::Marker(*marker, text));
+                }
+                is_partial = true;
+            }
+        }
+        if is_partial && !at_end {
+            return None;
+        }
+        pending.pop_front().map(|symbol| match symbol {
+            Symbol::Char(character) => Lexeme::Char(character),
+            Symbol::Control(_) => Lexeme::Control,
+        })
+    }
+
+    /// Whether these symbols and a marker that opens reasoning agree as far as both go.
+    pub(super) fn may_open_reasoning(&self, symbols: &[Symbol]) -> bool {
+        let mut opens = self.markers.iter().filter(|spelled| spelled.marker == Marker::ReasoningOpen);
+        opens.any(|open| open.symbols.iter().zip(symbols).all(|(expected, found)| expected == found))
+    }
+}
+
+fn spell(mut text: &str, controls: &[(TokenId, &str)]) -> Vec<Symbol> {
+    let controls: Vec<_> = controls.iter().filter(|(_, control)| text.contains(control)).collect();
+    let mut symbols = Vec::new();
+    while let Some(first) = text.chars().next() {
+        let control = controls.iter().filter(|(_, control)| text.starts_with(control));
+        let (symbol, length) = match control.max_by_key(|(_, control)| control.len()) {
+            Some((id, control)) => (Symbol::Control(*id), control.len()),
+            None => (Symbol::Char(first), first.len_utf8()),
+        };
+        symbols.push(symbol);
+        text = &text[length..];
+    }
+    symbols
+}

@@ -1,0 +1,36 @@
+//! Streaming parsers for a model's answer: separate its reasoning, its text and its tool calls.
+//!
+//! The deltas depend only on the token ids, so a continued stream replays its tokens and gets the same ones. Each
+//! character is read a bounded number of times, and output that is no valid call comes back as text.
+//!
+//! ```text
+//! formats        the markers of each model family
+//! markers        finds them among characters and control tokens
+//! parser         feeds tokens to the state machine in the order of the text
+//! machine        the state machine: reasoning, text, and the beginning and end of calls
+//! call           one call, read by one of the next four
+//! envelope       {"name": …, "arguments": …}
+//! json           JSON, and its dialects of Python and Gemma 4
+//! tags           one tag for each argument
+//! elements       nested XML elements
+//! typed_value    converts an unquoted value to the type that the tool's schema gives it
+//! guide          tells an engine where the request's JSON schema applies
+//! ```
+
+mod call;
+mod deltas;
+mod elements;
+mod envelope;
+mod formats;
+mod guide;
+mod json;
+mod machine;
+mod markers;
+mod parser;
+mod tags;
+mod typed_value;
+
+pub use deltas::AnswerDelta;
+pub use guide::{Guidance, SchemaGuide};
+pub use markers::AnswerFormat;
+pub use parser::{AnswerOptions, AnswerParser, Opening, SchemaScope};

@@ -1,0 +1,106 @@
+//! The parser of one choice: passes its text and its control tokens to the state machine, in the order of the tokens.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use helixflow_model::TokenId;
+use serde_json::Value;
+
+use super::deltas::AnswerDelta;
+use super::machine::{Machine, State};
+use super::markers::{AnswerFormat, Symbol};
+use crate::detokenize::TextDelta;
+use crate::tokenizer::Tokenizer;
+
+/// Where the prompt leaves the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Opening {
+    /// At the beginning of the assistant's turn, where the model may begin to reason.
+    Turn,
+    /// Inside the reasoning.
+    Reasoning,
+    /// After the reasoning, which is empty if thinking is switched off.
+    AfterReasoning,
+    /// Inside the text of a prefilled answer.
+    Text,
+}
+
+/// The part of an answer that the request's JSON schema constrains. Under a schema, every format writes a call as
+/// `{"name": …, "arguments": …}`, because all engines can enforce JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SchemaScope {
+    /// The request has no schema.
+    Nothing,
+    /// Each call that the model decides to make.
+    Calls,
+    /// Everything after the reasoning: one call, or a JSON text.
+    Answer,
+}
+
+/// What a parser knows about its request.
+#[derive(Debug)]
+pub struct AnswerOptions {
+    /// The model's format.
+    pub format: Arc<AnswerFormat>,
+    /// Where the prompt ends.
+    pub opening: Opening,
+    /// The schemas of the tools' arguments, by the tools' names. A call of another tool is text.
+    pub tools: BTreeMap<String, Value>,
+    /// If false, the first call ends the answer.
+    pub parallel_calls: bool,
+    /// What the request's schema constrains.
+    pub schema: SchemaScope,
+}
+
+/// Parses the answer of one choice.
+#[derive(Clone)]
+pub struct AnswerParser {
+    pub(super) tokenizer: Arc<Tokenizer>,
+    pub(super) machine: Machine,
+    /// The tokens whose text the detokenizer has not released, each with the offset at which its text ends.
+    unread: VecDeque<(usize, TokenId)>,
+}
+
+impl AnswerParser {
+    /// Creates a parser at the end of the prompt.
+    pub fn new(tokenizer: Arc<Tokenizer>, options: Arc<AnswerOptions>) -> Self {
+        Self { tokenizer, machine: Machine::new(options), unread: VecDeque::new() }
+    }
+
+    /// Adds a token, with the text that the detokenizer has released for it.
+    pub fn push(&mut self, token: TokenId, text: &TextDelta) -> Vec<AnswerDelta> {
+        self.unread.push_back((text.offset + text.text.len() + text.held_back, token));
+        self.read(text);
+        self.machine.deltas.take()
+    }
+
+    /// Ends the answer with the detokenizer's last text. `is_cut` tells that a limit or a stop string has ended it.
+    pub fn finish(&mut self, text: &TextDelta, is_cut: bool) -> Vec<AnswerDelta> {
+        self.read(text);
+        self.machine.finish(is_cut);
+        self.machine.deltas.take()
+    }
+
+    /// Whether the answer has all the calls that it may have, so that the choice can end.
+    pub const fn is_done(&self) -> bool {
+        matches!(self.machine.state, State::Done)
+    }
+
+    fn read(&mut self, text: &TextDelta) {
+        for (index, character) in text.text.char_indices() {
+            self.end_tokens(text.offset + index);
+            self.machine.push(Symbol::Char(character));
+        }
+        self.end_tokens(text.offset + text.text.len());
+    }
+
+    fn end_tokens(&mut self, offset: usize) {
+        while let Some(&(_, token)) = self.unread.front().filter(|(end, _)| *end <= offset) {
+            self.unread.pop_front();
+            if self.tokenizer.token_bytes(token).is_ok_and(<[u8]>::is_empty) {
+                self.machine.push(Symbol::Control(token));
+            }
+            self.machine.end_token();
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Rendering a chat for a model that reasons, and continuing its last message.
+
+use helixflow_text::{ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Opening, RenderOptions};
+use serde_json::{Value, json};
+
+use crate::support::{encode_chat, smollm};
+
+const TURNS: &str = "{% for m in messages %}{{ m.role }}:{{ m.content | trim }};{% endfor %}";
+
+fn render(source: &str, messages: &Value, options: RenderOptions) -> Result<ChatPrompt, ChatError> {
+    let template = ChatTemplate::new(source, &smollm()).unwrap();
+    let conversation: Conversation = serde_json::from_value(json!({ "messages": messages })).unwrap();
+    template.render(&template.adapt(conversation, false).messages, &[], options)
+}
+
+/// Returns what a template writes after the messages, and where that leaves the answer.
+fn tail(source: &str, options: RenderOptions) -> (String, Opening) {
+    let prompt =
+        render(&format!("{TURNS}{source}"), &json!([{ "role": "user", "content": "" }]), options).unwrap();
+    (prompt.text().replace("user:;", ""), prompt.opening())
+}
+
+fn thinking(is_on: bool) -> RenderOptions {
+    RenderOptions { thinking: Some(is_on), ..RenderOptions::default() }
+}
+
+fn variables(variables: &Value) -> RenderOptions {
+    RenderOptions { variables: variables.as_object().unwrap().clone(), ..thinking(true) }
+}
+
+#[test]
+fn thinking_is_switched_by_whatever_variable_the_template_reads() {
+    for switch in ["enable_thinking", "thinking", "thinking_mode != 'disabled'"] {
+        let source = format!("{{% if {switch} %}}<think>{{% else %}}</think>{{% endif %}}");
+        assert_eq!(tail(&source, thinking(true)), ("<think>".to_owned(), Opening::Reasoning));
+        for off in [thinking(false), variables(&json!({ "enable_thinking": false }))] {
+            assert_eq!(tail(&source, off), ("</think>".to_owned(), Opening::AfterReasoning));
+        }
+    }
+    assert_eq!(tail("<think>", thinking(false)), ("<think></think>".to_owned(), Opening::AfterReasoning));
+}
+
+#[test]
+fn an_effort_that_the_template_does_not_know_is_mapped_or_dropped() {
+    let picky = "{% if reasoning_effort == 'medium' %}{{ raise_exception('no') }}{% endif %}{{ reasoning_effort }}{# 'max' #}";
+    for (effort, expected) in [("minimal", "low"), ("medium", ""), ("xhigh", "high"), ("max", "max")] {
+        assert_eq!(
+            tail(picky, RenderOptions { effort: Some(effort.to_owned()), ..thinking(true) }).0,
+            expected
+        );
+    }
+    assert_eq!(tail(picky, thinking(false)).0, "low");
+}
+
+#[test]
+fn variables_replace_neither_messages_nor_control_tokens() {
+    let given = variables(&json!({ "name": "<|end|>", "messages": [], "eos_token": "x" }));
+    let source = format!("{TURNS}{{{{ name }}}}{{{{ eos_token }}}}");
+    let prompt = render(&source, &json!([{ "role": "user", "content": "a" }]), given).unwrap();
+    assert_eq!(prompt.text(), "user:a;<|end|><|end|>");
+    assert_eq!(
+        encode_chat(&smollm(), &prompt).unwrap().iter().filter(|id| Some(**id) == smollm().eos()).count(),
+        1
+    );
+}
+
+#[test]
+fn reasoning_is_left_out_if_the_template_would_only_print_its_blocks() {
+    let messages = json!([{ "role": "assistant", "content": "a", "reasoning_content": "Hm" }]);
+    assert_eq!(render(TURNS, &messages, RenderOptions::default()).unwrap().text(), "assistant:a;");
+}
+
+#[test]
+fn a_continued_message_ends_the_prompt() {
+    let source = format!("{TURNS}{{% if add_generation_prompt %}}assistant:<think>{{% endif %}}");
+    for (content, ending, end, opening) in [
+        ("1, 2, ", Ending::ContinueLast, "assistant:1, 2, ", Opening::Text),
+        ("<think>So", Ending::ContinueLast, "assistant:<think>So", Opening::Reasoning),
+        ("1", Ending::Closed, "assistant:1;", Opening::Turn),
+    ] {
+        let messages =
+            json!([{ "role": "user", "content": "Count" }, { "role": "assistant", "content": content }]);
+        let prompt =
+            render(&source, &messages, RenderOptions { ending, ..RenderOptions::default() }).unwrap();
+        assert_eq!((prompt.text(), prompt.opening()), (format!("user:Count;{end}"), opening));
+    }
+}
+
+#[test]
+fn earlier_reasoning_and_call_ids_take_the_form_that_the_template_reads() {
+    let call = json!({ "id": "abc123def", "function": { "name": "f", "arguments": {} } });
+    let messages = json!([
+        { "role": "user", "content": "?" },
+        { "role": "assistant", "content": "", "reasoning_content": "Hm", "tool_calls": [call] },
+        { "role": "tool", "content": "9", "tool_call_id": "abc123def" },
+    ]);
+    let blocks = "{% if m.content is not string %}{{ m.content[0].thinking }}{% endif %}";
+    for reasoning in ["{{ m.reasoning_content }}", "{{ m.reasoning }}", "{{ m.thinking }}", blocks] {
+        let calls = "{% for c in m.tool_calls %}{{ c.id }}<|tool_call_argument_begin|>{{ c.function.arguments }}{% endfor %}";
+        let text = "{% if m.content is string %}{{ m.content }}{% endif %}";
+        let source = format!(
+            "{{% for m in messages %}}{reasoning}{calls}{{{{ m.tool_call_id }}}}{text};{{% endfor %}}"
+        );
+        let prompt = render(&source, &messages, RenderOptions::default()).unwrap();
+        assert_eq!(prompt.text(), "?;Hmfunctions.f:0<|tool_call_argument_begin|>{};functions.f:09;");
+    }
+}
