@@ -115,6 +115,17 @@ impl PagePool {
         cached
     }
 
+    /// Reserves further pages until the table can cover `positions`. Returns false if too few are available.
+    pub fn reserve(&mut self, table: &mut PageTable, positions: usize) -> bool {
+        let missing = positions.div_ceil(PAGE_POSITIONS).saturating_sub(table.pages.len() + table.reserved);
+        if missing > self.available() {
+            return false;
+        }
+        table.reserved += missing;
+        self.reserved += missing;
+        true
+    }
+
     /// Allocates reserved pages until the table covers `positions`. Returns false if the reservation is too small.
     pub fn grow(&mut self, table: &mut PageTable, positions: usize) -> bool {
         while table.pages.len() * PAGE_POSITIONS < positions {

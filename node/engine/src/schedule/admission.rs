@@ -11,6 +11,7 @@ impl Scheduler {
     ///
     /// A continued choice that already has all its tokens ends here.
     pub fn admit(&mut self, deliver: Deliver<'_>) {
+        self.extend_reservations();
         let keys: Vec<SequenceKey> = self.waiting.keys().copied().collect();
         for key in keys {
             if let Some(finish) = self.finish(key) {
@@ -20,6 +21,27 @@ impl Scheduler {
             } else if self.running.len() >= self.budget.sequences || !self.try_admit(key) {
                 break;
             }
+        }
+    }
+
+    /// Gives a page to each sequence that has outgrown its reservation, or else returns the sequence to the queue.
+    fn extend_reservations(&mut self) {
+        let mut preempted = Vec::new();
+        for (key, running) in &mut self.running {
+            if !self.pool.reserve(&mut running.table, running.history.tokens().len()) {
+                preempted.push(*key);
+            }
+        }
+        for key in preempted {
+            let Some(mut running) = self.running.remove(&key) else { continue };
+            // The pages of the sequences before it may be enough for this one.
+            if self.pool.reserve(&mut running.table, running.history.tokens().len()) {
+                self.running.insert(key, running);
+                continue;
+            }
+            self.pool.release(running.table);
+            running.history.is_preempted = true;
+            self.waiting.insert(key, running.history);
         }
     }
 
@@ -46,16 +68,19 @@ impl Scheduler {
         else {
             return true;
         };
-        let positions = positions(history.prompt(), &request.stop_conditions);
+        let positions = positions(history.prompt(), &request.stop_conditions)
+            .min(history.tokens().len() + self.budget.reserved_tokens);
         let Some(table) = self.pool.open(request.salt, history.tokens(), positions) else { return false };
         let Some(history) = self.waiting.remove(&key) else { return true };
         let running = Running::new(history, table);
         let cached = running.computed;
         let (prompt, generated) = (running.history.prompt(), running.history.generated());
-        if key.choice == 0 {
-            request.usage.cached = count(cached.min(prompt));
+        if !running.history.is_preempted {
+            if key.choice == 0 {
+                request.usage.cached = count(cached.min(prompt));
+            }
+            request.usage.replayed += count(generated - cached.saturating_sub(prompt));
         }
-        request.usage.replayed += count(generated - cached.saturating_sub(prompt));
         self.running.insert(key, running);
         if let Some(turns) = self.turns.get_mut(&key.priority.0) {
             turns.admit(key.turn);

@@ -3,9 +3,9 @@
 //! A [`Scheduler`] is a state machine without threads, clocks or randomness. [`Scheduler::admit`] adds requests to the
 //! batch, [`Scheduler::step`] runs one batch and sends the events. Requests can join and leave at every step.
 //!
-//! - **Memory is reserved at admission.** A sequence waits until the pages for its prompt and its longest possible
-//!   response are free. So running sequences are never preempted. The cost: a request that allows far more tokens than
-//!   it generates delays others.
+//! - **Memory is reserved at admission**, for the prompt and up to [`Budget::reserved_tokens`] of the response. A longer
+//!   response takes more pages as it grows. If none is free, it returns to the queue and is computed again from the prefix
+//!   cache, with the same tokens. No other sequence is ever preempted.
 //! - **Decoding goes first.** Each step runs one token of every decoding sequence and then a limited number of prompt
 //!   tokens (chunked prefill).
 //! - **The order** within a priority: first the answers that began on another replica, then each tenant in turn, then first come,

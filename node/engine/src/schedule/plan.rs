@@ -2,6 +2,9 @@
 
 use crate::compute::Limits;
 
+/// Most responses are shorter, and most requests allow far more.
+const RESERVED_TOKENS: usize = 2048;
+
 /// Limits of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
@@ -11,6 +14,8 @@ pub struct Budget {
     pub max_batched_tokens: usize,
     /// Maximum prompt rows of a step in which other sequences generate. It limits the time between their tokens.
     pub prefill_rows: usize,
+    /// Maximum tokens of a response for which admission reserves memory.
+    pub reserved_tokens: usize,
 }
 
 impl Budget {
@@ -24,6 +29,7 @@ impl Budget {
             sequences: sequences.clamp(1, max_sequences),
             max_batched_tokens: rows,
             prefill_rows: prefill_rows.clamp(1, rows),
+            reserved_tokens: RESERVED_TOKENS,
         }
     }
 }
@@ -70,7 +76,8 @@ mod tests {
 
     use super::*;
 
-    const BUDGET: Budget = Budget { sequences: 8, max_batched_tokens: 16, prefill_rows: 4 };
+    const BUDGET: Budget =
+        Budget { sequences: 8, max_batched_tokens: 16, prefill_rows: 4, reserved_tokens: RESERVED_TOKENS };
 
     #[test]
     fn a_long_prompt_leaves_room_for_those_who_generate() {
@@ -91,10 +98,13 @@ mod tests {
         let limits = Limits { max_batched_tokens: 8, logit_rows: 64, pages: 1 };
         assert_eq!(
             Budget::new(limits, 100, 100),
-            Budget { sequences: 7, max_batched_tokens: 8, prefill_rows: 8 }
+            Budget { sequences: 7, max_batched_tokens: 8, prefill_rows: 8, ..BUDGET }
         );
         let least = Limits { max_batched_tokens: 1, logit_rows: 1, pages: 1 };
-        assert_eq!(Budget::new(least, 0, 0), Budget { sequences: 1, max_batched_tokens: 1, prefill_rows: 1 });
+        assert_eq!(
+            Budget::new(least, 0, 0),
+            Budget { sequences: 1, max_batched_tokens: 1, prefill_rows: 1, ..BUDGET }
+        );
     }
 
     proptest! {

@@ -113,12 +113,20 @@ impl RequestLimits {
         if let Some(token) = request.prompt.iter().chain(request.generated.iter().flatten()).find(unknown) {
             return Err(RequestRefusal::UnknownToken { token: token.0, vocab_size: self.vocab_size });
         }
-        let stop_conditions = StopConditions::new(&request.sampling, &request.eos, prompt, context);
-        let needed = positions(prompt, &stop_conditions).div_ceil(PAGE_POSITIONS);
+        let needed = positions(prompt, &self.stop_conditions(request)).div_ceil(PAGE_POSITIONS);
         if needed > self.pages {
             return Err(RequestRefusal::TooLarge { needed, total: self.pages });
         }
         Ok(())
+    }
+
+    /// Returns when a request's choices end. A request without a limit of its own ends where the context or the KV cache does.
+    pub(super) fn stop_conditions(&self, request: &Request) -> StopConditions {
+        let prompt = request.prompt.len();
+        let capacity = self.pages.saturating_mul(PAGE_POSITIONS).max(prompt).saturating_add(1);
+        let context =
+            if request.sampling.max_tokens == u32::MAX { self.context.min(capacity) } else { self.context };
+        StopConditions::new(&request.sampling, &request.eos, prompt, context)
     }
 }
 

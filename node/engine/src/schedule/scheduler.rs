@@ -97,14 +97,16 @@ impl Scheduler {
     /// Queues a request. Numbers must increase: they are the order of arrival.
     pub fn submit(&mut self, number: RequestNumber, request: Request) -> Result<(), RequestRefusal> {
         self.bounds.check(&request)?;
-        let Request { prompt, generated, sampling, constraints, seed, eos, salt, priority } = request;
+        let stop_conditions = self.bounds.stop_conditions(&request);
+        let Request { prompt, generated, sampling, constraints, seed, salt, priority, .. } = request;
         let track_distinct = sampling.repetition_penalty != 1.0;
-        let stop_conditions = StopConditions::new(&sampling, &eos, prompt.len(), self.bounds.context);
         if self.waiting.is_empty() {
             self.turns.values_mut().for_each(Turns::clear);
         }
         // Somebody reads a continued answer already, and has waited for its first token.
-        let tokens = positions(prompt.len(), &stop_conditions) * sampling.choices as usize;
+        let tokens = positions(prompt.len(), &stop_conditions)
+            .min(prompt.len() + self.budget.reserved_tokens)
+            * sampling.choices as usize;
         let is_new = generated.iter().all(Vec::is_empty);
         let turn = if is_new { self.turns.entry(priority).or_default().take(salt, tokens) } else { 0 };
         let (mut open, mut constraints) = (BTreeSet::new(), constraints.into_iter());

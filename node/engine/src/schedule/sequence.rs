@@ -35,6 +35,8 @@ pub(super) struct TokenHistory {
     /// Distinct tokens; only tracked if the request has a repetition penalty.
     distinct: Option<BTreeSet<TokenId>>,
     constraint: Option<Box<dyn TokenConstraint>>,
+    /// Whether the sequence has run, and has returned to the queue for lack of memory.
+    pub(super) is_preempted: bool,
 }
 
 impl TokenHistory {
@@ -46,7 +48,7 @@ impl TokenHistory {
     ) -> Self {
         let tokens = [prompt, generated].concat();
         let distinct = track_distinct.then(|| tokens.iter().copied().collect());
-        Self { tokens, prompt: prompt.len(), distinct, constraint }
+        Self { tokens, prompt: prompt.len(), distinct, constraint, is_preempted: false }
     }
 
     pub(super) fn tokens(&self) -> &[TokenId] {

@@ -45,7 +45,7 @@ fn reference() -> Vec<Vec<Stream>> {
 }
 
 fn budget(options: &CpuOptions, prefill_rows: usize) -> Budget {
-    Budget { sequences: 32, max_batched_tokens: options.max_batched_tokens, prefill_rows }
+    Budget { sequences: 32, max_batched_tokens: options.max_batched_tokens, prefill_rows, reserved_tokens: 8 }
 }
 
 /// Runs all requests together, twice: the second time with their prefixes in the cache.
