@@ -46,6 +46,7 @@ impl<R: RunningShard> ShardSlot<R> {
             phase: self.phase,
             detail: self.status_text.latest(),
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
+            takes_chat_input: true,
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }

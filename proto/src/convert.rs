@@ -39,6 +39,7 @@ macro_rules! convert_structs {
     )*};
 }
 
+mod chat;
 mod gpu;
 mod identity;
 mod inventory;

@@ -4,8 +4,10 @@ Its tokens depend on the seed and their position alone, except that it obeys a s
 with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
 fault. The files `model` and `key` replace its model's name and its API key while they exist. In the names of files, the
 engine notes its sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates
-answers: it holds a JSON object, and the first key that occurs in the prompt selects its value. With the file
-`own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it has a share, and takes a while to exit.
+answers: it holds a JSON object, and the first key that occurs in the prompt selects its value. Such an answer stops for
+good before the byte at position N if there is a file `hold-N`, which becomes `held-NODE`. The file `constrained` is the
+answer to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it
+has a share, and takes a while to exit.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -50,6 +52,11 @@ def setting(name: str, default: str) -> str:
         return (FOLDER / name).read_text()
     except FileNotFoundError:
         return default
+
+
+def node_name() -> str:
+    """Returns the node that has started this engine, whose folder holds the engine's log."""
+    return Path(os.readlink("/proc/self/fd/1")).parent.name
 
 
 def token(seed: int, position: int) -> int:
@@ -144,12 +151,18 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
 
     def say(self, text: str) -> None:
-        tokens = [FIRST_BYTE + byte for byte in text.encode()]
-        self.send(json.dumps({"choices": [{"index": 0, "text": text, "token_ids": tokens, "finish_reason": "stop"}]}))
+        data = text.encode()
+        for position, byte in enumerate(data):
+            if has_fault(f"hold-{position}"):
+                (FOLDER / f"held-{node_name()}").touch()
+                time.sleep(600)
+            end = "stop" if position + 1 == len(data) else None
+            self.send(json.dumps({"choices": [{"text": "?", "token_ids": [FIRST_BYTE + byte], "finish_reason": end}]}))
 
     def stream(self, request: dict[str, Any]) -> None:
         if "response_format" in request:
-            return self.say(json.dumps(request["response_format"]["json_schema"]["schema"]["const"]))
+            schema = request["response_format"]["json_schema"]["schema"]
+            return self.say(json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))
         prompt = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
         for key, answer in json.loads(setting("script", "{}")).items():
             # SentencePiece writes a space as this character.
@@ -183,7 +196,7 @@ class Handler(BaseHTTPRequestHandler):
 
 def own_gpus() -> None:
     """Locks each visible GPU until this process has exited, and notes a GPU that another engine of the node holds."""
-    node = Path(os.readlink("/proc/self/fd/1")).parent.name
+    node = node_name()
     gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     mode = fcntl.LOCK_SH if "--fraction" in sys.argv else fcntl.LOCK_EX
     for gpu in gpus:

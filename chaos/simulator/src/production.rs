@@ -104,6 +104,7 @@ fn first_report(
             phase: ShardPhase::Ready,
             detail: String::new(),
             numerics: NumericsClass("simulated".to_owned()),
+            takes_chat_input: true,
             load: LoadReport::default(),
             gpus: vec![gpu.clone()],
         });

@@ -46,6 +46,11 @@ pub(crate) fn message(text: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Prints a part of a message on standard error, without ending its line.
+pub(crate) fn message_part(text: impl fmt::Display) {
+    let _ = write!(io::stderr(), "{text}");
+}
+
 /// Asks the user to type a word, and returns whether they did.
 pub(crate) fn confirm(word: &str) -> anyhow::Result<bool> {
     anyhow::ensure!(io::stdin().is_terminal(), "standard input is not a terminal: confirm with --yes");

@@ -53,8 +53,12 @@ pub struct CachedAnswer {
     pub model_version: String,
     /// The numerics class of the replica.
     pub numerics_class: String,
-    /// The answer.
+    /// The answer, with the markup of its reasoning.
     pub text: String,
+    /// Its reasoning alone.
+    pub reasoning: String,
+    /// Its text without reasoning and markup, if that differs from `text`.
+    pub content: Option<String>,
     /// Its tokens.
     pub token_ids: Vec<u32>,
     /// Why it has ended, as `helixflow.v1.FinishReason`.

@@ -31,10 +31,17 @@ struct Entry {
 
 /// Estimates the memory of an entry.
 fn bytes_of(answer: &CachedAnswer) -> usize {
-    let texts = [&answer.model, &answer.model_version, &answer.numerics_class, &answer.text, &answer.stop];
+    let texts = [
+        &answer.model,
+        &answer.model_version,
+        &answer.numerics_class,
+        &answer.text,
+        &answer.reasoning,
+        &answer.stop,
+    ];
     // The nodes of a B-tree that grows at its end are half empty.
     2 * (size_of::<(Serial, Entry)>() + size_of::<(u64, Serial)>())
-        + texts.iter().map(|text| text.capacity()).sum::<usize>()
+        + texts.into_iter().chain(&answer.content).map(String::capacity).sum::<usize>()
         + answer.token_ids.capacity() * size_of::<u32>()
 }
 

@@ -1,15 +1,17 @@
 //! A client's request, kept until its stream ends and sent to several replicas without copying the prompt.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use helixflow_model::{Fence, ModelId, ReplicaId, TenantId};
 use helixflow_policy::routing::PrefixHashes;
 use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{GenerateResponse, Sampling, ShardGenerateRequest, TokenIds};
+use helixflow_proto::v1::{ChatInput, GenerateResponse, Sampling, ShardGenerateRequest, TokenIds};
 use tonic::{Request, Status};
 
 use super::channels::NodeChannel;
+use super::chat::legacy;
 use super::footprint::Footprint;
 use super::replies::Replies;
 use super::request_log::RequestRecord;
@@ -67,10 +69,16 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
     let empty = PrefixHashes::new(model, tenant.as_str());
     match prompt {
         Prompt::Text(text) => empty.with(text.as_bytes()),
-        Prompt::Chat(chat) => chat.messages.iter().fold(empty, |prefix, message| {
-            prefix.with(message.role.as_bytes()).with(message.content.as_bytes())
-        }),
-        Prompt::Conversation(json) => empty.with(json.as_bytes()),
+        Prompt::ChatInput(chat) => {
+            let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
+            let messages = chat.messages.iter().flat_map(|turn| {
+                let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
+                [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_str)
+            });
+            tools.chain(messages).fold(empty, |prefix, text| prefix.with(text.as_bytes()))
+        }
+        // Only `legacy` writes these, after routing.
+        Prompt::Chat(_) | Prompt::Conversation(_) => empty,
         Prompt::Tokens(tokens) => tokens.ids.chunks(IDS_AT_ONCE).fold(empty, |prefix, ids| {
             let mut bytes = [[0; size_of::<u32>()]; IDS_AT_ONCE];
             bytes.iter_mut().zip(ids).for_each(|(to, id)| *to = id.to_le_bytes());
@@ -90,6 +98,8 @@ pub(super) struct Received {
     pub(super) version: Option<String>,
     /// The replica that probably still has these tokens in its cache.
     pub(super) earlier: Option<ReplicaId>,
+    /// Whether a chat goes out as `ChatInput`. A stream keeps the form with which it began.
+    pub(super) is_typed: bool,
 }
 
 impl Received {
@@ -102,6 +112,7 @@ impl Received {
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
             earlier: None,
+            is_typed: start.is_parsed_by_node,
         }
     }
 
@@ -119,13 +130,26 @@ impl ClientRequest {
         self.message.sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1)
     }
 
+    /// Returns the conversation, if the request is a chat.
+    pub(super) const fn chat(&self) -> Option<&ChatInput> {
+        if let Some(Prompt::ChatInput(input)) = &self.message.prompt { Some(input) } else { None }
+    }
+
+    /// Returns the message in the form that the replicas take.
+    pub(super) fn wire(&self, is_typed: bool) -> Result<Cow<'_, ShardGenerateRequest>, Status> {
+        match self.chat().filter(|_| !is_typed) {
+            Some(input) => legacy::downgrade(&self.message, input).map(Cow::Owned),
+            None => Ok(Cow::Borrowed(&self.message)),
+        }
+    }
+
     /// Sends the request to a replica.
     pub(super) async fn send(
         &self,
         channel: NodeChannel,
         fence: Fence,
         incarnation: u64,
-        Received { generated, extends_prompt, default_sampling, numerics_class, .. }: Received,
+        Received { generated, extends_prompt, default_sampling, numerics_class, is_typed, .. }: Received,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
@@ -138,6 +162,8 @@ impl ClientRequest {
             incarnation,
             ..Default::default()
         };
-        channel.call([&self.message, &own], &self.context).await
+        // Boxed, because the future of every request would have room for it.
+        let message = Box::new(self.wire(is_typed)?);
+        channel.call([&**message, &own], &self.context).await
     }
 }

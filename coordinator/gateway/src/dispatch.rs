@@ -8,9 +8,11 @@ use futures::TryStreamExt;
 use helixflow_model::{Fence, Region, ReplicaId};
 use helixflow_policy::routing::PrefixMemory;
 use helixflow_proto::context::CallContext;
-use helixflow_proto::error::Reason;
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{ReceivedChoice, ShardTokenizeRequest, StreamStart, TokenIds, TokenizeResponse};
+use helixflow_proto::v1::{
+    ChatInput, ReceivedChoice, ShardTokenizeRequest, StreamStart, TokenIds, TokenizeResponse,
+};
 use helixflow_records::Recorder;
 use prost::Message;
 use tokio::sync::futures::Notified;
@@ -213,8 +215,18 @@ impl Dispatch {
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
+            if is_new {
+                received.is_typed = snapshot.takes_chat_input(&target.model);
+            }
+            let is_outdated = received.is_typed && !candidate.takes_chat_input();
             let (id, incarnation) = (candidate.node, snapshot.incarnation());
             async move {
+                if is_outdated {
+                    return Err(status(
+                        Reason::CannotResume,
+                        format!("{id} runs an earlier release: upgrade it"),
+                    ));
+                }
                 let mut rest = request.send(channel, fence, incarnation, received).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
@@ -330,7 +342,7 @@ impl Dispatch {
         context: &CallContext,
     ) -> Result<TokenizeResponse, RequestError> {
         let _permit = self.admit()?;
-        let tokens = text_tokens(&request.text);
+        let tokens = request.chat_input.as_ref().map_or_else(|| text_tokens(&request.text), chat_tokens);
         // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
             let (fence, incarnation) = (Some(candidate.fence.into()), snapshot.incarnation());
@@ -392,10 +404,14 @@ fn prompt_tokens(prompt: Option<&Prompt>) -> u32 {
     match prompt {
         // The largest request has fewer.
         Some(Prompt::Tokens(tokens)) => u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX),
-        Some(Prompt::Text(text) | Prompt::Conversation(text)) => text_tokens(text),
-        Some(Prompt::Chat(chat)) => chat.messages.iter().map(|message| text_tokens(&message.content)).sum(),
-        None => 0,
+        Some(Prompt::Text(text)) => text_tokens(text),
+        Some(Prompt::ChatInput(chat)) => chat_tokens(chat),
+        Some(Prompt::Chat(_) | Prompt::Conversation(_)) | None => 0,
     }
+}
+
+fn chat_tokens(chat: &ChatInput) -> u32 {
+    u32::try_from(chat.text_bytes() / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
 }
 
 pub(super) fn text_tokens(text: &str) -> u32 {

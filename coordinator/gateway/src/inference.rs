@@ -12,7 +12,7 @@ use helixflow_proto::v1::inference_service_server::InferenceService;
 use helixflow_proto::v1::resume_request::Request as Begun;
 use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
-    ChatPrompt, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
+    ChatInput, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
     RerankRequest, RerankResponse, ResumeRequest, Sampling as WireSampling, ShardEmbedRequest,
     ShardGenerateRequest, ShardTokenizeRequest, StreamStart, TokenizeRequest, TokenizeResponse,
     UnsetSampling,
@@ -20,9 +20,11 @@ use helixflow_proto::v1::{
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
 
+use super::chat::{self, EnforcedSchema, NO_TOKEN_LIMIT};
 use super::client_request::{AfterLoss, ClientRequest, Target, prefix_hashes};
 use super::dispatch::Dispatch;
 use super::footprint::Footprint;
+use super::http_api::IgnoredFields;
 use super::model_name::ModelName;
 use super::request_log::RequestLog;
 use super::rerank;
@@ -93,6 +95,18 @@ impl Inference {
         Ok(Response::from_parts(quota_headers, rerank::rank(logits, top_n)?, extensions))
     }
 
+    /// Converts a text or a chat to tokens, or tokens to their pieces.
+    pub(super) async fn run_tokenize(
+        &self,
+        model: &ModelName,
+        mut request: ShardTokenizeRequest,
+        context: &CallContext,
+    ) -> Result<TokenizeResponse, RequestError> {
+        request.render_time_unix_ms = self.env.wall_clock.now_unix_ms();
+        let target = self.dispatch.resolve(model, context).await?;
+        self.dispatch.tokenize(&target, &request, context).await
+    }
+
     async fn embed_texts(
         &self,
         model: &ModelName,
@@ -114,8 +128,7 @@ pub(super) struct ClientPrompt {
     /// The parameters for which the model's defaults replace those in `sampling`.
     pub(super) unset_sampling: Option<UnsetSampling>,
     pub(super) seed: Option<u64>,
-    /// What the answer must match; any text if empty.
-    pub(super) json_schema: String,
+    pub(super) schema: EnforcedSchema,
     pub(super) after_loss: AfterLoss,
     /// Stands for the client's idempotency key, and takes the place of random numbers.
     pub(super) idempotency: Option<u128>,
@@ -124,14 +137,14 @@ pub(super) struct ClientPrompt {
 impl ClientPrompt {
     /// One with the default parameters.
     pub(super) fn new(model: ModelName, prompt: ShardPrompt) -> Self {
-        let (json_schema, after_loss) = (String::new(), AfterLoss::default());
+        let (schema, after_loss) = (EnforcedSchema::default(), AfterLoss::default());
         Self {
             model,
             prompt,
             sampling: None,
             unset_sampling: None,
             seed: None,
-            json_schema,
+            schema,
             after_loss,
             idempotency: None,
         }
@@ -173,7 +186,8 @@ impl ClientPrompt {
             unset_sampling: self.unset_sampling,
             seed: stream.seed,
             render_time_unix_ms: stream.render_time_unix_ms,
-            json_schema: self.json_schema,
+            json_schema: self.schema.json,
+            schema_is_for_calls: self.schema.is_for_calls,
             ..Default::default()
         };
         let record = log.begin(&context.request_id, target.model.as_str());
@@ -214,16 +228,28 @@ impl TryFrom<ChatRequest> for ClientPrompt {
     type Error = RequestError;
 
     fn try_from(request: ChatRequest) -> Result<Self, RequestError> {
-        let ChatRequest { model, version, adapter, messages, sampling, seed } = request;
+        let ChatRequest { model, version, adapter, messages, mut sampling, seed, input } = request;
         check_adapter(&adapter)?;
-        if messages.is_empty() {
-            return Err(RequestError::invalid(
-                "messages",
-                "messages is empty: give at least one with role \"user\"",
-            ));
-        }
-        let prompt = ShardPrompt::Chat(ChatPrompt { messages });
-        Ok(Self { sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
+        let (input, schema) = match input {
+            Some(_) if !messages.is_empty() => {
+                return Err(RequestError::invalid(
+                    "messages",
+                    "messages and input are both set: use only input",
+                ));
+            }
+            Some(mut input) => {
+                sampling.get_or_insert_default().max_tokens.get_or_insert(NO_TOKEN_LIMIT);
+                let schema = chat::prepare(&mut input, &IgnoredFields::default())?;
+                (input, schema)
+            }
+            None => {
+                chat::check_messages(messages.len())?;
+                let messages = messages.into_iter().map(Into::into).collect();
+                (ChatInput { messages, ..ChatInput::default() }, EnforcedSchema::default())
+            }
+        };
+        let model = ModelName { name: model, version };
+        Ok(Self { sampling, seed, schema, ..Self::new(model, ShardPrompt::ChatInput(input)) })
     }
 }
 
@@ -287,9 +313,8 @@ impl InferenceService for Inference {
     ) -> Result<Response<TokenizeResponse>, Status> {
         let TokenizeRequest { model, version, text, parse_special } = std::mem::take(request.get_mut());
         let context = CallContext::of(&request)?;
-        let target = self.dispatch.resolve(&ModelName { name: model, version }, context).await?;
         let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
-        Ok(Response::new(self.dispatch.tokenize(&target, &request, context).await?))
+        Ok(Response::new(self.run_tokenize(&ModelName { name: model, version }, request, context).await?))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {

@@ -8,6 +8,7 @@
 //!        └─ dispatch          admits a request and sends it to a replica
 //!             ├─ hedging      picks a replica from the snapshot and calls its node, with retries and hedged requests
 //!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
+//! chat                        prepares a typed chat for a node, also for one of an earlier release
 //! semantic_cache              answers a request with the cached answer to a similar one
 //! embeddings, rerank          have texts embedded, or documents scored, by a replica
 //! model_name                  resolves an id or an alias to a model
@@ -40,6 +41,7 @@
 
 mod answer;
 mod channels;
+mod chat;
 mod circuit_breaker;
 mod client_request;
 mod dispatch;

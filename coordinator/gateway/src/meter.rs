@@ -16,7 +16,7 @@ use crate::request_error::RequestError;
 
 /// Returns the name that OpenTelemetry has for the answer to a prompt.
 pub(super) const fn operation(prompt: Option<&Prompt>) -> &'static str {
-    if matches!(prompt, Some(Prompt::Chat(_) | Prompt::Conversation(_))) { "chat" } else { "text_completion" }
+    if matches!(prompt, Some(Prompt::ChatInput(_))) { "chat" } else { "text_completion" }
 }
 
 /// Measures one request from its arrival: time to first token, time per output token, duration.

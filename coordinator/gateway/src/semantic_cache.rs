@@ -9,10 +9,12 @@ use helixflow_env::Env;
 use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::routing::{GatewayPosition, admit};
 use helixflow_policy::state::ClusterState;
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{
-    ChatMessage, ChoiceEnd, GenerateResponse, ShardGenerateRequest, StreamEnd, StreamStart, TokenChunk, Usage,
+    ChatDelta, ChatTurn, ChoiceEnd, GenerateResponse, PromptEnding, ShardGenerateRequest, StreamEnd,
+    StreamStart, TokenChunk, Usage,
 };
 use helixflow_records::entry::digest;
 use parking_lot::Mutex;
@@ -188,7 +190,7 @@ impl GatewayCache {
 }
 
 /// Returns the system messages and the question of a request that has one question, and wants one answer without probabilities.
-fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatMessage], &str)> {
+fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatTurn], &str)> {
     request
         .sampling
         .iter()
@@ -196,12 +198,12 @@ fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatMessage], &st
         .then_some(())?;
     let (instructions, text) = match request.prompt.as_ref()? {
         Prompt::Text(text) => (&[][..], text),
-        Prompt::Chat(chat) => {
+        Prompt::ChatInput(chat) if chat.tools.is_empty() && chat.ending() == PromptEnding::NewTurn => {
             let (last, earlier) = chat.messages.split_last()?;
             (last.role == "user" && earlier.iter().all(|message| message.role == "system")).then_some(())?;
             (earlier, &last.content)
         }
-        Prompt::Tokens(_) | Prompt::Conversation(_) => return None,
+        _ => return None,
     };
     (!text.trim().is_empty() && text.len() <= MAX_QUESTION_BYTES).then_some((instructions, text.as_str()))
 }
@@ -211,7 +213,7 @@ fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatMessage], &st
 fn scope(
     state: &ClusterState,
     request: &ClientRequest,
-    instructions: &[ChatMessage],
+    instructions: &[ChatTurn],
     embedder: &ModelId,
 ) -> u128 {
     let ClientRequest { context, target, message, .. } = request;
@@ -220,13 +222,19 @@ fn scope(
         .map(|(key, spec)| (&key.id, &key.version, &spec.sha256, state.version_settings(key).traffic))
         .collect();
     let revision = state.tenants().get(&context.tenant).map(|tenant| tenant.revision);
-    let is_chat = matches!(message.prompt, Some(Prompt::Chat(_)));
+    let is_chat = request.chat().is_some();
     let names =
         (state.identity(), &context.tenant, revision, &target.model, &target.version, versions, is_chat);
     // The model's defaults for these parameters are in its files, which the versions' hashes cover.
     let unset = message.unset_sampling.map(|unset| format!("{unset:?}")).unwrap_or_default();
-    let (names, sampling) =
-        (format!("{names:?}{unset}"), message.sampling.as_ref().map(Message::encode_to_vec));
+    let switches =
+        request.chat().map(|chat| (chat.thinking, &*chat.reasoning_effort, &*chat.template_variables));
+    let switches =
+        switches.filter(|switches| *switches != (None, "", "")).map(|switches| format!("{switches:?}"));
+    let (names, sampling) = (
+        format!("{names:?}{unset}{}", switches.unwrap_or_default()),
+        message.sampling.as_ref().map(Message::encode_to_vec),
+    );
     let mut parts =
         vec![names.as_bytes(), sampling.as_deref().unwrap_or_default(), message.json_schema.as_bytes()];
     parts.extend(instructions.iter().map(|instruction| instruction.content.as_bytes()));
@@ -237,6 +245,12 @@ fn scope(
 fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse> {
     let CachedAnswer { model, model_version, numerics_class, text, token_ids, prompt_tokens, .. } = answer;
     let generated_tokens = token_ids.len() as u32;
+    let parts = [
+        (answer.reasoning, Kind::Reasoning as fn(_) -> _),
+        (answer.content.unwrap_or_else(|| text.clone()), Kind::Text),
+    ];
+    let parts = parts.into_iter().filter(|(text, _)| !text.is_empty() && request.chat().is_some());
+    let deltas = parts.map(|(text, kind)| kind(text).into()).collect();
     let start = StreamStart {
         stream_id: request.message.stream_id.clone(),
         request_id: request.context.request_id.to_string(),
@@ -247,13 +261,19 @@ fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse
         numerics_class,
         prompt_tokens,
         cached: true,
+        is_parsed_by_node: request.chat().is_some(),
         ..StreamStart::default()
     };
     let usage = Usage { prompt_tokens, cached_tokens: prompt_tokens, generated_tokens, replayed_tokens: 0 };
     let events = [
         Event::Start(start),
-        Event::Chunk(TokenChunk { token_ids, text, ..TokenChunk::default() }),
-        Event::ChoiceEnd(ChoiceEnd { choice: 0, reason: answer.finish_reason, stop: answer.stop }),
+        Event::Chunk(TokenChunk { token_ids, text, deltas, ..TokenChunk::default() }),
+        Event::ChoiceEnd(ChoiceEnd {
+            choice: 0,
+            reason: answer.finish_reason,
+            stop: answer.stop,
+            deltas: Vec::new(),
+        }),
         Event::End(StreamEnd { usage: Some(usage) }),
     ];
     events.map(|event| GenerateResponse { event: Some(event) }).into()
@@ -271,9 +291,11 @@ impl PendingAnswer {
             Some(Event::Chunk(chunk)) if answer.text.len() <= MAX_ANSWER_BYTES => {
                 answer.text.push_str(&chunk.text);
                 answer.token_ids.extend(&chunk.token_ids);
+                add_deltas(answer, &chunk.deltas);
             }
             Some(Event::ChoiceEnd(end)) => {
                 (answer.finish_reason, answer.stop) = (end.reason, end.stop.clone());
+                add_deltas(answer, &end.deltas);
             }
             Some(Event::End(end)) => answer.prompt_tokens = end.usage.unwrap_or_default().prompt_tokens,
             Some(Event::Chunk(_)) | None => {}
@@ -287,6 +309,7 @@ impl PendingAnswer {
         if place.is_err() || answer.text.is_empty() || answer.text.len() > MAX_ANSWER_BYTES {
             return;
         }
+        answer.content.take_if(|content| *content == answer.text);
         answer.microjoules = footprint.microjoules();
         answer.expires_unix_ms =
             cache.env.wall_clock.now_unix_ms() + i64::from(cache.config.lifetime_s) * 1000;
@@ -298,5 +321,16 @@ impl PendingAnswer {
                 cache.record_failure(&error.to_string());
             }
         });
+    }
+}
+
+fn add_deltas(answer: &mut CachedAnswer, deltas: &[ChatDelta]) {
+    for delta in deltas {
+        let content = answer.content.get_or_insert_default();
+        match &delta.kind {
+            Some(Kind::Text(text)) => content.push_str(text),
+            Some(Kind::Reasoning(text)) => answer.reasoning.push_str(text),
+            _ => {}
+        }
     }
 }

@@ -93,6 +93,8 @@ pub(super) struct Snapshot {
     pub(super) quorum_age: Option<Duration>,
     connections: Arc<Connections>,
     gateways: RegionGateways,
+    /// Whether a ready replica is on a node that takes no typed chats.
+    has_outdated_replicas: bool,
 }
 
 /// The links to the nodes of a table, and the requests in flight at its replicas.
@@ -209,7 +211,8 @@ impl Snapshot {
         };
         let has_same_gateways = state.coordinators() == before.state.coordinators();
         let gateways = if has_same_gateways { before.gateways.clone() } else { opener.gateways(&state) };
-        let next = Self { table, state, quorum_age, connections, gateways };
+        let has_outdated_replicas = !table.candidates().all(Candidate::takes_chat_input);
+        let next = Self { table, state, quorum_age, connections, gateways, has_outdated_replicas };
         next.update_power();
         next
     }
@@ -224,6 +227,11 @@ impl Snapshot {
                 link.counts.read_energy(Some(self.table.power(candidate)));
             }
         }
+    }
+
+    /// Whether any ready replica of a model could continue a typed chat.
+    pub(super) fn takes_chat_input(&self, model: &ModelId) -> bool {
+        !self.has_outdated_replicas || self.table.ready(model).all(Candidate::takes_chat_input)
     }
 
     /// The incarnation of this coordinator's cluster; 0 if it belongs to none.

@@ -21,6 +21,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span};
 
+use super::chat::add_call_ids;
+use super::chat::legacy::LegacyParser;
 use super::client_request::{ClientRequest, Received};
 use super::dispatch::{CONTINUE_TIMEOUT, Dispatch, Permits};
 use super::meter::Meter;
@@ -138,6 +140,7 @@ pub(super) struct Relay {
     /// Whether the client gets tags.
     has_tags: bool,
     tags: Option<StreamTags>,
+    legacy_parser: LegacyParser,
     permits: Permits,
     /// The span of the call, outside of which the stream may be polled.
     span: Span,
@@ -175,6 +178,7 @@ impl Relay {
             last: None,
             has_tags: false,
             tags: None,
+            legacy_parser: LegacyParser::default(),
             permits,
             span: Span::current(),
         }
@@ -330,6 +334,13 @@ impl Relay {
     }
 
     fn record(&mut self, message: &mut GenerateResponse) {
+        if let Some(input) = self.request.chat() {
+            let start = self.transcript.start();
+            if !start.is_parsed_by_node {
+                self.legacy_parser.add_deltas(message, input);
+            }
+            add_call_ids(message, &start.stream_id);
+        }
         self.pending.iter_mut().for_each(|pending| pending.add(message));
         match &mut message.event {
             Some(Event::Chunk(chunk)) => {

@@ -15,7 +15,8 @@ pub(super) struct StreamDigest(digest::Digest);
 impl StreamDigest {
     pub(super) fn of(request: &ClientRequest, start: &StreamStart) -> Self {
         let mut hash = digest::Context::new(&digest::SHA256);
-        let request_bytes = request.message.encode_to_vec();
+        let request_bytes =
+            request.wire(start.is_parsed_by_node).map(|message| message.encode_to_vec()).unwrap_or_default();
         for part in [
             request.context.tenant.as_str().as_bytes(),
             request.target.model.as_str().as_bytes(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{BoxStream, StreamExt, TryStreamExt, once, unfold};
+use futures::stream::{BoxStream, StreamExt, try_unfold};
 use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal, SinkResponse};
 use helixflow_engine::{EngineProgress, check_texts};
 use helixflow_model::{FinishReason, LoadReport, Sampling, TokenId, Usage};
@@ -17,6 +17,7 @@ use super::dialect::{ChoiceRequest, Dialect, EMBEDDINGS};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
+use super::segments::{Segments, Verdict};
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
 use crate::shard::{
@@ -187,6 +188,7 @@ async fn serve(
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
+    let request = Arc::new(request);
     match calls.run(context, &request, sink.as_mut()).await {
         Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
         // The client is gone.
@@ -218,7 +220,7 @@ impl Calls {
     async fn run(
         &self,
         context: usize,
-        request: &Request,
+        request: &Arc<Request>,
         sink: &mut dyn RequestSink,
     ) -> Result<Option<Usage>, EngineError> {
         let mut choices = StreamMap::new();
@@ -256,16 +258,66 @@ impl Calls {
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
-    fn choice(&self, context: usize, request: &Request, number: u32) -> Steps {
-        let Request { prompt, generated, sampling, seed, eos, salt, .. } = request;
+    fn choice(&self, context: usize, request: &Arc<Request>, number: u32) -> Steps {
+        let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
+        let state = (self.clone(), Arc::clone(request), Segments::new(&self.options, earlier), None);
+        let steps = try_unfold(state, move |(calls, request, mut segments, mut reader)| async move {
+            let step = calls.next_step(context, &request, number, &mut segments, &mut reader).await?;
+            Ok(step.map(|step| (step, (calls, request, segments, reader))))
+        });
+        steps.boxed()
+    }
+
+    /// `reader` reads the current segment. Dropping it ends the request at the engine.
+    async fn next_step(
+        &self,
+        context: usize,
+        request: &Request,
+        number: u32,
+        segments: &mut Segments,
+        reader: &mut Option<ChoiceReader>,
+    ) -> Result<Option<Step>, EngineError> {
+        loop {
+            if reader.is_none() {
+                *reader = self.begin_segment(context, request, number, segments).await?;
+            }
+            let Some(current) = reader else {
+                return Ok(Some(Step::End { finish: FinishReason::Length, cached: 0 }));
+            };
+            let mut step = current.next().await?;
+            let verdict = match &mut step {
+                Some(Step::Token { token, .. }) => segments.push(*token),
+                // The engine would count what an earlier segment has put into its cache.
+                Some(Step::End { cached, .. }) if !segments.tokens().0.is_empty() => {
+                    *cached = 0;
+                    Verdict::Continue
+                }
+                _ => Verdict::Continue,
+            };
+            if verdict != Verdict::Continue {
+                *reader = None;
+            }
+            if verdict != Verdict::Discard {
+                return Ok(step);
+            }
+        }
+    }
+
+    /// Sends the request for a segment. Returns `None` if the choice may have no more tokens.
+    async fn begin_segment(
+        &self,
+        context: usize,
+        request: &Request,
+        number: u32,
+        segments: &Segments,
+    ) -> Result<Option<ChoiceReader>, EngineError> {
+        let Request { prompt, sampling, seed, eos, salt, .. } = request;
         let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
-        let earlier = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
-        let (appended, repeated) =
-            earlier.split_at(if self.options.extends_prompt { earlier.len() } else { 0 });
+        let (appended, repeated) = segments.tokens();
         let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
         let max_tokens = sampling.max_tokens.min(room).saturating_sub(first_index);
         if max_tokens == 0 {
-            return once(async { Ok(Step::End { finish: FinishReason::Length, cached: 0 }) }).boxed();
+            return Ok(None);
         }
         let mut body = self.dialect.body(&ChoiceRequest {
             model: &self.model,
@@ -279,7 +331,7 @@ impl Calls {
             ends: eos,
             salt: *salt,
         });
-        if let Some(schema) = &self.options.json_schema {
+        if let Some(schema) = self.options.json_schema.as_ref().filter(|_| segments.has_schema()) {
             let (field, value) = self.dialect.schema_field(schema);
             body[field] = value;
         }
@@ -293,16 +345,7 @@ impl Calls {
             generated: repeated.to_vec(),
             first_index,
         };
-        let (client, path) = (self.client.clone(), self.dialect.path());
-        let begun = once(async move {
-            let reader = ChoiceReader::new(client.stream(path, &body).await?, options);
-            let steps = unfold(reader, |mut reader| async move {
-                let step = reader.next().await.transpose()?;
-                Some((step, reader))
-            });
-            Ok::<_, EngineError>(steps)
-        });
-        begun.try_flatten().boxed()
+        Ok(Some(ChoiceReader::new(self.client.stream(self.dialect.path(), &body).await?, options)))
     }
 
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
@@ -343,7 +386,7 @@ impl Calls {
             salt: Default::default(),
             priority: 0,
         };
-        match self.choice(2, &request, 0).next().await {
+        match self.choice(2, &Arc::new(request), 0).next().await {
             Some(Ok(Step::Token { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
             Some(Ok(Step::End { .. })) | None => {

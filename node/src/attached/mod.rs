@@ -10,6 +10,7 @@
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
 //! choice     the tokens of one choice, also if another replica has generated some of them
+//! segments   where the JSON schema of a choice applies; pure
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica
 //! launch     starts an engine for a shard
@@ -35,6 +36,7 @@ mod partial_tokens;
 mod process;
 mod readiness;
 mod search_path;
+mod segments;
 mod selection;
 mod served_model;
 mod token_names;

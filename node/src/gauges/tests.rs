@@ -68,6 +68,7 @@ fn replica() -> ShardReport {
         phase: ShardPhase::Ready,
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
+        takes_chat_input: true,
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
         gpus: Vec::new(),
     }

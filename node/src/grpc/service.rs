@@ -8,7 +8,7 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_service_server::ShardService;
-use helixflow_text::EncodeOptions;
+use helixflow_text::{MAX_TEXT_BYTES, Tokenizer};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -43,18 +43,18 @@ impl ShardService for ShardGrpcService {
         request: Request<v1::ShardGenerateRequest>,
     ) -> Result<Response<ResponseStream>, Status> {
         let context = CallContext::of(&request)?.clone();
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
         let shard = shard.engine()?.for_task(ModelTask::Generate)?;
         let generated = generated_tokens(&request, &shard.numerics())?;
+        let prompt = Prompt::take(&mut request)?;
         let stream_id = StreamId::new(request.stream_id)
             .map_err(|error| invalid_argument("stream_id", error.to_string()))?;
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
-        let prompt =
-            Prompt::from_proto(request.prompt, request.render_time_unix_ms, !request.json_schema.is_empty())?;
         let prompt = with_deadline(context.deadline, prompt.tokenize(shard.text(), shard.context())).await?;
         let stream = shard.submit(ValidatedRequest {
-            prompt,
+            prompt: prompt.tokens,
+            answer: prompt.answer,
             generated,
             extends_prompt: request.extends_prompt,
             sampling,
@@ -77,16 +77,18 @@ impl ShardService for ShardGrpcService {
         request: Request<v1::ShardTokenizeRequest>,
     ) -> Result<Response<v1::TokenizeResponse>, Status> {
         let context = CallContext::of(&request)?.clone();
-        let v1::ShardTokenizeRequest { fence, text, parse_special, incarnation } = request.into_inner();
-        let shard = self.shard(fence, incarnation)?;
+        let request = request.into_inner();
+        let (shard, with_pieces) = (self.shard(request.fence, request.incarnation)?, request.with_pieces);
         let shard = shard.engine()?;
-        let prompt = Prompt::Text(text, EncodeOptions { parse_special, add_special: false });
-        let ids = with_deadline(context.deadline, prompt.tokenize(shard.text(), usize::MAX)).await?;
+        let prompt = Prompt::from(request).tokenize(shard.text(), usize::MAX);
+        let ids = with_deadline(context.deadline, prompt).await?.tokens;
         let (model, model_version) = shard.model();
         Ok(Response::new(v1::TokenizeResponse {
+            pieces: if with_pieces { pieces(&shard.text().tokenizer, &ids)? } else { Vec::new() },
             ids: ids.into_iter().map(|id| id.0).collect(),
             model,
             model_version,
+            context: u32::try_from(shard.context()).unwrap_or(u32::MAX),
         }))
     }
 
@@ -100,6 +102,23 @@ impl ShardService for ShardGrpcService {
         let input = EmbeddingInput::from_proto(request)?;
         with_deadline(deadline, shard.engine()?.embed(input, deadline)).await.map(Response::new)
     }
+}
+
+/// Returns the bytes of each token, and for a control token its name.
+fn pieces(tokenizer: &Tokenizer, ids: &[TokenId]) -> Result<Vec<Vec<u8>>, Status> {
+    /// What the reply needs for each token besides its bytes.
+    const FRAMING: usize = 6;
+    let mut total = 0;
+    let piece = |id: &TokenId| {
+        let bytes =
+            tokenizer.token_bytes(*id).map_err(|error| invalid_argument("tokens", error.to_string()))?;
+        let bytes = if bytes.is_empty() { tokenizer.text(*id).unwrap_or_default().as_bytes() } else { bytes };
+        total += bytes.len() + FRAMING;
+        let too_long =
+            || invalid_argument("tokens", "there are too many tokens for one reply; send them in parts");
+        (total <= MAX_TEXT_BYTES).then(|| bytes.to_vec()).ok_or_else(too_long)
+    };
+    ids.iter().map(piece).collect()
 }
 
 /// Returns the tokens that each choice has generated already. Refuses them if this engine would not continue with

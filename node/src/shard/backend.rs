@@ -7,6 +7,7 @@ use helixflow_engine::schedule::{Request, RequestRefusal};
 use helixflow_engine::{Engine, EngineProgress, Sink, SubmitError, TextRefusal};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
+use helixflow_text::SchemaGuide;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -31,6 +32,8 @@ pub(crate) trait RequestSink: Sink {
 pub(crate) struct AttachedOptions {
     /// What the answers must match.
     pub(crate) json_schema: Option<Value>,
+    /// Where the schema applies; to the whole answer if there is none.
+    pub(crate) guide: Option<SchemaGuide>,
     /// Whether the tokens of a continuation become a part of the prompt, instead of being generated again and compared.
     pub(crate) extends_prompt: bool,
 }

@@ -7,14 +7,19 @@ use std::sync::Arc;
 use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use helixflow_proto::v1;
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_text::{Detokenizer, TextDelta, Tokenizer, UnknownToken};
+use helixflow_text::{
+    AnswerDelta, AnswerOptions, AnswerParser, Detokenizer, TextDelta, Tokenizer, UnknownToken,
+};
 
 /// The decoded text and the unsent tokens of one choice.
 pub(super) struct Choice {
     number: u32,
     tokenizer: Arc<Tokenizer>,
     text: Detokenizer,
+    /// For the answer of a chat.
+    parser: Option<AnswerParser>,
     stop: Vec<String>,
     /// Index of the first unsent token.
     index: u32,
@@ -33,7 +38,7 @@ pub(super) struct GeneratedToken {
 pub(super) struct ChoiceUpdate {
     /// The chunk to send, unless the token's text is held back.
     pub(super) chunk: Option<v1::GenerateResponse>,
-    /// Whether the choice has reached a stop string.
+    /// Whether the choice has reached a stop string, or has all the calls that it may have.
     pub(super) is_stopped: bool,
 }
 
@@ -43,14 +48,20 @@ impl Choice {
         number: u32,
         tokenizer: &Arc<Tokenizer>,
         sampling: &Sampling,
+        answer: Option<&Arc<AnswerOptions>>,
         generated: &[TokenId],
     ) -> Result<Self, UnknownToken> {
         let mut text = Detokenizer::new(Arc::clone(tokenizer), &sampling.stop, sampling.min_tokens);
-        text.replay(generated)?;
+        let mut parser = answer.map(|options| AnswerParser::new(Arc::clone(tokenizer), Arc::clone(options)));
+        for id in generated {
+            let delta = text.push(*id)?;
+            parser.iter_mut().for_each(|parser| drop(parser.push(*id, &delta)));
+        }
         Ok(Self {
             number,
             tokenizer: Arc::clone(tokenizer),
             text,
+            parser,
             stop: sampling.stop.clone(),
             index: u32::try_from(generated.len()).unwrap_or(u32::MAX),
             unsent: Vec::new(),
@@ -60,8 +71,8 @@ impl Choice {
 
     /// Adds the next token.
     pub(super) fn push(&mut self, token: GeneratedToken) -> Result<ChoiceUpdate, UnknownToken> {
-        // The earlier stream had already reached a stop string; the engine, which knows only tokens, continued.
-        if self.text.matched_stop().is_some() {
+        // The earlier stream had already stopped; the engine, which knows only tokens, continued.
+        if self.text.matched_stop().is_some() || self.has_all_calls() {
             return Ok(ChoiceUpdate { chunk: None, is_stopped: true });
         }
         let delta = self.text.push(token.id)?;
@@ -71,9 +82,14 @@ impl Choice {
         self.unsent.push(token.id.0);
         let logprobs = token.logprobs.map(|logprobs| logprobs_to_proto(token.id, logprobs, &self.tokenizer));
         self.logprobs.extend(logprobs);
-        let is_stopped = delta.stop.is_some();
-        let is_due = !delta.text.is_empty() || delta.held_back == 0 || is_stopped;
-        Ok(ChoiceUpdate { chunk: is_due.then(|| self.chunk(delta)), is_stopped })
+        let deltas = self.parser.as_mut().map(|parser| parser.push(token.id, &delta)).unwrap_or_default();
+        let is_stopped = delta.stop.is_some() || self.has_all_calls();
+        let is_due = !delta.text.is_empty() || !deltas.is_empty() || delta.held_back == 0 || is_stopped;
+        Ok(ChoiceUpdate { chunk: is_due.then(|| self.chunk(delta, deltas)), is_stopped })
+    }
+
+    fn has_all_calls(&self) -> bool {
+        self.parser.as_ref().is_some_and(AnswerParser::is_done)
     }
 
     /// Ends the choice: returns a chunk with the text held back, if any, and the finish reason.
@@ -82,19 +98,27 @@ impl Choice {
         reason: FinishReason,
     ) -> impl Iterator<Item = v1::GenerateResponse> + use<> {
         let delta = self.text.finish();
-        let has_rest = !delta.text.is_empty() || !self.unsent.is_empty();
-        let rest = has_rest.then(|| self.chunk(delta));
         let stop = self.text.matched_stop().and_then(|index| self.stop.get(index).cloned());
-        let reason = if stop.is_some() { FinishReason::Stop } else { reason };
+        let reason = match stop {
+            Some(_) => FinishReason::Stop,
+            None if self.has_all_calls() => FinishReason::EndOfSequence,
+            None => reason,
+        };
+        // These deltas have no token by which a gateway could tell whether it has sent them, but a choice ends only once.
+        let is_cut = reason != FinishReason::EndOfSequence;
+        let deltas = self.parser.as_mut().map(|parser| parser.finish(&delta, is_cut)).unwrap_or_default();
+        let has_rest = !delta.text.is_empty() || !self.unsent.is_empty();
+        let rest = has_rest.then(|| self.chunk(delta, Vec::new()));
         let end = v1::ChoiceEnd {
             choice: self.number,
             reason: v1::FinishReason::from(reason).into(),
             stop: stop.unwrap_or_default(),
+            deltas: deltas.into_iter().map(delta_to_proto).collect(),
         };
         rest.into_iter().chain([response(Event::ChoiceEnd(end))])
     }
 
-    fn chunk(&mut self, delta: TextDelta) -> v1::GenerateResponse {
+    fn chunk(&mut self, delta: TextDelta, deltas: Vec<AnswerDelta>) -> v1::GenerateResponse {
         response(Event::Chunk(v1::TokenChunk {
             choice: self.number,
             index: self.index,
@@ -103,6 +127,7 @@ impl Choice {
             text_offset: delta.offset as u64,
             tag: Vec::new(),
             logprobs: std::mem::take(&mut self.logprobs),
+            deltas: deltas.into_iter().map(delta_to_proto).collect(),
         }))
     }
 }
@@ -110,6 +135,17 @@ impl Choice {
 /// Wraps an event in a response message.
 pub(super) const fn response(event: Event) -> v1::GenerateResponse {
     v1::GenerateResponse { event: Some(event) }
+}
+
+fn delta_to_proto(delta: AnswerDelta) -> v1::ChatDelta {
+    v1::ChatDelta::from(match delta {
+        AnswerDelta::Text(text) => Kind::Text(text),
+        AnswerDelta::Reasoning(text) => Kind::Reasoning(text),
+        // The gateway adds the id.
+        AnswerDelta::Call { index, name } => Kind::Call(v1::ToolCallStart { index, name, id: String::new() }),
+        AnswerDelta::Arguments(json) => Kind::Arguments(json),
+        AnswerDelta::MalformedCall => Kind::MalformedCall(true),
+    })
 }
 
 fn logprobs_to_proto(chosen: TokenId, logprobs: Logprobs, tokenizer: &Tokenizer) -> v1::TokenLogprobs {

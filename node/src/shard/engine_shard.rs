@@ -13,6 +13,7 @@ use helixflow_model::{GpuId, LoadReport, ModelTask, NumericsClass, Sampling, Ten
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
+use helixflow_text::{AnswerOptions, SchemaGuide, SchemaScope};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
@@ -52,6 +53,8 @@ pub(crate) struct EngineShard {
 /// A validated generate request.
 pub(crate) struct ValidatedRequest {
     pub(crate) prompt: Vec<TokenId>,
+    /// How the answer is parsed, if it is that of a chat.
+    pub(crate) answer: Option<Arc<AnswerOptions>>,
     pub(crate) generated: Vec<Vec<TokenId>>,
     pub(crate) extends_prompt: bool,
     pub(crate) sampling: Sampling,
@@ -147,7 +150,10 @@ impl EngineShard {
     /// Submits a request to the engine and returns the stream of its responses.
     pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
         let start = self.begin_stream(&mut request);
-        let constraints = self.constraints(&request).await?;
+        let guided = request.answer.as_ref().filter(|answer| answer.schema != SchemaScope::Nothing);
+        let guide = guided.map(|answer| SchemaGuide::new(&self.text.tokenizer, Arc::clone(answer)));
+        let constraints = self.constraints(&request, guide.clone()).await?;
+        let choices = self.choices(&request)?;
         let ValidatedRequest {
             prompt,
             generated,
@@ -160,7 +166,6 @@ impl EngineShard {
             extends_prompt,
             ..
         } = request;
-        let choices = self.choices(&sampling, &generated)?;
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
         let overflowed = Arc::new(AtomicBool::new(false));
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
@@ -176,7 +181,7 @@ impl EngineShard {
         };
         let handle = self.engine.submit(
             engine_request,
-            AttachedOptions { json_schema, extends_prompt },
+            AttachedOptions { json_schema, guide, extends_prompt },
             Box::new(sink),
         )?;
         self.request_notifier.send_replace(());
@@ -184,13 +189,17 @@ impl EngineShard {
     }
 
     /// Returns what keeps the built-in engine to the request's schema.
-    async fn constraints(&self, request: &ValidatedRequest) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
+    async fn constraints(
+        &self,
+        request: &ValidatedRequest,
+        guide: Option<SchemaGuide>,
+    ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
         let ValidatedRequest { json_schema, sampling, generated, .. } = request;
         let Some(json_schema) = json_schema else { return Ok(Vec::new()) };
         // The schema alone decides where an answer can end.
         for (field, is_set) in [("min_tokens", sampling.min_tokens > 0), ("ignore_eos", sampling.ignore_eos)]
         {
-            if is_set {
+            if is_set && !guide.as_ref().is_some_and(SchemaGuide::may_end) {
                 return Err(invalid_argument(
                     field,
                     format!("unsupported parameter with a JSON schema: {field}"),
@@ -200,13 +209,14 @@ impl EngineShard {
         if self.engine.takes_schemas() {
             return Ok(Vec::new());
         }
-        schema::constraints(&self.text, json_schema, generated, sampling.choices).await
+        schema::constraints(&self.text, json_schema, guide, generated, sampling.choices).await
     }
 
-    fn choices(&self, sampling: &Sampling, generated: &[Vec<TokenId>]) -> Result<Vec<Choice>, Status> {
+    fn choices(&self, request: &ValidatedRequest) -> Result<Vec<Choice>, Status> {
+        let ValidatedRequest { sampling, answer, generated, .. } = request;
         let choice = |number: u32| {
             let generated = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
-            Choice::new(number, &self.text.tokenizer, sampling, generated)
+            Choice::new(number, &self.text.tokenizer, sampling, answer.as_ref(), generated)
         };
         let choices: Result<_, _> = (0..sampling.choices).map(choice).collect();
         choices.map_err(|error| invalid_argument("generated", error.to_string()))
@@ -233,6 +243,7 @@ impl EngineShard {
             generation: fence.generation.0,
             cached: false,
             default_sampling,
+            is_parsed_by_node: request.answer.is_some(),
         }
     }
 }

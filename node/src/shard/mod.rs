@@ -11,6 +11,8 @@
 //! embedding_input    turns its texts into token ids, and truncates them
 //! default_sampling   the sampling parameters that a model recommends
 //! prompt             turns a request's prompt into token ids
+//! chat               renders a chat, and prepares the parser of its answer
+//! guided_constraint  applies the schema after the reasoning, or to each tool call
 //! schema             structured output: allows only tokens that match a JSON schema
 //! slow_work          threads for CPU-heavy work that would delay other requests
 //! sink               runs on the engine's thread: turns tokens into chunks and queues them in a bounded channel
@@ -20,6 +22,7 @@
 //! ```
 
 mod backend;
+mod chat;
 mod choice;
 mod default_sampling;
 mod embedder;
@@ -27,6 +30,7 @@ mod embedding;
 mod embedding_input;
 mod engine_shard;
 mod gpu;
+mod guided_constraint;
 mod health_check;
 mod layer_batch;
 mod layer_shard;

@@ -9,10 +9,11 @@ use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_generate_request::Prompt as Wire;
-use helixflow_text::{ChatError, ChatPrompt, Conversation, EncodeError, EncodeOptions, Message, RenderTime};
+use helixflow_text::{AnswerOptions, EncodeError, EncodeOptions, SchemaScope};
 use tonic::Status;
 
 use super::backend::context_overflow;
+use super::chat::{Chat, ChatForm};
 use super::slow_work::SlowWork;
 use super::text::ModelText;
 
@@ -21,8 +22,6 @@ use super::text::ModelText;
 pub(super) const SHORT_TEXT: usize = 4096;
 /// Two long texts are tokenized at a time; a hundred of the longest may wait, or thousands of usual ones.
 pub(super) static LONG_TEXTS: SlowWork = SlowWork::new("tokenizer", 2, 256 << 10);
-/// Milliseconds per second, the unit of a chat template's clock.
-const MILLIS_PER_SECOND: i64 = 1000;
 
 /// A prompt before tokenization.
 pub(crate) enum Prompt {
@@ -30,33 +29,42 @@ pub(crate) enum Prompt {
     Text(String, EncodeOptions),
     /// Token ids.
     Tokens(Vec<TokenId>),
-    /// A chat, and the time that its template may show.
-    Chat(Vec<v1::ChatMessage>, RenderTime),
-    /// The same as a JSON object, which may have tools. `has_schema` tells whether a JSON schema constrains the answer.
-    Conversation { json: String, time: RenderTime, has_schema: bool },
+    Chat(Chat),
+}
+
+/// The token ids of a prompt.
+pub(crate) struct EncodedPrompt {
+    pub(crate) tokens: Vec<TokenId>,
+    /// How the answer is parsed, if it is that of a chat.
+    pub(crate) answer: Option<Arc<AnswerOptions>>,
 }
 
 impl Prompt {
-    /// Reads the prompt of a request.
-    pub(crate) fn from_proto(
-        wire: Option<Wire>,
-        render_time_unix_ms: i64,
-        has_schema: bool,
-    ) -> Result<Self, Status> {
-        let time = RenderTime(render_time_unix_ms.div_euclid(MILLIS_PER_SECOND));
-        match wire {
-            None => Err(invalid_argument("prompt", "the prompt is missing; set text, tokens or chat")),
-            Some(Wire::Text(text)) => Ok(Self::Text(text, EncodeOptions::PROMPT)),
-            Some(Wire::Tokens(v1::TokenIds { ids })) => {
-                Ok(Self::Tokens(ids.into_iter().map(TokenId).collect()))
+    /// Takes the prompt out of a request.
+    pub(crate) fn take(request: &mut v1::ShardGenerateRequest) -> Result<Self, Status> {
+        let form = match request.prompt.take() {
+            None => {
+                return Err(invalid_argument(
+                    "prompt",
+                    "the prompt is missing; set text, tokens or chat_input",
+                ));
             }
-            Some(Wire::Chat(v1::ChatPrompt { messages })) => Ok(Self::Chat(messages, time)),
-            Some(Wire::Conversation(json)) => Ok(Self::Conversation { json, time, has_schema }),
-        }
+            Some(Wire::Text(text)) => return Ok(Self::Text(text, EncodeOptions::PROMPT)),
+            Some(Wire::Tokens(tokens)) => return Ok(tokens.into()),
+            Some(Wire::ChatInput(input)) => ChatForm::Input(Box::new(input)),
+            Some(Wire::Chat(v1::ChatPrompt { messages })) => ChatForm::Messages(messages),
+            Some(Wire::Conversation(json)) => ChatForm::Json(json),
+        };
+        let schema = match (request.json_schema.is_empty(), request.schema_is_for_calls) {
+            (true, _) => SchemaScope::Nothing,
+            (false, true) => SchemaScope::Calls,
+            (false, false) => SchemaScope::Answer,
+        };
+        Ok(Self::Chat(Chat { form, render_time_unix_ms: request.render_time_unix_ms, schema }))
     }
 
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
-    pub(crate) async fn tokenize(self, text: &Arc<ModelText>, limit: usize) -> Result<Vec<TokenId>, Status> {
+    pub(crate) async fn tokenize(self, text: &Arc<ModelText>, limit: usize) -> Result<EncodedPrompt, Status> {
         if self.len() <= SHORT_TEXT {
             return self.encode(text, limit, &|| true);
         }
@@ -66,9 +74,9 @@ impl Prompt {
 
     fn len(&self) -> usize {
         match self {
-            Self::Text(text, _) | Self::Conversation { json: text, .. } => text.len(),
+            Self::Text(text, _) => text.len(),
             Self::Tokens(_) => 0,
-            Self::Chat(messages, _) => messages.iter().map(|message| message.content.len()).sum(),
+            Self::Chat(chat) => chat.bytes(),
         }
     }
 
@@ -77,45 +85,44 @@ impl Prompt {
         model_text: &ModelText,
         limit: usize,
         is_wanted: &dyn Fn() -> bool,
-    ) -> Result<Vec<TokenId>, Status> {
+    ) -> Result<EncodedPrompt, Status> {
         let (tokenizer, proceed) = (&model_text.tokenizer, &|tokens| tokens < limit && is_wanted());
-        let encoded = match self {
-            Self::Tokens(ids) => Ok(ids),
+        let (encoded, answer) = match self {
+            Self::Tokens(ids) => (Ok(ids), None),
             // Empty text stays an empty prompt, even if the vocabulary adds a start token: the engine then refuses it.
-            Self::Text(text, _) if text.is_empty() => Ok(Vec::new()),
-            Self::Text(text, options) => tokenizer.encode(&text, options, proceed),
-            Self::Chat(messages, time) => {
-                let messages = messages.into_iter().map(|m| Message::new(m.role, m.content)).collect();
-                tokenizer.encode_chat(
-                    &render(model_text, Conversation { messages, tools: Vec::new() }, time, false)?,
-                    proceed,
-                )
-            }
-            Self::Conversation { json, time, has_schema } => {
-                let conversation = serde_json::from_str(&json);
-                let conversation = conversation.map_err(|error| {
-                    invalid_argument("messages", format!("the chat cannot be read: {error}"))
-                })?;
-                tokenizer.encode_chat(&render(model_text, conversation, time, has_schema)?, proceed)
+            Self::Text(text, _) if text.is_empty() => (Ok(Vec::new()), None),
+            Self::Text(text, options) => (tokenizer.encode(&text, options, proceed), None),
+            Self::Chat(chat) => {
+                let (prompt, answer) = chat.render(model_text)?;
+                (tokenizer.encode_chat(&prompt, proceed), answer)
             }
         };
-        encoded.map_err(|error| match error {
+        let tokens = encoded.map_err(|error| match error {
             EncodeError::Stopped(tokens) => context_overflow(tokens, limit),
             _ => encode_status(&error),
-        })
+        })?;
+        Ok(EncodedPrompt { tokens, answer })
     }
 }
 
-fn render(
-    text: &ModelText,
-    conversation: Conversation,
-    time: RenderTime,
-    has_schema: bool,
-) -> Result<ChatPrompt, Status> {
-    let template = text.template.as_ref();
-    let template = template.map_err(|reason| invalid_argument("messages", reason.as_str()))?;
-    let Conversation { messages, tools } = template.adapt(conversation, has_schema);
-    template.render(&messages, &tools, time).map_err(|error| chat_status(&error))
+impl From<v1::TokenIds> for Prompt {
+    fn from(v1::TokenIds { ids }: v1::TokenIds) -> Self {
+        Self::Tokens(ids.into_iter().map(TokenId).collect())
+    }
+}
+
+impl From<v1::ShardTokenizeRequest> for Prompt {
+    fn from(request: v1::ShardTokenizeRequest) -> Self {
+        let v1::ShardTokenizeRequest { text, parse_special, add_special, render_time_unix_ms, .. } = request;
+        let schema = if request.has_answer_schema { SchemaScope::Answer } else { SchemaScope::Nothing };
+        match (request.chat_input, request.tokens) {
+            (Some(input), _) => {
+                Self::Chat(Chat { form: ChatForm::Input(Box::new(input)), render_time_unix_ms, schema })
+            }
+            (None, Some(tokens)) => tokens.into(),
+            (None, None) => Self::Text(text, EncodeOptions { parse_special, add_special }),
+        }
+    }
 }
 
 pub(super) fn encode_status(error: &EncodeError) -> Status {
@@ -127,14 +134,4 @@ pub(super) fn encode_status(error: &EncodeError) -> Status {
         }
     };
     invalid_argument_because(Reason::PromptTooLong, "prompt", text)
-}
-
-fn chat_status(error: &ChatError) -> Status {
-    match error {
-        ChatError::TooLong(_) => {
-            invalid_argument_because(Reason::PromptTooLong, "messages", error.to_string())
-        }
-        ChatError::NoTools => invalid_argument("tools", error.to_string()),
-        _ => invalid_argument("messages", error.to_string()),
-    }
 }

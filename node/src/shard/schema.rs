@@ -9,13 +9,14 @@ use std::sync::{Arc, OnceLock};
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, status};
-use helixflow_text::Tokenizer;
+use helixflow_text::{SchemaGuide, Tokenizer};
 use llguidance::api::{ParserLimits, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{JsonCompileOptions, Matcher, ParserFactory};
 use serde_json::Value;
 use tonic::Status;
 
+use super::guided_constraint::GuidedConstraint;
 use super::slow_work::SlowWork;
 use super::text::ModelText;
 
@@ -71,6 +72,7 @@ pub(crate) fn read_schema(text: &str) -> Result<Option<Value>, Status> {
 pub(super) async fn constraints(
     text: &Arc<ModelText>,
     schema: &Value,
+    guide: Option<SchemaGuide>,
     generated: &[Vec<TokenId>],
     choices: u32,
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
@@ -86,8 +88,12 @@ pub(super) async fn constraints(
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
     let compiled = COMPILER.run(schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
-        let start = JsonConstraint(text.schemas.compile(&text.tokenizer, schema)?);
-        generated.iter().map(|tokens| start.after(tokens)).collect()
+        let mut start: Box<dyn TokenConstraint> =
+            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema)?));
+        if let Some(guide) = guide {
+            start = Box::new(GuidedConstraint::new(guide, start, &text.tokenizer));
+        }
+        generated.iter().map(|tokens| after(start.clone(), tokens)).collect()
     });
     compiled.await?
 }
@@ -165,19 +171,19 @@ fn reason(error: &dyn fmt::Display) -> String {
 #[derive(Clone)]
 struct JsonConstraint(Matcher);
 
-impl JsonConstraint {
-    /// Returns the state after some tokens.
-    fn after(&self, tokens: &[TokenId]) -> Result<Box<dyn TokenConstraint>, Status> {
-        let mut state = self.clone();
-        let lost = |error: ConstraintFailure| status(Reason::CannotResume, error.to_string());
-        for (index, token) in tokens.iter().enumerate() {
-            state.push(*token).map_err(lost)?;
-            if index % TOKENS_BETWEEN_LOOKS == TOKENS_BETWEEN_LOOKS - 1 {
-                state.allowed().map_err(lost)?;
-            }
+/// Returns the state after some tokens.
+fn after(
+    mut state: Box<dyn TokenConstraint>,
+    tokens: &[TokenId],
+) -> Result<Box<dyn TokenConstraint>, Status> {
+    let lost = |error: ConstraintFailure| status(Reason::CannotResume, error.to_string());
+    for (index, token) in tokens.iter().enumerate() {
+        state.push(*token).map_err(lost)?;
+        if index % TOKENS_BETWEEN_LOOKS == TOKENS_BETWEEN_LOOKS - 1 {
+            state.allowed().map_err(lost)?;
         }
-        Ok(Box::new(state))
     }
+    Ok(state)
 }
 
 impl fmt::Debug for JsonConstraint {

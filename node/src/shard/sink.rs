@@ -162,7 +162,7 @@ mod tests {
             ..Vocabulary::default()
         };
         let tokenizer = Arc::new(Tokenizer::new(&vocabulary).expect("a sound vocabulary"));
-        let choice = Choice::new(0, &tokenizer, &Sampling::default(), &[]).expect("a new choice");
+        let choice = Choice::new(0, &tokenizer, &Sampling::default(), None, &[]).expect("a new choice");
         let (sender, receiver) = mpsc::channel(capacity);
         let overflowed = Arc::new(AtomicBool::new(false));
         let metrics = ReplicaMetrics::new(&ModelId::new("m").expect("a valid name"));

@@ -4,6 +4,7 @@
 
 #![cfg(test)]
 
+mod chats;
 mod continuation;
 mod coordinator;
 mod describe;

@@ -85,6 +85,9 @@ pub struct ShardReport {
     pub load: LoadReport,
     /// The GPUs on which it runs, or that are assigned to it.
     pub gpus: Vec<GpuId>,
+    /// Whether its node takes typed chat requests. Those of earlier releases do not.
+    #[serde(default)]
+    pub takes_chat_input: bool,
 }
 
 /// The state of a node at one moment.

@@ -120,7 +120,7 @@ fn callers(path: &str) -> Option<&'static [Caller]> {
     if ["/", "/openapi.json"].contains(&path) {
         return Some(ANYBODY);
     }
-    if ["/rerank", "/v2/rerank"].contains(&path) {
+    if ["/rerank", "/v2/rerank", "/tokenize", "/detokenize"].contains(&path) {
         return Some(CLIENTS);
     }
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;

@@ -56,6 +56,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             detail: report.detail,
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
+            takes_chat_input: report.takes_chat_input,
             boards: report.gpus.into_iter().map(Into::into).collect(),
         }
     }
@@ -75,6 +76,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             detail: wire.detail,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
+            takes_chat_input: wire.takes_chat_input,
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
@@ -115,6 +117,7 @@ mod tests {
                 phase: ShardPhase::Ready,
                 detail: String::new(),
                 numerics: NumericsClass("cpu-1".to_owned()),
+                takes_chat_input: true,
                 load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..Default::default() },
                 gpus: vec![GpuId::new("simulated-0").expect("a valid name")],
             }],

@@ -204,7 +204,12 @@ impl ShardService for Service {
         request: Request<ShardTokenizeRequest>,
     ) -> Result<Response<TokenizeResponse>, Status> {
         let ids = request.into_inner().text.bytes().map(u32::from).collect();
-        Ok(Response::new(TokenizeResponse { ids, model: MODEL.to_owned(), model_version: "1".to_owned() }))
+        Ok(Response::new(TokenizeResponse {
+            ids,
+            model: MODEL.to_owned(),
+            model_version: "1".to_owned(),
+            ..Default::default()
+        }))
     }
 
     async fn embed(&self, _: Request<ShardEmbedRequest>) -> Result<Response<Self::EmbedStream>, Status> {

@@ -53,6 +53,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         phase: ShardPhase::Ready,
         detail: String::new(),
         numerics: NumericsClass(String::new()),
+        takes_chat_input: true,
         load: LoadReport::default(),
         gpus: Vec::new(),
     };

@@ -1,42 +1,75 @@
 //! The output of `generate` and `chat`: streamed text, or one JSON object.
 
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{FinishReason, StreamStart, TokenChunk, Usage};
+use helixflow_proto::v1::{FinishReason, StreamStart, Usage};
 use serde::Serialize;
 
 use crate::output::terminal;
 
-/// Prints text as it streams. Dropping it ends the last line, even if the stream broke off.
+/// Returns the reasoning and the text that an event adds.
+fn parts(event: &Event, is_parsed: bool) -> (String, String) {
+    let deltas = match event {
+        Event::Chunk(chunk) if !is_parsed => return (String::new(), chunk.text.clone()),
+        Event::Chunk(chunk) => &chunk.deltas[..],
+        Event::ChoiceEnd(end) if is_parsed => &end.deltas,
+        _ => &[],
+    };
+    let (mut reasoning, mut text) = (String::new(), String::new());
+    for delta in deltas {
+        match &delta.kind {
+            Some(Kind::Reasoning(part)) => reasoning.push_str(part),
+            Some(Kind::Text(part)) => text.push_str(part),
+            _ => {}
+        }
+    }
+    (reasoning, text)
+}
+
+/// Prints text as it streams, and reasoning on standard error. Dropping it ends the last line, even if the stream broke off.
 #[derive(Debug)]
 pub(crate) struct Printer {
     visible: bool,
     in_line: bool,
+    is_parsed: bool,
+    is_reasoning: bool,
 }
 
 impl Printer {
     /// A printer to standard output.
     pub(crate) const fn to_stdout() -> Self {
-        Self { visible: true, in_line: false }
+        Self { visible: true, in_line: false, is_parsed: false, is_reasoning: false }
     }
 
     /// A printer without output.
     pub(crate) const fn silent() -> Self {
-        Self { visible: false, in_line: false }
+        Self { visible: false, in_line: false, is_parsed: false, is_reasoning: false }
     }
 
     /// Prints the text of an event.
     pub(crate) fn print(&mut self, event: &Event) -> anyhow::Result<()> {
-        let Event::Chunk(chunk) = event else { return Ok(()) };
-        if !self.visible || chunk.text.is_empty() {
+        self.is_parsed |= matches!(event, Event::Start(start) if start.is_parsed_by_node);
+        let (reasoning, text) = if self.visible { parts(event, self.is_parsed) } else { Default::default() };
+        self.is_reasoning |= !reasoning.is_empty();
+        terminal::message_part(reasoning);
+        if text.is_empty() {
             return Ok(());
         }
-        self.in_line = !chunk.text.ends_with('\n');
-        terminal::write(&chunk.text)
+        self.end_reasoning();
+        self.in_line = !text.ends_with('\n');
+        terminal::write(text)
+    }
+
+    fn end_reasoning(&mut self) {
+        if std::mem::take(&mut self.is_reasoning) {
+            terminal::message("\n");
+        }
     }
 }
 
 impl Drop for Printer {
     fn drop(&mut self) {
+        self.end_reasoning();
         if self.in_line {
             // An error here has already been reported for the text before.
             let _ = terminal::line("");
@@ -58,12 +91,16 @@ pub(crate) struct Answer {
     cached: bool,
     choices: Vec<Choice>,
     usage: Usage,
+    #[serde(skip)]
+    is_parsed: bool,
 }
 
 /// One completion.
 #[derive(Debug, Default, Serialize)]
 struct Choice {
     text: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reasoning: String,
     tokens: Vec<u32>,
     finish_reason: &'static str,
 }
@@ -71,15 +108,25 @@ struct Choice {
 impl Answer {
     /// Adds an event to the answer.
     pub(crate) fn add(&mut self, event: Event) {
-        match event {
-            Event::Start(start) => self.begin(start),
-            Event::Chunk(chunk) => self.extend(chunk),
-            Event::ChoiceEnd(end) => {
-                let reason = finish_reason(end.reason());
-                self.choice(end.choice).finish_reason = reason;
+        let (reasoning, text) = parts(&event, self.is_parsed);
+        let number = match event {
+            Event::Start(start) => return self.begin(start),
+            Event::End(end) => {
+                self.usage = end.usage.unwrap_or_default();
+                return;
             }
-            Event::End(end) => self.usage = end.usage.unwrap_or_default(),
-        }
+            Event::Chunk(chunk) => {
+                self.choice(chunk.choice).tokens.extend(chunk.token_ids);
+                chunk.choice
+            }
+            Event::ChoiceEnd(end) => {
+                self.choice(end.choice).finish_reason = finish_reason(end.reason());
+                end.choice
+            }
+        };
+        let choice = self.choice(number);
+        choice.reasoning.push_str(&reasoning);
+        choice.text.push_str(&text);
     }
 
     /// The text of the first choice.
@@ -90,6 +137,9 @@ impl Answer {
     /// Why the first choice has no text.
     pub(crate) fn why_empty(&self) -> &'static str {
         match self.choices.first().map_or("", |choice| choice.finish_reason) {
+            "length" if self.choices.iter().any(|choice| !choice.reasoning.is_empty()) => {
+                "the reasoning has used all of --max-tokens; raise it"
+            }
             "stop" => "a --stop text came first",
             "length" => "--max-tokens allowed only spaces and line breaks",
             _ => "the model ended the text right after the prompt",
@@ -105,12 +155,7 @@ impl Answer {
         self.replica = start.replica;
         self.numerics_class = start.numerics_class;
         self.cached = start.cached;
-    }
-
-    fn extend(&mut self, chunk: TokenChunk) {
-        let choice = self.choice(chunk.choice);
-        choice.text.push_str(&chunk.text);
-        choice.tokens.extend(chunk.token_ids);
+        self.is_parsed = start.is_parsed_by_node;
     }
 
     fn choice(&mut self, index: u32) -> &mut Choice {
@@ -134,7 +179,7 @@ const fn finish_reason(reason: FinishReason) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_proto::v1::{ChoiceEnd, StreamEnd};
+    use helixflow_proto::v1::{ChoiceEnd, StreamEnd, TokenChunk};
 
     use super::*;
 

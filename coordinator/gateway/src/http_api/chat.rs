@@ -2,27 +2,26 @@
 
 use axum::extract::{Request, State};
 use axum::response::Response;
+use helixflow_proto::v1::{self, AnswerSchema, ChatInput};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::adapter::Chat;
 use super::chat_reply::ChatAdapter;
 use super::content::Content;
-use super::conversation::{Conversation, Tool, ToolUse};
 use super::error::ApiError;
-use super::history::{PastCall, Turn};
 use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
-use super::schema::ClientSchema;
+use super::template_options::TemplateOptions;
+use super::tools::{self, Tool, ToolMode};
+use super::turns::{self, Turn};
 use super::{HttpApi, context, unsupported};
+use crate::chat::NO_TOKEN_LIMIT;
 use crate::request_error::RequestError;
 
 /// Chat templates would pass over a message with another role, or write it as plain text.
 const ROLES: [&str; 6] = ["system", "developer", "user", "assistant", "tool", "function"];
-
-/// The longest answer unless the request says otherwise. The interface knows no limit, but nodes reserve memory for it.
-pub(super) const DEFAULT_MAX_TOKENS: u32 = 2048;
 
 /// A request for the next message of a conversation.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -35,7 +34,7 @@ pub(super) struct ChatRequest {
     stream: Option<bool>,
     #[serde(default)]
     stream_options: Option<StreamOptions>,
-    /// The most tokens of each choice.
+    /// The most tokens of each choice, reasoning included. By default, the context is the limit.
     #[serde(default)]
     max_completion_tokens: Option<u32>,
     /// Tells the log-probability of each token.
@@ -67,7 +66,7 @@ pub(super) struct StreamOptions {
 
 /// A message of the conversation.
 #[derive(Debug, Deserialize, JsonSchema)]
-struct ChatTurn {
+pub(super) struct ChatTurn {
     /// `system`, `user`, `assistant` or `tool`.
     role: String,
     #[serde(default)]
@@ -132,12 +131,14 @@ pub(super) struct NamedSchema {
 
 impl ResponseFormat {
     /// Returns the schema of the answer; `None` for any text.
-    pub(super) fn into_schema(self) -> Option<ClientSchema> {
+    pub(super) fn into_schema(self) -> Option<AnswerSchema> {
         match self {
             Self::Text => None,
-            Self::JsonObject => Some(ClientSchema::any_object()),
-            Self::JsonSchema { json_schema } => {
-                Some(ClientSchema::new(json_schema.schema, json_schema.strict))
+            Self::JsonObject => {
+                Some(AnswerSchema { schema: r#"{"type":"object"}"#.to_owned(), strict: false })
+            }
+            Self::JsonSchema { json_schema: NamedSchema { schema, strict } } => {
+                Some(AnswerSchema { schema: schema.to_string(), strict: strict.unwrap_or_default() })
             }
         }
     }
@@ -150,36 +151,9 @@ enum ToolChoice {
     Named { function: FunctionName },
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum ToolMode {
-    None,
-    Auto,
-    Required,
-}
-
 #[derive(Debug, Deserialize, JsonSchema)]
 struct FunctionName {
     name: String,
-}
-
-impl From<ToolMode> for ToolUse {
-    fn from(mode: ToolMode) -> Self {
-        match mode {
-            ToolMode::None => Self::None,
-            ToolMode::Auto => Self::Allowed,
-            ToolMode::Required => Self::Required,
-        }
-    }
-}
-
-impl From<ToolChoice> for ToolUse {
-    fn from(choice: ToolChoice) -> Self {
-        match choice {
-            ToolChoice::Mode(mode) => mode.into(),
-            ToolChoice::Named { function } => Self::Named(function.name),
-        }
-    }
 }
 
 impl TryFrom<ChatTurn> for Turn {
@@ -192,10 +166,11 @@ impl TryFrom<ChatTurn> for Turn {
             let text = format!("unknown role {role:?}: use one of {}", ROLES.join(", "));
             return Err(RequestError::invalid("messages", text));
         }
-        let call =
-            |ChatCall { id, function, .. }: ChatCall| PastCall::new(id, function.name, function.arguments);
-        let tool_calls = tool_calls.into_iter().flatten().map(call).collect();
-        let mut turn = Self { tool_calls, tool_call_id, name, ..Self::new(&role) };
+        let mut turn = Self::new(&role);
+        (turn.tool_call_id, turn.name) = (tool_call_id, name);
+        for ChatCall { id, function, .. } in tool_calls.into_iter().flatten() {
+            turn.push_call(id, function.name, function.arguments);
+        }
         turn.push_reasoning(
             reasoning_content.as_deref().or(reasoning.as_ref().and_then(Value::as_str)).unwrap_or_default(),
         );
@@ -206,32 +181,53 @@ impl TryFrom<ChatTurn> for Turn {
     }
 }
 
+/// Returns a chat that has only these messages and tools.
+pub(super) fn read_input(
+    messages: Vec<ChatTurn>,
+    tools: Option<Vec<Tool>>,
+    template: TemplateOptions,
+    ignored: &IgnoredFields,
+) -> Result<ChatInput, RequestError> {
+    let messages = turns::finish(messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?)?;
+    let tools = tools::definitions(tools.into_iter().flatten(), ignored)?;
+    let mut input = ChatInput { messages, tools, ..ChatInput::default() };
+    template.apply(&mut input)?;
+    Ok(input)
+}
+
 impl ChatRequest {
-    fn into_chat(self, options: SamplingOptions, ignored: &IgnoredFields) -> Result<Chat, RequestError> {
-        let messages = self.messages.into_iter().map(Turn::try_from).collect::<Result<_, _>>()?;
-        let mut conversation = Conversation { tools: Vec::new(), messages };
-        self.tools.into_iter().flatten().try_for_each(|tool| conversation.add_tool(tool, ignored))?;
+    fn into_chat(
+        self,
+        options: SamplingOptions,
+        template: TemplateOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<Chat, RequestError> {
+        let (tool_choice, required_tool) = match self.tool_choice {
+            Some(ToolChoice::Named { function }) => (v1::ToolChoice::Required, function.name),
+            Some(ToolChoice::Mode(mode)) => (mode.into(), String::new()),
+            None => Default::default(),
+        };
+        let input = ChatInput {
+            tool_choice: tool_choice.into(),
+            required_tool,
+            parallel_tool_calls: self.parallel_tool_calls,
+            answer_schema: self.response_format.and_then(ResponseFormat::into_schema),
+            ..read_input(self.messages, self.tools, template, ignored)?
+        };
         let seed = options.seed();
-        let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
+        let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
         sampling.max_tokens = self.max_completion_tokens.or(sampling.max_tokens);
         sampling.logprobs = self.logprobs.unwrap_or_default().then(|| self.top_logprobs.unwrap_or(0));
-        Ok(Chat {
-            model: self.model,
-            conversation,
-            sampling,
-            seed,
-            tool_use: self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from),
-            parallel_calls: self.parallel_tool_calls.unwrap_or(true),
-            format: self.response_format.and_then(ResponseFormat::into_schema),
-            is_stream: self.stream.unwrap_or_default(),
-        })
+        Ok(Chat { model: self.model, input, sampling, seed, is_stream: self.stream.unwrap_or_default() })
     }
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
-    let (request, options) = parameters::read::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
+    let (request, options, template) =
+        parameters::read_chat::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);
-    Ok(request.into_chat(options, &ignored)?.serve(&api.inference, &context, &ignored, adapter).await?)
+    let chat = request.into_chat(options, template, &ignored)?;
+    Ok(chat.serve(&api.inference, &context, &ignored, adapter).await?)
 }

@@ -1,12 +1,15 @@
 //! Responses of `/v1/chat/completions`, streaming and non-streaming.
 
+use std::collections::BTreeMap;
+
 use axum::response::sse::Event as ServerEvent;
-use helixflow_proto::v1::{TokenLogprob, TokenLogprobs, Usage};
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::{TokenLogprob, TokenLogprobs, ToolCallStart};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::adapter::Adapter;
-use super::deltas::{Call, ChatAnswer, ChatAnswerChoice, ChatDelta, Finish};
+use super::deltas::{ChatAnswer, ChatAnswerChoice, ChatEvent, ChatUsage, Finish};
 use super::events::{self, Convert};
 use super::reply::{self, Head, UsageObject};
 
@@ -34,6 +37,9 @@ struct AssistantMessage {
     role: &'static str,
     /// Absent if the answer consists of calls.
     content: Option<String>,
+    /// Present if the model has reasoned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning_content: Option<String>,
     refusal: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tool_calls: Vec<CallObject>,
@@ -42,9 +48,6 @@ struct AssistantMessage {
 /// The call of a tool.
 #[derive(Debug, Serialize, JsonSchema)]
 struct CallObject {
-    /// Only in pieces of an answer.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    index: Option<usize>,
     id: String,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -58,11 +61,28 @@ struct CallFunction {
     arguments: String,
 }
 
-impl From<Call> for CallObject {
-    fn from(call: Call) -> Self {
-        let function = CallFunction { name: call.name, arguments: call.arguments.to_string() };
-        Self { index: None, id: call.id, kind: "function", function }
+impl From<(ToolCallStart, String)> for CallObject {
+    fn from((ToolCallStart { id, name, .. }, arguments): (ToolCallStart, String)) -> Self {
+        Self { id, kind: "function", function: CallFunction { name, arguments } }
     }
+}
+
+/// A piece of a call. Only the first one has the id, the type and the name.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+struct CallDelta {
+    index: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    function: FunctionDelta,
+}
+
+#[derive(Debug, Default, Serialize, JsonSchema)]
+struct FunctionDelta {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    arguments: String,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -128,8 +148,10 @@ struct Delta {
     role: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning_content: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    tool_calls: Vec<CallObject>,
+    tool_calls: Vec<CallDelta>,
 }
 
 /// Writes the responses of the Chat Completions API.
@@ -137,12 +159,14 @@ pub(super) struct ChatAdapter {
     head: Head,
     /// The number of choices that have begun.
     begun: u32,
+    /// The index of each choice's latest call.
+    calls: BTreeMap<u32, u32>,
     include_usage: bool,
 }
 
 impl ChatAdapter {
     pub(super) fn new(include_usage: bool) -> Self {
-        Self { head: Head::default(), begun: 0, include_usage }
+        Self { head: Head::default(), begun: 0, calls: BTreeMap::new(), include_usage }
     }
 
     fn event(&self, choice: ChunkChoice) -> ServerEvent {
@@ -157,7 +181,27 @@ impl ChatAdapter {
         (first..self.begun).map(|index| self.event(ChunkChoice::new(index, delta()))).collect()
     }
 
-    fn usage(&self, usage: Usage) -> ServerEvent {
+    fn delta(&mut self, choice: u32, kind: Option<Kind>) -> Delta {
+        let call = match kind {
+            Some(Kind::Text(text)) => return Delta { content: Some(text), ..Delta::default() },
+            Some(Kind::Reasoning(text)) => {
+                return Delta { reasoning_content: Some(text), ..Delta::default() };
+            }
+            Some(Kind::MalformedCall(_)) | None => return Delta::default(),
+            Some(Kind::Call(ToolCallStart { index, id, name })) => {
+                self.calls.insert(choice, index);
+                let function = FunctionDelta { name: Some(name), arguments: String::new() };
+                CallDelta { index, id: Some(id), kind: Some("function"), function }
+            }
+            Some(Kind::Arguments(arguments)) => {
+                let index = self.calls.get(&choice).copied().unwrap_or_default();
+                CallDelta { index, function: FunctionDelta { name: None, arguments }, ..CallDelta::default() }
+            }
+        };
+        Delta { tool_calls: vec![call], ..Delta::default() }
+    }
+
+    fn usage(&self, usage: ChatUsage) -> ServerEvent {
         events::json(&ChatChunk { head: &self.head, choices: &[], usage: Some(usage.into()) })
     }
 }
@@ -168,26 +212,22 @@ impl ChunkChoice {
     }
 }
 
-impl Convert<ChatDelta> for ChatAdapter {
-    fn next(&mut self, delta: ChatDelta) -> Vec<ServerEvent> {
-        let choice = match delta {
-            ChatDelta::Start(start) => {
+impl Convert<ChatEvent> for ChatAdapter {
+    fn next(&mut self, event: ChatEvent) -> Vec<ServerEvent> {
+        let choice = match event {
+            ChatEvent::Start(start) => {
                 self.head = Head::new(ID, "chat.completion.chunk", &start);
                 return self.begin(0);
             }
-            ChatDelta::Text { choice, text, logprobs } => {
-                let delta = Delta { content: Some(text), ..Delta::default() };
-                ChunkChoice { logprobs: ChatLogprobs::new(logprobs), ..ChunkChoice::new(choice, delta) }
-            }
-            ChatDelta::Call { choice, call } => {
-                let tool_calls = vec![CallObject { index: Some(call.index), ..call.into() }];
-                ChunkChoice::new(choice, Delta { tool_calls, ..Delta::default() })
-            }
-            ChatDelta::Finish { choice, finish } => ChunkChoice {
+            ChatEvent::Delta { choice, kind, logprobs } => ChunkChoice {
+                logprobs: ChatLogprobs::new(logprobs),
+                ..ChunkChoice::new(choice, self.delta(choice, kind))
+            },
+            ChatEvent::Finish { choice, finish } => ChunkChoice {
                 finish_reason: Some(finish_reason(&finish)),
                 ..ChunkChoice::new(choice, Delta::default())
             },
-            ChatDelta::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
+            ChatEvent::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
         };
         let mut events = self.begin(choice.index);
         events.push(self.event(choice));
@@ -201,10 +241,12 @@ impl Convert<ChatDelta> for ChatAdapter {
 
 impl Adapter for ChatAdapter {
     fn whole(self, answer: ChatAnswer) -> impl Serialize {
-        let choice = |(index, ChatAnswerChoice { text, logprobs, calls, finish })| {
+        let choice = |(index, ChatAnswerChoice { reasoning, text, logprobs, calls, finish })| {
             let content = (calls.is_empty() || !text.is_empty()).then_some(text);
             let tool_calls = calls.into_iter().map(CallObject::from).collect();
-            let message = AssistantMessage { role: "assistant", content, refusal: None, tool_calls };
+            let reasoning_content = Some(reasoning).filter(|reasoning| !reasoning.is_empty());
+            let message =
+                AssistantMessage { role: "assistant", content, reasoning_content, refusal: None, tool_calls };
             ChatChoice {
                 index,
                 message,

@@ -20,6 +20,7 @@ use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
 use super::{HttpApi, context, events, unsupported};
 use crate::answer::Answer;
+use crate::chat::{EnforcedSchema, answer_schema};
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
 use crate::stream::Relay;
@@ -103,7 +104,11 @@ impl CompletionRequest {
             ));
         }
         let schema = self.response_format.and_then(ResponseFormat::into_schema);
-        let json_schema = schema.map(|schema| schema.simplify(ignored).to_string()).unwrap_or_default();
+        let json = schema
+            .map(|schema| answer_schema(&schema, ignored))
+            .transpose()?
+            .map(|schema| schema.to_string());
+        let schema = EnforcedSchema { json: json.unwrap_or_default(), is_for_calls: false };
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.logprobs = self.logprobs;
@@ -120,7 +125,7 @@ impl CompletionRequest {
         let echoed = if echoes { prompts.iter().map(echo).collect::<Result<_, _>>()? } else { Vec::new() };
         let request = |prompt| ClientPrompt {
             seed,
-            json_schema: json_schema.clone(),
+            schema: schema.clone(),
             ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())
         };
         Ok((prompts.into_iter().map(request).collect(), echoed))

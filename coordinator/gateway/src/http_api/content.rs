@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::history::Turn;
+use super::turns::Turn;
 
 /// A text, or its parts.
 #[derive(Debug, Deserialize, JsonSchema)]

@@ -1,39 +1,35 @@
-//! The stream of deltas behind all chat APIs: generated text, with the tool calls parsed out of it.
+//! The stream of events behind all chat APIs, and their sum.
 
 use std::collections::BTreeMap;
 
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{
-    ChoiceEnd, FinishReason, GenerateResponse, StreamStart, TokenChunk, TokenLogprobs, Usage,
+    ChatDelta, ChoiceEnd, FinishReason, GenerateResponse, StreamStart, TokenChunk, TokenLogprobs,
+    ToolCallStart, Usage,
 };
-use serde_json::Value;
 
-use super::reply::short_id;
-use super::tools::{ToolCall, ToolCallReader};
 use crate::request_error::RequestError;
 
-pub(super) type DeltaStream = BoxStream<'static, Result<ChatDelta, RequestError>>;
+pub(super) type EventStream = BoxStream<'static, Result<ChatEvent, RequestError>>;
 
-/// One step of a chat's answer. For each choice, the text comes first, then the calls, then the finish.
+/// One step of a chat's answer.
 #[derive(Debug)]
-pub(super) enum ChatDelta {
+pub(super) enum ChatEvent {
     Start(Box<StreamStart>),
-    Text { choice: u32, text: String, logprobs: Vec<TokenLogprobs> },
-    Call { choice: u32, call: Call },
-    Finish { choice: u32, finish: Finish },
-    End(Usage),
-}
-
-/// A complete tool call.
-#[derive(Debug)]
-pub(super) struct Call {
-    /// The position among the calls of its choice.
-    pub(super) index: usize,
-    pub(super) id: String,
-    pub(super) name: String,
-    pub(super) arguments: Value,
+    /// Tokens that add nothing yet have no `kind`, and an event only for their log-probabilities.
+    Delta {
+        choice: u32,
+        kind: Option<Kind>,
+        logprobs: Vec<TokenLogprobs>,
+    },
+    Finish {
+        choice: u32,
+        finish: Finish,
+    },
+    End(ChatUsage),
 }
 
 /// Why a choice has ended.
@@ -42,116 +38,148 @@ pub(super) struct Finish {
     pub(super) reason: FinishReason,
     /// The stop string that ended it.
     pub(super) stop: Option<String>,
+    /// Whether the client is to run its calls.
     pub(super) has_calls: bool,
 }
 
-/// The calls that an answer may make.
-#[derive(Debug)]
-pub(super) struct AllowedCalls {
-    pub(super) tools: Vec<String>,
-    /// If false, only the first call counts.
-    pub(super) parallel: bool,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ChatUsage {
+    pub(super) tokens: Usage,
+    /// The generated tokens up to the end of the reasoning.
+    pub(super) reasoning_tokens: u32,
 }
 
-/// Converts the messages of a generation into deltas.
-pub(super) fn parse(
+/// What a choice has had so far.
+#[derive(Debug, Default)]
+struct Tally {
+    calls: u32,
+    is_last_call_malformed: bool,
+    /// The tokens since the last delta.
+    silent_tokens: u32,
+}
+
+#[derive(Default)]
+struct EventReader {
+    tallies: BTreeMap<u32, Tally>,
+    reasoning_tokens: u32,
+}
+
+/// Converts the messages of a generation into events.
+pub(super) fn events(
     messages: impl Stream<Item = Result<GenerateResponse, RequestError>> + Send + 'static,
-    allowed: AllowedCalls,
-) -> DeltaStream {
-    let mut parser = DeltaParser { allowed, stream_id: String::new(), readers: BTreeMap::new() };
-    messages.map_ok(move |message| stream::iter(parser.push(message)).map(Ok)).try_flatten().boxed()
+) -> EventStream {
+    let mut reader = EventReader::default();
+    messages.map_ok(move |message| stream::iter(reader.push(message)).map(Ok)).try_flatten().boxed()
 }
 
-struct DeltaParser {
-    allowed: AllowedCalls,
-    stream_id: String,
-    /// By choice.
-    readers: BTreeMap<u32, ToolCallReader>,
-}
-
-impl DeltaParser {
-    fn push(&mut self, message: GenerateResponse) -> Vec<ChatDelta> {
+impl EventReader {
+    fn push(&mut self, message: GenerateResponse) -> Vec<ChatEvent> {
         match message.event {
-            Some(Event::Start(start)) => {
-                self.stream_id.clone_from(&start.stream_id);
-                vec![ChatDelta::Start(Box::new(start))]
-            }
-            Some(Event::Chunk(TokenChunk { choice, mut text, logprobs, .. })) => {
-                if !self.allowed.tools.is_empty() {
-                    text = self.readers.entry(choice).or_default().push(&text);
-                }
-                Vec::from_iter(text_delta(choice, text, logprobs))
+            Some(Event::Start(start)) => vec![ChatEvent::Start(Box::new(start))],
+            Some(Event::Chunk(TokenChunk { choice, token_ids, logprobs, deltas, .. })) => {
+                self.tallies.entry(choice).or_default().silent_tokens += token_ids.len() as u32;
+                self.deltas(choice, deltas, logprobs)
             }
             Some(Event::ChoiceEnd(end)) => self.finish(end),
-            Some(Event::End(end)) => vec![ChatDelta::End(end.usage.unwrap_or_default())],
+            Some(Event::End(end)) => {
+                let (tokens, reasoning_tokens) = (end.usage.unwrap_or_default(), self.reasoning_tokens);
+                vec![ChatEvent::End(ChatUsage { tokens, reasoning_tokens })]
+            }
             None => Vec::new(),
         }
     }
 
-    fn finish(&mut self, end: ChoiceEnd) -> Vec<ChatDelta> {
-        let (choice, reason) = (end.choice, end.reason());
-        let (rest, mut calls) = self.readers.remove(&choice).unwrap_or_default().end(&self.allowed.tools);
-        if !self.allowed.parallel {
-            calls.truncate(1);
+    fn deltas(
+        &mut self,
+        choice: u32,
+        deltas: Vec<ChatDelta>,
+        mut logprobs: Vec<TokenLogprobs>,
+    ) -> Vec<ChatEvent> {
+        let (tally, mut events) = (self.tallies.entry(choice).or_default(), Vec::new());
+        for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
+            let tokens = std::mem::take(&mut tally.silent_tokens);
+            match kind {
+                Kind::Reasoning(_) => self.reasoning_tokens += tokens,
+                Kind::Call(_) => (tally.calls, tally.is_last_call_malformed) = (tally.calls + 1, false),
+                Kind::MalformedCall(_) => {
+                    (tally.calls, tally.is_last_call_malformed) = (tally.calls.saturating_sub(1), true);
+                }
+                Kind::Text(_) | Kind::Arguments(_) => {}
+            }
+            events.push(ChatEvent::Delta {
+                choice,
+                kind: Some(kind),
+                logprobs: std::mem::take(&mut logprobs),
+            });
         }
-        let finish = Finish {
-            reason,
-            stop: Some(end.stop).filter(|stop| !stop.is_empty()),
-            has_calls: !calls.is_empty(),
-        };
-        let calls = calls.into_iter().enumerate().map(|(index, ToolCall { name, arguments })| {
-            let id = short_id(&format!("{}/{choice}/{index}", self.stream_id));
-            ChatDelta::Call { choice, call: Call { index, id, name, arguments } }
-        });
-        text_delta(choice, rest, Vec::new())
-            .into_iter()
-            .chain(calls)
-            .chain([ChatDelta::Finish { choice, finish }])
-            .collect()
+        events.extend((!logprobs.is_empty()).then_some(ChatEvent::Delta { choice, kind: None, logprobs }));
+        events
+    }
+
+    fn finish(&mut self, end: ChoiceEnd) -> Vec<ChatEvent> {
+        let (choice, reason) = (end.choice, end.reason());
+        let mut events = self.deltas(choice, end.deltas, Vec::new());
+        let tally = self.tallies.remove(&choice).unwrap_or_default();
+        // The client must learn that the limit has cut a call off.
+        let has_calls = tally.calls > 0 && !(tally.is_last_call_malformed && reason == FinishReason::Length);
+        let finish = Finish { reason, stop: Some(end.stop).filter(|stop| !stop.is_empty()), has_calls };
+        events.push(ChatEvent::Finish { choice, finish });
+        events
     }
 }
 
-fn text_delta(choice: u32, text: String, logprobs: Vec<TokenLogprobs>) -> Option<ChatDelta> {
-    (!text.is_empty() || !logprobs.is_empty()).then_some(ChatDelta::Text { choice, text, logprobs })
-}
-
-/// The sum of all deltas.
+/// The sum of all events.
 #[derive(Debug, Default)]
 pub(super) struct ChatAnswer {
     pub(super) start: StreamStart,
     pub(super) choices: BTreeMap<u32, ChatAnswerChoice>,
-    pub(super) usage: Usage,
+    pub(super) usage: ChatUsage,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ChatAnswerChoice {
+    pub(super) reasoning: String,
     pub(super) text: String,
     pub(super) logprobs: Vec<TokenLogprobs>,
-    pub(super) calls: Vec<Call>,
+    /// The valid calls, each with its arguments.
+    pub(super) calls: Vec<(ToolCallStart, String)>,
     pub(super) finish: Finish,
 }
 
 impl ChatAnswer {
     /// Waits for the end of a stream.
-    pub(super) async fn read(mut deltas: DeltaStream) -> Result<Self, RequestError> {
+    pub(super) async fn read(mut events: EventStream) -> Result<Self, RequestError> {
         let mut answer = Self::default();
-        while let Some(delta) = deltas.try_next().await? {
-            answer.add(delta);
+        while let Some(event) = events.try_next().await? {
+            answer.add(event);
         }
         Ok(answer)
     }
 
-    fn add(&mut self, delta: ChatDelta) {
-        match delta {
-            ChatDelta::Start(start) => self.start = *start,
-            ChatDelta::Text { choice, text, logprobs } => {
+    fn add(&mut self, event: ChatEvent) {
+        match event {
+            ChatEvent::Start(start) => self.start = *start,
+            ChatEvent::Delta { choice, kind, logprobs } => {
                 let choice = self.choices.entry(choice).or_default();
-                choice.text.push_str(&text);
                 choice.logprobs.extend(logprobs);
+                kind.into_iter().for_each(|kind| choice.add(kind));
             }
-            ChatDelta::Call { choice, call } => self.choices.entry(choice).or_default().calls.push(call),
-            ChatDelta::Finish { choice, finish } => self.choices.entry(choice).or_default().finish = finish,
-            ChatDelta::End(usage) => self.usage = usage,
+            ChatEvent::Finish { choice, finish } => self.choices.entry(choice).or_default().finish = finish,
+            ChatEvent::End(usage) => self.usage = usage,
+        }
+    }
+}
+
+impl ChatAnswerChoice {
+    fn add(&mut self, kind: Kind) {
+        match kind {
+            Kind::Text(text) => self.text.push_str(&text),
+            Kind::Reasoning(text) => self.reasoning.push_str(&text),
+            Kind::Call(call) => self.calls.push((call, String::new())),
+            Kind::Arguments(json) => {
+                self.calls.last_mut().into_iter().for_each(|(_, all)| all.push_str(&json));
+            }
+            Kind::MalformedCall(_) => drop(self.calls.pop()),
         }
     }
 }

@@ -40,7 +40,7 @@ const LABELS: [&str; 18] = [
 
 /// The paths of one request's ignored fields, such as `messages.cache_control`. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(super) struct IgnoredFields(Arc<Mutex<BTreeSet<String>>>);
+pub(crate) struct IgnoredFields(Arc<Mutex<BTreeSet<String>>>);
 
 impl IgnoredFields {
     /// Returns the list that [`report`] has attached to a request.
@@ -48,7 +48,7 @@ impl IgnoredFields {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
-    pub(super) fn add(&self, path: &str) {
+    pub(crate) fn add(&self, path: &str) {
         let mut paths = self.0.lock();
         if paths.len() <= MAX_FIELDS {
             paths.insert(escape(path));
@@ -56,7 +56,7 @@ impl IgnoredFields {
     }
 
     /// Returns the value of the header.
-    pub(super) fn list(&self) -> String {
+    pub(crate) fn list(&self) -> String {
         let paths = self.0.lock();
         let listed = paths.iter().take(MAX_FIELDS).map(String::as_str);
         listed.chain((paths.len() > MAX_FIELDS).then_some(MORE)).collect::<Vec<_>>().join(", ")

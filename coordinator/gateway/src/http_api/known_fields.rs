@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use schemars::{JsonSchema, SchemaGenerator};
+use schemars::{JsonSchema, schema_for};
 use serde_json::{Map, Value};
 
 use super::ignored::IgnoredFields;
@@ -19,18 +19,18 @@ const MAX_DEPTH: usize = 16;
 pub(super) struct KnownFields(BTreeMap<String, KnownFields>);
 
 impl KnownFields {
-    /// Returns the fields of two types from a cache: generating a JSON schema costs more than the rest of a short request.
-    pub(super) fn of<A: JsonSchema + 'static, B: JsonSchema + 'static>() -> Arc<Self> {
+    /// Returns the fields of three types from a cache: generating a JSON schema costs more than the rest of a short request.
+    pub(super) fn of<A: JsonSchema + 'static, B: JsonSchema + 'static, C: JsonSchema + 'static>() -> Arc<Self>
+    {
         static CACHE: Mutex<BTreeMap<TypeId, Arc<KnownFields>>> = Mutex::new(BTreeMap::new());
         let generate = || {
             let mut fields = Self::default();
-            let first = SchemaGenerator::default().into_root_schema_for::<A>();
-            for root in [first, SchemaGenerator::default().into_root_schema_for::<B>()] {
+            for root in [schema_for!(A), schema_for!(B), schema_for!(C)] {
                 fields.add(root.as_value(), root.as_value(), 0);
             }
             Arc::new(fields)
         };
-        Arc::clone(CACHE.lock().entry(TypeId::of::<(A, B)>()).or_insert_with(generate))
+        Arc::clone(CACHE.lock().entry(TypeId::of::<(A, B, C)>()).or_insert_with(generate))
     }
 
     fn add(&mut self, schema: &Value, root: &Value, depth: usize) {

@@ -1,21 +1,23 @@
-//! Anthropic-compatible `POST /v1/messages`, with tool calling and structured output.
+//! Anthropic-compatible `POST /v1/messages` and `POST /v1/messages/count_tokens`.
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::Response;
+use helixflow_proto::v1::{AnswerSchema, ChatInput, PromptEnding, ToolChoice};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::adapter::Chat;
-use super::chat::DEFAULT_MAX_TOKENS;
-use super::conversation::{Conversation, Tool, ToolFunction, ToolUse};
 use super::error::ApiError;
-use super::history::{PastCall, SYSTEM, Turn};
 use super::ignored::IgnoredFields;
 use super::messages_reply::MessagesAdapter;
-use super::parameters::{self, SamplingOptions};
-use super::schema::ClientSchema;
-use super::{HttpApi, context, unsupported};
+use super::parameters;
+use super::template_options::TemplateOptions;
+use super::tools::{self, Tool, ToolFunction};
+use super::turns::{self, Turn};
+use super::{HttpApi, context, tokenize, unsupported};
+use crate::chat::{ASSISTANT, NO_TOKEN_LIMIT, SYSTEM};
 use crate::request_error::RequestError;
 
 /// A request for the next message of a conversation.
@@ -45,11 +47,20 @@ pub(super) struct MessagesRequest {
     output_format: Option<OutputFormat>,
 }
 
+/// The number of tokens of a prompt.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct TokenCount {
+    input_tokens: usize,
+}
+
 /// The form of the answer.
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 struct OutputConfig {
     #[serde(default)]
     format: Option<OutputFormat>,
+    /// How long the model reasons if `thinking` is on.
+    #[serde(default)]
+    effort: Option<String>,
 }
 
 /// JSON that matches a schema.
@@ -144,7 +155,7 @@ struct MessageTool {
     #[serde(default)]
     #[schemars(!default)]
     input_schema: Map<String, Value>,
-    /// Rejects a forced call if a keyword of the schema cannot be enforced.
+    /// Enforces the schema also when the model itself decides to call the tool.
     #[serde(default)]
     strict: Option<bool>,
 }
@@ -162,17 +173,6 @@ enum MessageToolChoice {
     Tool {
         name: String,
     },
-}
-
-impl From<MessageToolChoice> for ToolUse {
-    fn from(choice: MessageToolChoice) -> Self {
-        match choice {
-            MessageToolChoice::None => Self::None,
-            MessageToolChoice::Auto { .. } => Self::Allowed,
-            MessageToolChoice::Any => Self::Required,
-            MessageToolChoice::Tool { name } => Self::Named(name),
-        }
-    }
 }
 
 impl From<MessageTool> for Tool {
@@ -212,7 +212,7 @@ fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
         match block {
             Block::Text { text } => turn.push_text(&text),
             Block::Thinking { thinking } => turn.push_reasoning(&thinking),
-            Block::ToolUse { id, name, input } => turn.tool_calls.push(PastCall::new(id, name, input)),
+            Block::ToolUse { id, name, input } => turn.push_call(id, name, input),
             Block::ToolResult { tool_use_id, content } => turns.push(tool_result(tool_use_id, content)),
             Block::Other { kind } if ["text", "tool_use", "tool_result"].contains(&kind.as_str()) => {
                 let text =
@@ -229,42 +229,83 @@ fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
 }
 
 impl MessagesRequest {
-    fn into_chat(self, options: SamplingOptions, ignored: &IgnoredFields) -> Result<Chat, RequestError> {
-        if !options.has_max_tokens() {
-            return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens"));
-        }
-        let mut messages = self.system.map_or(Ok(Vec::new()), |system| turns(SYSTEM, system))?;
-        for message in self.messages {
+    /// Takes the conversation and its options out of the request.
+    fn take_input(
+        &mut self,
+        template: TemplateOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<ChatInput, RequestError> {
+        let mut messages = self.system.take().map_or(Ok(Vec::new()), |system| turns(SYSTEM, system))?;
+        for message in self.messages.drain(..) {
             messages.extend(turns(&message.role, message.content)?);
         }
-        let mut conversation = Conversation { tools: Vec::new(), messages };
-        self.tools.into_iter().try_for_each(|tool| conversation.add_tool(tool.into(), ignored))?;
-        let seed = options.seed();
-        let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
-        sampling.stop.extend(self.stop_sequences);
-        // The API has no choices.
-        sampling.n = None;
-        let format = self.output_config.and_then(|config| config.format).or(self.output_format);
-        Ok(Chat {
-            model: self.model,
-            conversation,
-            sampling,
-            seed,
-            parallel_calls: !matches!(
-                self.tool_choice,
-                Some(MessageToolChoice::Auto { disable_parallel_tool_use: true })
-            ),
-            tool_use: self.tool_choice.map_or(ToolUse::Allowed, ToolUse::from),
-            format: format.map(|OutputFormat::JsonSchema { schema }| ClientSchema::new(schema, None)),
-            is_stream: self.stream.unwrap_or_default(),
-        })
+        let (tool_choice, required_tool, is_single) = match self.tool_choice.take() {
+            None => Default::default(),
+            Some(MessageToolChoice::None) => (ToolChoice::None, String::new(), false),
+            Some(MessageToolChoice::Auto { disable_parallel_tool_use }) => {
+                (ToolChoice::Auto, String::new(), disable_parallel_tool_use)
+            }
+            Some(MessageToolChoice::Any) => (ToolChoice::Required, String::new(), true),
+            Some(MessageToolChoice::Tool { name }) => (ToolChoice::Required, name, true),
+        };
+        let OutputConfig { format, effort } = self.output_config.take().unwrap_or_default();
+        let schema =
+            |OutputFormat::JsonSchema { schema }| AnswerSchema { schema: schema.to_string(), strict: false };
+        let mut input = ChatInput {
+            messages: turns::finish(messages)?,
+            tools: tools::definitions(self.tools.drain(..).map(Tool::from), ignored)?,
+            tool_choice: tool_choice.into(),
+            required_tool,
+            parallel_tool_calls: Some(!is_single),
+            answer_schema: format.or(self.output_format.take()).map(schema),
+            ..ChatInput::default()
+        };
+        template.apply(&mut input)?;
+        // In this API, a model reasons only on request.
+        if input.reasoning_effort.is_empty() {
+            input.thinking.get_or_insert(false);
+            input.reasoning_effort = effort.unwrap_or_default();
+        }
+        if is_prefill(&input) {
+            input.set_ending(PromptEnding::ContinueLast);
+        }
+        Ok(input)
     }
+}
+
+/// Whether the conversation ends with the beginning of the answer.
+fn is_prefill(input: &ChatInput) -> bool {
+    let last = input.messages.last().filter(|last| last.role == ASSISTANT);
+    let is_free = input.answer_schema.is_none() && input.tool_choice() != ToolChoice::Required;
+    is_free && last.is_some_and(|last| !last.content.is_empty() && last.tool_calls.is_empty())
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
-    let (request, options) = parameters::read::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
-    let chat = request.into_chat(options, &ignored)?;
+    let (mut request, options, template) =
+        parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
+    if !options.has_max_tokens() {
+        return Err(RequestError::invalid("max_tokens", "missing required parameter: max_tokens").into());
+    }
+    let (input, seed) = (request.take_input(template, &ignored)?, options.seed());
+    let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
+    sampling.stop.extend(request.stop_sequences);
+    // The API has no choices.
+    sampling.n = None;
+    let chat =
+        Chat { model: request.model, input, sampling, seed, is_stream: request.stream.unwrap_or_default() };
     Ok(chat.serve(&api.inference, &context, &ignored, MessagesAdapter::default()).await?)
+}
+
+pub(super) async fn count_tokens(
+    State(api): State<HttpApi>,
+    request: Request,
+) -> Result<Json<TokenCount>, ApiError> {
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (mut request, _, template) =
+        parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
+    let chat = tokenize::chat_request(request.take_input(template, &ignored)?, &ignored)?;
+    Ok(Json(TokenCount { input_tokens: tokenize::run(&api, request.model, chat, &context).await?.ids.len() }))
 }

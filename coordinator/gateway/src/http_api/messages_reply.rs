@@ -1,14 +1,19 @@
 //! Responses of `/v1/messages`, streaming and non-streaming.
 
 use axum::response::sse::Event as ServerEvent;
-use helixflow_proto::v1::{FinishReason, StreamStart, Usage};
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::{FinishReason, StreamStart, ToolCallStart, Usage};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::adapter::Adapter;
-use super::deltas::{Call, ChatAnswer, ChatAnswerChoice, ChatDelta, Finish};
+use super::deltas::{ChatAnswer, ChatAnswerChoice, ChatEvent, Finish};
 use super::events::{Convert, named};
+use super::surrogates::parse_json;
+
+/// Clients drop a thinking block without a signature instead of sending it back. Nothing checks it.
+const SIGNATURE: &str = "aGVsaXhmbG93";
 
 /// A whole answer.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -27,10 +32,11 @@ pub(super) struct MessageObject {
     cached: Option<bool>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 enum ContentBlock {
     Text { text: String },
+    Thinking { thinking: String, signature: &'static str },
     ToolUse { id: String, name: String, input: Value },
 }
 
@@ -83,64 +89,73 @@ impl MessageObject {
 /// Writes the responses of the Messages API.
 #[derive(Default)]
 pub(super) struct MessagesAdapter {
-    /// Whether a text block is open.
-    is_in_text: bool,
+    /// The open block, as it began.
+    open: Option<ContentBlock>,
     /// The number of blocks that have ended.
     blocks: usize,
     finish: Finish,
 }
 
 impl MessagesAdapter {
-    fn start_block(&self, block: &ContentBlock) -> ServerEvent {
-        named("content_block_start", json!({ "index": self.blocks, "content_block": block }))
-    }
-
     fn delta(&self, delta: &Value) -> ServerEvent {
         named("content_block_delta", json!({ "index": self.blocks, "delta": delta }))
     }
 
-    fn stop_block(&mut self) -> ServerEvent {
+    fn start_block(&mut self, block: ContentBlock) -> Vec<ServerEvent> {
+        let mut events = self.stop_block();
+        events.push(named("content_block_start", json!({ "index": self.blocks, "content_block": block })));
+        self.open = Some(block);
+        events
+    }
+
+    fn stop_block(&mut self) -> Vec<ServerEvent> {
+        let Some(block) = self.open.take() else { return Vec::new() };
+        let signature = matches!(block, ContentBlock::Thinking { .. })
+            .then(|| self.delta(&json!({ "type": "signature_delta", "signature": SIGNATURE })));
+        let stop = named("content_block_stop", json!({ "index": self.blocks }));
         self.blocks += 1;
-        named("content_block_stop", json!({ "index": self.blocks - 1 }))
+        signature.into_iter().chain([stop]).collect()
     }
 
-    fn text(&mut self, text: &str) -> Vec<ServerEvent> {
-        let is_new = !std::mem::replace(&mut self.is_in_text, true);
-        let start = is_new.then(|| self.start_block(&ContentBlock::Text { text: String::new() }));
-        start.into_iter().chain([self.delta(&json!({ "type": "text_delta", "text": text }))]).collect()
-    }
-
-    fn stop_text(&mut self) -> Vec<ServerEvent> {
-        Vec::from_iter(std::mem::take(&mut self.is_in_text).then(|| self.stop_block()))
-    }
-
-    fn call(&mut self, Call { id, name, arguments, .. }: Call) -> Vec<ServerEvent> {
-        let mut events = self.stop_text();
-        events.extend([
-            self.start_block(&ContentBlock::ToolUse { id, name, input: json!({}) }),
-            self.delta(&json!({ "type": "input_json_delta", "partial_json": arguments.to_string() })),
-            self.stop_block(),
-        ]);
+    fn add(&mut self, kind: Kind) -> Vec<ServerEvent> {
+        let (block, delta) = match kind {
+            Kind::Call(ToolCallStart { id, name, .. }) => {
+                return self.start_block(ContentBlock::ToolUse { id, name, input: json!({}) });
+            }
+            Kind::Arguments(json) => {
+                return vec![self.delta(&json!({ "type": "input_json_delta", "partial_json": json }))];
+            }
+            Kind::MalformedCall(_) => return self.stop_block(),
+            Kind::Text(text) => {
+                (ContentBlock::Text { text: String::new() }, json!({ "type": "text_delta", "text": text }))
+            }
+            Kind::Reasoning(text) => (
+                ContentBlock::Thinking { thinking: String::new(), signature: "" },
+                json!({ "type": "thinking_delta", "thinking": text }),
+            ),
+        };
+        let mut events =
+            if self.open.as_ref() == Some(&block) { Vec::new() } else { self.start_block(block) };
+        events.push(self.delta(&delta));
         events
     }
 }
 
-impl Convert<ChatDelta> for MessagesAdapter {
-    fn next(&mut self, delta: ChatDelta) -> Vec<ServerEvent> {
-        match delta {
-            ChatDelta::Start(start) => {
+impl Convert<ChatEvent> for MessagesAdapter {
+    fn next(&mut self, event: ChatEvent) -> Vec<ServerEvent> {
+        match event {
+            ChatEvent::Start(start) => {
                 vec![named("message_start", json!({ "message": MessageObject::begun(&start) }))]
             }
-            ChatDelta::Text { text, .. } => self.text(&text),
-            ChatDelta::Call { call, .. } => self.call(call),
-            ChatDelta::Finish { finish, .. } => {
+            ChatEvent::Delta { kind, .. } => kind.map(|kind| self.add(kind)).unwrap_or_default(),
+            ChatEvent::Finish { finish, .. } => {
                 self.finish = finish;
-                self.stop_text()
+                self.stop_block()
             }
-            ChatDelta::End(usage) => {
+            ChatEvent::End(usage) => {
                 let delta =
                     json!({ "stop_reason": stop_reason(&self.finish), "stop_sequence": self.finish.stop });
-                let usage = MessageUsage::from(usage);
+                let usage = MessageUsage::from(usage.tokens);
                 vec![
                     named("message_delta", json!({ "delta": delta, "usage": usage })),
                     named("message_stop", json!({})),
@@ -152,14 +167,21 @@ impl Convert<ChatDelta> for MessagesAdapter {
 
 impl Adapter for MessagesAdapter {
     fn whole(self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
-        let ChatAnswerChoice { text, calls, finish, .. } = choices.into_values().next().unwrap_or_default();
+        let ChatAnswerChoice { reasoning, text, calls, finish, .. } =
+            choices.into_values().next().unwrap_or_default();
         let text = (calls.is_empty() || !text.is_empty()).then_some(ContentBlock::Text { text });
-        let call = |Call { id, name, arguments, .. }| ContentBlock::ToolUse { id, name, input: arguments };
+        let thinking = (!reasoning.is_empty())
+            .then_some(ContentBlock::Thinking { thinking: reasoning, signature: SIGNATURE });
+        let call = |(ToolCallStart { id, name, .. }, arguments): (_, String)| ContentBlock::ToolUse {
+            id,
+            name,
+            input: parse_json(arguments.as_bytes()).unwrap_or_else(|_| json!({})),
+        };
         MessageObject {
-            content: text.into_iter().chain(calls.into_iter().map(call)).collect(),
+            content: thinking.into_iter().chain(text).chain(calls.into_iter().map(call)).collect(),
             stop_reason: Some(stop_reason(&finish)),
             stop_sequence: finish.stop,
-            usage: usage.into(),
+            usage: usage.tokens.into(),
             ..MessageObject::begun(&start)
         }
     }

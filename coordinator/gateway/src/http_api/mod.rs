@@ -3,7 +3,7 @@
 //! ```text
 //! completions                   continues a text
 //! chat, messages, responses     the three chat APIs
-//! adapter, deltas               run a chat for any of them, as one stream of text and tool calls
+//! adapter, deltas               run a chat for any of them, as one stream of text, reasoning and tool calls
 //! embeddings, rerank            vectors of texts, and documents by their relevance
 //! truncation                    what these two do with a text that is too long
 //! models                        what is served
@@ -13,10 +13,9 @@
 //! parameters                    reads its fields, and defines the sampling parameters
 //! known_fields, ignored         find and report unknown fields
 //! unsupported                   the parameters that are rejected
-//! conversation                  messages and tools, as chat templates read them
-//! history, content              the messages, and their repairs
-//! schema                        JSON schemas, as engines compile them
-//! tools                         finds the calls of tools in a text
+//! turns, content, tools         the messages and tools of a chat
+//! template_options              the fields that switch reasoning or continue a message
+//! tokenize                      texts and chats to tokens, and back
 //! openapi                       describes all of it
 //! events                        server-sent events
 //! error                         errors, in a form that both kinds of client read
@@ -29,13 +28,11 @@ mod chat_reply;
 mod completions;
 mod completions_reply;
 mod content;
-mod conversation;
 mod deltas;
 mod embeddings;
 mod encoding;
 mod error;
 mod events;
-mod history;
 mod ignored;
 mod known_fields;
 mod messages;
@@ -47,11 +44,13 @@ mod parameters;
 mod reply;
 mod rerank;
 mod responses;
-mod schema;
 mod status;
 mod surrogates;
+mod template_options;
+mod tokenize;
 mod tools;
 mod truncation;
+mod turns;
 mod unsupported;
 
 use std::sync::Arc;
@@ -74,6 +73,7 @@ use super::snapshot::CurrentSnapshot;
 use crate::request_error::RequestError;
 pub(super) use body::Bodies;
 use error::ApiError;
+pub(crate) use ignored::IgnoredFields;
 
 /// The header by which a client names its request, and learns its name.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -102,6 +102,9 @@ impl HttpApi {
             .route("/v1/chat/completions", post(chat::create))
             .route("/v1/completions", post(completions::create))
             .route("/v1/messages", post(messages::create))
+            .route("/v1/messages/count_tokens", post(messages::count_tokens))
+            .route("/tokenize", post(tokenize::encode))
+            .route("/detokenize", post(tokenize::decode))
             .route("/v1/responses", post(responses::create))
             .route("/v1/embeddings", post(embeddings::create))
             .route("/v1/rerank", post(rerank::create))

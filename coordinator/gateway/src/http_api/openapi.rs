@@ -13,12 +13,14 @@ use super::completions::CompletionRequest;
 use super::completions_reply::Completion;
 use super::embeddings::{EmbeddingList, EmbeddingsRequest};
 use super::error::ErrorBody;
-use super::messages::MessagesRequest;
+use super::messages::{MessagesRequest, TokenCount};
 use super::messages_reply::MessageObject;
 use super::models::{ModelList, ModelObject};
 use super::parameters::SamplingOptions;
 use super::rerank::{RerankList, RerankRequest};
 use super::responses::{ResponseObject, ResponsesRequest};
+use super::template_options::TemplateOptions;
+use super::tokenize::{DetokenizeRequest, TokenList, TokenText, TokenizeRequest};
 
 /// Where schemas are in the document.
 const SCHEMAS: &str = "/components/schemas";
@@ -52,6 +54,10 @@ impl Schemas {
     /// A request has the parameters of its interface and the shared ones.
     fn request<T: JsonSchema>(&mut self) -> Value {
         json!({ "allOf": [self.of::<T>(), self.of::<SamplingOptions>()] })
+    }
+
+    fn chat<T: JsonSchema>(&mut self) -> Value {
+        json!({ "allOf": [self.of::<T>(), self.of::<SamplingOptions>(), self.of::<TemplateOptions>()] })
     }
 
     fn definitions(mut self) -> Map<String, Value> {
@@ -135,7 +141,7 @@ fn read(id: &str, summary: &str, answer: &Value) -> Value {
 pub(super) fn document() -> Value {
     let mut schemas = Schemas::new();
     let chat = [
-        schemas.request::<ChatRequest>(),
+        schemas.chat::<ChatRequest>(),
         schemas.answer::<ChatCompletion>(),
         schemas.answer::<ChatChunk<'_>>(),
     ];
@@ -145,11 +151,15 @@ pub(super) fn document() -> Value {
         schemas.answer::<Completion>(),
     ];
     let event = json!({ "description": "Events as Anthropic defines them", "type": "object" });
-    let messages = [schemas.request::<MessagesRequest>(), schemas.answer::<MessageObject>(), event];
+    let messages = [schemas.chat::<MessagesRequest>(), schemas.answer::<MessageObject>(), event];
     let event = json!({ "description": "Events as OpenAI defines them", "type": "object" });
-    let responses = [schemas.request::<ResponsesRequest>(), schemas.answer::<ResponseObject>(), event];
+    let responses = [schemas.chat::<ResponsesRequest>(), schemas.answer::<ResponseObject>(), event];
     let embeddings = content("application/json", &schemas.answer::<EmbeddingList>());
     let ranking = content("application/json", &schemas.answer::<RerankList>());
+    let [count, tokens, text] =
+        [schemas.answer::<TokenCount>(), schemas.answer::<TokenList>(), schemas.answer::<TokenText>()]
+            .map(|schema| content("application/json", &schema));
+    let tokenize = json!({ "allOf": [schemas.of::<TokenizeRequest>(), schemas.of::<TemplateOptions>()] });
     let mut model = read("retrieveModel", "A served model", &schemas.answer::<ModelObject>());
     model["parameters"] =
         json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
@@ -158,9 +168,12 @@ pub(super) fn document() -> Value {
         "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
         "/v1/completions": generate("createCompletion", "Create a text completion", completions),
         "/v1/messages": generate("createMessage", "Create a message (Anthropic-compatible)", messages),
+        "/v1/messages/count_tokens": create("countMessageTokens", "Count the tokens of a prompt", &schemas.chat::<MessagesRequest>(), &count),
         "/v1/responses": generate("createResponse", "Create a model response", responses),
         "/v1/embeddings": create("createEmbedding", "Create embeddings", &schemas.of::<EmbeddingsRequest>(), &embeddings),
         "/v1/rerank": create("createRerank", "Rerank documents", &schemas.of::<RerankRequest>(), &ranking),
+        "/tokenize": create("tokenize", "Convert a text or a chat to tokens", &tokenize, &tokens),
+        "/detokenize": create("detokenize", "Convert tokens to text", &schemas.of::<DetokenizeRequest>(), &text),
         "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),
         "/v1/models/{id}": model,
     });

@@ -8,11 +8,10 @@ use serde_json::{Map, Value};
 
 use super::ignored::IgnoredFields;
 use super::known_fields::KnownFields;
+use super::template_options::TemplateOptions;
 use super::unsupported::{self, Unsupported};
+use crate::chat::NO_TOKEN_LIMIT;
 use crate::request_error::RequestError;
-
-/// As `max_tokens`, this leaves the model's context as the only limit.
-pub(super) const NO_TOKEN_LIMIT: u32 = u32::MAX;
 
 /// The names that other servers and other endpoints have for a parameter.
 const ALIASES: [(&str, &str); 5] = [
@@ -109,8 +108,19 @@ pub(super) fn read<T: DeserializeOwned + JsonSchema + 'static>(
     unsupported: Unsupported,
     ignored: &IgnoredFields,
 ) -> Result<(T, SamplingOptions), RequestError> {
-    let body = normalize(body, &KnownFields::of::<T, SamplingOptions>(), unsupported, ignored)?;
+    let body = normalize(body, &KnownFields::of::<T, SamplingOptions, ()>(), unsupported, ignored)?;
     Ok((part(&body)?, part(&body)?))
+}
+
+/// Reads the parameters of an endpoint that renders a chat.
+pub(super) fn read_chat<T: DeserializeOwned + JsonSchema + 'static>(
+    body: Map<String, Value>,
+    unsupported: Unsupported,
+    ignored: &IgnoredFields,
+) -> Result<(T, SamplingOptions, TemplateOptions), RequestError> {
+    let body =
+        normalize(body, &KnownFields::of::<T, SamplingOptions, TemplateOptions>(), unsupported, ignored)?;
+    Ok((part(&body)?, part(&body)?, part(&body)?))
 }
 
 /// Reads the parameters of an endpoint that computes embeddings or scores, and so has no sampling parameters.
@@ -118,7 +128,7 @@ pub(super) fn read_own<T: DeserializeOwned + JsonSchema + 'static>(
     body: Map<String, Value>,
     ignored: &IgnoredFields,
 ) -> Result<T, RequestError> {
-    part(&normalize(body, &KnownFields::of::<T, ()>(), unsupported::FOR_EMBEDDINGS, ignored)?)
+    part(&normalize(body, &KnownFields::of::<T, (), ()>(), unsupported::FOR_EMBEDDINGS, ignored)?)
 }
 
 /// Rejects unsupported parameters, reports unknown ones, and brings the known ones into the form that their types read.

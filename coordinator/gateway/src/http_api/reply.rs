@@ -1,12 +1,10 @@
 //! Response types shared by the OpenAI-compatible endpoints.
 
 use helixflow_proto::v1::{FinishReason, StreamStart, Usage};
-use ring::digest::{SHA256, digest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The templates of Mistral's models demand call ids of this many letters and digits.
-pub(super) const CALL_ID_LENGTH: usize = 9;
+use super::deltas::ChatUsage;
 
 /// What is the same in all parts of an answer.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
@@ -43,6 +41,14 @@ pub(super) struct UsageObject {
     completion_tokens: u32,
     total_tokens: u32,
     prompt_tokens_details: PromptDetails,
+    /// Present if the model has reasoned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    completion_tokens_details: Option<CompletionDetails>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+struct CompletionDetails {
+    reasoning_tokens: u32,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
@@ -57,15 +63,16 @@ impl From<Usage> for UsageObject {
             completion_tokens: usage.generated_tokens,
             total_tokens: usage.prompt_tokens.saturating_add(usage.generated_tokens),
             prompt_tokens_details: PromptDetails { cached_tokens: usage.cached_tokens },
+            completion_tokens_details: None,
         }
     }
 }
 
-/// Derives a call id from any text.
-pub(super) fn short_id(text: &str) -> String {
-    let hash = digest(&SHA256, text.as_bytes());
-    hash.as_ref().iter().take(5).map(|byte| format!("{byte:02x}")).collect::<String>()[..CALL_ID_LENGTH]
-        .to_owned()
+impl From<ChatUsage> for UsageObject {
+    fn from(ChatUsage { tokens, reasoning_tokens }: ChatUsage) -> Self {
+        let details = (reasoning_tokens > 0).then_some(CompletionDetails { reasoning_tokens });
+        Self { completion_tokens_details: details, ..tokens.into() }
+    }
 }
 
 /// Names why a choice ended.

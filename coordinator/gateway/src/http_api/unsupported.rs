@@ -15,6 +15,7 @@ pub(super) type Unsupported = &'static [&'static [Parameter]];
 pub(super) const FOR_CHATS: Unsupported = &[GENERATION, CHAT];
 pub(super) const FOR_RESPONSES: Unsupported = &[GENERATION, CHAT, STORED_STATE];
 pub(super) const FOR_COMPLETIONS: Unsupported = &[GENERATION, PLAIN_TEXT];
+pub(super) const FOR_TOKENIZE: Unsupported = &[CHAT];
 pub(super) const FOR_EMBEDDINGS: Unsupported = &[POOLING, PLAIN_TEXT];
 
 const OMIT: &str = "leave it out";
@@ -72,11 +73,8 @@ const GENERATION: &[Parameter] = &[
 ];
 
 const CHAT: &[Parameter] = &[
-    ("add_generation_prompt", "true", OMIT),
     ("add_special_tokens", "false", OMIT),
     ("chat_template", "null", OMIT),
-    ("chat_template_kwargs", "null", OMIT),
-    ("continue_final_message", "false", OMIT),
     ("documents", "null", "put the documents into a message"),
 ];
 

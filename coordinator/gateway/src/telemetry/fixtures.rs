@@ -37,6 +37,7 @@ pub fn replica(phase: ShardPhase) -> ShardReport {
         phase,
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
+        takes_chat_input: true,
         load: LoadReport::default(),
         gpus: Vec::new(),
     }

@@ -1,6 +1,7 @@
 //! Tests of HTTP requests in the form that real clients send.
 
 use helixflow_proto::error::Reason;
+use helixflow_proto::v1::ChatInput;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -48,12 +49,17 @@ async fn a_doubled_version_in_the_path_is_explained() {
     assert!(error["error"]["message"].as_str().unwrap().contains("base URL"), "{error}");
 }
 
-/// Returns the conversation that the node has received last.
-pub(super) fn conversation(gateway: &TestGateway) -> Value {
+/// Returns the chat that the node has received last.
+pub(super) fn last_chat(gateway: &TestGateway) -> ChatInput {
     match gateway.nodes[0].requests().pop().and_then(|(request, _)| request.prompt) {
-        Some(Prompt::Conversation(json)) => serde_json::from_str(&json).unwrap(),
+        Some(Prompt::ChatInput(input)) => input,
         other => panic!("{other:?}"),
     }
+}
+
+/// Returns that chat as its template gets it.
+pub(super) fn conversation(gateway: &TestGateway) -> Value {
+    last_chat(gateway).template_input().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,36 +115,25 @@ async fn a_context_overflow_keeps_its_code_and_has_the_words_that_agents_look_fo
     );
 }
 
-/// A sentence and two calls.
-pub(super) const CALLS: Behavior = Behavior::Answer(&[
-    "Wait. <tool",
-    r#"_call>{"name": "look", "arguments": {"input": "a"}}</tool_call>"#,
-    r#"<tool_call>{"name": "look", "arguments": {"input": "b"}}</tool_call>"#,
-]);
-
 #[tokio::test(start_paused = true)]
 async fn hosted_tools_are_skipped_and_parallel_calls_can_be_disabled() {
-    let (gateway, messages) = (TestGateway::start([CALLS]).await, json!([{"role": "user", "content": "x"}]));
-    for (is_parallel, calls) in [(true, 2), (false, 1)] {
+    let (gateway, messages) = (TestGateway::start([ANSWER]).await, json!([{"role": "user", "content": "x"}]));
+    for is_parallel in [true, false] {
         let tools = json!([{"type": "web_search"}, {"type": "function", "function": {"name": "look", "parameters": null}}]);
         let request =
             json!({"model": "m", "messages": messages, "tools": tools, "parallel_tool_calls": is_parallel});
         assert_eq!(
-            send(&gateway, "/v1/chat/completions", request.clone()).await,
+            send(&gateway, "/v1/chat/completions", request).await,
             (200, "tools.web_search".to_owned())
         );
-        let (_, answer) = gateway.call_http("/v1/chat/completions", Some(request)).await;
-        assert_eq!(answer["choices"][0]["message"]["tool_calls"].as_array().unwrap().len(), calls);
+        assert_eq!(last_chat(&gateway).parallel_tool_calls, Some(is_parallel));
         let received = conversation(&gateway);
 
         let tools = json!([{"type": "web_search_20250305", "name": "web_search"}, {"name": "look", "input_schema": {}}]);
         let choice = json!({"type": "auto", "disable_parallel_tool_use": !is_parallel});
         let request = json!({"model": "m", "max_tokens": 9, "messages": messages, "tools": tools, "tool_choice": choice});
-        let (_, answer) = gateway.call_http("/v1/messages", Some(request)).await;
-        assert_eq!(
-            (answer["content"].as_array().unwrap().len(), &answer["content"][0]["text"]),
-            (1 + calls, &json!("Wait. "))
-        );
+        assert_eq!(send(&gateway, "/v1/messages", request).await.0, 200);
+        assert_eq!(last_chat(&gateway).parallel_tool_calls, Some(is_parallel));
         assert_eq!(conversation(&gateway), received);
     }
 }

@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod cancellation;
+mod chats;
 mod deadlines;
 mod default_sampling;
 mod embeddings;
@@ -176,9 +177,9 @@ impl TestGateway {
     /// Sends a report of each node, with its replica in this phase.
     fn report(&self, phase: ShardPhase) {
         for (id, node) in (1..).zip(&self.nodes) {
-            self.telemetry
-                .record_direct(report(id, &node.address, phase), 1, Instant::now())
-                .expect("fewer nodes than the limit");
+            let mut report = report(id, &node.address, phase);
+            report.replicas[0].takes_chat_input = !node.is_outdated();
+            self.telemetry.record_direct(report, 1, Instant::now()).expect("fewer nodes than the limit");
         }
     }
 
@@ -371,6 +372,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         phase,
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
+        takes_chat_input: true,
         load: LoadReport::default(),
         gpus: Vec::new(),
     };

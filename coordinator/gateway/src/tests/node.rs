@@ -14,7 +14,9 @@ use helixflow_model::{HEARTBEAT_INTERVAL, Peer};
 use helixflow_proto::context::{CallContext, Trust};
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::HelloLayer;
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
     ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, Sampling, ShardEmbedRequest,
@@ -46,7 +48,9 @@ pub(super) const MODEL_TEMPERATURE: f32 = 0.6;
 pub(super) enum Behavior {
     /// Streams these tokens and finishes.
     Answer(&'static [&'static str]),
-    /// The same after ten seconds.
+    /// Streams a token for each of these deltas and finishes.
+    Deltas(Vec<Kind>),
+    /// The same as `Answer` after ten seconds.
     AnswerLate(&'static [&'static str]),
     /// The same at the pace of [`TOKEN_TIME`]. The first token of its first answer takes ten times as long.
     AnswerAtPace(&'static [&'static str]),
@@ -147,6 +151,10 @@ impl FakeNode {
         *self.activity.is_outdated.lock() = true;
     }
 
+    pub(super) fn is_outdated(&self) -> bool {
+        *self.activity.is_outdated.lock()
+    }
+
     pub(super) fn request_count(&self) -> usize {
         self.activity.requests.lock().len()
     }
@@ -172,6 +180,24 @@ impl FakeNode {
 struct Service(Arc<Activity>);
 
 impl Service {
+    fn start(&self, request: &ShardGenerateRequest, context: &CallContext, is_typed: bool) -> StreamStart {
+        StreamStart {
+            stream_id: request.stream_id.clone(),
+            render_time_unix_ms: request.render_time_unix_ms,
+            request_id: context.request_id.to_string(),
+            seed: request.seed,
+            default_sampling: self.default_sampling(request),
+            model: "m".to_owned(),
+            model_version: "1".to_owned(),
+            numerics_class: match request.numerics_class.as_str() {
+                "" => "cpu-1".to_owned(),
+                class => class.to_owned(),
+            },
+            is_parsed_by_node: is_typed,
+            ..Default::default()
+        }
+    }
+
     fn default_sampling(&self, request: &ShardGenerateRequest) -> Option<Sampling> {
         let is_unset = request.unset_sampling.is_some_and(|unset| unset.temperature);
         (is_unset && request.generated.is_empty() && !*self.0.is_outdated.lock())
@@ -206,20 +232,9 @@ impl ShardService for Service {
     async fn generate(&self, request: Request<ShardGenerateRequest>) -> Result<Response<Messages>, Status> {
         let running = RunningRequest::begin(&self.0);
         let context = CallContext::of(&request)?.clone();
-        let start = Event::Start(StreamStart {
-            stream_id: request.get_ref().stream_id.clone(),
-            render_time_unix_ms: request.get_ref().render_time_unix_ms,
-            request_id: context.request_id.to_string(),
-            seed: request.get_ref().seed,
-            default_sampling: self.default_sampling(request.get_ref()),
-            model: "m".to_owned(),
-            model_version: "1".to_owned(),
-            numerics_class: match request.get_ref().numerics_class.as_str() {
-                "" => "cpu-1".to_owned(),
-                class => class.to_owned(),
-            },
-            ..Default::default()
-        });
+        let is_typed = matches!(request.get_ref().prompt, Some(Prompt::ChatInput(_)));
+        assert!(!(is_typed && *self.0.is_outdated.lock()), "this node knows no typed chats");
+        let start = Event::Start(self.start(request.get_ref(), &context, is_typed));
         let request = request.into_inner();
         let received = request.generated.first().map_or(0, |tokens| tokens.ids.len());
         let is_first = {
@@ -228,7 +243,7 @@ impl ShardService for Service {
             requests.len() == 1
         };
         let behavior = self.0.behavior.lock().clone();
-        let tokens = |texts| stream::iter(tokens(texts, received)).map(Some);
+        let tokens = |texts| stream::iter(tokens(texts, received, is_typed)).map(Some);
         let started = |texts| stream::iter([Some(start)]).chain(tokens(texts));
         let events: BoxStream<'static, Option<Event>> = match behavior {
             Behavior::Hang => std::future::pending().await,
@@ -239,6 +254,10 @@ impl ShardService for Service {
             Behavior::TransportError(text) => return Err(Status::unknown(text)),
             Behavior::EndAtOnce => stream::empty().boxed(),
             Behavior::Answer(texts) => started(texts).chain(stream::iter(last_events()).map(Some)).boxed(),
+            Behavior::Deltas(kinds) => {
+                let chunks = (0..).zip(kinds).map(|(index, kind)| token(index, 0, "", Some(kind)));
+                started(&[]).chain(stream::iter(chunks.chain(last_events())).map(Some)).boxed()
+            }
             Behavior::AnswerLate(texts) => {
                 tokio::time::sleep(Duration::from_secs(10)).await;
                 started(texts).chain(stream::iter(last_events()).map(Some)).boxed()
@@ -262,8 +281,8 @@ impl ShardService for Service {
                 started(texts).chain(stream::iter([None])).chain(stalled).boxed()
             }
             Behavior::StreamForever(bytes) => {
-                let tokens =
-                    (0..).map(move |index| Some(token(index, index as usize * bytes, &"x".repeat(bytes))));
+                let tokens = (0..)
+                    .map(move |index| Some(token(index, index as usize * bytes, &"x".repeat(bytes), None)));
                 started(&[]).chain(stream::iter(tokens)).boxed()
             }
         };
@@ -279,7 +298,12 @@ impl ShardService for Service {
         request: Request<ShardTokenizeRequest>,
     ) -> Result<Response<TokenizeResponse>, Status> {
         let ids = request.into_inner().text.bytes().map(u32::from).collect();
-        Ok(Response::new(TokenizeResponse { ids, model: "m".to_owned(), model_version: "1".to_owned() }))
+        Ok(Response::new(TokenizeResponse {
+            ids,
+            model: "m".to_owned(),
+            model_version: "1".to_owned(),
+            ..Default::default()
+        }))
     }
 
     /// Gives each text its length as the embedding. With [`Behavior::BreakOffAfter`], the stream ends after the first.
@@ -317,14 +341,24 @@ fn fail_after(events: impl Stream<Item = Option<Event>> + Send + 'static, reason
 }
 
 /// Returns a token for each text, without those that the client has received.
-fn tokens(texts: &'static [&'static str], received: usize) -> impl Iterator<Item = Event> {
+fn tokens(texts: &'static [&'static str], received: usize, is_typed: bool) -> impl Iterator<Item = Event> {
     let offset = |index: usize| texts[..index].iter().map(|text| text.len()).sum();
-    texts.iter().enumerate().skip(received).map(move |(index, text)| token(index as u32, offset(index), text))
+    texts.iter().enumerate().skip(received).map(move |(index, text)| {
+        token(index as u32, offset(index), text, is_typed.then(|| Kind::Text((*text).to_owned())))
+    })
 }
 
-fn token(index: u32, text_offset: usize, text: &str) -> Event {
+fn token(index: u32, text_offset: usize, text: &str, kind: Option<Kind>) -> Event {
+    let deltas = Vec::from_iter(kind.map(Into::into));
     let (token_ids, text_offset) = (vec![index], text_offset as u64);
-    Event::Chunk(TokenChunk { index, text_offset, text: text.to_owned(), token_ids, ..Default::default() })
+    Event::Chunk(TokenChunk {
+        index,
+        text_offset,
+        text: text.to_owned(),
+        token_ids,
+        deltas,
+        ..Default::default()
+    })
 }
 
 fn last_events() -> [Event; 2] {

@@ -5,7 +5,8 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::TestGateway;
-use super::lenient_requests::{CALLS, conversation};
+use super::chats::{call, text};
+use super::lenient_requests::conversation;
 use super::node::Behavior;
 use super::usage::records;
 
@@ -65,7 +66,8 @@ async fn a_response_has_the_text_the_usage_and_the_settings_and_is_recorded() {
 
 #[tokio::test(start_paused = true)]
 async fn the_events_of_text_and_calls_add_up_to_the_response() {
-    let gateway = TestGateway::start([CALLS]).await;
+    let calls = [call(0, "look", &[r#"{"input":"a"}"#]), call(1, "look", &[r#"{"input":"b"}"#])].concat();
+    let gateway = TestGateway::start([Behavior::Deltas([vec![text("Wait.")], calls].concat())]).await;
     for (kind, event, field, first) in [
         ("function", "function_call_arguments", "arguments", r#"{"input":"a"}"#),
         ("custom", "custom_tool_call_input", "input", "a"),
@@ -94,8 +96,7 @@ async fn the_events_of_text_and_calls_add_up_to_the_response() {
 
 #[tokio::test(start_paused = true)]
 async fn the_items_of_a_coding_agent_become_messages_and_its_tools_functions() {
-    let gateway =
-        TestGateway::start([Behavior::Answer(&[r#"{"name": "mcp__find", "arguments": {}}"#])]).await;
+    let gateway = TestGateway::start([Behavior::Deltas(call(0, "mcp__find", &["{}"]))]).await;
     let input = json!([
         {"type": "message", "role": "developer", "content": [{"type": "input_text", "text": "Rules"}]},
         {"type": "additional_tools", "tools": [{"type": "namespace", "name": "mcp", "tools": [{"type": "function", "name": "find"}]}]},

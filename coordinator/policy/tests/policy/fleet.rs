@@ -34,6 +34,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         phase,
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
+        takes_chat_input: true,
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
         gpus: Vec::new(),
     };

@@ -191,6 +191,7 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
         phase: if fence.replica.0 == failed { ShardPhase::Failed } else { ShardPhase::Ready },
         detail: String::new(),
         numerics: NumericsClass(String::new()),
+        takes_chat_input: true,
         load: LoadReport::default(),
         gpus: gpus.clone(),
     };

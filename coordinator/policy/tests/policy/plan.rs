@@ -317,6 +317,7 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
             phase,
             detail: String::new(),
             numerics: NumericsClass("cpu-1".to_owned()),
+            takes_chat_input: true,
             load: LoadReport::default(),
             gpus: Vec::new(),
         }],

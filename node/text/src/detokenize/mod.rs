@@ -30,7 +30,7 @@ pub struct TextDelta {
     pub stop: Option<usize>,
 }
 
-/// Decodes the ids of one choice. A continued stream creates a new one and [replays](Self::replay) the earlier ids.
+/// Decodes the ids of one choice. A continued stream creates a new one, and pushes the earlier ids again.
 #[derive(Clone)]
 pub struct Detokenizer {
     tokenizer: Arc<Tokenizer>,
@@ -79,14 +79,6 @@ impl Detokenizer {
             }
         }
         Ok(self.release(false))
-    }
-
-    /// Adds the ids that an earlier stream of the same choice has already sent, without releasing text.
-    pub fn replay(&mut self, ids: &[TokenId]) -> Result<(), UnknownToken> {
-        for id in ids {
-            self.push(*id)?;
-        }
-        Ok(())
     }
 
     /// Ends the choice and releases the text held back. A partial character becomes U+FFFD.

@@ -166,7 +166,7 @@ proptest! {
         let tokenizer = smollm();
         let at = at.min(ids.len());
         let mut continued = Detokenizer::new(Arc::clone(&tokenizer), &stops, min);
-        continued.replay(&ids[..at]).unwrap();
+        ids[..at].iter().for_each(|id| drop(continued.push(*id).unwrap()));
         let mut rest: Vec<TextDelta> = ids[at..].iter().map(|id| continued.push(*id).unwrap()).collect();
         rest.push(continued.finish());
         prop_assert_eq!(&rest[..], &run(&tokenizer, &ids, &stops, min)[at..]);

@@ -5,9 +5,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::tools::{CUSTOM_INPUT, ResponseTool, qualified_name};
+use crate::chat::{ASSISTANT, SYSTEM, USER};
 use crate::http_api::content::Content;
-use crate::http_api::history::{ASSISTANT, PastCall, SYSTEM, Turn, USER};
 use crate::http_api::ignored::IgnoredFields;
+use crate::http_api::turns::Turn;
 use crate::request_error::RequestError;
 
 const ROLES: [&str; 4] = [USER, ASSISTANT, SYSTEM, "developer"];
@@ -71,10 +72,12 @@ impl InputItem {
         matches!(self.kind(), "function_call" | "custom_tool_call")
     }
 
-    fn into_call(self) -> PastCall {
+    fn into_call(self) -> Turn {
         let arguments =
             if self.kind() == "function_call" { self.arguments } else { json!({ CUSTOM_INPUT: self.input }) };
-        PastCall::new(self.call_id, qualified_name(self.namespace.as_deref(), &self.name), arguments)
+        let mut turn = Turn::new(ASSISTANT);
+        turn.push_call(self.call_id, qualified_name(self.namespace.as_deref(), &self.name), arguments);
+        turn
     }
 
     fn into_result(self) -> Turn {
@@ -103,12 +106,11 @@ impl InputItem {
         let read = |content: Option<Content>| {
             let mut parts = Turn::new(ASSISTANT);
             content?.append_to(&mut parts);
-            Some(parts.reasoning_content + &parts.content).filter(|text| !text.is_empty())
+            Some(format!("{}{}", parts.reasoning, parts.content)).filter(|text| !text.is_empty())
         };
-        Turn {
-            reasoning_content: read(self.content).or(read(self.summary)).unwrap_or_default(),
-            ..Turn::new(ASSISTANT)
-        }
+        let mut turn = Turn::new(ASSISTANT);
+        turn.reasoning = read(self.content).or(read(self.summary)).unwrap_or_default();
+        turn
     }
 }
 
@@ -131,9 +133,7 @@ pub(super) fn read(
         match item.kind() {
             "message" => push(&mut turns, item.into_message()?),
             "reasoning" => push(&mut turns, item.into_reasoning()),
-            _ if item.is_call() => {
-                push(&mut turns, Turn { tool_calls: vec![item.into_call()], ..Turn::new(ASSISTANT) });
-            }
+            _ if item.is_call() => push(&mut turns, item.into_call()),
             "function_call_output" | "custom_tool_call_output" => turns.push(item.into_result()),
             "additional_tools" => tools.extend(item.tools),
             // Before a call, the reference stands only for the sentence that announces the call.
@@ -161,12 +161,12 @@ fn text_turn(role: &str, text: &str) -> Turn {
 }
 
 /// Appends a message. The reasoning, the text and the calls of one response are separate items, but one message for a template.
-fn push(turns: &mut Vec<Turn>, turn: Turn) {
+fn push(turns: &mut Vec<Turn>, mut turn: Turn) {
     match turns.last_mut().filter(|last| last.role == ASSISTANT && turn.role == ASSISTANT) {
         Some(last) => {
-            last.push_reasoning(&turn.reasoning_content);
+            last.push_reasoning(&turn.reasoning);
             last.push_text(&turn.content);
-            last.tool_calls.extend(turn.tool_calls);
+            last.tool_calls.append(&mut turn.tool_calls);
         }
         None => turns.push(turn),
     }

@@ -1,5 +1,6 @@
 //! OpenAI-compatible `POST /v1/responses`. No response is stored, so each request has the whole conversation.
 
+mod custom_input;
 mod input;
 mod object;
 mod stream;
@@ -7,17 +8,19 @@ mod tools;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
+use helixflow_proto::v1::{AnswerSchema, ChatInput};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::adapter::Chat;
-use super::conversation::{Conversation, ToolUse};
+use super::chat::ResponseFormat;
 use super::error::ApiError;
 use super::ignored::IgnoredFields;
-use super::parameters::{self, NO_TOKEN_LIMIT, SamplingOptions};
-use super::schema::ClientSchema;
-use super::{HttpApi, context, unsupported};
+use super::parameters::{self, SamplingOptions};
+use super::template_options::TemplateOptions;
+use super::{HttpApi, context, turns, unsupported};
+use crate::chat::NO_TOKEN_LIMIT;
 use crate::request_error::RequestError;
 use input::ResponseInput;
 pub(super) use object::ResponseObject;
@@ -99,11 +102,13 @@ enum TextFormat {
 }
 
 impl TextFormat {
-    fn into_schema(self) -> Option<ClientSchema> {
+    fn into_schema(self) -> Option<AnswerSchema> {
         match self {
             Self::Text => None,
-            Self::JsonObject => Some(ClientSchema::any_object()),
-            Self::JsonSchema { schema, strict, .. } => Some(ClientSchema::new(schema, Some(strict))),
+            Self::JsonObject => ResponseFormat::JsonObject.into_schema(),
+            Self::JsonSchema { schema, strict, .. } => {
+                Some(AnswerSchema { schema: schema.to_string(), strict })
+            }
         }
     }
 }
@@ -112,15 +117,20 @@ impl ResponsesRequest {
     fn into_chat(
         self,
         options: SamplingOptions,
+        template: TemplateOptions,
         ignored: &IgnoredFields,
     ) -> Result<(Chat, ResponsesAdapter), RequestError> {
         let (messages, more_tools) = input::read(self.instructions.as_deref(), self.input, ignored)?;
         let tools = ToolSet::new(self.tools.into_iter().chain(more_tools), ignored)?;
-        let mut conversation = Conversation { tools: tools.functions(), messages };
-        let tool_use = match &self.tool_choice {
-            Some(choice) => tools.choose(choice, &mut conversation.tools)?,
-            None => ToolUse::Allowed,
+        let mut input = ChatInput {
+            messages: turns::finish(messages)?,
+            tools: tools.functions(),
+            ..ChatInput::default()
         };
+        template.apply(&mut input)?;
+        if let Some(choice) = &self.tool_choice {
+            input.tool_choice = tools.choose(choice, &mut input)?.into();
+        }
         let seed = options.seed();
         let mut sampling = options.into_sampling(NO_TOKEN_LIMIT);
         sampling.max_tokens = self.max_output_tokens.or(sampling.max_tokens);
@@ -141,17 +151,9 @@ impl ResponsesRequest {
             tools: tools.definitions(),
             ..ResponseSettings::new(&sampling)
         };
-        let (format, is_stream) = (format.into_schema(), self.stream.unwrap_or_default());
-        let chat = Chat {
-            model: self.model,
-            conversation,
-            sampling,
-            seed,
-            tool_use,
-            parallel_calls,
-            format,
-            is_stream,
-        };
+        (input.answer_schema, input.parallel_tool_calls) = (format.into_schema(), Some(parallel_calls));
+        let chat =
+            Chat { model: self.model, input, sampling, seed, is_stream: self.stream.unwrap_or_default() };
         Ok((chat, ResponsesAdapter::new(settings, tools)))
     }
 }
@@ -159,9 +161,9 @@ impl ResponsesRequest {
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
-    let (request, options) =
-        parameters::read::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
-    let (chat, adapter) = request.into_chat(options, &ignored)?;
+    let (request, options, template) =
+        parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
+    let (chat, adapter) = request.into_chat(options, template, &ignored).map_err(translate)?;
     chat.serve(&api.inference, &context, &ignored, adapter).await.map_err(translate)
 }
 

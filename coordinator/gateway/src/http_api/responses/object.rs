@@ -1,14 +1,14 @@
 //! The response object of the Responses API, and its output items.
 
-use helixflow_proto::v1::{FinishReason, Sampling, StreamStart, Usage};
+use helixflow_proto::v1::{FinishReason, Sampling, StreamStart, ToolCallStart};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::tools::{CUSTOM_INPUT, ToolSet};
+use super::tools::ToolSet;
+use crate::chat::NO_TOKEN_LIMIT;
 use crate::http_api::chat_reply::TokenObject;
-use crate::http_api::deltas::{Call, Finish};
-use crate::http_api::parameters::NO_TOKEN_LIMIT;
+use crate::http_api::deltas::{ChatUsage, Finish};
 
 /// The state of a response or of an item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -116,23 +116,22 @@ struct InputDetails {
 
 #[derive(Debug, Serialize, JsonSchema)]
 struct OutputDetails {
-    /// Always 0: reasoning is a part of the output text.
     reasoning_tokens: u32,
 }
 
-impl From<Usage> for ResponseUsage {
-    fn from(usage: Usage) -> Self {
+impl From<ChatUsage> for ResponseUsage {
+    fn from(ChatUsage { tokens: usage, reasoning_tokens }: ChatUsage) -> Self {
         Self {
             input_tokens: usage.prompt_tokens,
             input_tokens_details: InputDetails { cached_tokens: usage.cached_tokens, cache_write_tokens: 0 },
             output_tokens: usage.generated_tokens,
-            output_tokens_details: OutputDetails { reasoning_tokens: 0 },
+            output_tokens_details: OutputDetails { reasoning_tokens },
             total_tokens: usage.prompt_tokens.saturating_add(usage.generated_tokens),
         }
     }
 }
 
-/// A message or a tool call.
+/// A message, reasoning or a tool call.
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum OutputItem {
@@ -141,6 +140,13 @@ pub(super) enum OutputItem {
         status: ResponseStatus,
         role: &'static str,
         content: Vec<OutputText>,
+    },
+    Reasoning {
+        id: String,
+        status: ResponseStatus,
+        /// Always empty.
+        summary: Vec<Value>,
+        content: Vec<ReasoningText>,
     },
     FunctionCall {
         #[serde(flatten)]
@@ -155,13 +161,13 @@ pub(super) enum OutputItem {
     },
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub(super) struct CallHead {
-    id: String,
-    status: ResponseStatus,
+    pub(super) id: String,
+    pub(super) status: ResponseStatus,
     /// The item with the tool's output repeats it.
     call_id: String,
-    name: String,
+    pub(super) name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
 }
@@ -174,6 +180,19 @@ pub(super) struct OutputText {
     /// Always empty.
     annotations: Vec<Value>,
     pub(super) logprobs: Vec<TokenObject>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ReasoningText {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    pub(super) text: String,
+}
+
+impl ReasoningText {
+    pub(super) const fn new() -> Self {
+        Self { kind: "reasoning_text", text: String::new() }
+    }
 }
 
 impl OutputText {
@@ -234,20 +253,23 @@ impl ResponseObject {
         }
     }
 
-    pub(super) fn call(&self, call: Call, tools: &ToolSet) -> OutputItem {
+    pub(super) fn reasoning(&self, status: ResponseStatus, text: Option<ReasoningText>) -> OutputItem {
+        OutputItem::Reasoning {
+            id: self.item_id("rs"),
+            status,
+            summary: Vec::new(),
+            content: Vec::from_iter(text),
+        }
+    }
+
+    /// Returns the beginning of a call, and whether its tool is a custom tool.
+    pub(super) fn call(&self, call: ToolCallStart, tools: &ToolSet) -> (CallHead, bool) {
         let tool = tools.find(call.name);
         let id = self.item_id(if tool.is_custom { "ctc" } else { "fc" });
-        let head = CallHead {
-            id,
-            status: ResponseStatus::Completed,
-            call_id: call.id,
-            name: tool.name,
-            namespace: tool.namespace,
-        };
-        match call.arguments[CUSTOM_INPUT].as_str() {
-            _ if !tool.is_custom => OutputItem::FunctionCall { head, arguments: call.arguments.to_string() },
-            Some(input) => OutputItem::CustomToolCall { head, input: input.to_owned() },
-            None => OutputItem::CustomToolCall { head, input: call.arguments.to_string() },
-        }
+        let status = ResponseStatus::InProgress;
+        (
+            CallHead { id, status, call_id: call.id, name: tool.name, namespace: tool.namespace },
+            tool.is_custom,
+        )
     }
 }

@@ -1,27 +1,65 @@
 //! Builds a response from deltas, and writes the events that describe each step.
 
 use axum::response::sse::Event;
-use helixflow_proto::v1::{TokenLogprobs, Usage};
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::{TokenLogprobs, ToolCallStart};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::custom_input;
 use super::object::{
-    OutputItem, OutputText, ResponseError, ResponseObject, ResponseSettings, ResponseStatus,
+    CallHead, OutputItem, OutputText, ReasoningText, ResponseError, ResponseObject, ResponseSettings,
+    ResponseStatus,
 };
 use super::tools::ToolSet;
 use crate::http_api::adapter::Adapter;
 use crate::http_api::chat_reply::TokenObject;
-use crate::http_api::deltas::{Call, ChatAnswer, ChatDelta, Finish};
+use crate::http_api::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
 use crate::http_api::error::ApiError;
 use crate::http_api::events::{Convert, named};
 use crate::request_error::RequestError;
+
+/// The item that is being generated.
+enum OpenItem {
+    Message(OutputText),
+    Reasoning(ReasoningText),
+    Call(OpenCall),
+}
+
+struct OpenCall {
+    head: CallHead,
+    is_custom: bool,
+    arguments: String,
+    /// The bytes of the arguments from which a custom tool's input has been sent.
+    read: usize,
+}
+
+impl OpenCall {
+    /// Returns the prefix of its events, and the field that they fill.
+    const fn names(&self) -> (&'static str, &'static str) {
+        if self.is_custom {
+            ("response.custom_tool_call_input", "input")
+        } else {
+            ("response.function_call_arguments", "arguments")
+        }
+    }
+
+    fn item(&self, status: ResponseStatus, text: String) -> OutputItem {
+        let mut head = self.head.clone();
+        head.status = status;
+        if self.is_custom {
+            OutputItem::CustomToolCall { head, input: text }
+        } else {
+            OutputItem::FunctionCall { head, arguments: text }
+        }
+    }
+}
 
 /// Writes the responses of the Responses API.
 pub(super) struct ResponsesAdapter {
     response: ResponseObject,
     tools: ToolSet,
-    /// The text of the message that is being generated.
-    open_text: Option<OutputText>,
+    open: Option<OpenItem>,
     /// The events that have not been taken yet.
     events: Vec<Event>,
     sequence_number: u64,
@@ -32,7 +70,7 @@ impl ResponsesAdapter {
         Self {
             response: ResponseObject::new(settings),
             tools,
-            open_text: None,
+            open: None,
             events: Vec::new(),
             sequence_number: 0,
         }
@@ -54,8 +92,8 @@ impl ResponsesAdapter {
         self.emit(kind, data);
     }
 
-    fn emit_part(&mut self, kind: &str, mut data: Value) {
-        (data["item_id"], data["content_index"]) = (self.response.item_id("msg").into(), 0.into());
+    fn emit_part(&mut self, id_prefix: &str, kind: &str, mut data: Value) {
+        (data["item_id"], data["content_index"]) = (self.response.item_id(id_prefix).into(), 0.into());
         self.emit_item(kind, data);
     }
 
@@ -64,85 +102,140 @@ impl ResponsesAdapter {
         self.response.output.push(item);
     }
 
-    fn open_message(&mut self) -> OutputText {
-        let (item, part) = (
-            self.response.message(ResponseStatus::InProgress, None),
-            OutputText::new(String::new(), Vec::new()),
-        );
-        self.emit_item("response.output_item.added", json!({ "item": item }));
-        self.emit_part("response.content_part.added", json!({ "part": part }));
-        part
+    /// Ends the open item, and begins another one.
+    fn begin_item(&mut self, item: impl FnOnce(&ResponseObject) -> OutputItem) {
+        self.close_item(ResponseStatus::Completed);
+        self.emit_item("response.output_item.added", json!({ "item": item(&self.response) }));
+    }
+
+    fn open_message(&mut self) {
+        let part = OutputText::new(String::new(), Vec::new());
+        self.begin_item(|response| response.message(ResponseStatus::InProgress, None));
+        self.emit_part("msg", "response.content_part.added", json!({ "part": part }));
+        self.open = Some(OpenItem::Message(part));
     }
 
     fn add_text(&mut self, text: &str, logprobs: Vec<TokenLogprobs>) {
-        let mut part = self.open_text.take().unwrap_or_else(|| self.open_message());
+        if !matches!(self.open, Some(OpenItem::Message(_))) {
+            self.open_message();
+        }
         let logprobs: Vec<TokenObject> = logprobs.into_iter().map(TokenObject::new).collect();
-        self.emit_part("response.output_text.delta", json!({ "delta": text, "logprobs": logprobs }));
-        part.text.push_str(text);
-        part.logprobs.extend(logprobs);
-        self.open_text = Some(part);
+        self.emit_part("msg", "response.output_text.delta", json!({ "delta": text, "logprobs": logprobs }));
+        if let Some(OpenItem::Message(part)) = &mut self.open {
+            part.text.push_str(text);
+            part.logprobs.extend(logprobs);
+        }
     }
 
-    fn close_message(&mut self, status: ResponseStatus) {
-        let Some(part) = self.open_text.take() else { return };
-        self.emit_part("response.output_text.done", json!({ "text": part.text, "logprobs": part.logprobs }));
-        self.emit_part("response.content_part.done", json!({ "part": part }));
-        self.add_item(self.response.message(status, Some(part)));
+    fn add_reasoning(&mut self, text: &str) {
+        if !matches!(self.open, Some(OpenItem::Reasoning(_))) {
+            self.begin_item(|response| response.reasoning(ResponseStatus::InProgress, None));
+            self.emit_part("rs", "response.content_part.added", json!({ "part": ReasoningText::new() }));
+            self.open = Some(OpenItem::Reasoning(ReasoningText::new()));
+        }
+        self.emit_part("rs", "response.reasoning_text.delta", json!({ "delta": text }));
+        if let Some(OpenItem::Reasoning(part)) = &mut self.open {
+            part.text.push_str(text);
+        }
     }
 
-    fn add_call(&mut self, call: Call) {
-        self.close_message(ResponseStatus::Completed);
-        let item = self.response.call(call, &self.tools);
-        let (field, events) = match item {
-            OutputItem::CustomToolCall { .. } => ("input", "response.custom_tool_call_input"),
-            _ => ("arguments", "response.function_call_arguments"),
+    fn open_call(&mut self, call: ToolCallStart) {
+        self.close_item(ResponseStatus::Completed);
+        let (head, is_custom) = self.response.call(call, &self.tools);
+        let call = OpenCall { head, is_custom, arguments: String::new(), read: 0 };
+        self.begin_item(|_| call.item(ResponseStatus::InProgress, String::new()));
+        self.open = Some(OpenItem::Call(call));
+    }
+
+    fn add_arguments(&mut self, json: String) {
+        let Some(OpenItem::Call(call)) = &mut self.open else { return };
+        call.arguments.push_str(&json);
+        let text =
+            if call.is_custom { custom_input::next_part(&call.arguments, &mut call.read) } else { json };
+        if !text.is_empty() {
+            let (kind, data) =
+                (format!("{}.delta", call.names().0), json!({ "item_id": call.head.id, "delta": text }));
+            self.emit_item(&kind, data);
+        }
+    }
+
+    fn close_item(&mut self, status: ResponseStatus) {
+        let item = match self.open.take() {
+            None => return,
+            Some(OpenItem::Message(part)) => {
+                self.emit_part(
+                    "msg",
+                    "response.output_text.done",
+                    json!({ "text": part.text, "logprobs": part.logprobs }),
+                );
+                self.emit_part("msg", "response.content_part.done", json!({ "part": part }));
+                self.response.message(status, Some(part))
+            }
+            Some(OpenItem::Reasoning(part)) => {
+                self.emit_part("rs", "response.reasoning_text.done", json!({ "text": part.text }));
+                self.emit_part("rs", "response.content_part.done", json!({ "part": part }));
+                self.response.reasoning(status, Some(part))
+            }
+            Some(OpenItem::Call(call)) => {
+                let (events, field) = call.names();
+                let text = if call.is_custom {
+                    custom_input::whole(&call.arguments)
+                } else {
+                    call.arguments.clone()
+                };
+                let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
+                self.emit_item(&format!("{events}.done"), done);
+                call.item(status, text)
+            }
         };
-        let mut begun = json!(item);
-        let text = std::mem::replace(&mut begun[field], json!(""));
-        begun["status"] = json!(ResponseStatus::InProgress);
-        self.emit_item("response.output_item.added", json!({ "item": begun }));
-        self.emit_item(&format!("{events}.delta"), json!({ "item_id": begun["id"], "delta": text }));
-        self.emit_item(
-            &format!("{events}.done"),
-            json!({ "item_id": begun["id"], "name": begun["name"], field: text }),
-        );
         self.add_item(item);
+    }
+
+    fn add(&mut self, kind: Option<Kind>, logprobs: Vec<TokenLogprobs>) {
+        match kind {
+            Some(Kind::Text(text)) => self.add_text(&text, logprobs),
+            Some(Kind::Reasoning(text)) => self.add_reasoning(&text),
+            Some(Kind::Call(call)) => self.open_call(call),
+            Some(Kind::Arguments(json)) => self.add_arguments(json),
+            Some(Kind::MalformedCall(_)) => self.close_item(ResponseStatus::Incomplete),
+            None if matches!(self.open, Some(OpenItem::Message(_))) => self.add_text("", logprobs),
+            None => {}
+        }
     }
 
     fn finish(&mut self, finish: &Finish) {
         // Clients expect an item even if the model has written nothing.
-        if self.open_text.is_none() && !finish.has_calls {
-            self.open_text = Some(self.open_message());
+        if self.open.is_none() {
+            self.open_message();
         }
-        self.close_message(finish.into());
+        self.close_item(finish.into());
         self.response.finish(finish);
     }
 
-    fn complete(&mut self, usage: Usage) {
+    fn complete(&mut self, usage: ChatUsage) {
         self.response.usage = Some(usage.into());
         let is_complete = self.response.status == ResponseStatus::Completed;
         self.emit_response(if is_complete { "response.completed" } else { "response.incomplete" });
     }
 }
 
-impl Convert<ChatDelta> for ResponsesAdapter {
-    fn next(&mut self, delta: ChatDelta) -> Vec<Event> {
-        match delta {
-            ChatDelta::Start(start) => {
+impl Convert<ChatEvent> for ResponsesAdapter {
+    fn next(&mut self, event: ChatEvent) -> Vec<Event> {
+        match event {
+            ChatEvent::Start(start) => {
                 self.response.begin(*start);
                 self.emit_response("response.created");
                 self.emit_response("response.in_progress");
             }
-            ChatDelta::Text { text, logprobs, .. } => self.add_text(&text, logprobs),
-            ChatDelta::Call { call, .. } => self.add_call(call),
-            ChatDelta::Finish { finish, .. } => self.finish(&finish),
-            ChatDelta::End(usage) => self.complete(usage),
+            ChatEvent::Delta { kind, logprobs, .. } => self.add(kind, logprobs),
+            ChatEvent::Finish { finish, .. } => self.finish(&finish),
+            ChatEvent::End(usage) => self.complete(usage),
         }
         std::mem::take(&mut self.events)
     }
 
     fn fail(&mut self, error: RequestError) -> Vec<Event> {
-        self.close_message(ResponseStatus::Incomplete);
+        self.close_item(ResponseStatus::Incomplete);
         let error = ApiError::from(error).for_responses();
         let (code, error) = (error.name(), json!(error.body())["error"].take());
         let message = error["message"].as_str().unwrap_or_default().to_owned();
@@ -162,10 +255,16 @@ impl Adapter for ResponsesAdapter {
     fn whole(mut self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
         let choice = choices.into_values().next().unwrap_or_default();
         self.response.begin(start);
-        if !choice.text.is_empty() || !choice.logprobs.is_empty() {
+        if !choice.reasoning.is_empty() {
+            self.add_reasoning(&choice.reasoning);
+        }
+        if !choice.text.is_empty() {
             self.add_text(&choice.text, choice.logprobs);
         }
-        choice.calls.into_iter().for_each(|call| self.add_call(call));
+        for (call, arguments) in choice.calls {
+            self.open_call(call);
+            self.add_arguments(arguments);
+        }
         self.finish(&choice.finish);
         self.response.usage = Some(usage.into());
         self.response

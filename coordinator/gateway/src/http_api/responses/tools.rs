@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use helixflow_proto::v1::{ChatInput, ToolChoice, ToolDefinition};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::http_api::chat::ToolMode;
-use crate::http_api::conversation::{Tool, ToolFunction, ToolUse};
 use crate::http_api::ignored::IgnoredFields;
+use crate::http_api::tools::{ToolFunction, ToolMode};
 use crate::request_error::RequestError;
 
 /// The only argument of the function that stands for a custom tool.
@@ -33,7 +33,7 @@ pub(super) struct ResponseTool {
     /// The JSON schema of a function's arguments.
     #[serde(default)]
     parameters: Option<Map<String, Value>>,
-    /// Rejects a forced call if a keyword of the schema cannot be enforced.
+    /// Enforces the schema also when the model itself decides to call the tool.
     #[serde(default)]
     strict: Option<bool>,
     /// The format of a custom tool's input. The model is shown a grammar's `definition`, which is not enforced.
@@ -151,7 +151,7 @@ impl ToolSet {
     }
 
     /// Returns the tools as a chat template gets them.
-    pub(super) fn functions(&self) -> Vec<Tool> {
+    pub(super) fn functions(&self) -> Vec<ToolDefinition> {
         self.tools
             .iter()
             .flat_map(ResponseTool::members)
@@ -173,8 +173,8 @@ impl ToolSet {
     pub(super) fn choose(
         &self,
         choice: &ResponseToolChoice,
-        functions: &mut Vec<Tool>,
-    ) -> Result<ToolUse, RequestError> {
+        input: &mut ChatInput,
+    ) -> Result<ToolChoice, RequestError> {
         let chosen = match choice {
             ResponseToolChoice::Mode(mode) => return Ok((*mode).into()),
             ResponseToolChoice::Tools(chosen) => chosen,
@@ -183,17 +183,14 @@ impl ToolSet {
             FUNCTION | CUSTOM => {
                 let member =
                     self.callable.iter().find(|(_, tool)| tool.name == chosen.name).map(|(name, _)| name);
-                Ok(ToolUse::Named(
-                    member
-                        .filter(|_| !self.callable.contains_key(&chosen.name))
-                        .unwrap_or(&chosen.name)
-                        .clone(),
-                ))
+                let name =
+                    member.filter(|_| !self.callable.contains_key(&chosen.name)).unwrap_or(&chosen.name);
+                input.required_tool.clone_from(name);
+                Ok(ToolChoice::Required)
             }
             "allowed_tools" => {
                 let allowed: BTreeSet<&str> = chosen.tools.iter().map(|tool| tool.name.as_str()).collect();
-                functions
-                    .retain(|tool| allowed.contains(self.find(tool.function.name.clone()).name.as_str()));
+                input.tools.retain(|tool| allowed.contains(self.find(tool.name.clone()).name.as_str()));
                 Ok(chosen.mode.unwrap_or(ToolMode::Auto).into())
             }
             _ => Err(RequestError::invalid(

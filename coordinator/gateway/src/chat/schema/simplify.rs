@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::{ClientSchema, pattern, references};
-use crate::http_api::ignored::IgnoredFields;
+use crate::http_api::IgnoredFields;
 
 type Keywords = Map<String, Value>;
 

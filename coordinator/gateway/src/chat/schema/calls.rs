@@ -8,7 +8,7 @@ use super::references;
 const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
 
 /// Returns the schema of a call of any of these tools, each with the schema of its arguments, or else of an answer.
-pub(in crate::http_api) fn call_or_answer(tools: Vec<(&str, Value)>, answer: Option<Value>) -> Value {
+pub(in crate::chat) fn call_or_answer(tools: Vec<(&str, Value)>, answer: Option<Value>) -> Value {
     let (mut whole, mut variants) = (Map::new(), Vec::new());
     for (number, (name, mut arguments)) in tools.into_iter().enumerate() {
         embed(&mut arguments, number, "/properties/arguments", &mut whole);

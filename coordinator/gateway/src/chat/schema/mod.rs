@@ -5,11 +5,11 @@ mod pattern;
 mod references;
 mod simplify;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(super) use calls::call_or_answer;
 
-use super::ignored::IgnoredFields;
+use crate::http_api::IgnoredFields;
 
 /// The JSON schema of an answer, or of a tool's arguments.
 #[derive(Clone, Debug)]
@@ -20,15 +20,6 @@ pub(super) struct ClientSchema {
 }
 
 impl ClientSchema {
-    pub(super) fn new(schema: Value, strict: Option<bool>) -> Self {
-        Self { schema, is_strict: strict.unwrap_or_default() }
-    }
-
-    /// The schema of JSON mode.
-    pub(super) fn any_object() -> Self {
-        Self::new(json!({ "type": "object" }), None)
-    }
-
     /// Returns the schema without annotations. Unless it is strict, the keywords that cannot be enforced are ignored too.
     pub(super) fn simplify(&self, ignored: &IgnoredFields) -> Value {
         simplify::simplify(self, ignored)
