@@ -59,7 +59,7 @@ def ask(page: Page, question: str) -> None:
     page.keyboard.type(question)
     page.keyboard.press("Enter")
     expect(page.locator(".user p").last).to_have_text(question)
-    expect(page.locator(".assistant p").last).not_to_be_empty()
+    expect(page.locator(".assistant").last.locator("p").first).not_to_be_empty()
 
 
 def look(page: Page, size: tuple[int, int], picture: Path) -> None:
@@ -100,6 +100,47 @@ def operate(browser: Browser, api: str, node: str, folder: Path) -> None:
         look(page, DESKTOP, folder / f"desktop-{scheme}.png")
     assert not complaints, complaints
     assert hosts == {api}, hosts
+
+
+ANSWER = """## Depth
+It is **nine** `m`, *not* <b>ten</b> <img src=x onerror=alert(1)> in snake_case_names.
+
+1. [Chart](https://example.com/a) and [trap](javascript:alert(1))
+   - ![picture](https://example.com/b.png)
+2. Tide
+
+| port | berth |
+|---|--:|
+| Vik | 3 |
+
+> Quoted
+
+```html
+<script>**plain**</script>
+```
+"""
+
+
+def read_an_answer(browser: Browser, api: str, folder: Path) -> None:
+    """Reasoning is folded, Markdown is rendered, and HTML stays text."""
+    page = browser.new_page()
+    deltas = [{"reasoning_content": "The tide <i>is</i> low."}, *({"content": letter} for letter in ANSWER)]
+    events = "".join(f"data: {json.dumps({'choices': [{'delta': delta}]})}\n\n" for delta in deltas)
+    page.route("**/v1/chat/completions", lambda route: route.fulfill(body=events, content_type="text/event-stream"))
+    page.goto(f"http://{api}/")
+    expect(page.locator("#model option")).not_to_have_count(0)
+    ask(page, "How deep?")
+    answer = page.locator(".assistant")
+    rendered = {"h4": "Depth", "strong": "nine", "em": "not", "ol ul a": "picture", "td >> nth=1": "3"}
+    for selector, text in (rendered | {"blockquote": "Quoted", "pre": "<script>**plain**</script>"}).items():
+        expect(answer.locator(selector)).to_have_text(text)
+    expect(answer.locator("a")).to_have_count(2)
+    expect(answer.locator("b, i, img, script")).to_have_count(0)
+    expect(answer.get_by_text("The tide")).to_be_hidden()
+    answer.get_by_text("Reasoning").click()
+    expect(answer.get_by_text("The tide <i>is</i> low.")).to_be_visible()
+    look(page, PHONE, folder / "answer-phone.png")
+    look(page, DESKTOP, folder / "answer-desktop.png")
 
 
 def lose_the_coordinator(browser: Browser, api: str) -> None:
@@ -155,6 +196,7 @@ def main(api: str, node: str, key: str, fleet: str, folder: str) -> None:
     with sync_playwright() as playwright:
         browser = start(playwright)
         operate(browser, api, node, Path(folder))
+        read_an_answer(browser, api, Path(folder))
         lose_the_coordinator(browser, api)
         visit_with_a_key(browser, api, key)
         see_a_fleet(browser, fleet, Path(folder))

@@ -8,7 +8,7 @@ use axum::http::header::{
 use axum::routing::get;
 
 /// Each file with its path and type.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/", "text/html", include_str!("page/index.html")),
     ("/page/page.css", "text/css", include_str!("page/page.css")),
     ("/page/api.js", "text/javascript", include_str!("page/api.js")),
@@ -16,6 +16,7 @@ const FILES: [(&str, &str, &str); 8] = [
     ("/page/cluster.js", "text/javascript", include_str!("page/cluster.js")),
     ("/page/overview.js", "text/javascript", include_str!("page/overview.js")),
     ("/page/chat.js", "text/javascript", include_str!("page/chat.js")),
+    ("/page/markdown.js", "text/javascript", include_str!("page/markdown.js")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
 

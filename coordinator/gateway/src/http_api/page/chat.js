@@ -1,12 +1,15 @@
 // A conversation with a model. It is kept in memory only: whoever reloads the page starts anew.
 
 import { Refusal, call, explain, hasKey, useKey } from "./api.js";
-import { element, say } from "./dom.js";
+import { become, element, say } from "./dom.js";
+import { markdown } from "./markdown.js";
 
 const [access, key, conversation, problem, question, model, text, send, restart] =
   ["access", "key", "conversation", "problem", "question", "model", "text", "send", "restart"].map((id) => document.getElementById(id));
 
 const RETRY_MS = 5000;
+/** An answer is rendered again as a whole, so not for each token. */
+const RENDER_MS = 50;
 
 let messages = [];
 let running;
@@ -43,12 +46,44 @@ async function listModels() {
   retry = setTimeout(listModels, RETRY_MS);
 }
 
-function show(role, name) {
-  const words = element("p", { dir: "auto" });
-  const shown = element("article", { class: role }, element("h3", {}, name), words);
+function show(role, name, content) {
+  const shown = element("article", { class: role }, element("h3", {}, name), content);
   conversation.append(shown);
   shown.scrollIntoView({ block: "nearest" });
-  return { shown, words };
+  return shown;
+}
+
+/** An answer on the page: its reasoning, folded, and its text as Markdown. */
+class Answer {
+  text = "";
+  #words = element("div");
+  #reasoning;
+  #timer;
+  shown = show("assistant", model.value, this.#words);
+
+  get isEmpty() {
+    return !this.text && !this.#reasoning;
+  }
+
+  add({ content, reasoning_content: reasoning }) {
+    if (reasoning) {
+      if (!this.#reasoning) {
+        this.#reasoning = element("div", { dir: "auto" });
+        this.#words.before(element("details", {}, element("summary", {}, "Reasoning"), this.#reasoning));
+      }
+      this.#reasoning.append(reasoning);
+    }
+    this.text += content ?? "";
+    this.#timer ??= setTimeout(() => this.render(), RENDER_MS);
+  }
+
+  render() {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    const isAtEnd = conversation.scrollHeight - conversation.scrollTop - conversation.clientHeight < 40;
+    become(this.#words, element("div", {}, markdown(this.text)));
+    if (isAtEnd) conversation.scrollTop = conversation.scrollHeight;
+  }
 }
 
 /** Returns the data of each server-sent event. */
@@ -68,8 +103,8 @@ async function* events(body) {
 }
 
 /** Writes the answer as it comes, and returns why it ended. */
-async function receive(words, signal) {
-  const answer = await call("/v1/chat/completions", {
+async function receive(answer, signal) {
+  const reply = await call("/v1/chat/completions", {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     // The most likely answer, as `helixflow chat` gives it.
@@ -77,12 +112,10 @@ async function receive(words, signal) {
     signal,
   });
   let reason;
-  for await (const { error, choices } of events(answer.body)) {
-    if (error) throw new Refusal(answer.status, error.message);
+  for await (const { error, choices } of events(reply.body)) {
+    if (error) throw new Refusal(reply.status, error.message);
     const [choice] = choices;
-    const isAtEnd = conversation.scrollHeight - conversation.scrollTop - conversation.clientHeight < 40;
-    words.append(choice?.delta.content ?? "");
-    if (isAtEnd) conversation.scrollTop = conversation.scrollHeight;
+    answer.add(choice?.delta ?? {});
     reason = choice?.finish_reason ?? reason;
   }
   return reason;
@@ -90,11 +123,11 @@ async function receive(words, signal) {
 
 async function ask() {
   const asked = text.value;
-  const own = show("user", "You");
+  const own = show("user", "You", element("p", { dir: "auto" }, asked));
   const history = messages;
   history.push({ role: "user", content: asked });
-  own.words.append(asked);
-  const { shown, words } = show("assistant", model.value);
+  const answer = new Answer();
+  const { shown } = answer;
   text.value = "";
   say("problem", "");
   running = new AbortController();
@@ -102,19 +135,20 @@ async function ask() {
   // A screen reader waits for the whole answer.
   conversation.setAttribute("aria-busy", "true");
   try {
-    const reason = await receive(words, running.signal);
+    const reason = await receive(answer, running.signal);
     if (reason === "length") shown.append(element("small", {}, "The answer has reached its greatest length."));
   } catch (error) {
     if (running.signal.aborted) shown.append(element("small", {}, "Stopped."));
     else if (error instanceof Refusal && error.status === 401) askForKey(error);
     else say("problem", `No further answer: ${explain(error)}.`);
   }
-  if (words.textContent) {
-    history.push({ role: "assistant", content: words.textContent });
+  answer.render();
+  if (!answer.isEmpty) {
+    history.push({ role: "assistant", content: answer.text });
   } else if (history === messages) {
     // The question can be sent again.
     history.pop();
-    own.shown.remove();
+    own.remove();
     shown.remove();
     text.value ||= asked;
   }
