@@ -243,14 +243,9 @@ fn scope(
 
 /// Returns the stream of a cached answer.
 fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse> {
+    let deltas = if request.chat().is_some() { cached_deltas(&answer) } else { Vec::new() };
     let CachedAnswer { model, model_version, numerics_class, text, token_ids, prompt_tokens, .. } = answer;
     let generated_tokens = token_ids.len() as u32;
-    let parts = [
-        (answer.reasoning, Kind::Reasoning as fn(_) -> _),
-        (answer.content.unwrap_or_else(|| text.clone()), Kind::Text),
-    ];
-    let parts = parts.into_iter().filter(|(text, _)| !text.is_empty() && request.chat().is_some());
-    let deltas = parts.map(|(text, kind)| kind(text).into()).collect();
     let start = StreamStart {
         stream_id: request.message.stream_id.clone(),
         request_id: request.context.request_id.to_string(),
@@ -331,6 +326,30 @@ fn add_deltas(answer: &mut CachedAnswer, deltas: &[ChatDelta]) {
             Some(Kind::Text(text)) => content.push_str(text),
             Some(Kind::Reasoning(text)) => answer.reasoning.push_str(text),
             _ => {}
+        }
+    }
+}
+
+fn cached_deltas(answer: &CachedAnswer) -> Vec<ChatDelta> {
+    let text = answer.content.as_ref().unwrap_or(&answer.text);
+    let reasoning = (!answer.reasoning.is_empty()).then(|| Kind::Reasoning(answer.reasoning.clone()));
+    let text = (!text.is_empty()).then(|| Kind::Text(text.clone()));
+    reasoning.into_iter().chain(text).map(ChatDelta::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cached_answer_keeps_its_reasoning_apart() {
+        let (reasoning, text) = (Kind::Reasoning("Hm".to_owned()), Kind::Text("Yes".to_owned()));
+        for kinds in [vec![reasoning.clone(), text], vec![reasoning]] {
+            let deltas: Vec<ChatDelta> = kinds.into_iter().map(Into::into).collect();
+            let mut answer =
+                CachedAnswer { text: "<think>Hm</think>Yes".to_owned(), ..CachedAnswer::default() };
+            add_deltas(&mut answer, &deltas);
+            assert_eq!(cached_deltas(&answer), deltas);
         }
     }
 }

@@ -45,15 +45,6 @@ pub(super) enum ArgumentSyntax {
     Elements,
 }
 
-/// Whether an answer that begins with JSON, without a marker, can be a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BareCalls {
-    Never,
-    /// Small models forget their markers.
-    Tolerated,
-    Usual,
-}
-
 /// The format of tool calls.
 #[derive(Debug)]
 pub(super) struct CallFormat {
@@ -64,7 +55,8 @@ pub(super) struct CallFormat {
     /// May stand before a tool's name.
     pub(super) name_prefix: &'static str,
     pub(super) arguments: ArgumentSyntax,
-    pub(super) bare_calls: BareCalls,
+    /// Whether calls usually have no marker. The other formats accept such calls too, because small models forget their markers.
+    pub(super) has_bare_calls: bool,
 }
 
 const fn format(
@@ -73,10 +65,12 @@ const fn format(
     arguments: ArgumentSyntax,
     markers: &'static [(Marker, &'static str)],
 ) -> CallFormat {
-    CallFormat { name, signs, markers, name_prefix: "", arguments, bare_calls: BareCalls::Never }
+    CallFormat { name, signs, markers, name_prefix: "", arguments, has_bare_calls: false }
 }
 
 pub(super) const HARMONY: &str = "harmony";
+pub(super) const DEEPSEEK_R1: &str = "deepseek-r1";
+pub(super) const DEEPSEEK_V3: &str = "deepseek-v3.1";
 pub(super) const KIMI_K2: &str = "kimi-k2";
 
 /// The markers around reasoning. A template has each pair of which it writes one.
@@ -91,11 +85,11 @@ pub(super) const REASONING: [(&str, &str); 6] = [
 
 /// Qwen 2.5 and 3, Hermes, Mistral Nemo, Granite, Nemotron Nano 2, MiniMax M1, and any template that matches no other format.
 #[rustfmt::skip]
-pub(super) static JSON: CallFormat = CallFormat { bare_calls: BareCalls::Tolerated, ..format("json", &[], ArgumentSyntax::Envelope, &[
+pub(super) static JSON: CallFormat = format("json", &[], ArgumentSyntax::Envelope, &[
     (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"), (CallOpen, "<tool_calls>"), (CallClose, "</tool_calls>"),
     (CallOpen, "<TOOLCALL>"), (CallClose, "</TOOLCALL>"),
     (CallOpen, "[TOOL_CALLS]"), (CallOpen, "<|python_tag|>"), (CallOpen, "<|tool_call|>"), (CallOpen, "<|function_call|>"),
-])};
+]);
 
 /// The first format whose signs match applies.
 #[rustfmt::skip]
@@ -122,14 +116,14 @@ pub(super) static FORMATS: [CallFormat; 14] = [
         (CallOpen, "<｜DSML｜invoke name=\""), (NameEnd, ">"), (CallClose, "</｜DSML｜invoke>"),
         (KeyOpen, "<｜DSML｜parameter name=\""), (KeyClose, "\""), (ValueOpen, ">"), (ValueClose, "</｜DSML｜parameter>"),
     ]),
-    CallFormat { bare_calls: BareCalls::Tolerated, ..format("deepseek-r1", &["<｜tool▁sep｜>", "```json"], ArgumentSyntax::Json, &[
+    format(DEEPSEEK_R1, &["<｜tool▁sep｜>", "```json"], ArgumentSyntax::Json, &[
         (SectionOpen, "<｜tool▁calls▁begin｜>"), (SectionClose, "<｜tool▁calls▁end｜>"),
         (CallOpen, "<｜tool▁call▁begin｜>function<｜tool▁sep｜>"), (NameEnd, "```json"), (CallClose, "```<｜tool▁call▁end｜>"),
-    ])},
-    CallFormat { bare_calls: BareCalls::Tolerated, ..format("deepseek-v3.1", &["<｜tool▁sep｜>"], ArgumentSyntax::Json, &[
+    ]),
+    format(DEEPSEEK_V3, &["<｜tool▁sep｜>"], ArgumentSyntax::Json, &[
         (SectionOpen, "<｜tool▁calls▁begin｜>"), (SectionClose, "<｜tool▁calls▁end｜>"),
         (CallOpen, "<｜tool▁call▁begin｜>"), (NameEnd, "<｜tool▁sep｜>"), (CallClose, "<｜tool▁call▁end｜>"),
-    ])},
+    ]),
     format("minimax-m3", &["]<]minimax[>["], ArgumentSyntax::Elements, &[
         (SectionOpen, "]<]minimax[>[<tool_call>"), (SectionClose, "]<]minimax[>[</tool_call>"),
         (CallOpen, "]<]minimax[>[<invoke name=\""), (NameEnd, ">"), (Element, "]<]minimax[>[<"),
@@ -154,7 +148,7 @@ pub(super) static FORMATS: [CallFormat; 14] = [
         (KeyOpen, "<arg_key>"), (KeyClose, "</arg_key>"), (ValueOpen, "<arg_value>"), (ValueClose, "</arg_value>"),
     ]),
     format("mistral", &["[TOOL_CALLS]", "[ARGS]"], ArgumentSyntax::Json, &[(CallOpen, "[TOOL_CALLS]"), (NameEnd, "[ARGS]")]),
-    CallFormat { bare_calls: BareCalls::Usual, ..format("llama", &["ipython", "header_"], ArgumentSyntax::Json, &[
+    CallFormat { has_bare_calls: true, ..format("llama", &["ipython", "header_"], ArgumentSyntax::Json, &[
         (CallOpen, "<|python_tag|>"), (CallOpen, "<function="), (NameEnd, ">"), (CallClose, "</function>"),
         (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"),
     ])},

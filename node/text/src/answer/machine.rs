@@ -9,7 +9,7 @@ use super::formats::Marker::{
     CallClose, CallOpen, HeaderEnd, Ignored, KeyOpen, LateReasoningOpen, MessageEnd, NameEnd, ReasoningClose,
     ReasoningOpen, SectionClose, SectionOpen,
 };
-use super::formats::{ArgumentSyntax, BareCalls, Marker};
+use super::formats::{ArgumentSyntax, Marker};
 use super::json::Progress;
 use super::markers::{Lexeme, Symbol};
 use super::parser::{AnswerOptions, Opening, SchemaScope};
@@ -124,13 +124,8 @@ impl Machine {
     /// Whether a call may begin at the start of the answer without a marker.
     pub(super) fn allows_bare_call(&self) -> bool {
         let AnswerOptions { format, tools, schema, .. } = &*self.options;
-        let is_allowed = match schema {
-            SchemaScope::Nothing => format.calls.bare_calls != BareCalls::Never,
-            // The schema would turn each JSON answer into a call.
-            SchemaScope::Calls => format.calls.bare_calls == BareCalls::Usual,
-            SchemaScope::Answer => true,
-        };
-        is_allowed && !tools.is_empty()
+        // The schema for calls would turn each JSON answer into one.
+        !tools.is_empty() && (*schema != SchemaScope::Calls || format.calls.has_bare_calls)
     }
 
     fn read_pending(&mut self, at_end: bool) {

@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 
 use helixflow_model::TokenId;
 
-use super::formats::{BareCalls, CallFormat, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING};
+use super::formats::{
+    CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
+};
 use super::parser::Opening;
 use crate::tokenizer::Tokenizer;
 
@@ -75,7 +77,7 @@ impl AnswerFormat {
 
     /// Whether the template lacks nothing but a description of the tools, as those of DeepSeek R1 and V3.1 do.
     pub(crate) fn needs_tool_descriptions(&self) -> bool {
-        self.calls.name != JSON.name && self.calls.bare_calls == BareCalls::Tolerated
+        [DEEPSEEK_R1, DEEPSEEK_V3].contains(&self.calls.name)
     }
 
     /// Whether the id of a call contains the name of its tool.

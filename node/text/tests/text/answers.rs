@@ -217,6 +217,7 @@ fn the_schema_gives_unquoted_values_their_types() {
 fn common_slips_of_models_are_still_calls() {
     for (family, text, expected) in [
         ("json", CALL, json!({ "a": "x" })),
+        ("mistral", CALL, json!({ "a": "x" })),
         ("qwen-xml", &format!("<tool_call>{CALL}</tool_call>"), json!({ "a": "x" })),
         ("json", r#"<tool_call>{"name": "f", "arguments": {"a": "x"}</tool_call>"#, json!({ "a": "x" })),
         ("json", r#"<tool_call>{"name": "f", "arguments": "{\"a\": 1}"}"#, json!({ "a": 1 })),

@@ -105,3 +105,11 @@ fn earlier_reasoning_and_call_ids_take_the_form_that_the_template_reads() {
         assert_eq!(prompt.text(), "?;Hmfunctions.f:0<|tool_call_argument_begin|>{};functions.f:09;");
     }
 }
+
+#[test]
+fn a_model_of_deepseek_learns_of_tools_that_its_template_does_not_list() {
+    let template = ChatTemplate::new(&format!("{{# <｜tool▁sep｜> #}}{TURNS}"), &smollm()).unwrap();
+    let chat = json!({ "messages": [{ "role": "user", "content": "?" }], "tools": [{ "function": { "name": "depth" } }] });
+    let Conversation { messages, tools } = template.adapt(serde_json::from_value(chat).unwrap(), false);
+    assert!(template.render(&messages, &tools, RenderOptions::default()).unwrap().text().contains("depth"));
+}
