@@ -30,9 +30,9 @@ bench-simulator: model ## Measure the error of the heat study's engine model aga
 	cargo run --profile $(PROFILE) --locked --package helixflow-chaos --example simulator_error -- $(MODEL) \
 	    --output $(BENCH)/simulator.json $(ARGS)
 
-bench-engine: model $(VENV)/installed $(GEMMA) ## Compare the engine with llama.cpp; also writes target/bench/engine.json
-	cargo build --profile $(PROFILE) --locked --package helixflow-engine --examples
-	$(PYTHON) tests/scripts/bench_engine.py $(MODEL) --q4-k-m $(GEMMA) --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
+bench-engine: $(VENV)/installed ## Compare the engine with llama.cpp at 1B and 8B widths; ARGS=--help lists further peers and shorter runs
+	cargo build --profile $(PROFILE) --locked --package helixflow-engine --example engine_bench --example synthetic_model
+	$(PYTHON) tests/scripts/bench_engine.py --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
 	    --work $(BENCH)/work --output $(BENCH)/engine.json $(ARGS)
 
 bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json

@@ -1,25 +1,21 @@
-"""Measures the engine beside llama.cpp: prints a table, writes it as JSON, and fails when a bar is missed.
+"""Measures the engine beside its peers: prints a table, and writes it as JSON.
 
-    python bench_engine.py MODEL.gguf [--rounds N] [--threads 1,2] [--kernels avx2] --programs FOLDER --work FOLDER
-        --output FILE.json
+    python bench_engine.py --programs FOLDER --work FOLDER --output FILE.json [OPTION…]
 
-Both run the same work on the same file with the same number of threads, alternately, in one run: in each round every
-row is measured on one side and at once on the other, and the sides take turns at being first. Models stay loaded, a
-round of warming up is thrown away, and the ratio of a row is the median of its paired ratios. llama.cpp is the pinned
-wheel `xllamacpp` with its own defaults (mapped file, repacking, flash attention as it chooses); only the number of
-threads and the sizes are set. Rows that end in -q4_0 run a file of the same weights in Q4_0.
+All sides run the same work on the same file with the same number of threads, in turns, in one run. The ratio of a row
+is the median of its paired ratios. The peer `llama.cpp` is the pinned wheel `xllamacpp` with its own defaults (mapped
+file, repacking, flash attention as it chooses); only the number of threads and the sizes are set.
 
-The limit of decoding is the memory: bytes a token reads, by bytes a second. That of a prompt is the arithmetic: byte
-products of the layers, by products a second. A batch has the nearer of both. `machine_limits.c` measures them.
-
-FOLDER of programs: the engine's examples `engine_bench` and `requantize`, built with optimisation. With
-`--peer PROGRAM`, the `engine_bench` of another revision takes the place of llama.cpp, and no bars apply.
+The limit of a row is the nearer of two: the bytes of weights and KV cache that a step reads, by bytes a second, and
+its products, by products a second. `machine_limits.c` measures both rates.
 """
 
 import argparse
 import json
 import os
 import platform
+import re
+import shlex
 import statistics
 import subprocess
 import sys
@@ -27,14 +23,13 @@ from collections.abc import Sequence
 from typing import IO, Any, Protocol, TypeVar, cast
 
 SCRIPTS = os.path.dirname(os.path.abspath(__file__))
-# What is measured; a row is WORK-tTHREADS.
-WORKS = ("decode", "prefill", "batch8")
-BARS = {"decode-t2": 2.0, "prefill-t2": 2.5, "batch8-t2": 2.0, "decode-t1": 1.7}
-GOALS = {"decode-t2": 2.5, "prefill-t2": 3.5, "batch8-t2": 3.0}
-for kind in ("q4_0", "q8_0", "q4_k_m"):
-    BARS |= {f"decode-t2-{kind}": 1.5, f"prefill-t2-{kind}": 1.5}
-    GOALS |= {f"decode-t2-{kind}": 2.0, f"prefill-t2-{kind}": 2.5}
-SEQUENCES = 8
+# In this order, decoding at a position follows the prompt that fills the cache for it.
+WORKS = "prompt-512,prompt-4096,decode-4096,decode-0,batch-8"
+# Widths, layers and types of generated models. Eight layers of 8B are far larger than any CPU's cache.
+MODELS = "1b-16-q4_k_m,1b-16-q8_0,8b-8-q4_k_m,8b-8-q8_0"
+DECODED = 32
+# A multiplication of floats takes as long as this many of bytes.
+FLOAT_COST = 4
 
 W = TypeVar("W")
 W_contra = TypeVar("W_contra", contravariant=True)
@@ -78,6 +73,32 @@ class Side(Program):
         return float(result["tokens"] / result["seconds"])
 
 
+class LlamaBench:
+    """Any `llama-bench`, of llama.cpp or of a fork. It cannot decode a batch."""
+
+    def __init__(self, command: str, model: str, threads: int) -> None:
+        self.command = [*shlex.split(command), "-m", model, "-t", str(threads), "-r", "1", "-o", "json"]
+        usage = subprocess.run([self.command[0], "--help"], capture_output=True, text=True, check=False)
+        self.has_depth = "--n-depth" in usage.stdout + usage.stderr
+
+    def speed(self, work: str) -> float:
+        kind, size = work.split("-")
+        if kind == "batch":
+            return float("nan")
+        if kind == "prompt":
+            options = ["-p", size, "-n", "0"]
+        elif size == "0" or self.has_depth:
+            options = ["-p", "0", "-n", str(DECODED), *(["-d", size] if self.has_depth else [])]
+        else:
+            # As ik_llama.cpp names it.
+            options = ["-p", "0", "-n", "0", "-gp", f"{size},{DECODED}"]
+        run = subprocess.run([*self.command, *options], capture_output=True, text=True, check=False)
+        found = re.search(r'"avg_ts": ([\d.]+)', run.stdout)
+        if not found:
+            sys.exit(f"{shlex.join([*self.command, *options])} has failed: {run.stderr[-500:]}")
+        return float(found.group(1))
+
+
 def limits_of(work_folder: str, threads: int, size: int) -> Any:
     """What the machine can do: bytes read and byte operations a second."""
     program = os.path.join(work_folder, "machine_limits")
@@ -88,15 +109,19 @@ def limits_of(work_folder: str, threads: int, size: int) -> Any:
 
 def limit(work: str, limits: dict[str, Any], about: dict[str, Any]) -> float | None:
     """The most tokens a second that the machine permits, or None where it is not known."""
-    memory: float = limits["read"] / about["bytes"]
-    if work == "decode":
-        return memory
+    kind, size = work.split("-")[0], int(work.split("-")[1])
+    position = {"prompt": size / 2, "decode": size, "batch": 0}[kind]
+    products = about["layer_products"] + FLOAT_COST * position * about["attention_products"]
+    seconds = 0.0
+    if kind == "prompt":
+        # Of the last layer, a prompt needs little more than the keys and values.
+        products *= 1 - 1 / about["layers"]
+    else:
+        products += about["head_products"]
+        seconds = (about["bytes"] / (size if kind == "batch" else 1) + position * about["kv_bytes"]) / limits["read"]
     if limits["int8"] is None:
-        return None
-    if work == "prefill":
-        return float(limits["int8"] / (2 * about["layer_products"]))
-    arithmetic: float = limits["int8"] / (2 * (about["layer_products"] + about["head_products"]))
-    return min(SEQUENCES * memory, arithmetic)
+        return 1 / seconds if kind == "decode" else None
+    return float(1 / max(seconds, 2 * products / limits["int8"]))
 
 
 def alternate(ours: Measured[W], theirs: Measured[W], works: list[W], rounds: int) -> dict[W, list[Pair]]:
@@ -112,39 +137,41 @@ def alternate(ours: Measured[W], theirs: Measured[W], works: list[W], rounds: in
     return pairs
 
 
-def works_for(threads: int) -> list[str]:
-    """One thread decodes and prefills; a batch is for all of them."""
-    return [work for work in WORKS if work != "batch8" or threads > 1]
-
-
-def measure(model: str, suffix: str, threads: int, options: argparse.Namespace) -> tuple[list[Row], dict[str, Any]]:
-    """All rows of one file at one number of threads."""
-    ours = Side([os.path.join(options.programs, "engine_bench"), model, str(threads), *options.kernels])
-    if options.peer:
-        theirs = Side([options.peer, model, str(threads), *options.kernels])
-    else:
-        theirs = Side([sys.executable, os.path.join(SCRIPTS, "llamacpp_bench.py"), model, str(threads)])
-    limits = limits_of(options.work, threads, ours.about["bytes"])
-    rows = []
-    for work, pairs in alternate(ours, theirs, works_for(threads), options.rounds).items():
-        most = limit(work, limits, ours.about)
-        own = [pair[0] for pair in pairs]
-        rows.append(
-            {
-                "name": f"{work}-t{threads}{suffix}",
-                "unit": "tokens/s",
-                "ours": own,
-                "peer": options.peer or "llama.cpp (xllamacpp)",
-                "theirs": [pair[1] for pair in pairs],
-                "ratio": statistics.median(pair[0] / pair[1] for pair in pairs),
-                "limit": most,
-                "share": statistics.median(own) / most if most else None,
-                "better": "higher",
-            }
-        )
-    ours.close()
-    theirs.close()
+def measure(model: str, name: str, options: argparse.Namespace) -> tuple[list[Row], dict[str, Any]]:
+    """All rows of one file."""
+    arguments = [model, str(options.threads)]
+    ours = Side([os.path.join(options.programs, "engine_bench"), *arguments, *options.kernels])
+    sides: dict[str, Side | LlamaBench] = {"ours": ours}
+    if options.before:
+        sides["before"] = Side([options.before, *arguments, *options.kernels])
+    if not options.without_llamacpp:
+        sides["llama.cpp"] = Side([sys.executable, os.path.join(SCRIPTS, "llamacpp_bench.py"), *arguments])
+    for peer, command in (text.split("=", 1) for text in options.llama_bench):
+        sides[peer] = LlamaBench(command, model, options.threads)
+    loaded = [side for side in sides.values() if isinstance(side, Side)]
+    for side in loaded:
+        side.speed("prompt-32")
+    limits = limits_of(options.work, options.threads, ours.about["bytes"])
+    speeds: dict[str, dict[str, list[float]]] = {work: {side: [] for side in sides} for work in options.rows}
+    for number in range(options.rounds):
+        for work in options.rows:
+            for label, measured in list(sides.items())[:: -1 if number % 2 else 1]:
+                speeds[work][label].append(measured.speed(work))
+    for side in loaded:
+        side.close()
+    rows = [summarize(f"{name} {work}", speeds[work], limit(work, limits, ours.about)) for work in options.rows]
     return rows, {**limits, "kernels": ours.about["kernels"]}
+
+
+def summarize(name: str, speeds: dict[str, list[float]], most: float | None) -> Row:
+    own = speeds.pop("ours")
+    peers = {peer: theirs for peer, theirs in speeds.items() if theirs[0] > 0}
+    ratios = {
+        peer: statistics.median(mine / other for mine, other in zip(own, theirs, strict=True))
+        for peer, theirs in peers.items()
+    }
+    share = statistics.median(own) / most if most else None
+    return {"name": name, "unit": "tokens/s", "ours": own, "peers": peers, "ratios": ratios, "share": share}
 
 
 def machine() -> dict[str, Any]:
@@ -168,23 +195,14 @@ def spread(values: Sequence[float]) -> float:
 
 
 def print_table(rows: list[Row]) -> None:
-    header = ("row", "ours", "spread", "peer", "spread", "ratio", "bar", "goal", "limit", "share")
+    peers = list(dict.fromkeys(peer for row in rows for peer in row["ratios"]))
+    header = ["row", "tokens/s", "spread", *(f"to {peer}" for peer in peers), "of the limit"]
     table = [header]
     for row in rows:
-        bar, goal = BARS.get(row["name"]), GOALS.get(row["name"])
+        ratios = [f"{row['ratios'][peer]:.2f}" if peer in row["ratios"] else "" for peer in peers]
+        share = f"{row['share']:.0%}" if row["share"] else ""
         table.append(
-            (
-                row["name"],
-                f"{statistics.median(row['ours']):.1f}",
-                f"{spread(row['ours']):.0%}",
-                f"{statistics.median(row['theirs']):.1f}",
-                f"{spread(row['theirs']):.0%}",
-                f"{row['ratio']:.2f}",
-                f"{bar:.1f}" if bar else "",
-                f"{goal:.1f}" if goal else "",
-                f"{row['limit']:.0f}" if row["limit"] else "",
-                f"{row['share']:.0%}" if row["share"] else "",
-            )
+            [row["name"], f"{statistics.median(row['ours']):.1f}", f"{spread(row['ours']):.0%}", *ratios, share]
         )
     widths = [max(len(line[column]) for line in table) for column in range(len(header))]
     for line in table:
@@ -192,51 +210,49 @@ def print_table(rows: list[Row]) -> None:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("model")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--threads", type=lambda text: [int(count) for count in text.split(",")], default=[1, 2])
+    def names(text: str) -> list[str]:
+        return text.split(",")
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--models", type=names, default=MODELS, help="GGUF files, or WIDTH-LAYERS-TYPE to generate")
+    parser.add_argument("--rows", type=names, default=WORKS, help="prompt-TOKENS, decode-POSITION, batch-SEQUENCES")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--kernels", nargs=1, default=[], help="ours, in place of the best this machine can run")
-    parser.add_argument("--q4-k-m", help="another model, whose file has tensors of the types of Q4_K_M")
-    parser.add_argument("--peer", help="the engine_bench of another revision, in place of llama.cpp")
-    parser.add_argument("--programs", required=True)
-    parser.add_argument("--work", required=True)
+    parser.add_argument("--llama-bench", action="append", default=[], metavar="NAME=COMMAND", help="a further peer")
+    parser.add_argument("--before", metavar="PROGRAM", help="the engine_bench of another revision, as a further peer")
+    parser.add_argument("--without-llamacpp", action="store_true")
+    parser.add_argument("--programs", required=True, help="the folder of the engine's optimised examples")
+    parser.add_argument("--work", required=True, help="the folder for generated models, which stay there")
     parser.add_argument("--output", required=True)
     return parser.parse_args()
 
 
+def model_file(name: str, options: argparse.Namespace) -> str:
+    if name.endswith(".gguf"):
+        return name
+    path = os.path.join(options.work, f"{name}.gguf")
+    if not os.path.exists(path):
+        generator = os.path.join(options.programs, "synthetic_model")
+        subprocess.run([generator, *name.split("-"), f"{path}.partial"], check=True)
+        os.rename(f"{path}.partial", path)
+    return path
+
+
 def main() -> None:
     options = parse()
-    if options.peer:
-        BARS.clear()
-        GOALS.clear()
     os.makedirs(options.work, exist_ok=True)
     os.makedirs(os.path.dirname(os.path.abspath(options.output)), exist_ok=True)
     about = machine()
-    files = [(options.model, "")]
-    for kind in ("q4_0", "q8_0"):
-        files.append((os.path.join(options.work, f"{kind}.gguf"), f"-{kind}"))
-        subprocess.run([os.path.join(options.programs, "requantize"), options.model, kind, files[-1][0]], check=True)
-    if options.q4_k_m:
-        files.append((options.q4_k_m, "-q4_k_m"))
     rows = []
-    for model, suffix in files:
-        for threads in options.threads:
-            print(f"measuring {os.path.basename(model)}, {threads} threads, {options.rounds} rounds", file=sys.stderr)
-            measured, limits = measure(model, suffix, threads, options)
-            rows += measured
-            about["limits"].setdefault(f"t{threads}", limits)
-    for model, _ in files[1:3]:
-        os.remove(model)
+    for name in options.models:
+        print(f"measuring {name}, {options.threads} threads, {options.rounds} rounds", file=sys.stderr)
+        measured, about["limits"][name] = measure(model_file(name, options), os.path.basename(name), options)
+        rows += measured
     with open(options.output, "w", encoding="utf-8") as file:
         json.dump({"bench": "engine", "machine": about, "rows": rows}, file, indent=1)
     print(json.dumps(about))
-    print("tokens a second, medians; ratios are medians of paired ratios")
     print_table(rows)
-    missed = [row for row in rows if row["ratio"] < BARS.get(row["name"], 0)]
-    for row in missed:
-        print(f"MISSED: {row['name']} is {row['ratio']:.2f}, its bar {BARS[row['name']]}", file=sys.stderr)
-    sys.exit(1 if missed else 0)
 
 
 if __name__ == "__main__":

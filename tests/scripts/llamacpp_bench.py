@@ -1,8 +1,8 @@
-"""llama.cpp's side of `make bench-engine`, line for line like the engine's `examples/engine_bench.rs`.
+"""llama.cpp's side of `make bench-engine`, with the same work as the engine's `examples/engine_bench.rs`.
 
 python llamacpp_bench.py MODEL.gguf THREADS
-< decode | prefill | batch8        128 tokens one by one; a prompt of 128; 64 steps of eight sequences
-> {"tokens": 128, "seconds": 0.6}  the time inside llama_decode, logits included; nothing is sampled
+< prompt-N | decode-P | batch-S    a prompt of N tokens; 32 tokens from position P on; 16 steps of S sequences
+> {"tokens": 32, "seconds": 0.6}   the time inside llama_decode, logits included; nothing is sampled
 """
 
 import json
@@ -11,9 +11,12 @@ import time
 
 from llamacpp import Model, Row
 
+POSITIONS = 4352
 SEQUENCES = 8
-TOKENS = 128
-STEPS = 64
+DECODED = 32
+BATCH_STEPS = 16
+# The most rows that llama.cpp takes at once by default.
+CHUNK = 2048
 
 
 def row(position: int, sequence: int, logits: bool) -> Row:
@@ -21,35 +24,46 @@ def row(position: int, sequence: int, logits: bool) -> Row:
     return 1000 + (37 * position + 101 * sequence) % 20000, position, sequence, logits
 
 
-def step(model: Model, rows: list[Row]) -> float:
-    model.fill(rows)
-    began = time.perf_counter()
-    model.decode()
-    return time.perf_counter() - began
+class Bench:
+    def __init__(self, path: str, threads: int) -> None:
+        self.model = Model(path, threads, POSITIONS, SEQUENCES)
+        # The length of the prompt in the cache, if nothing has followed it.
+        self.filled = 0
 
+    def step(self, rows: list[Row]) -> float:
+        self.model.fill(rows)
+        began = time.perf_counter()
+        self.model.decode()
+        return time.perf_counter() - began
 
-def decode(model: Model) -> tuple[int, float]:
-    return TOKENS, sum(step(model, [row(position, 0, True)]) for position in range(TOKENS))
+    def prompt(self, tokens: int) -> tuple[int, float]:
+        self.model.clear()
+        self.filled = tokens
+        rows = [row(position, 0, position + 1 == tokens) for position in range(tokens)]
+        return tokens, sum(self.step(rows[first : first + CHUNK]) for first in range(0, tokens, CHUNK))
 
+    def decode(self, first: int) -> tuple[int, float]:
+        if self.filled != first:
+            self.prompt(first)
+        self.filled = -1
+        return DECODED, sum(self.step([row(position, 0, True)]) for position in range(first, first + DECODED))
 
-def prefill(model: Model) -> tuple[int, float]:
-    return TOKENS, step(model, [row(position, 0, position + 1 == TOKENS) for position in range(TOKENS)])
-
-
-def batch8(model: Model) -> tuple[int, float]:
-    steps = ([row(position, sequence, True) for sequence in range(SEQUENCES)] for position in range(STEPS))
-    return STEPS * SEQUENCES, sum(step(model, rows) for rows in steps)
+    def batch(self, sequences: int) -> tuple[int, float]:
+        self.model.clear()
+        self.filled = -1
+        steps = ([row(position, sequence, True) for sequence in range(sequences)] for position in range(BATCH_STEPS))
+        return BATCH_STEPS * sequences, sum(self.step(rows) for rows in steps)
 
 
 def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
-    model = Model(sys.argv[1], int(sys.argv[2]), TOKENS, SEQUENCES)
-    works = {work.__name__: work for work in (decode, prefill, batch8)}
+    bench = Bench(sys.argv[1], int(sys.argv[2]))
+    works = {"prompt": bench.prompt, "decode": bench.decode, "batch": bench.batch}
     print(json.dumps({"ready": True}), flush=True)
     for line in sys.stdin:
-        model.clear()
-        tokens, seconds = works[line.strip()](model)
+        kind, size = line.split("-")
+        tokens, seconds = works[kind](int(size))
         print(json.dumps({"tokens": tokens, "seconds": seconds}), flush=True)
 
 

@@ -74,9 +74,9 @@ __attribute__((target("avx2"))) static uint64_t int8_avx2(uint32_t steps, uint64
             __m256i chain = _mm256_setzero_si256();
 #pragma GCC unroll 8
             for (int quad = 0; quad < 8; quad++) {
-                __m256i products = _mm256_maddubs_epi16(weights, inputs);
-                __asm__ volatile("" : "+x"(products));
-                chain = _mm256_add_epi16(chain, products);
+                /* Otherwise the compiler multiplies only once. */
+                __asm__ volatile("" : "+x"(inputs));
+                chain = _mm256_add_epi16(chain, _mm256_maddubs_epi16(weights, inputs));
             }
             sums[lane] = _mm256_add_epi32(sums[lane], _mm256_madd_epi16(chain, ones));
         }

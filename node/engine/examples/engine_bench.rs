@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! engine_bench MODEL.gguf THREADS [KERNELS]
-//! < decode | prefill | batch8        128 tokens one by one; a prompt of 128; 64 steps of eight sequences
-//! > {"tokens":128,"seconds":0.6}     the time in the layers, logits included; nothing is sampled
+//! < prompt-N | decode-P | batch-S    a prompt of N tokens; 32 tokens from position P on; 16 steps of S sequences
+//! > {"tokens":32,"seconds":0.6}      the time in the layers, logits included; nothing is sampled
 //! ```
 //! The first output line has the cost of a token. The tokens are the same as in `llamacpp_bench.py`, the counterpart.
 #![expect(clippy::print_stdout, reason = "the driver reads it")]
@@ -15,17 +15,18 @@ use std::time::{Duration, Instant};
 
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
-use helixflow_engine::compute::{Batch, BatchRow, Compute, Hyperparameters, Input, Output, PageId};
+use helixflow_engine::compute::{
+    Batch, BatchRow, Compute, Hyperparameters, Input, Output, PAGE_POSITIONS, PageId,
+};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_model::TokenId;
 
-/// Pages of each sequence: 128 positions.
-const PAGES: u32 = 2;
-const SEQUENCES: u32 = 8;
-/// Tokens decoded one by one, and of a prompt.
-const TOKENS: u32 = 128;
-/// Steps of the batch.
-const STEPS: u32 = 64;
+/// Pages of the first sequence, which has the long prompts. The others have one each.
+const PAGES: u32 = 130;
+const MAX_SEQUENCES: u32 = 16;
+/// Tokens that are decoded one by one.
+const DECODED: u32 = 32;
+const BATCH_STEPS: u32 = 16;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -41,23 +42,27 @@ fn main() -> Outcome<()> {
     };
     let file = GgufFile::open(Path::new(model))?;
     let options = CpuOptions { threads: threads.parse()?, kernels, ..CpuOptions::default() };
-    let layers = Hyperparameters::read(&file)?.all_layers();
-    let mut bench = Bench::new(CpuModel::load(&file, layers, &options, &mut |_, _| {})?);
-    println!("{}", costs(&file, kernels));
+    let hyper = Hyperparameters::read(&file)?;
+    let mut bench = Bench::new(CpuModel::load(&file, hyper.all_layers(), &options, &mut |_, _| {})?);
+    println!("{}", costs(&file, &hyper, kernels));
     for work in stdin().lock().lines() {
-        let (tokens, time) = match work?.as_str() {
-            "decode" => bench.decode()?,
-            "prefill" => bench.prefill()?,
-            "batch8" => bench.batch()?,
-            other => return Err(format!("unknown benchmark {other:?}; use decode, prefill or batch8").into()),
+        let work = work?;
+        let (tokens, time) = match work.split_once('-').map(|(kind, size)| (kind, size.parse())) {
+            Some(("prompt", Ok(tokens))) => bench.prompt(tokens)?,
+            Some(("decode", Ok(position))) => bench.decode(position)?,
+            Some(("batch", Ok(sequences))) => bench.batch(sequences)?,
+            _ => return Err(format!("unknown benchmark {work:?}; use prompt-N, decode-P or batch-S").into()),
         };
         println!("{{\"tokens\":{tokens},\"seconds\":{}}}", time.as_secs_f64());
     }
     Ok(())
 }
 
-/// The cost of a single token: bytes read, and multiplications in the layers and in the head.
-fn costs(file: &GgufFile, kernels: KernelSet) -> String {
+/// The cost of a single token: bytes read, and multiplications in the layers and in the head. Attention costs its share for each
+/// earlier position.
+fn costs(file: &GgufFile, hyper: &Hyperparameters, kernels: KernelSet) -> String {
+    let kv_bytes = hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS;
+    let attention = 2 * hyper.num_attention_heads * hyper.head_dim * hyper.num_hidden_layers as usize;
     let own_head = file.find_tensor("output.weight").is_some();
     let (mut bytes, mut layers, mut head) = (0, 0, 0);
     for (name, info) in file.tensors() {
@@ -69,9 +74,11 @@ fn costs(file: &GgufFile, kernels: KernelSet) -> String {
         }
         bytes += info.range.len();
     }
-    format!(
-        "{{\"kernels\":\"{kernels}\",\"bytes\":{bytes},\"layer_products\":{layers},\"head_products\":{head}}}"
-    )
+    serde_json::json!({
+        "kernels": kernels.to_string(), "bytes": bytes, "layer_products": layers, "head_products": head,
+        "layers": hyper.num_hidden_layers, "kv_bytes": kv_bytes, "attention_products": attention,
+    })
+    .to_string()
 }
 
 /// A model and a page table for each sequence.
@@ -79,35 +86,39 @@ struct Bench {
     model: CpuModel,
     tables: Vec<Vec<PageId>>,
     output: Output,
+    /// The positions of the first sequence that have keys and values.
+    filled: u32,
 }
 
 impl Bench {
     fn new(model: CpuModel) -> Self {
-        let table = |sequence| (sequence * PAGES..(sequence + 1) * PAGES).map(PageId).collect();
-        Self { model, tables: (0..SEQUENCES).map(table).collect(), output: Output::default() }
+        let others = (1..MAX_SEQUENCES).map(|sequence| vec![PageId(PAGES + sequence)]);
+        let tables = [(0..PAGES).map(PageId).collect()].into_iter().chain(others).collect();
+        Self { model, tables, output: Output::default(), filled: 0 }
     }
 
-    fn decode(&mut self) -> Outcome<(u32, Duration)> {
-        let mut time = Duration::ZERO;
-        for position in 0..TOKENS {
-            time += self.step(&[row(position, 0, true)])?;
-        }
-        Ok((TOKENS, time))
-    }
-
-    fn prefill(&mut self) -> Outcome<(u32, Duration)> {
+    fn prompt(&mut self, tokens: u32) -> Outcome<(u32, Duration)> {
         let rows: Vec<BatchRow> =
-            (0..TOKENS).map(|position| row(position, 0, position + 1 == TOKENS)).collect();
-        Ok((TOKENS, self.step(&rows)?))
+            (0..tokens).map(|position| row(position, 0, position + 1 == tokens)).collect();
+        self.filled = self.filled.max(tokens);
+        let chunks = rows.chunks(self.model.limits().max_batched_tokens);
+        Ok((tokens, chunks.map(|chunk| self.step(chunk)).sum::<Outcome<_>>()?))
     }
 
-    fn batch(&mut self) -> Outcome<(u32, Duration)> {
-        let mut time = Duration::ZERO;
-        for position in 0..STEPS {
-            let rows: Vec<BatchRow> = (0..SEQUENCES).map(|sequence| row(position, sequence, true)).collect();
-            time += self.step(&rows)?;
+    fn decode(&mut self, first: u32) -> Outcome<(u32, Duration)> {
+        // Pages that were never written would all be the same page of zeros, in the CPU's cache.
+        if self.filled < first {
+            self.prompt(first)?;
         }
-        Ok((STEPS * SEQUENCES, time))
+        let steps = (first..first + DECODED).map(|position| self.step(&[row(position, 0, true)]));
+        Ok((DECODED, steps.sum::<Outcome<_>>()?))
+    }
+
+    fn batch(&mut self, sequences: u32) -> Outcome<(u32, Duration)> {
+        let rows =
+            |position| (0..sequences).map(|sequence| row(position, sequence, true)).collect::<Vec<_>>();
+        let steps = (0..BATCH_STEPS).map(|position| self.step(&rows(position)));
+        Ok((BATCH_STEPS * sequences, steps.sum::<Outcome<_>>()?))
     }
 
     #[expect(clippy::disallowed_methods, reason = "a benchmark measures time")]

@@ -1,4 +1,4 @@
-//! Writes GGUF version 3 files: synthetic models for tests, and requantized models for the benchmark.
+//! Writes GGUF version 3 files: synthetic models for tests and benchmarks.
 
 /// Bytes of magic number, version and counts; the last eight count the metadata keys.
 const HEADER: usize = 24;
