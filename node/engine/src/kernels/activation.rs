@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use super::Kernel;
-use super::isa::Isa;
+use super::isa::{Isa, QUAD};
 
 /// Activations that share a scale.
 pub(crate) const BLOCK: usize = 32;
@@ -32,8 +32,8 @@ pub(crate) struct QuantBlock {
     pub(crate) scaled_sum: f32,
     /// Sum of the quants, for weights stored with an offset.
     pub(crate) sum: i32,
-    /// Sum of the first half of the quants.
-    pub(crate) first_half: i32,
+    /// For each half of the block, -32 times two sums: of the first two quants of its quads, and of the last two. For Q6_K.
+    pub(crate) six_bit_offsets: [[i16; 2]; 2],
 }
 
 /// The activation formats that weights need.
@@ -131,16 +131,18 @@ fn quantize<I: Isa>(isa: I, values: &[f32; BLOCK], block: &mut QuantBlock) {
         return;
     }
     let inverse = isa.splat(LARGEST_QUANT / largest);
-    let mut halves = [isa.splat_int(0); 2];
-    for (index, (lanes, out)) in
-        values.chunks_exact(I::LANES).zip(block.quants.chunks_exact_mut(I::LANES)).enumerate()
-    {
-        let quantized = isa.round(isa.mul(isa.load(lanes), inverse));
-        halves[index / I::PARTS] = isa.add_int(halves[index / I::PARTS], quantized);
-        isa.store_narrow(quantized, out);
+    for (lanes, out) in values.chunks_exact(I::LANES).zip(block.quants.chunks_exact_mut(I::LANES)) {
+        isa.store_narrow(isa.round(isa.mul(isa.load(lanes), inverse)), out);
     }
-    block.first_half = isa.sum_lanes(halves[0]);
-    block.sum = block.first_half + isa.sum_lanes(halves[1]);
+    let mut sums = [[0_i16; 2]; 2];
+    for (sums, half) in sums.iter_mut().zip(block.quants.as_chunks::<{ BLOCK / 2 }>().0) {
+        for quad in half.as_chunks::<QUAD>().0 {
+            let [first, second, third, fourth] = quad.map(i16::from);
+            *sums = [sums[0] + first + second, sums[1] + third + fourth];
+        }
+    }
+    block.sum = sums.as_flattened().iter().copied().map(i32::from).sum();
+    block.six_bit_offsets = sums.map(|sums| sums.map(|sum| -32 * sum));
     block.scale = f32::from_bits((largest / LARGEST_QUANT).to_bits() & !3);
     block.scaled_sum = block.scale * block.sum as f32;
 }

@@ -121,7 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn every_type_multiplies_alike_on_every_set(seed: u64, rows in 1_usize..40, inputs in 1_usize..16) {
+    fn every_type_multiplies_alike_on_every_set(seed: u64, rows in 1_usize..40, inputs in prop_oneof![9 => 1_usize..16, 1 => 16_usize..140]) {
         let numbers = &mut Numbers(seed);
         for kind in TensorType::ALL {
             let block = kind.block_elements().max(BLOCK);
@@ -187,7 +187,7 @@ proptest! {
             let row = ready.row(0);
             let quants = row.blocks.iter().flat_map(|block| block.quants).map(f32::from);
             let terms = row.blocks.iter().flat_map(|block| {
-                [block.scale, block.scaled_sum, block.sum as f32, block.first_half as f32]
+                [block.scale, block.scaled_sum, block.sum as f32, f32::from(block.six_bit_offsets[0][1])]
             });
             quants.chain(terms).collect()
         });

@@ -8,6 +8,22 @@
 //! Sixteen is the number that the orders are built on: matrices are packed sixteen rows together, and reductions run
 //! in sixteen partial sums. AVX2 covers it in two parts of eight lanes.
 
+/// Repeats a block for `$index` of 0 to 7, as far as it is below `$count`.
+///
+/// Written out, since each repetition must keep its sum in a register: the compiler leaves long loops as they are, with
+/// their sums in memory.
+macro_rules! each_below {
+    ($count:expr, $index:ident => $body:block) => {
+        each_below!(@ 0 1 2 3 4 5 6 7, $count, $index => $body);
+    };
+    (@ $($value:literal)*, $count:expr, $index:ident => $body:block) => {
+        $(if $value < $count {
+            let $index = $value;
+            $body
+        })*
+    };
+}
+
 mod activation;
 mod attention;
 #[cfg(test)]
@@ -19,6 +35,7 @@ mod isa;
 mod matmul;
 mod matrix;
 mod norm;
+mod operands;
 mod rope;
 mod set;
 

@@ -27,7 +27,8 @@ use crate::kernels::{
 };
 
 /// The gate and up matrices are computed alternately in blocks of this many groups, so that the results stay in cache.
-const GATE_GROUPS: usize = 8;
+/// Smaller blocks would gather the same activations more often.
+const GATE_GROUPS: usize = 64;
 
 impl Program for Layers {
     type Local = ThreadBuffers;

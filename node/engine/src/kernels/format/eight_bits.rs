@@ -5,7 +5,7 @@
 //! ```
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, QUAD, QUAD_BYTES, QUADS, Quads, QuantBlock, QuantFormat, half_of, lanes,
+    BLOCK, Format, HALF_BYTES, Isa, Numbers, QUAD, QUAD_BYTES, QUADS, Quads, QuantFormat, half_of, lanes,
     put_half, quad_byte,
 };
 
@@ -31,6 +31,7 @@ impl Format for Q8_0 {
 
 impl QuantFormat for Q8_0 {
     const MINIMUM: bool = false;
+    const NUMBERS: Numbers = Numbers::Signed;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], _sub_block: usize, part: usize) -> Quads<I> {
@@ -40,10 +41,5 @@ impl QuantFormat for Q8_0 {
             *quad = isa.load_bytes(lanes::<I>(packed, HALF_BYTES + index * QUAD_BYTES, QUAD, part));
         }
         Quads::new(isa, quads)
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        isa.dot_signed(&quads.bytes, &inputs.quants, inputs.sum)
     }
 }

@@ -7,7 +7,7 @@
 //! The fifth bit of quad `j` is bit `j`.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, QUAD_BYTES, Quads, QuantBlock, QuantFormat, bit_position,
+    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Numbers, QUAD_BYTES, Quads, QuantFormat, bit_position,
     fifth_bits, half_of, nibble_of, nibble_quads, or_quads, put_half, put_nibble, raw_nibble,
 };
 
@@ -58,16 +58,12 @@ impl Format for Q5_0 {
 
 impl QuantFormat for Q5_0 {
     const MINIMUM: bool = false;
+    const NUMBERS: Numbers = Numbers::FiveBits;
+    const OFFSET: i32 = OFFSET;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], _sub_block: usize, part: usize) -> Quads<I> {
         quads(isa, packed, HALF_BYTES, part)
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        let dot = isa.dot_unsigned::<8, 4>(&quads.bytes, &inputs.quants);
-        isa.add_int(dot, isa.splat_int(-OFFSET * inputs.sum))
     }
 }
 
@@ -89,14 +85,10 @@ impl Format for Q5_1 {
 
 impl QuantFormat for Q5_1 {
     const MINIMUM: bool = true;
+    const NUMBERS: Numbers = Numbers::FiveBits;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], _sub_block: usize, part: usize) -> Quads<I> {
         quads(isa, packed, 2 * HALF_BYTES, part)
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        isa.dot_unsigned::<8, 4>(&quads.bytes, &inputs.quants)
     }
 }

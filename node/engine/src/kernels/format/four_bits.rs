@@ -7,7 +7,7 @@
 //! A byte holds one column of an even quad in its low half and the same of the next quad in its high half.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, QUAD, Quads, QuantBlock, QuantFormat, half_of, nibble_of,
+    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Numbers, QUAD, Quads, QuantFormat, half_of, nibble_of,
     nibble_quads, put_half, quad_byte,
 };
 
@@ -46,16 +46,12 @@ impl Format for Q4_0 {
 
 impl QuantFormat for Q4_0 {
     const MINIMUM: bool = false;
+    const NUMBERS: Numbers = Numbers::FourBits;
+    const OFFSET: i32 = OFFSET;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], _sub_block: usize, part: usize) -> Quads<I> {
         Quads::new(isa, nibble_quads(isa, packed, HALF_BYTES, part))
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        let dot = isa.dot_unsigned::<8, 8>(&quads.bytes, &inputs.quants);
-        isa.add_int(dot, isa.splat_int(-OFFSET * inputs.sum))
     }
 }
 
@@ -77,14 +73,10 @@ impl Format for Q4_1 {
 
 impl QuantFormat for Q4_1 {
     const MINIMUM: bool = true;
+    const NUMBERS: Numbers = Numbers::FourBits;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], _sub_block: usize, part: usize) -> Quads<I> {
         Quads::new(isa, nibble_quads(isa, packed, 2 * HALF_BYTES, part))
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        isa.dot_unsigned::<8, 8>(&quads.bytes, &inputs.quants)
     }
 }

@@ -8,7 +8,7 @@
 //! they are exact in an f32 and a sub-block is computed as a Q4_1 block is.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, QUAD_BYTES, Quads, QuantBlock, QuantFormat,
+    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, Numbers, QUAD_BYTES, Quads, QuantFormat,
     bit_position, fifth_bits, half_of, lanes, nibble_of, nibble_quads, or_quads, put_half, put_nibble,
 };
 
@@ -90,6 +90,7 @@ impl Format for Q4K {
 
 impl QuantFormat for Q4K {
     const MINIMUM: bool = true;
+    const NUMBERS: Numbers = Numbers::FourBits;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> Quads<I> {
@@ -100,11 +101,6 @@ impl QuantFormat for Q4K {
     #[inline(always)]
     fn scales<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> (I::Float, I::Float) {
         scales(isa, packed, HEADER + sub_block * Q4K_SUB_BLOCK, part)
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        isa.dot_unsigned::<8, 8>(&quads.bytes, &inputs.quants)
     }
 }
 
@@ -133,6 +129,7 @@ impl Format for Q5K {
 
 impl QuantFormat for Q5K {
     const MINIMUM: bool = true;
+    const NUMBERS: Numbers = Numbers::FiveBits;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> Quads<I> {
@@ -145,10 +142,5 @@ impl QuantFormat for Q5K {
     #[inline(always)]
     fn scales<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> (I::Float, I::Float) {
         scales(isa, packed, HEADER + sub_block * Q5K_SUB_BLOCK, part)
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        isa.dot_unsigned::<8, 4>(&quads.bytes, &inputs.quants)
     }
 }

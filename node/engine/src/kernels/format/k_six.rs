@@ -8,7 +8,7 @@
 //! The eight-bit scales are whole numbers, so they are multiplied into the exact dot product.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, QUAD, QUAD_BYTES, Quads, QuantBlock, QuantFormat,
+    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, Numbers, QUAD, QUAD_BYTES, Quads, QuantFormat,
     half_of, lanes, nibble_of, nibble_quads, put_half, put_nibble,
 };
 
@@ -76,6 +76,7 @@ impl Format for Q6K {
 
 impl QuantFormat for Q6K {
     const MINIMUM: bool = false;
+    const NUMBERS: Numbers = Numbers::SixBits;
 
     #[inline(always)]
     fn unpack<I: Isa>(isa: I, packed: &[u8], sub_block: usize, part: usize) -> Quads<I> {
@@ -91,16 +92,5 @@ impl QuantFormat for Q6K {
         let first = isa.load_widen_signed(lanes::<I>(packed, start, 1, part));
         let second = isa.load_widen_signed(lanes::<I>(packed, start + LANES, 1, part));
         Quads { bytes, factors: [first, second] }
-    }
-
-    #[inline(always)]
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int {
-        let [q0, q1, q2, q3, q4, q5, q6, q7] = quads.bytes;
-        let (first, second) = inputs.quants.split_at(HALF);
-        let first = isa.dot_unsigned::<4, 2>(&[q0, q1, q2, q3], first);
-        let second = isa.dot_unsigned::<4, 2>(&[q4, q5, q6, q7], second);
-        let first = isa.add_int(first, isa.splat_int(-OFFSET * inputs.first_half));
-        let second = isa.add_int(second, isa.splat_int(-OFFSET * (inputs.sum - inputs.first_half)));
-        isa.add_int(isa.mul_int(first, quads.factors[0]), isa.mul_int(second, quads.factors[1]))
     }
 }

@@ -19,7 +19,7 @@ pub(super) use k_six::Q6K;
 pub(super) use plain::{F16, F32, PlainFormat};
 
 use super::LANES;
-use super::activation::{BLOCK, QuantBlock};
+use super::activation::BLOCK;
 use super::isa::{Isa, QUAD};
 
 /// Packs blocks of single rows in the file into blocks of sixteen rows.
@@ -36,10 +36,23 @@ pub(super) trait Format {
     fn weight(packed: &[u8], row: usize, column: usize) -> f32;
 }
 
+/// The whole numbers of a quantized type.
+pub(super) enum Numbers {
+    FourBits,
+    FiveBits,
+    /// Less 32, and times the factor of their half of the block.
+    SixBits,
+    /// Signed bytes.
+    Signed,
+}
+
 /// Types whose weights are small whole numbers with scales.
 pub(super) trait QuantFormat: Format {
     /// Whether a minimum is added to each weight.
     const MINIMUM: bool;
+    const NUMBERS: Numbers;
+    /// What is taken off each number, unless [`Numbers`] says so.
+    const OFFSET: i32 = 0;
     /// Blocks of 32 columns in a packed block.
     const SUB_BLOCKS: usize = Self::COLUMNS / BLOCK;
 
@@ -56,16 +69,13 @@ pub(super) trait QuantFormat: Format {
             (scales, isa.splat(0.0))
         }
     }
-
-    /// Returns the exact sum of weights times inputs, without the offsets.
-    fn dot<I: Isa>(isa: I, quads: &Quads<I>, inputs: &QuantBlock) -> I::Int;
 }
 
 /// 32 columns of some rows: four columns a lane in each of eight registers.
 pub(super) struct Quads<I: Isa> {
-    bytes: [I::Bytes; QUADS],
+    pub(super) bytes: [I::Bytes; QUADS],
     /// Whole-number scales of the two halves, for Q6_K alone.
-    factors: [I::Int; 2],
+    pub(super) factors: [I::Int; 2],
 }
 
 impl<I: Isa> Quads<I> {
@@ -76,7 +86,7 @@ impl<I: Isa> Quads<I> {
 }
 
 /// Quads of 32 columns.
-const QUADS: usize = BLOCK / QUAD;
+pub(super) const QUADS: usize = BLOCK / QUAD;
 /// Bytes of one column quad of sixteen rows.
 const QUAD_BYTES: usize = QUAD * LANES;
 /// Bytes of 32 columns of sixteen rows in four bits each.

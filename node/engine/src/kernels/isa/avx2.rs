@@ -10,7 +10,7 @@
 )]
 use std::arch::x86_64::*;
 
-use super::{Isa, QUAD, define_isa, memory_operations, operations, quad_bits};
+use super::{Isa, QUAD, define_isa, memory_operations, operations};
 
 const LANES: usize = 8;
 
@@ -22,6 +22,7 @@ define_isa! {
 impl Isa for Avx2 {
     const LANES: usize = LANES;
     const TILE: usize = 4;
+    const PREFERS_WORDS: bool = true;
 
     type Float = __m256;
     type Int = __m256i;
@@ -64,13 +65,7 @@ impl Isa for Avx2 {
         splat_int(value: i32) -> __m256i = _mm256_set1_epi32(value);
         to_float(value: __m256i) -> __m256 = _mm256_cvtepi32_ps(value);
         add_int(a: __m256i, b: __m256i) -> __m256i = _mm256_add_epi32(a, b);
-        mul_int(a: __m256i, b: __m256i) -> __m256i = _mm256_mullo_epi32(a, b);
         max_int(a: __m256i, b: __m256i) -> __m256i = _mm256_max_epi32(a, b);
-        sum_lanes(value: __m256i) -> i32 = {
-            let four = _mm_add_epi32(_mm256_castsi256_si128(value), _mm256_extracti128_si256::<1>(value));
-            let two = _mm_add_epi32(four, _mm_shuffle_epi32::<0b0100_1110>(four));
-            _mm_cvtsi128_si32(_mm_add_epi32(two, _mm_shuffle_epi32::<0b1011_0001>(two)))
-        };
         max_lanes(value: __m256i) -> i32 = {
             let four = _mm_max_epi32(_mm256_castsi256_si128(value), _mm256_extracti128_si256::<1>(value));
             let two = _mm_max_epi32(four, _mm_shuffle_epi32::<0b0100_1110>(four));
@@ -87,45 +82,29 @@ impl Isa for Avx2 {
             let shifted = _mm256_sll_epi16(value, _mm_cvtsi32_si128(BITS.cast_signed()));
             _mm256_and_si256(shifted, _mm256_set1_epi8(mask.cast_signed()))
         };
+        add_products(sum: __m256i, weights: __m256i, inputs: __m256i) -> __m256i
+            = pinned(_mm256_add_epi16(sum, _mm256_maddubs_epi16(weights, inputs)));
+        splat_narrow(halves: [i16; 2]) -> __m256i = _mm256_set1_epi32(bytemuck::cast(halves));
+        widen_scaled(sum: __m256i, factors: __m256i) -> __m256i
+            = _mm256_madd_epi16(sum, _mm256_blend_epi16::<0b1010_1010>(factors, _mm256_slli_epi32::<16>(factors)));
+        // The sign moves from the weight to the input: |-128| is 128 as an unsigned byte, and an input is never -128.
+        add_signed_products(sum: __m256i, weights: __m256i, inputs: __m256i) -> __m256i = {
+            let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(weights), _mm256_sign_epi8(inputs, weights));
+            _mm256_add_epi32(sum, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)))
+        };
+        split_words(bytes: __m256i) -> [__m256i; 2]
+            = [_mm256_srai_epi16::<8>(_mm256_slli_epi16::<8>(bytes)), _mm256_srai_epi16::<8>(bytes)];
+        add_word_products(sum: __m256i, weights: __m256i, inputs: __m256i) -> __m256i
+            = pinned(_mm256_add_epi32(sum, _mm256_madd_epi16(weights, inputs)));
     }
+}
 
-    /// Bytes are multiplied and added in pairs to 16 bits (`maddubs`), and stay there for `CHAIN` quads.
-    #[inline(always)]
-    fn dot_unsigned<const QUADS: usize, const CHAIN: usize>(
-        self,
-        weights: &[__m256i; QUADS],
-        inputs: &[i8],
-    ) -> __m256i {
-        let inputs = &inputs.as_chunks::<QUAD>().0[..QUADS];
-        // SAFETY: `self` proves that the machine has AVX2.
-        unsafe {
-            let mut sum = _mm256_setzero_si256();
-            for start in (0..QUADS).step_by(CHAIN) {
-                let mut chain = _mm256_setzero_si256();
-                for quad in (start..start + CHAIN).step_by(2) {
-                    let even = _mm256_maddubs_epi16(weights[quad], self.splat_int(quad_bits(inputs[quad])));
-                    let odd =
-                        _mm256_maddubs_epi16(weights[quad + 1], self.splat_int(quad_bits(inputs[quad + 1])));
-                    chain = _mm256_add_epi16(chain, _mm256_add_epi16(even, odd));
-                }
-                sum = _mm256_add_epi32(sum, _mm256_madd_epi16(chain, _mm256_set1_epi16(1)));
-            }
-            sum
-        }
-    }
-
-    /// The sign moves from the weight to the input: |-128| is 128 as an unsigned byte, and an input is never -128.
-    #[inline(always)]
-    fn dot_signed(self, weights: &[__m256i; 8], inputs: &[i8; 32], _sum: i32) -> __m256i {
-        // SAFETY: `self` proves that the machine has AVX2.
-        unsafe {
-            let mut sum = _mm256_setzero_si256();
-            for (&weight, &quad) in weights.iter().zip(inputs.as_chunks::<QUAD>().0) {
-                let signed = _mm256_sign_epi8(self.splat_int(quad_bits(quad)), weight);
-                let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(weight), signed);
-                sum = _mm256_add_epi32(sum, _mm256_madd_epi16(pairs, _mm256_set1_epi16(1)));
-            }
-            sum
-        }
-    }
+/// Keeps a sum in its register, and the additions of a tile in their order. The compiler would regroup them into trees, which need
+/// more registers than there are.
+#[target_feature(enable = "avx2")]
+#[inline]
+fn pinned(mut sum: __m256i) -> __m256i {
+    // SAFETY: there is no instruction.
+    unsafe { std::arch::asm!("/* {} */", inout(ymm_reg) sum, options(nomem, nostack, preserves_flags)) };
+    sum
 }

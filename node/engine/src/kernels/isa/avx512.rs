@@ -13,7 +13,7 @@
 )]
 use std::arch::x86_64::*;
 
-use super::{Isa, QUAD, define_isa, memory_operations, operations, quad_bits};
+use super::{Isa, QUAD, define_isa, memory_operations, operations};
 
 const LANES: usize = 16;
 
@@ -25,6 +25,7 @@ define_isa! {
 impl Isa for Avx512 {
     const LANES: usize = LANES;
     const TILE: usize = 8;
+    const SIGNED_OFFSET: i32 = 128;
 
     type Float = __m512;
     type Int = __m512i;
@@ -66,9 +67,7 @@ impl Isa for Avx512 {
         splat_int(value: i32) -> __m512i = _mm512_set1_epi32(value);
         to_float(value: __m512i) -> __m512 = _mm512_cvtepi32_ps(value);
         add_int(a: __m512i, b: __m512i) -> __m512i = _mm512_add_epi32(a, b);
-        mul_int(a: __m512i, b: __m512i) -> __m512i = _mm512_mullo_epi32(a, b);
         max_int(a: __m512i, b: __m512i) -> __m512i = _mm512_max_epi32(a, b);
-        sum_lanes(value: __m512i) -> i32 = _mm512_reduce_add_epi32(value);
         max_lanes(value: __m512i) -> i32 = _mm512_reduce_max_epi32(value);
         power_of_two(exponent: __m512i) -> __m512
             = _mm512_castsi512_ps(_mm512_slli_epi32::<23>(_mm512_add_epi32(exponent, _mm512_set1_epi32(127))));
@@ -77,36 +76,16 @@ impl Isa for Avx512 {
             = _mm512_and_si512(_mm512_srli_epi16::<BITS>(value), _mm512_set1_epi8(mask.cast_signed()));
         shift_left<BITS>(value: __m512i, mask: u8) -> __m512i
             = _mm512_and_si512(_mm512_slli_epi16::<BITS>(value), _mm512_set1_epi8(mask.cast_signed()));
-    }
-
-    #[inline(always)]
-    fn dot_unsigned<const QUADS: usize, const CHAIN: usize>(
-        self,
-        weights: &[__m512i; QUADS],
-        inputs: &[i8],
-    ) -> __m512i {
-        let inputs = &inputs.as_chunks::<QUAD>().0[..QUADS];
-        // SAFETY: `self` proves that the machine has AVX-512 F and VNNI.
-        unsafe {
-            let mut sum = _mm512_setzero_si512();
-            for quad in 0..QUADS {
-                sum = _mm512_dpbusd_epi32(sum, weights[quad], self.splat_int(quad_bits(inputs[quad])));
-            }
-            sum
-        }
-    }
-
-    /// Flipping the top bit makes a signed weight unsigned by adding 128; 128 times the inputs' sum is taken off.
-    #[inline(always)]
-    fn dot_signed(self, weights: &[__m512i; 8], inputs: &[i8; 32], sum: i32) -> __m512i {
-        // SAFETY: `self` proves that the machine has AVX-512 F and VNNI.
-        unsafe {
-            let mut dot = _mm512_set1_epi32(-128 * sum);
-            for (&weight, &quad) in weights.iter().zip(inputs.as_chunks::<QUAD>().0) {
-                let unsigned = _mm512_xor_si512(weight, _mm512_set1_epi8(i8::MIN));
-                dot = _mm512_dpbusd_epi32(dot, unsigned, self.splat_int(quad_bits(quad)));
-            }
-            dot
-        }
+        add_products(sum: __m512i, weights: __m512i, inputs: __m512i) -> __m512i
+            = _mm512_dpbusd_epi32(sum, weights, inputs);
+        splat_narrow(halves: [i16; 2]) -> __m512i = _mm512_set1_epi32(i32::from(halves[0]) + i32::from(halves[1]));
+        widen_scaled(sum: __m512i, factors: __m512i) -> __m512i = _mm512_mullo_epi32(sum, factors);
+        // Flipping the top bit makes a signed weight unsigned by adding 128.
+        add_signed_products(sum: __m512i, weights: __m512i, inputs: __m512i) -> __m512i
+            = _mm512_dpbusd_epi32(sum, _mm512_xor_si512(weights, _mm512_set1_epi8(i8::MIN)), inputs);
+        split_words(bytes: __m512i) -> [__m512i; 2]
+            = [_mm512_srai_epi16::<8>(_mm512_slli_epi16::<8>(bytes)), _mm512_srai_epi16::<8>(bytes)];
+        add_word_products(sum: __m512i, weights: __m512i, inputs: __m512i) -> __m512i
+            = _mm512_dpwssd_epi32(sum, weights, inputs);
     }
 }

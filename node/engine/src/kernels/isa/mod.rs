@@ -7,16 +7,16 @@
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
-mod pair;
 mod scalar;
 
 #[cfg(target_arch = "x86_64")]
 pub(crate) use avx2::Avx2;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use avx512::Avx512;
-pub(crate) use pair::Pair;
 pub(crate) use scalar::Scalar;
 
+/// The most parts of a group of sixteen rows.
+pub(crate) const MAX_PARTS: usize = 2;
 /// Columns of one quad: the bytes of a row that are multiplied together in one lane.
 pub(crate) const QUAD: usize = 4;
 
@@ -29,8 +29,12 @@ pub(crate) trait Isa: Copy {
     const LANES: usize;
     /// Parts that sixteen lanes are made of.
     const PARTS: usize = super::LANES / Self::LANES;
-    /// Most rows of activations that share one unpacking of weights, by the number of registers.
+    /// Most rows of activations that share one load of weights, by the number of registers.
     const TILE: usize;
+    /// What [`Isa::add_signed_products`] adds to each weight.
+    const SIGNED_OFFSET: i32 = 0;
+    /// Whether many rows multiply signed weights faster as 16-bit words than as bytes.
+    const PREFERS_WORDS: bool = false;
 
     type Float: Copy;
     type Int: Copy;
@@ -69,10 +73,7 @@ pub(crate) trait Isa: Copy {
     fn splat_int(self, value: i32) -> Self::Int;
     fn to_float(self, value: Self::Int) -> Self::Float;
     fn add_int(self, a: Self::Int, b: Self::Int) -> Self::Int;
-    fn mul_int(self, a: Self::Int, b: Self::Int) -> Self::Int;
     fn max_int(self, a: Self::Int, b: Self::Int) -> Self::Int;
-    /// Sum of the lanes.
-    fn sum_lanes(self, value: Self::Int) -> i32;
     /// Largest of the lanes.
     fn max_lanes(self, value: Self::Int) -> i32;
     /// 2 to the power of each lane, for -126 to 127. Any result will do for others.
@@ -92,19 +93,20 @@ pub(crate) trait Isa: Copy {
     fn shift_left<const BITS: u32>(self, value: Self::Bytes, mask: u8) -> Self::Bytes;
     fn or_bytes(self, a: Self::Bytes, b: Self::Bytes) -> Self::Bytes;
 
-    /// In each lane, the sum over all quads of the unsigned bytes of `weights` times the signed bytes of `inputs`.
-    ///
-    /// `CHAIN` quads of such products, with inputs of -127 to 127, fit into 16 bits: 8 for weights up to 15, 4 up
-    /// to 31, 2 up to 63.
-    fn dot_unsigned<const QUADS: usize, const CHAIN: usize>(
-        self,
-        weights: &[Self::Bytes; QUADS],
-        inputs: &[i8],
-    ) -> Self::Int;
-
-    /// In each lane, the sum over eight quads of the signed bytes of `weights`, -128 among them, times the bytes of
-    /// `inputs`, -127 to 127, whose sum is `sum`.
-    fn dot_signed(self, weights: &[Self::Bytes; 8], inputs: &[i8; 32], sum: i32) -> Self::Int;
+    /// Adds the products of four unsigned `weights` up to 63 and four signed bytes of `inputs` to each lane of a *narrow sum*.
+    /// That may consist of two wrapping 16-bit halves, one for the first two products and one for the last two; both must fit when
+    /// it is widened.
+    fn add_products(self, sum: Self::Int, weights: Self::Bytes, inputs: Self::Int) -> Self::Int;
+    /// A narrow sum with these halves.
+    fn splat_narrow(self, halves: [i16; 2]) -> Self::Int;
+    /// The value of a narrow sum, times factors of -128 to 127.
+    fn widen_scaled(self, sum: Self::Int, factors: Self::Int) -> Self::Int;
+    /// Adds the products of four signed `weights`, -128 among them, and four bytes of `inputs`, -127 to 127, to each lane.
+    fn add_signed_products(self, sum: Self::Int, weights: Self::Bytes, inputs: Self::Int) -> Self::Int;
+    /// The even and the odd signed bytes, each as two 16-bit words a lane.
+    fn split_words(self, bytes: Self::Bytes) -> [Self::Int; 2];
+    /// Adds the products of two signed words to each lane.
+    fn add_word_products(self, sum: Self::Int, weights: Self::Int, inputs: Self::Int) -> Self::Int;
 }
 
 /// Adds sixteen partial sums in a fixed tree: halves, quarters, eighths.
@@ -117,30 +119,22 @@ pub(crate) fn tree_sum(mut lanes: [f32; super::LANES]) -> f32 {
     lanes[0]
 }
 
-/// Prefetches memory after a block. Measured on AVX2: decoding is a fifth faster than without, and with 1 or 4 KiB up to a tenth
-/// slower than with 2.
+/// Prefetches `length` bytes from `offset` bytes after the start of a slice, also beyond its end.
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 #[expect(unsafe_code, reason = "the intrinsic takes any pointer")]
-pub(crate) fn prefetch(block: &[u8]) {
+pub(crate) fn prefetch<T>(slice: &[T], offset: usize, length: usize) {
     use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-    const DISTANCE: usize = 2048;
     const CACHE_LINE: usize = 64;
-    for line in (0..block.len()).step_by(CACHE_LINE) {
+    for line in 0..length.div_ceil(CACHE_LINE) {
+        let address = slice.as_ptr().cast::<i8>().wrapping_add(offset + line * CACHE_LINE);
         // SAFETY: a prefetch of any address, mapped or not, has no effect but on the caches.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(block.as_ptr().wrapping_add(DISTANCE + line).cast()) };
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(address) };
     }
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-pub(crate) fn prefetch(_block: &[u8]) {}
-
-/// The four bytes of a quad as one number, for every lane.
-#[cfg(target_arch = "x86_64")]
-#[inline(always)]
-fn quad_bits(quad: [i8; QUAD]) -> i32 {
-    i32::from_le_bytes(quad.map(i8::cast_unsigned))
-}
+pub(crate) fn prefetch<T>(_slice: &[T], _offset: usize, _length: usize) {}
 
 /// An instruction set: a token that proves that the machine has its features.
 #[cfg(target_arch = "x86_64")]

@@ -104,16 +104,8 @@ impl Isa for Scalar {
         from_fn(|lane| a[lane].wrapping_add(b[lane]))
     }
 
-    fn mul_int(self, a: Self::Int, b: Self::Int) -> Self::Int {
-        from_fn(|lane| a[lane].wrapping_mul(b[lane]))
-    }
-
     fn max_int(self, a: Self::Int, b: Self::Int) -> Self::Int {
         from_fn(|lane| a[lane].max(b[lane]))
-    }
-
-    fn sum_lanes(self, value: Self::Int) -> i32 {
-        value.into_iter().fold(0, i32::wrapping_add)
     }
 
     fn max_lanes(self, value: Self::Int) -> i32 {
@@ -153,26 +145,41 @@ impl Isa for Scalar {
         from_fn(|byte| a[byte] | b[byte])
     }
 
-    fn dot_unsigned<const QUADS: usize, const CHAIN: usize>(
-        self,
-        weights: &[Self::Bytes; QUADS],
-        inputs: &[i8],
-    ) -> Self::Int {
-        dot(weights, inputs, i32::from)
+    fn add_products(self, sum: Self::Int, weights: Self::Bytes, inputs: Self::Int) -> Self::Int {
+        add_quads(sum, weights.map(i32::from), inputs)
     }
 
-    fn dot_signed(self, weights: &[Self::Bytes; 8], inputs: &[i8; 32], _sum: i32) -> Self::Int {
-        dot(weights, inputs, |byte| i32::from(byte.cast_signed()))
+    fn splat_narrow(self, halves: [i16; 2]) -> Self::Int {
+        [i32::from(halves[0]) + i32::from(halves[1]); LANES]
+    }
+
+    fn widen_scaled(self, sum: Self::Int, factors: Self::Int) -> Self::Int {
+        from_fn(|lane| sum[lane] * factors[lane])
+    }
+
+    fn add_signed_products(self, sum: Self::Int, weights: Self::Bytes, inputs: Self::Int) -> Self::Int {
+        add_quads(sum, weights.map(|byte| i32::from(byte.cast_signed())), inputs)
+    }
+
+    fn split_words(self, bytes: Self::Bytes) -> [Self::Int; 2] {
+        let word = |byte: usize| i16::from(bytes[byte].cast_signed());
+        from_fn(|odd| from_fn(|lane| bytemuck::cast([word(QUAD * lane + odd), word(QUAD * lane + odd + 2)])))
+    }
+
+    fn add_word_products(self, sum: Self::Int, weights: Self::Int, inputs: Self::Int) -> Self::Int {
+        let words = |lane: i32| bytemuck::cast::<i32, [i16; 2]>(lane).map(i32::from);
+        from_fn(|lane| {
+            let (weights, inputs) = (words(weights[lane]), words(inputs[lane]));
+            sum[lane] + weights[0] * inputs[0] + weights[1] * inputs[1]
+        })
     }
 }
 
-fn dot(weights: &[[u8; LANES * QUAD]], inputs: &[i8], widen: impl Fn(u8) -> i32) -> [i32; LANES] {
-    let mut sums = [0; LANES];
-    for (quad, inputs) in weights.iter().zip(inputs.as_chunks::<QUAD>().0) {
-        for (sum, bytes) in sums.iter_mut().zip(quad.as_chunks::<QUAD>().0) {
-            for (&byte, &input) in bytes.iter().zip(inputs) {
-                *sum += widen(byte) * i32::from(input);
-            }
+fn add_quads(mut sums: [i32; LANES], weights: [i32; LANES * QUAD], inputs: [i32; LANES]) -> [i32; LANES] {
+    for ((sum, weights), inputs) in sums.iter_mut().zip(weights.as_chunks::<QUAD>().0).zip(inputs) {
+        for (weight, input) in weights.iter().zip(bytemuck::cast::<i32, [i8; QUAD]>(inputs)) {
+            // Four products of bytes are far from overflowing, and checks would keep the loop from being vectorized.
+            *sum = sum.wrapping_add(weight.wrapping_mul(input.into()));
         }
     }
     sums
