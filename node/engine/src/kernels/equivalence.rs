@@ -1,6 +1,8 @@
 //! Tests that every kernel is bit-identical to its scalar version on arbitrary input, and that the scalar version is
 //! correct.
 
+use std::ops::Range;
+
 use helixflow_gguf_reference::dequantize;
 use proptest::prelude::*;
 
@@ -240,9 +242,14 @@ proptest! {
         let shape = HeadShape { size: 8 * eighths };
         let pages = count.div_ceil(PAGE_POSITIONS);
         let table: Vec<PageId> = (0..pages).rev().map(|page| PageId(page as u32)).collect();
-        let queries = numbers.floats(heads * shape.size, wild && seed.is_multiple_of(4));
+        let attending = 1 + numbers.below(ATTENDING_ROWS);
+        let queries = numbers.floats(attending * heads * shape.size, wild && seed.is_multiple_of(4));
         let rows = numbers.floats(2 * count * shape.size, wild);
-        let start = numbers.below(count);
+        let window = |_| {
+            let end = 1 + numbers.below(count);
+            numbers.below(end)..end
+        };
+        let positions: Vec<_> = (0..attending).map(window).collect();
         same_on_every_set(|kernels| {
             // What no position has written must not matter: it is NaN here.
             let mut cache = vec![0x7e00_u16; pages * shape.page_len()];
@@ -252,17 +259,15 @@ proptest! {
                 let (key, value) = row.split_at(shape.size);
                 kernels.run(StoreHead { shape, page, slot: position % PAGE_POSITIONS, key, value });
             }
-            let mut scratch = vec![f32::NAN; HeadShape::scratch_len(count)];
-            let mut out = vec![0.0; queries.len()];
-            kernels.run(Attend {
-                shape,
-                cache: &cache,
-                table: &table,
-                positions: start..count,
-                queries: &queries,
-                scratch: &mut scratch,
-                out: &mut out,
-            });
+            let attend = |positions: &[Range<usize>], queries: &[f32]| {
+                let (scratch, mut out) = (&mut vec![f32::NAN; 50_000], vec![0.0; queries.len()]);
+                kernels.run(Attend { shape, cache: &cache, table: &table, positions, queries, stage: Stage::Whole, scratch, out: &mut out });
+                out
+            };
+            let out = attend(&positions, &queries);
+            let rows = positions.chunks(1).zip(queries.chunks(heads * shape.size));
+            let alone = rows.flat_map(|(positions, queries)| attend(positions, queries));
+            assert!(alone.zip(&out).all(|(one, other)| one.to_bits() == other.to_bits() || (one.is_nan() && other.is_nan())));
             assert!(wild || out.iter().all(|value| value.is_finite()));
             out
         });
@@ -318,9 +323,10 @@ fn attention_over_equal_keys_is_the_mean_of_the_values() {
             shape,
             cache: &cache,
             table: &[PageId(0), PageId(1)],
-            positions,
+            positions: std::slice::from_ref(&positions),
+            stage: Stage::Whole,
             queries: &[0.25; 80],
-            scratch: &mut vec![0.0; HeadShape::scratch_len(100)],
+            scratch: &mut Vec::new(),
             out: &mut out,
         });
         assert!(out.iter().all(|value| (value - mean).abs() < 1e-4), "{out:?} is not {mean}");

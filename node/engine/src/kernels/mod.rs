@@ -40,7 +40,7 @@ mod rope;
 mod set;
 
 pub(crate) use activation::{ActivationRow, Activations, BLOCK, Needs};
-pub(crate) use attention::{Attend, HeadShape, StoreHead};
+pub(crate) use attention::{ATTENDING_ROWS, Attend, CHAIN, HeadShape, Stage, StoreHead};
 pub(crate) use gate::{Gelu, GeluMultiply, SiluMultiply};
 pub(crate) use matmul::{MatMul, Write};
 pub(crate) use matrix::{PackedMatrix, floats, packed_bytes};

@@ -49,6 +49,23 @@ fn assert_same_bits_for_all_configurations(model_spec: &SyntheticModel) {
     }
 }
 
+#[test]
+fn a_long_context_gives_one_result_however_threads_divide_it() {
+    for (num_key_value_heads, window) in [(1, None), (4, None), (4, Some(300))] {
+        let small =
+            SyntheticModel { num_hidden_layers: 2, context: 1024, ..SyntheticModel::of(TensorType::Q8_0) };
+        let file = SyntheticModel { num_key_value_heads, window, ..small }.file();
+        let logits = |threads, chunk| {
+            let model = load(&file, LayerRange { first: 0, end: 2 }, &CpuOptions { threads, ..options() });
+            bits(&in_chunks(&mut [model], &tokens(800), chunk))
+        };
+        let expected = logits(1, 128);
+        for (threads, chunk) in [(2, 1), (3, 3)] {
+            assert!(logits(threads, chunk) == expected, "{num_key_value_heads} KV heads, {threads} threads");
+        }
+    }
+}
+
 macro_rules! exact {
     ($($name:ident: $kind:ident;)*) => {
         $(#[test]

@@ -6,7 +6,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{LayerRange, TokenId};
 
 /// Pages per sequence. The pages of the sequences alternate, in reverse order.
-pub(crate) const PAGES: u32 = 5;
+pub(crate) const PAGES: u32 = 13;
 /// Maximum number of sequences.
 pub(crate) const SEQUENCES: u32 = 6;
 

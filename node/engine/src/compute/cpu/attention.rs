@@ -1,7 +1,7 @@
 //! The attention of a layer: stores keys and values in the KV cache and computes the attention of each row.
 //!
 //! Each thread stores the keys and values of its KV heads, and all synchronize. Then the work is divided by query heads
-//! if there are few rows, and by rows otherwise.
+//! if there are few rows, and by rows otherwise. `split_attention` divides a long context.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use super::forward_pass::{AttentionBuffers, ForwardPass, Layers};
 use super::strips::write;
 use crate::compute::step::Step;
 use crate::compute::weights::LayerWeights;
-use crate::kernels::{Attend, HeadShape, LANES, Needs, RmsNorm, Rotate};
+use crate::kernels::{ATTENDING_ROWS, Attend, LANES, Needs, RmsNorm, Rotate, Stage};
 
 impl ForwardPass<'_> {
     /// Computes the rotations of every row, once for all layers, and resizes the buffers.
@@ -27,11 +27,6 @@ impl ForwardPass<'_> {
         }
         buffers.key.resize(hyper.head_dim, 0.0);
         buffers.value.resize(hyper.head_dim, 0.0);
-        let positions = self.step.rows.iter().map(|row| row.position as usize + 1).max().unwrap_or(0);
-        let needed = HeadShape::scratch_len(positions);
-        if buffers.scratch.len() < needed {
-            buffers.scratch.resize(needed, 0.0);
-        }
     }
 
     /// Stores all rows in the cache, computes attention for the rows in `kept` and prepares them for the output
@@ -47,8 +42,14 @@ impl ForwardPass<'_> {
         let layers = self.layers;
         let heads = self.member.share(layers.hyper.num_attention_heads);
         let mut own = layers.attended.own(self.member.thread, kept.len())?;
-        for (index, &row) in kept.iter().enumerate() {
-            self.attend_row(layer, heads.clone(), row, own.row(index))?;
+        if kept.iter().any(|&row| self.is_split(layer, row)) {
+            for (index, &row) in kept.iter().enumerate() {
+                self.attend_split(layer, row, own.row(index))?;
+            }
+        } else {
+            self.attend_rows(layer, &heads, kept, &mut |index, attended| {
+                own.row(index).copy_from_slice(attended);
+            })?;
         }
         drop(own);
         self.member.synchronize()?;
@@ -58,39 +59,49 @@ impl ForwardPass<'_> {
     /// Computes attention for this thread's rows and all heads.
     fn attend_own_rows(&mut self, layer: usize, kept: &[usize], needs: Needs) -> Result<(), TeamFailed> {
         let layers = self.layers;
-        let width = layers.hyper.query_size();
-        let own = || kept.iter().skip(self.member.thread).step_by(self.member.threads);
+        let own: Vec<usize> =
+            kept.iter().copied().skip(self.member.thread).step_by(self.member.threads).collect();
         let mut activations = write(&layers.prepared[self.member.thread])?;
-        activations.reset(own().len(), width, needs);
-        let mut attended = std::mem::take(&mut self.local.attention.row);
-        attended.resize(width, 0.0);
-        for (index, &row) in own().enumerate() {
-            self.attend_row(layer, 0..layers.hyper.num_attention_heads, row, &mut attended)?;
-            layers.kernels.run(activations.prepare(index, &attended));
-        }
+        activations.reset(own.len(), layers.hyper.query_size(), needs);
+        self.attend_rows(layer, &(0..layers.hyper.num_attention_heads), &own, &mut |index, attended| {
+            layers.kernels.run(activations.prepare(index, attended));
+        })?;
         drop(activations);
-        self.local.attention.row = attended;
         self.member.synchronize()
     }
 
-    /// Computes attention for some query heads of one row, in groups that share a KV head.
-    fn attend_row(
+    /// Computes attention for some query heads of these rows, and passes on the result of each row with its index in `rows`.
+    fn attend_rows(
         &mut self,
         layer: usize,
-        heads: Range<usize>,
-        row: usize,
-        out: &mut [f32],
+        heads: &Range<usize>,
+        rows: &[usize],
+        put: &mut dyn FnMut(usize, &[f32]),
     ) -> Result<(), TeamFailed> {
-        let hyper = &self.layers.hyper;
-        let shared = hyper.num_attention_heads / hyper.num_key_value_heads;
-        let mut rest = out;
-        let mut first = heads.start;
-        while first < heads.end {
-            let end = heads.end.min((first / shared + 1) * shared);
-            let (out, after) = rest.split_at_mut((end - first) * hyper.head_dim);
-            self.attend_heads(layer, first..end, row, out)?;
-            (rest, first) = (after, end);
+        let (hyper, step) = (&self.layers.hyper, self.step);
+        let (shared, width) =
+            (hyper.num_attention_heads / hyper.num_key_value_heads, heads.len() * hyper.head_dim);
+        let mut attended = std::mem::take(&mut self.local.attention.rows);
+        attended.resize(ATTENDING_ROWS * width, 0.0);
+        let sequences = rows.chunk_by(|one, next| step.rows[*one].table == step.rows[*next].table);
+        let mut done = 0;
+        for block in sequences.flat_map(|rows| rows.chunks(ATTENDING_ROWS)).filter(|_| width > 0) {
+            let mut first = heads.start;
+            while first < heads.end {
+                let end = heads.end.min((first / shared + 1) * shared);
+                self.attend_heads(layer, &(first..end), block)?;
+                let outputs = self.local.attention.out.chunks_exact((end - first) * hyper.head_dim);
+                for (row, out) in attended.chunks_exact_mut(width).zip(outputs) {
+                    row[(first - heads.start) * hyper.head_dim..][..out.len()].copy_from_slice(out);
+                }
+                first = end;
+            }
+            (done..)
+                .zip(attended.chunks_exact(width).take(block.len()))
+                .for_each(|(index, row)| put(index, row));
+            done += block.len();
         }
+        self.local.attention.rows = attended;
         Ok(())
     }
 
@@ -116,35 +127,58 @@ impl ForwardPass<'_> {
         Ok(())
     }
 
-    /// Computes attention for query heads of one row that share a KV head.
-    fn attend_heads(
+    /// Returns the positions that a row attends to.
+    pub(super) fn positions(&self, layer: usize, row: usize) -> Range<usize> {
+        let attention = self.layers.weights.layers[layer].attention;
+        Step::positions(&self.step.rows[row], self.layers.hyper.attention[attention].window)
+    }
+
+    /// Writes some rotated query heads of these rows to the thread's buffer.
+    pub(super) fn prepare_queries(
         &mut self,
         layer: usize,
-        heads: Range<usize>,
-        index: usize,
-        out: &mut [f32],
+        heads: &Range<usize>,
+        rows: &[usize],
     ) -> Result<(), TeamFailed> {
         let layers = self.layers;
-        let hyper = &layers.hyper;
-        let row = &self.step.rows[index];
-        let weights = &layers.weights.layers[layer];
-        let attention = &hyper.attention[weights.attention];
-        let AttentionBuffers { rotations, queries, scratch, normalized, .. } = &mut self.local.attention;
-        queries.resize(out.len(), 0.0);
-        gather(layers, weights, index, heads.start * hyper.head_dim, queries)?;
-        normalize_heads(layers, weights.head_norms.as_ref().map(|[queries, _]| queries), queries, normalized);
-        let rotations = row_rotations(&rotations[weights.attention], index, attention.rotation.pairs());
-        for head in queries.chunks_exact_mut(hyper.head_dim) {
-            layers.kernels.run(Rotate { head, rotations, scale: hyper.query_scale });
+        let (hyper, weights) = (&layers.hyper, &layers.weights.layers[layer]);
+        let pairs = hyper.attention[weights.attention].rotation.pairs();
+        let AttentionBuffers { rotations, queries, normalized, .. } = &mut self.local.attention;
+        let width = heads.len() * hyper.head_dim;
+        queries.resize(rows.len() * width, 0.0);
+        for (&row, queries) in rows.iter().zip(queries.chunks_exact_mut(width)) {
+            gather(layers, weights, row, heads.start * hyper.head_dim, queries)?;
+            normalize_heads(
+                layers,
+                weights.head_norms.as_ref().map(|[queries, _]| queries),
+                queries,
+                normalized,
+            );
+            let rotations = row_rotations(&rotations[weights.attention], row, pairs);
+            for head in queries.chunks_exact_mut(hyper.head_dim) {
+                layers.kernels.run(Rotate { head, rotations, scale: hyper.query_scale });
+            }
         }
+        Ok(())
+    }
+
+    /// Computes attention for query heads that share a KV head, for rows of one sequence.
+    fn attend_heads(&mut self, layer: usize, heads: &Range<usize>, rows: &[usize]) -> Result<(), TeamFailed> {
+        let (layers, hyper) = (self.layers, &self.layers.hyper);
+        self.prepare_queries(layer, heads, rows)?;
+        let mut positions: [Range<usize>; ATTENDING_ROWS] = Default::default();
+        positions.iter_mut().zip(rows).for_each(|(positions, &row)| *positions = self.positions(layer, row));
+        let AttentionBuffers { queries, scratch, out, .. } = &mut self.local.attention;
+        out.resize(queries.len(), 0.0);
         let cache =
             layers.cache.read(layer, heads.start * hyper.num_key_value_heads / hyper.num_attention_heads)?;
         layers.kernels.run(Attend {
             shape: hyper.head_shape(),
             cache: &cache,
-            table: self.step.table(row),
-            positions: Step::positions(row, attention.window),
+            table: self.step.table(&self.step.rows[rows[0]]),
+            positions: &positions[..rows.len()],
             queries,
+            stage: Stage::Whole,
             scratch,
             out,
         });

@@ -6,6 +6,7 @@ use parking_lot::RwLock;
 use super::Hyperparameters;
 use super::barrier::TeamFailed;
 use super::cache::Cache;
+use super::split_attention::SplitBuffers;
 use super::strips::{Strips, write};
 use super::team::TeamMember;
 use crate::compute::step::Step;
@@ -35,6 +36,7 @@ pub(super) struct Layers {
     pub(super) logits: Strips,
     /// The rows prepared by each thread, where the rows are divided.
     pub(super) prepared: Vec<RwLock<Activations>>,
+    pub(super) split: Vec<SplitBuffers>,
 }
 
 impl Layers {
@@ -54,6 +56,7 @@ impl Layers {
             inner: Strips::new(hyper.intermediate_size / LANES, LANES, threads),
             logits: Strips::new(hyper.vocab_size.div_ceil(LANES), LANES, threads),
             prepared: (0..threads).map(|_| RwLock::default()).collect(),
+            split: (0..threads).map(|_| SplitBuffers::default()).collect(),
             step: RwLock::default(),
             hyper,
             kernels,
@@ -94,13 +97,17 @@ pub(super) struct AttentionBuffers {
     pub(super) rotations: Vec<Vec<[f32; 2]>>,
     /// One head.
     pub(super) normalized: Vec<f32>,
-    /// The query heads that share one KV head.
+    /// The query heads that share one KV head, of the rows that attend together.
     pub(super) queries: Vec<f32>,
     pub(super) key: Vec<f32>,
     pub(super) value: Vec<f32>,
     pub(super) scratch: Vec<f32>,
-    /// The output of all heads for one row, where the rows are divided among the threads.
-    pub(super) row: Vec<f32>,
+    /// The scores of each of the thread's pieces of a long context.
+    pub(super) piece_scores: Vec<Vec<f32>>,
+    /// The output of the heads in `queries`.
+    pub(super) out: Vec<f32>,
+    /// The output of all of the thread's heads, for the rows that attend together.
+    pub(super) rows: Vec<f32>,
 }
 
 /// The forward pass of one step on one thread.

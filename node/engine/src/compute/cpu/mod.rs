@@ -14,6 +14,7 @@ mod cache;
 mod encoder;
 mod forward_pass;
 mod layers;
+mod split_attention;
 mod strips;
 mod team;
 mod weight_rate;

@@ -24,7 +24,7 @@ use crate::compute::cpu::team::{Program, TeamMember, share};
 use crate::compute::weights::needs;
 use crate::compute::{LoadError, PAGE_POSITIONS, PageId};
 use crate::kernels::{
-    ActivationRow, Activations, Attend, Gelu, HeadShape, Kernels, LayerNorm, MatMul, StoreHead, Write,
+    ActivationRow, Activations, Attend, Gelu, Kernels, LayerNorm, MatMul, Stage, StoreHead, Write,
 };
 use crate::memory::Region;
 
@@ -274,13 +274,20 @@ impl EncoderPass<'_> {
             queries.extend(query.iter().map(|value| value * scale));
         }
         out.resize(queries.len(), 0.0);
-        let needed = HeadShape::scratch_len(length);
-        if scratch.len() < needed {
-            scratch.resize(needed, 0.0);
-        }
         let cache = read(&self.layers.heads[head])?;
-        let table = &self.layers.pages[pages];
-        kernels.run(Attend { shape, cache: &cache, table, positions: 0..length, queries, scratch, out });
+        let (table, all) = (&self.layers.pages[pages], 0..length);
+        // All rows attend to the same positions, so they count as the heads of one.
+        let positions = std::slice::from_ref(&all);
+        kernels.run(Attend {
+            shape,
+            cache: &cache,
+            table,
+            positions,
+            stage: Stage::Whole,
+            queries,
+            scratch,
+            out,
+        });
         for (row, out) in rows.zip(out.chunks_exact(shape.size)) {
             attended[row * hidden_size..][columns.clone()].copy_from_slice(out);
         }
