@@ -65,6 +65,9 @@ pub struct NodeConfig {
     /// Compute threads per replica. The default is the number of cores.
     #[serde(default)]
     pub threads: Option<u16>,
+    /// Whether the built-in engine decodes speculatively, which changes no token. The default is true.
+    #[serde(default)]
+    pub speculation: Option<bool>,
     /// The memory that the node offers for weights and KV caches. The default is derived from GPU memory if the node
     /// computes on GPUs, and from the machine's memory otherwise.
     #[serde(default)]

@@ -1,7 +1,7 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
 .PHONY: bench-gpu heat route bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
-        bench-placement bench-pipeline bench-telemetry
+        bench-speculation bench-placement bench-pipeline bench-telemetry
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 
@@ -34,6 +34,9 @@ bench-engine: $(VENV)/installed ## Compare the engine with llama.cpp at 1B and 8
 	cargo build --profile $(PROFILE) --locked --package helixflow-engine --example engine_bench --example synthetic_model
 	$(PYTHON) tests/scripts/bench_engine.py --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
 	    --work $(BENCH)/work --output $(BENCH)/engine.json $(ARGS)
+
+bench-speculation: release ## Compare decoding with and without speculation, on text that repeats its prompt and on free text
+	python3 -B tests/scripts/bench_speculation.py $(RELEASE) HuggingFaceTB/SmolLM2-360M-Instruct
 
 bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/strace $(ETCD) || \

@@ -83,6 +83,9 @@ pub(crate) struct Args {
     /// Compute threads per node [default: cores / nodes, at least 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
+    /// Turn off speculative decoding, which changes speed but no token
+    #[arg(long)]
+    no_speculation: bool,
     /// Memory for models on each node, in MiB; a larger model runs on several nodes with pipeline parallelism [default: the
     /// machine's memory]
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..=1 << 24))]
@@ -163,8 +166,8 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let memory = args.memory.map(|mib| Bytes(mib << 20)).or_else(|| earlier.as_ref()?.memory);
     let authority = LocalAuthority::open(&env, &dir, &layout, &args).await?;
     let processor = args.processor.or(earlier.map(|config| config.processor)).unwrap_or_default();
-    let options =
-        NodeOptions { processor, threads, memory, engines, simulated, is_secure: authority.is_some() };
+    let (speculation, is_secure) = (!args.no_speculation, authority.is_some());
+    let options = NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure };
     configs::write(&env, &dir, &layout, &options)?;
     let tls = authority.as_ref().map(|authority| authority.issue_all(&env, &dir, &layout)).transpose()?;
     let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));

@@ -54,6 +54,8 @@ fn serve(api: ComputeApi, file: &GgufFile) -> Outcome<()> {
     let options = EngineOptions {
         sequences: LIMITS.logit_rows,
         prefill_rows: LIMITS.max_batched_tokens,
+        // The peer decodes without drafts too.
+        speculation: false,
         ..Default::default()
     };
     let engine = Engine::start(Box::new(model), &options)?;

@@ -28,6 +28,7 @@ pub(crate) struct ShardLoader {
     pub(crate) weights: WeightCache,
     pub(crate) processor: Processor,
     pub(crate) threads: usize,
+    pub(crate) speculation: bool,
     /// What each GPU offers.
     pub(crate) gpu_memory: Bytes,
     /// `None` for the size in the model's description.
@@ -90,6 +91,7 @@ impl ShardHost for ShardLoader {
         let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
         let options = EngineOptions {
             context,
+            speculation: self.speculation,
             ..devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default()
         };
         let (model, text) = self.load_layers(assignment.clone(), weights, devices, notes.clone()).await?;

@@ -132,6 +132,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
         weights_dir: Some(weights_dir),
         weights_limit: None,
         threads: Some(1),
+        speculation: None,
         memory: Some(Bytes(1 << 30)),
         kv_memory: Some(Bytes(1 << 25)),
         grpc: GrpcPort { listen: GRPC.parse().expect("an address"), advertise: None },

@@ -104,6 +104,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
         weights_dir: None,
         weights_limit: None,
         threads: Some(1),
+        speculation: None,
         memory: Some(Bytes(1 << 30)),
         kv_memory: None,
         grpc: GrpcPort { listen: any_port(), advertise: None },

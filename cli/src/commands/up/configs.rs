@@ -14,6 +14,7 @@ use crate::context::data_dir::DataDir;
 pub(crate) struct NodeOptions {
     pub(crate) processor: Processor,
     pub(crate) threads: u16,
+    pub(crate) speculation: bool,
     pub(crate) memory: Option<Bytes>,
     pub(crate) engines: Vec<EngineConfig>,
     pub(crate) simulated: SimulatedConfig,
@@ -45,7 +46,7 @@ pub(crate) fn write(env: &Env, dir: &DataDir, layout: &Layout, options: &NodeOpt
         write_config(env, dir, &process.name(), &file)?;
     }
     for process in &layout.nodes {
-        let NodeOptions { processor, threads, memory, engines, simulated, is_secure } = options;
+        let NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure } = options;
         let mut file = json!({
             "cluster": layout.cluster,
             "region": process.region,
@@ -61,6 +62,9 @@ pub(crate) fn write(env: &Env, dir: &DataDir, layout: &Layout, options: &NodeOpt
         });
         if let Some(memory) = memory {
             file["memory"] = json!(memory);
+        }
+        if !speculation {
+            file["speculation"] = json!(false);
         }
         if *is_secure {
             file["tls"] = json!(TlsConfig::new(dir.certificate(&process.name())));
@@ -94,6 +98,7 @@ mod tests {
         let hot = SimulatedConfig { product: "l4".to_owned(), inlet: 45.0, ..SimulatedConfig::default() };
         let options = NodeOptions {
             threads: 1,
+            speculation: true,
             memory: Some(Bytes(1 << 30)),
             processor: Processor::Cpu,
             engines: Vec::new(),

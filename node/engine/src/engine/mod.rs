@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 
 use crate::compute::Compute;
 use crate::schedule::{
-    Budget, Request, RequestEvent, RequestFailure, RequestLimits, RequestNumber, RequestRefusal, Scheduler,
-    SinkResponse,
+    Budget, NgramDrafter, Request, RequestEvent, RequestFailure, RequestLimits, RequestNumber,
+    RequestRefusal, Scheduler, SinkResponse,
 };
 use command_queue::CommandQueue;
 pub use embedder::{Embedder, EmbeddingHandle, EmbeddingSink, TextRefusal, check_texts};
@@ -51,6 +51,8 @@ pub struct EngineOptions {
     pub prefill_rows: usize,
     /// Maximum sequence length in tokens, where the model's own is longer.
     pub context: usize,
+    /// Whether steps verify drafts from n-grams of prompt and answer. That changes no token.
+    pub speculation: bool,
 }
 
 impl Default for EngineOptions {
@@ -60,6 +62,7 @@ impl Default for EngineOptions {
             queue: DEFAULT_QUEUE,
             prefill_rows: DEFAULT_PREFILL_ROWS,
             context: usize::MAX,
+            speculation: true,
         }
     }
 }
@@ -168,7 +171,11 @@ impl Engine {
         bounds.context = bounds.context.min(options.context.max(1));
         let budget = Budget::new(limits, options.sequences, options.prefill_rows);
         let commands = Arc::new(CommandQueue::new(options.queue.max(1), limits.pages));
-        let worker = Worker::new(Arc::clone(&commands), compute, Scheduler::new(bounds, budget), pace);
+        let mut scheduler = Scheduler::new(bounds, budget);
+        if options.speculation {
+            scheduler.speculate(Box::<NgramDrafter>::default());
+        }
+        let worker = Worker::new(Arc::clone(&commands), compute, scheduler, pace);
         let thread = worker::spawn(worker).map_err(EngineStartError::Thread)?;
         Ok(Self { commands, bounds, thread: Mutex::new(Some(thread)) })
     }

@@ -72,7 +72,7 @@ impl Scheduler {
             .min(history.tokens().len() + self.budget.reserved_tokens);
         let Some(table) = self.pool.open(request.salt, history.tokens(), positions) else { return false };
         let Some(history) = self.waiting.remove(&key) else { return true };
-        let running = Running::new(history, table);
+        let running = Running::new(history, table, self.drafter.as_ref().map(|drafter| drafter.fresh()));
         let cached = running.computed;
         let (prompt, generated) = (running.history.prompt(), running.history.generated());
         if !running.history.is_preempted {

@@ -7,46 +7,52 @@ use helixflow_model::{FinishReason, Sampling};
 use super::event::{RequestEvent, RequestFailure, SinkResponse};
 use super::plan::Span;
 use super::request::RequestNumber;
-use super::scheduler::{Deliver, Scheduler, count};
+use super::scheduler::{Deliver, Scheduler, SequenceRows, count};
 use super::sequence::SequenceKey;
 use crate::compute::TokenDraw;
 use crate::sampling::{NoFiniteLogit, RandomKey, SampledToken, SamplingContext};
 
 impl Scheduler {
-    /// Samples a token for each complete sequence. Returns the number of new tokens.
-    pub(super) fn process_results(&mut self, spans: &[Span<SequenceKey>], deliver: Deliver<'_>) -> usize {
+    /// Samples a token for each complete sequence, and one more after each right token of its draft. Returns the number of new tokens.
+    pub(super) fn process_results(&mut self, batch: &[SequenceRows], deliver: Deliver<'_>) -> usize {
         let output = std::mem::take(&mut self.output);
-        let complete = spans.iter().filter(|span| span.complete);
-        let mut tokens = 0;
-        let vocab_size = self.bounds.vocab_size;
-        let mut logits = output.logits.chunks_exact(vocab_size);
-        for (row, span) in complete.enumerate() {
-            let sampled = match output.tokens.get(row).copied().flatten() {
-                Some(token) if token.0 as usize >= vocab_size => Err(NoFiniteLogit.into()),
-                Some(token) => Ok(Some(SampledToken { token, logprobs: None })),
-                None => self.sample(span.key, logits.next().unwrap_or_default()),
-            };
-            match sampled {
-                Ok(Some(sampled)) => tokens += usize::from(self.append_token(span.key, sampled, deliver)),
-                // Another choice has just ended the whole request.
-                Ok(None) => {}
-                Err(failure) => self.fail(span.key.request, failure, deliver),
+        let (mut tokens, vocab_size) = (0, self.bounds.vocab_size);
+        let (mut drawn, mut logits) = (output.tokens.iter().copied(), output.logits.chunks_exact(vocab_size));
+        for SequenceRows { span: Span { key, .. }, draft } in batch.iter().filter(|rows| rows.span.complete) {
+            let mut is_valid = true;
+            for guess in draft.iter().map(Some).chain([None]) {
+                let sampled = match drawn.next().flatten().ok_or_else(|| logits.next().unwrap_or_default()) {
+                    _ if !is_valid => continue,
+                    Ok(token) if token.0 as usize >= vocab_size => Err(NoFiniteLogit.into()),
+                    Ok(token) => Ok(Some(SampledToken { token, logprobs: None })),
+                    Err(logits) => self.sample(*key, logits),
+                };
+                is_valid = matches!(&sampled, Ok(Some(sampled)) if Some(&sampled.token) == guess);
+                match sampled {
+                    Ok(Some(sampled)) => tokens += usize::from(self.append_token(*key, sampled, deliver)),
+                    // Another choice has just ended the whole request.
+                    Ok(None) => {}
+                    Err(failure) => self.fail(key.request, failure, deliver),
+                }
+                // The row of a right guess has computed the new token's keys and values.
+                if let Some(running) = self.running.get_mut(key).filter(|_| is_valid) {
+                    running.advance(1, &mut self.pool);
+                }
             }
         }
         self.output = output;
         tokens
     }
 
-    /// Returns how the next token of a sequence is chosen, unless that needs the sampler.
-    pub(super) fn draw(&self, key: SequenceKey) -> Option<TokenDraw> {
+    /// Returns how the token `ahead` places after the next one of a sequence is chosen, unless that needs the sampler.
+    pub(super) fn draw(&self, key: SequenceKey, ahead: usize) -> Option<TokenDraw> {
         let (request, history) = (self.requests.get(&key.request)?, &self.running.get(&key)?.history);
         let Sampling { temperature, min_p, top_k, top_p, repetition_penalty, logprobs, .. } =
             request.sampling;
         let is_ranked = temperature > 0.0 && (top_k > 0 || top_p < 1.0);
-        let is_masked =
-            history.is_constrained() || !request.stop_conditions.masked(history.generated()).is_empty();
-        let uniform =
-            RandomKey { seed: request.seed, choice: key.choice, index: count(history.generated()) }.uniform();
+        let index = history.generated() + ahead;
+        let is_masked = history.is_constrained() || !request.stop_conditions.masked(index).is_empty();
+        let uniform = RandomKey { seed: request.seed, choice: key.choice, index: count(index) }.uniform();
         let is_plain = !is_ranked && !is_masked && repetition_penalty == 1.0 && logprobs.is_none();
         is_plain.then_some(TokenDraw { uniform, temperature, min_p })
     }

@@ -5,14 +5,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use helixflow_model::{LoadReport, Sampling, Usage};
+use helixflow_model::{LoadReport, Sampling, TokenId, Usage};
 
+use super::draft::{Drafter, allowance};
 use super::event::{RequestEvent, RequestFailure, SinkResponse};
 use super::plan::{Budget, Span, plan};
 use super::request::{Request, RequestLimits, RequestNumber, RequestRefusal, positions};
 use super::sequence::{Running, SequenceKey, TokenHistory};
 use super::turns::Turns;
-use crate::compute::{Batch, BatchRow, Compute, ComputeError, Output, PageId};
+use crate::compute::{Batch, BatchRow, Compute, ComputeError, Limits, Output, PageId};
 use crate::kv::{CacheSalt, PagePool};
 use crate::sampling::{Sampler, StopConditions};
 
@@ -60,6 +61,13 @@ pub(super) struct ActiveRequest {
     pub(super) open: BTreeSet<SequenceKey>,
 }
 
+/// The rows of one sequence in a batch, followed by a row for each token of its draft.
+#[derive(Debug)]
+pub(super) struct SequenceRows {
+    pub(super) span: Span<SequenceKey>,
+    pub(super) draft: Vec<TokenId>,
+}
+
 /// Schedules all requests of an engine.
 #[derive(Debug)]
 pub struct Scheduler {
@@ -74,7 +82,8 @@ pub struct Scheduler {
     pub(super) sampler: Sampler,
     pub(super) output: Output,
     /// The rows of the batches that are under way, the oldest first.
-    under_way: VecDeque<Vec<Span<SequenceKey>>>,
+    under_way: VecDeque<Vec<SequenceRows>>,
+    pub(super) drafter: Option<Box<dyn Drafter>>,
 }
 
 impl Scheduler {
@@ -91,7 +100,13 @@ impl Scheduler {
             sampler: Sampler::default(),
             output: Output::default(),
             under_way: VecDeque::new(),
+            drafter: None,
         }
+    }
+
+    /// Lets sequences that are admitted from now on decode speculatively, each with a drafter of this kind.
+    pub fn speculate(&mut self, drafter: Box<dyn Drafter>) {
+        self.drafter = Some(drafter);
     }
 
     /// Queues a request. Numbers must increase: they are the order of arrival.
@@ -182,10 +197,10 @@ impl Scheduler {
     /// Begins as many batches of the admitted sequences as may be under way, finishes the oldest and sends its events.
     pub fn step(&mut self, compute: &mut dyn Compute, deliver: Deliver<'_>) -> Result<StepStats, StepError> {
         while self.under_way.len() < compute.depth() && self.begin(compute)? {}
-        let Some(spans) = self.under_way.pop_front() else { return Ok(StepStats::default()) };
+        let Some(batch) = self.under_way.pop_front() else { return Ok(StepStats::default()) };
         compute.finish(&mut self.output)?;
-        let tokens = self.process_results(&spans, deliver);
-        Ok(StepStats { rows: spans.iter().map(|span| span.rows).sum(), tokens })
+        let tokens = self.process_results(&batch, deliver);
+        Ok(StepStats { rows: batch.iter().map(|rows| rows.span.rows + rows.draft.len()).sum(), tokens })
     }
 
     /// Begins a batch with a fair share of the sequences. Returns false if there are too few rows to compute.
@@ -202,51 +217,63 @@ impl Scheduler {
         if spans.iter().map(|span| span.rows).sum::<usize>() < fewest {
             return Ok(false);
         }
-        self.begin_rows(&spans, compute)?;
-        for span in &spans {
+        let batch = self.add_drafts(spans, compute.limits());
+        self.begin_rows(&batch, compute)?;
+        for SequenceRows { span, .. } in &batch {
             if let Some(running) = self.running.get_mut(&span.key) {
                 running.advance(span.rows, &mut self.pool);
             }
         }
-        self.under_way.push_back(spans);
+        self.under_way.push_back(batch);
         Ok(true)
     }
 
+    fn add_drafts(&mut self, spans: Vec<Span<SequenceKey>>, limits: Limits) -> Vec<SequenceRows> {
+        let only_decodes = spans.iter().all(|span| span.rows == 1 && span.complete);
+        let free_rows = self.budget.max_batched_tokens.min(limits.logit_rows).saturating_sub(spans.len());
+        let allowance = allowance(self.running.len(), free_rows).filter(|_| only_decodes);
+        let with_draft = |span: Span<SequenceKey>| {
+            let draft = allowance.and_then(|(limit, least_chance)| self.draft(span.key, limit, least_chance));
+            SequenceRows { span, draft: draft.unwrap_or_default() }
+        };
+        spans.into_iter().map(with_draft).collect()
+    }
+
+    fn draft(&mut self, key: SequenceKey, limit: usize, least_chance: f32) -> Option<Vec<TokenId>> {
+        let (request, running) = (self.requests.get(&key.request)?, self.running.get_mut(&key)?);
+        let tokens = running.history.tokens();
+        let room = positions(running.history.prompt(), &request.stop_conditions).saturating_sub(tokens.len());
+        let draft = running.drafter.as_mut()?.draft(tokens, limit.min(room), least_chance);
+        self.pool.reserve(&mut running.table, tokens.len() + draft.len()).then_some(draft)
+    }
+
     /// Passes the planned rows on.
-    fn begin_rows(
-        &mut self,
-        spans: &[Span<SequenceKey>],
-        compute: &mut dyn Compute,
-    ) -> Result<(), StepError> {
-        for span in spans {
+    fn begin_rows(&mut self, batch: &[SequenceRows], compute: &mut dyn Compute) -> Result<(), StepError> {
+        for SequenceRows { span, draft } in batch {
             let has_pages = self.running.get_mut(&span.key).is_some_and(|running| {
-                let end = running.computed + span.rows;
+                let end = running.computed + span.rows + draft.len();
                 self.pool.grow(&mut running.table, end)
             });
             if !has_pages {
                 return Err(StepError::PageAccounting);
             }
         }
-        let sequences = spans.iter().filter_map(|span| Some((span, self.running.get(&span.key)?)));
         let mut rows = Vec::with_capacity(self.budget.max_batched_tokens);
-        let mut tables: Vec<&[PageId]> = Vec::with_capacity(spans.len());
-        for (span, running) in sequences {
-            let next = running.history.tokens().iter().enumerate().skip(running.computed).take(span.rows);
+        let (mut tables, mut draws): (Vec<&[PageId]>, _) = (Vec::with_capacity(batch.len()), Vec::new());
+        for SequenceRows { span, draft } in batch {
+            let Some(running) = self.running.get(&span.key) else { continue };
+            let (tokens, first) = (running.history.tokens(), running.computed);
+            let next = (first..).zip(tokens[first..first + span.rows].iter().chain(draft));
             rows.extend(next.map(|(position, &token)| BatchRow {
                 token,
                 position: count(position),
                 table: count(tables.len()),
-                logits: false,
+                logits: position + 1 >= tokens.len(),
             }));
-            if let Some(last) = rows.last_mut() {
-                last.logits = span.complete;
-            }
+            draws.extend((0..=draft.len()).filter(|_| span.complete).map(|ahead| self.draw(span.key, ahead)));
             tables.push(running.pages());
         }
-        let batch = Batch { rows: &rows, tables: &tables };
-        let draws: Vec<_> =
-            spans.iter().filter(|span| span.complete).map(|span| self.draw(span.key)).collect();
-        compute.begin(&batch, &draws, &mut self.output)?;
+        compute.begin(&Batch { rows: &rows, tables: &tables }, &draws, &mut self.output)?;
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use helixflow_model::{FinishReason, TokenId};
 
+use super::draft::Drafter;
 use super::request::RequestNumber;
 use super::turns::Turn;
 use crate::compute::{PAGE_POSITIONS, PageId};
@@ -106,13 +107,14 @@ pub(super) struct Running {
     pub(super) table: PageTable,
     /// Number of positions whose keys and values are computed.
     pub(super) computed: usize,
+    pub(super) drafter: Option<Box<dyn Drafter>>,
 }
 
 impl Running {
     /// Starts after the pages found in the prefix cache.
-    pub(super) fn new(history: TokenHistory, table: PageTable) -> Self {
+    pub(super) fn new(history: TokenHistory, table: PageTable, drafter: Option<Box<dyn Drafter>>) -> Self {
         let computed = table.cached_pages() * PAGE_POSITIONS;
-        Self { history, table, computed }
+        Self { history, table, computed, drafter }
     }
 
     /// Returns the number of rows to compute before the next token can be sampled.

@@ -14,6 +14,7 @@ mod memory;
 mod oracle;
 mod random_load;
 mod real_layers;
+mod speculation;
 mod synthetic;
 mod test_scheduler;
 mod thread;
