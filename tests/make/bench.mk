@@ -1,7 +1,7 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
 .PHONY: bench-gpu heat route bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
-        bench-speculation bench-placement bench-pipeline bench-telemetry
+        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 
@@ -37,6 +37,14 @@ bench-engine: $(VENV)/installed ## Compare the engine with llama.cpp at 1B and 8
 
 bench-speculation: release ## Compare decoding with and without speculation, on text that repeats its prompt and on free text
 	python3 -B tests/scripts/bench_speculation.py $(RELEASE) HuggingFaceTB/SmolLM2-360M-Instruct
+
+$(BENCH)/work/%.gguf:
+	mkdir -p $(@D)
+	cargo run --profile $(PROFILE) --locked --package helixflow-engine --example synthetic_model -- $(subst -, ,$*) $@.partial
+	mv $@.partial $@
+
+bench-start: release $(VENV)/installed $(BENCH)/work/1b-16-q4_k_m.gguf ## Compare the time to the first token and the peak memory with llama.cpp
+	$(PYTHON) tests/scripts/bench_start.py $(RELEASE) $(BENCH)/work/1b-16-q4_k_m.gguf
 
 bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/strace $(ETCD) || \

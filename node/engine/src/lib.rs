@@ -9,6 +9,7 @@ pub mod gguf;
 mod kernels;
 pub mod kv;
 mod memory;
+mod parallel;
 mod priority;
 pub mod safetensors;
 pub mod sampling;

@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 
-use memmap2::{Mmap, MmapMut};
+use memmap2::{Mmap, MmapMut, UncheckedAdvice};
 
 /// The size of a large page on x86-64, and the alignment of buffers that want them.
 const LARGE_PAGE: usize = 2 << 20;
@@ -24,6 +24,15 @@ pub(crate) fn map_file(path: &Path) -> io::Result<Mmap> {
     // SAFETY: the map is private and read-only. Model files are created by a rename and never modified,
     // which is the condition for viewing them as unchanging bytes; `GgufFile::open` passes it on to its callers.
     unsafe { Mmap::map(&file) }
+}
+
+/// Takes the pages of `bytes` out of the process's resident memory, if they lie in this mapped file. They stay in the page cache.
+pub(crate) fn release(file: &Mmap, bytes: &[u8]) {
+    if file.as_ptr_range().contains(&bytes.as_ptr()) {
+        let offset = bytes.as_ptr().addr() - file.as_ptr().addr();
+        // SAFETY: the map is read-only, so a later read gets the same bytes from the file again.
+        drop(unsafe { file.unchecked_advise_range(UncheckedAdvice::DontNeed, offset, bytes.len()) });
+    }
 }
 
 /// Number types for which every bit pattern is valid.
@@ -49,6 +58,12 @@ pub(crate) struct Region<T> {
 impl<T: Plain> Region<T> {
     /// Allocates `length` zeros.
     pub(crate) fn zeroed(length: usize) -> io::Result<Self> {
+        Self::growing(length, 0)
+    }
+
+    /// Allocates `length` zeros that come into use from the start on. The first `small` bytes have small pages, so that a little
+    /// use does not occupy a whole large page.
+    pub(crate) fn growing(length: usize, small: usize) -> io::Result<Self> {
         let too_large = || io::Error::from(io::ErrorKind::OutOfMemory);
         let bytes = length.checked_mul(size_of::<T>()).ok_or_else(too_large)?;
         let spare = if bytes < LARGE_PAGE { 64 } else { LARGE_PAGE };
@@ -57,7 +72,9 @@ impl<T: Plain> Region<T> {
         #[cfg(target_os = "linux")]
         if bytes >= LARGE_PAGE {
             // Only advice: if it fails, the memory consists of slower 4 KiB pages.
-            drop(map.advise(memmap2::Advice::HugePage));
+            let start = offset + small.min(bytes);
+            drop(map.advise_range(memmap2::Advice::NoHugePage, 0, start));
+            drop(map.advise_range(memmap2::Advice::HugePage, start, map.len() - start));
         }
         Ok(Self { map, offset, length, element: PhantomData })
     }

@@ -50,6 +50,9 @@ pub trait TensorSource: Send + Sync {
 
     /// Returns a tensor's bytes in `kind`, which must be its [`Self::loaded_type`]. Refuses infinite weights and NaN.
     fn read(&self, name: &str, kind: TensorType) -> Result<Cow<'_, [u8]>, LoadError>;
+
+    /// Frees the memory that reading a tensor has occupied. The tensor can still be read again.
+    fn release(&self, _name: &str) {}
 }
 
 impl TensorSource for GgufFile {
@@ -76,5 +79,9 @@ impl TensorSource for GgufFile {
 
     fn read(&self, name: &str, _: TensorType) -> Result<Cow<'_, [u8]>, LoadError> {
         Ok(Cow::Borrowed(self.finite_tensor(name)?))
+    }
+
+    fn release(&self, name: &str) {
+        self.release_tensor(name);
     }
 }

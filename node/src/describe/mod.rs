@@ -7,12 +7,13 @@ mod shape;
 use std::path::Path;
 
 use helixflow_engine::gguf::{GgufError, GgufFile};
+use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{Bytes, FolderFile, InspectedModel, ModelId, ModelSource, Quantization, WeightChunk};
 use tokio::sync::watch;
 
 use crate::weights::{
-    self, FetchError, FetchProgress, FetchSettings, HubName, ModelFolder, ModelWeights, ProgressReporter,
-    SmallFiles, folder_id, manifest_sha256, run_on_thread,
+    self, ChecksumCache, FetchError, FetchProgress, FetchSettings, HubName, ModelFolder, ModelWeights,
+    ProgressReporter, SmallFiles, folder_id, manifest_sha256, run_on_thread,
 };
 use shape::ShapeError;
 
@@ -66,19 +67,20 @@ impl From<InspectedModel> for ModelDescription {
     }
 }
 
-/// Describes a GGUF file or a folder on this machine. Reads all of it, for the hashes.
+/// Describes a GGUF file or a folder on this machine. Reads all of it, unless the hashes are known.
 pub async fn describe(
     path: &Path,
     quantization: Option<Quantization>,
+    settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<ModelDescription, DescribeError> {
     if !path.is_dir() {
-        return describe_file(path, quantization, progress).await;
+        return describe_file(path, quantization, settings, progress).await;
     }
-    let (folder, id) = (ModelFolder::on_disk(path)?, folder_id(path)?);
+    let (folder, id) = (ModelFolder::on_disk(path, ChecksumCache::new(None, settings))?, folder_id(path)?);
     if !folder.has_safetensors() {
         let first = folder.select_gguf(None)?.into_iter().next().unwrap_or_default();
-        return describe_file(&path.join(first), quantization, progress).await;
+        return describe_file(&path.join(first), quantization, settings, progress).await;
     }
     let work = async move |reporter| describe_safetensors(&folder, id, quantization, &reporter).await;
     Ok(run_on_thread(progress, Bytes(0), work).await?.into())
@@ -109,11 +111,12 @@ pub async fn describe_on_hub(
 async fn describe_file(
     path: &Path,
     quantization: Option<Quantization>,
+    settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<ModelDescription, DescribeError> {
     let invalid = |source| DescribeError::File { model: path.display().to_string(), source };
     let gguf = GgufFile::open(path).map_err(invalid)?;
-    let (weights, chunks) = weights::local_model(path, &gguf.cuts(), progress).await?;
+    let (weights, chunks) = weights::local_model(path, &gguf.cuts(), settings, progress).await?;
     if quantization.is_some() {
         return Err(DescribeError::Quantized(weights.id));
     }
@@ -121,6 +124,7 @@ async fn describe_file(
     // After the hash, which shows its progress: unless the file is larger than the memory, it is not read from disk again.
     for (name, _) in gguf.tensors().filter(|_| model.built_in.is_ok()) {
         gguf.finite_tensor(name).map_err(invalid)?;
+        gguf.release(name);
         // So that the caller can be interrupted.
         tokio::task::yield_now().await;
     }

@@ -21,7 +21,9 @@ use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
-use crate::weights::{FetchProgress, FetchStage, OpenModel, ShardFiles, WeightCache};
+use crate::weights::{
+    FetchError, FetchProgress, FetchStage, FolderCheck, OpenModel, ShardFiles, WeightCache, run_on_thread,
+};
 
 /// Loads shards with the resources that this machine gives them.
 pub(crate) struct ShardLoader {
@@ -59,30 +61,29 @@ impl ShardHost for ShardLoader {
             // An attached engine reads the whole file.
             assignment.replica.chunks.clear();
         }
-        tokio::select! {
-            fetched = self.weights.fetch(&assignment, &progress) => fetched.map_err(|error| {
-                if error.is_lasting() { ShardError::lasting(error) } else { ShardError::transient(error) }
-            }),
-            () = report_progress(latest, notes) => std::future::pending().await,
-        }
+        with_progress(self.weights.fetch(&assignment, &progress), latest, notes).await
     }
 
     async fn load(
         &self,
         assignment: &DesiredShard,
-        weights: ShardFiles,
+        mut weights: ShardFiles,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
         let gpu = self.allocate(assignment, engine, gpus, notes).await?;
+        let verified = verify(weights.take_check(), notes);
         if let Some(config) = engine {
+            verified.await?;
             return self.attach(config, assignment, weights, gpu, notes).await;
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
         if assignment.spec.task() != ModelTask::Generate {
-            let (encoder, text) = self.load_encoder(assignment.clone(), weights, notes.clone()).await?;
+            let (verified, loaded) =
+                tokio::join!(verified, self.load_encoder(assignment.clone(), weights, notes.clone()));
+            let (encoder, text) = verified.and(loaded.map_err(ShardError::from))?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
             let shard = EngineShard::start(assignment.clone(), engine, text, gpu).await?;
@@ -94,7 +95,9 @@ impl ShardHost for ShardLoader {
             speculation: self.speculation,
             ..devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default()
         };
-        let (model, text) = self.load_layers(assignment.clone(), weights, devices, notes.clone()).await?;
+        let (verified, loaded) =
+            tokio::join!(verified, self.load_layers(assignment.clone(), weights, devices, notes.clone()));
+        let (model, text) = verified.and(loaded.map_err(ShardError::from))?;
         let Some(text) = text else { return Ok(NodeShard::Layers(LayerShard::start(model, pace, gpu)?)) };
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
             model
@@ -182,6 +185,31 @@ impl ShardLoader {
             load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
         });
         load_task.await.ok_or(ModelLoadError::Panicked)?
+    }
+}
+
+/// Runs the verification that a fetch has left for later.
+async fn verify(check: Option<FolderCheck>, notes: &ShardStatusText) -> Result<(), ShardError> {
+    let Some(check) = check else { return Ok(()) };
+    let (progress, latest) = watch::channel(FetchProgress::default());
+    with_progress(
+        run_on_thread(&progress, Bytes(0), async move |reporter| check.run(&reporter)),
+        latest,
+        notes,
+    )
+    .await
+}
+
+async fn with_progress<T>(
+    work: impl Future<Output = Result<T, FetchError>>,
+    latest: watch::Receiver<FetchProgress>,
+    notes: &ShardStatusText,
+) -> Result<T, ShardError> {
+    tokio::select! {
+        outcome = work => outcome.map_err(|error| {
+            if error.is_lasting() { ShardError::lasting(error) } else { ShardError::transient(error) }
+        }),
+        () = report_progress(latest, notes) => std::future::pending().await,
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::catalogue::is_sha256;
+use super::checksums::{ChecksumCache, FileVersion};
 use super::downloads::Downloads;
 use super::error::FetchError;
 use super::files::{self, Sha256, WeightPaths};
@@ -47,8 +48,10 @@ pub async fn fetch(
     let (fetcher, spec) = (Fetcher::new(spec, dir, settings, None)?, spec.clone());
     run_on_thread(progress, spec.size, async move |reporter| {
         if is_folder(&spec) {
-            let downloads = Downloads::new(None, reporter);
-            return Ok(fetch_folder(&fetcher, &spec, None, downloads).await?.path().to_owned());
+            let downloads = Downloads::new(None, reporter.clone());
+            let mut files = fetch_folder(&fetcher, &spec, None, downloads).await?;
+            files.take_check().map(|check| check.run(&reporter)).transpose()?;
+            return Ok(files.path().to_owned());
         }
         fetcher.fetch(fetcher.whole_file(reporter)).await
     })
@@ -87,6 +90,7 @@ pub(super) struct Fetcher {
     pub(super) file: ModelFile,
     pub(super) dir: PathBuf,
     pub(super) settings: FetchSettings,
+    pub(super) checksums: ChecksumCache,
     pub(super) holders: Option<Arc<Holders>>,
 }
 
@@ -123,7 +127,14 @@ impl Fetcher {
         let file = ModelFile::of(spec);
         file.check()?;
         files::create_dir(dir)?;
-        Ok(Self { file, dir: dir.to_owned(), settings: settings.clone(), holders: holders.map(Arc::new) })
+        let checksums = ChecksumCache::new(Some(dir), settings);
+        Ok(Self {
+            file,
+            dir: dir.to_owned(),
+            settings: settings.clone(),
+            checksums,
+            holders: holders.map(Arc::new),
+        })
     }
 
     /// Returns the parameters of fetching the whole file.
@@ -138,6 +149,7 @@ impl Fetcher {
             offset: 0,
             model_size: size,
             disk_space: size,
+            checksums: self.checksums.clone(),
             reporter,
         }
     }
@@ -193,7 +205,7 @@ impl Fetcher {
     /// Tries the Hugging Face cache, the other nodes that may have the file, then the model's sources in their order.
     async fn download(&self, job: &FetchJob) -> Result<(), FetchError> {
         if let Some(cached) = self.in_hub_cache().filter(|_| !job.is_chunk() && !job.is_range)
-            && files::sha256(&cached, &job.reporter).is_ok_and(|found| found == job.sha256)
+            && job.checksums.sha256(&cached, &job.reporter).is_ok_and(|found| found == job.sha256)
         {
             return files::link(&files::absolute(&cached)?, &job.paths.complete);
         }
@@ -264,11 +276,10 @@ fn is_cached(job: &FetchJob) -> Result<bool, FetchError> {
     if files::size(path) != Some(job.size) {
         return Ok(false);
     }
-    let file = files::open(path)?;
-    files::mark_used(&file);
-    let (mut digest, _) = files::hash(&file, path, &job.reporter)?;
+    job.checksums.mark_used(path);
+    let sha256 = job.checksums.sha256(path, &job.reporter)?;
     let recorded = job.is_range.then(|| files::read(&job.paths.checksum, 0..64).unwrap_or_default());
-    Ok(digest.finish().as_bytes() == recorded.as_deref().unwrap_or(job.sha256.as_bytes()))
+    Ok(sha256.as_bytes() == recorded.as_deref().unwrap_or(job.sha256.as_bytes()))
 }
 
 /// Waits for the lock while another process downloads, as long as its files grow. The kernel releases the lock of a
@@ -302,6 +313,11 @@ async fn fetch_source(
     match source {
         // Copied, not linked: the file's owner may overwrite it while the engine reads it.
         ModelSource::Path(path) => {
+            let known = FileVersion::of(path.as_ref())
+                .filter(|version| job.checksums.get(version).is_some_and(|known| known.sha256 == job.sha256));
+            if let Some(version) = known {
+                return PartialFile::create(job)?.copy_verified(path.as_ref(), &version);
+            }
             let read_error = |error| FetchError::file("read", path.as_ref(), error);
             let file = files::open_model(path.as_ref(), job.offset)?;
             let chunk = file.take(if job.is_chunk() { job.size } else { u64::MAX });

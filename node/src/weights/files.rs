@@ -294,11 +294,6 @@ impl Sha256 {
     }
 }
 
-/// Returns the SHA-256 of a file.
-pub(super) fn sha256(path: &Path, reporter: &ProgressReporter) -> Result<String, FetchError> {
-    Ok(hash(&open(path)?, path, reporter)?.0.finish())
-}
-
 /// Hashes the rest of a file; returns the hasher and the number of bytes.
 pub(super) fn hash(
     file: &File,

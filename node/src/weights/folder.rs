@@ -9,6 +9,7 @@ use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, header_length};
 use helixflow_model::{Bytes, FolderFile, ModelSource};
 
+use super::checksums::ChecksumCache;
 use super::error::FetchError;
 use super::files::{self, Sha256};
 use super::hub_client::{HubClient, Wanted};
@@ -32,16 +33,19 @@ pub(crate) struct ModelFolder {
 }
 
 enum Place {
-    Disk(PathBuf),
+    Disk(PathBuf, ChecksumCache),
     Hub { hub: Box<HubClient>, commit: String, folder: String },
 }
 
 impl ModelFolder {
     /// Lists a folder of this machine.
-    pub(crate) fn on_disk(path: &Path) -> Result<Self, FetchError> {
+    pub(crate) fn on_disk(path: &Path, checksums: ChecksumCache) -> Result<Self, FetchError> {
         let path = files::absolute(path)?;
         let listed = |(path, size)| (path, ListedFile { size, sha256: None });
-        Ok(Self { files: files::list(&path)?.into_iter().map(listed).collect(), place: Place::Disk(path) })
+        Ok(Self {
+            files: files::list(&path)?.into_iter().map(listed).collect(),
+            place: Place::Disk(path, checksums),
+        })
     }
 
     /// Lists a folder of a repository.
@@ -60,7 +64,7 @@ impl ModelFolder {
     /// Returns the source of one of its files, or of the folder itself.
     pub(crate) fn source(&self, file: Option<&str>) -> ModelSource {
         match &self.place {
-            Place::Disk(path) => ModelSource::Path(
+            Place::Disk(path, _) => ModelSource::Path(
                 file.map_or_else(|| path.clone(), |file| path.join(file)).display().to_string(),
             ),
             Place::Hub { hub, commit, folder } => ModelSource::Hf {
@@ -157,7 +161,9 @@ impl ModelFolder {
             let sha256 = match (small.get(path), listed, &self.place) {
                 (Some(content), listed, _) => check_listed(Sha256::of(content), listed)?,
                 (None, Some(listed), _) => listed,
-                (None, None, Place::Disk(folder)) => files::sha256(&folder.join(path), &reporter.part())?,
+                (None, None, Place::Disk(folder, checksums)) => {
+                    checksums.sha256(&folder.join(path), &reporter.part())?
+                }
                 (None, None, Place::Hub { .. }) if size <= MAX_SMALL_BYTES => {
                     Sha256::of(&self.read(path, 0..size).await?)
                 }
@@ -173,7 +179,7 @@ impl ModelFolder {
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Vec<u8>, FetchError> {
         match &self.place {
             _ if range.is_empty() => Ok(Vec::new()),
-            Place::Disk(folder) => files::read(&folder.join(path), range),
+            Place::Disk(folder, _) => files::read(&folder.join(path), range),
             Place::Hub { hub, commit, folder } => {
                 Ok(hub.read(&hub.file_url(commit, &join(folder, path)), Wanted::Range(range)).await?.1)
             }
@@ -190,7 +196,7 @@ impl ModelFolder {
 
     fn error(&self, source: SelectionError) -> FetchError {
         let folder = match &self.place {
-            Place::Disk(path) => path.display().to_string(),
+            Place::Disk(path, _) => path.display().to_string(),
             Place::Hub { hub, folder, .. } => join(&hub.repo, folder).trim_end_matches('/').to_owned(),
         };
         FetchError::Folder { folder, source }

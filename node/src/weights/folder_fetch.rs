@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use helixflow_model::{Bytes, FolderFile, LayerRange, ModelSource, ModelSpec, WeightFormat};
 
+use super::checksums::ChecksumCache;
 use super::downloads::Downloads;
 use super::error::FetchError;
 use super::fetch::{Fetcher, ModelFile};
@@ -40,7 +41,8 @@ fn on_disk(sources: &[ModelSource]) -> Option<&Path> {
     })
 }
 
-/// Ensures that this machine has the model's files; of safetensors weights only these layers, if some are given.
+/// Ensures that this machine has the model's files; of safetensors weights only these layers, if some are given. The
+/// caller must run the check that the result may have.
 pub(super) async fn fetch_folder(
     model: &Fetcher,
     spec: &ModelSpec,
@@ -48,7 +50,8 @@ pub(super) async fn fetch_folder(
     downloads: Downloads,
 ) -> Result<ShardFiles, FetchError> {
     let (path, quantization) = (folder_path(model), spec.quantization.unwrap_or_default());
-    let folder = FolderFiles { path, paths: BTreeSet::new(), ranges: BTreeMap::new(), quantization };
+    let folder =
+        FolderFiles { path, paths: BTreeSet::new(), ranges: BTreeMap::new(), quantization, check: None };
     if spec.files.is_empty() {
         return fetch_unlisted(model, folder, downloads).await.map(ShardFiles::Folder);
     }
@@ -56,7 +59,12 @@ pub(super) async fn fetch_folder(
     let mut fetch = FolderFetch::new(model, manifest, folder, downloads)?;
     match layers.filter(|_| spec.has_safetensors()) {
         _ if on_disk(&spec.sources).is_some() => {
-            verify(&fetch.folder.path, manifest, &fetch.downloads.reporter)?;
+            let check = FolderCheck::new(&fetch.folder.path, manifest, &model.checksums)?;
+            if spec.has_safetensors() {
+                fetch.folder.check = Some(check);
+            } else {
+                check.run(&fetch.downloads.reporter)?;
+            }
         }
         Some(layers) => fetch.fetch_layers(layers).await?,
         None => fetch.fetch_whole_files(|_, _| true).await?,
@@ -96,16 +104,39 @@ fn file_fetcher(
     if is_path(path) { Ok(Fetcher { file, ..model.clone() }) } else { Err(FetchError::InvalidPath(file.id)) }
 }
 
-/// Checks the files of a folder on this machine.
-fn verify(folder: &Path, manifest: &[FolderFile], reporter: &ProgressReporter) -> Result<(), FetchError> {
-    let group = reporter.group(Bytes(manifest.iter().map(|file| file.size.0).fold(0, u64::saturating_add)));
-    for file in manifest {
-        let path = folder.join(&file.path);
-        if files::size(&path) != Some(file.size.0) || files::sha256(&path, &group.part())? != file.sha256 {
-            return Err(FetchError::FolderChanged { path });
-        }
+/// The verification of a folder on this machine, which can run while the weights are loaded.
+#[derive(Debug)]
+pub(crate) struct FolderCheck {
+    files: Vec<(PathBuf, String)>,
+    size: Bytes,
+    checksums: ChecksumCache,
+}
+
+impl FolderCheck {
+    /// Checks the sizes of the files.
+    fn new(folder: &Path, manifest: &[FolderFile], checksums: &ChecksumCache) -> Result<Self, FetchError> {
+        let file = |file: &FolderFile| match folder.join(&file.path) {
+            path if files::size(&path) == Some(file.size.0) => Ok((path, file.sha256.clone())),
+            path => Err(FetchError::FolderChanged { path }),
+        };
+        let size = Bytes(manifest.iter().map(|file| file.size.0).fold(0, u64::saturating_add));
+        Ok(Self {
+            files: manifest.iter().map(file).collect::<Result<_, _>>()?,
+            size,
+            checksums: checksums.clone(),
+        })
     }
-    Ok(())
+
+    /// Checks their hashes.
+    pub(crate) fn run(self, reporter: &ProgressReporter) -> Result<(), FetchError> {
+        let group = reporter.group(self.size);
+        for (path, sha256) in self.files {
+            if self.checksums.sha256(&path, &group.part())? != sha256 {
+                return Err(FetchError::FolderChanged { path });
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Verifies a folder that has no list of files. One from the hub is fetched first, unless this machine has it intact.

@@ -1,14 +1,19 @@
 //! Identifies a model file on this machine: its id, its hash, and those of its chunks.
 
+use std::io::{self, Read};
 use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::thread;
 
 use helixflow_engine::gguf::Cut;
 use helixflow_model::{Bytes, FolderFile, ModelId, ModelSource, WeightChunk};
 use tokio::sync::watch;
 
+use super::checksums::{ChecksumCache, Checksums, FileVersion};
 use super::error::FetchError;
 use super::files::{self, Sha256};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
+use super::settings::FetchSettings;
 
 /// This many digits of a hash keep apart the names that a model id cannot spell.
 const NAME_DIGITS: usize = 12;
@@ -16,6 +21,9 @@ const NAME_DIGITS: usize = 12;
 pub(super) const FIRST_PART: &str = "-00001-of-";
 /// The longest name in bytes that becomes a model id as it is. With a hash, it still fits into one.
 const MAX_NAME_BYTES: usize = 100;
+
+/// Blocks that have been read and wait for the thread that hashes the whole file.
+const QUEUED_BLOCKS: usize = 16;
 
 /// The files of a model, and where they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,17 +43,27 @@ pub struct ModelWeights {
 /// Identifies a file on this machine. Its id is the file's name as given, also that of a link. Its chunks begin at the cuts,
 /// unless there are too many.
 ///
-/// Reads the whole file once. Dropping the future cancels that.
+/// Reads the whole file once, unless its checksums are known. Dropping the future cancels that.
 pub async fn local_model(
     file: &Path,
     cuts: &[Cut],
+    settings: &FetchSettings,
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<(ModelWeights, Vec<WeightChunk>), FetchError> {
     let path = files::absolute(file)?;
     let (source, size) = (ModelSource::Path(text(&path)?.to_owned()), Bytes(files::model_size(&path)?));
     let cuts = if cuts.len() < WeightChunk::MAX_COUNT { cuts.to_vec() } else { Vec::new() };
-    let hash = async move |reporter| hash_chunks(&path, &cuts, &reporter);
-    let (sha256, chunks) = run_on_thread(progress, size, hash).await?;
+    let cache = ChecksumCache::new(None, settings);
+    let hash = async move |reporter| {
+        // The version of one file says nothing about a model in several.
+        let version = FileVersion::of(&path).filter(|_| files::size(&path) == Some(size.0));
+        let known = version.as_ref().and_then(|version| cache.get(version));
+        match known.filter(|known| has_cuts(&known.chunks, &cuts)) {
+            Some(known) => Ok(known),
+            None => hash_chunks(&path, &cuts, &reporter).inspect(|found| cache.insert(&path, version, found)),
+        }
+    };
+    let Checksums { sha256, chunks } = run_on_thread(progress, size, hash).await?;
     let size = Bytes(chunks.iter().map(|chunk| chunk.size.0).sum());
     Ok((ModelWeights { id: model_id(file)?, sha256, size, source, files: Vec::new() }, chunks))
 }
@@ -59,13 +77,41 @@ pub(crate) fn folder_id(folder: &Path) -> Result<ModelId, FetchError> {
     model_id(&named.with_added_extension("folder"))
 }
 
-/// Hashes a file, and each chunk of it.
-fn hash_chunks(
+fn has_cuts(chunks: &[WeightChunk], cuts: &[Cut]) -> bool {
+    let mut offset = 0;
+    let mut is_at = |(pair, cut): (&[WeightChunk], &Cut)| {
+        offset += pair[0].size.0;
+        (offset, pair[1].layer) == (cut.offset as u64, cut.layer)
+    };
+    chunks.len() == cuts.len() + 1 && chunks.windows(2).zip(cuts).all(&mut is_at)
+}
+
+/// Reads a file once, and hashes it on one thread and each chunk of it on another.
+fn hash_chunks(path: &Path, cuts: &[Cut], reporter: &ProgressReporter) -> Result<Checksums, FetchError> {
+    let (sender, blocks) = mpsc::sync_channel::<Arc<[u8]>>(QUEUED_BLOCKS);
+    let hash_whole = move || {
+        let mut whole = Sha256::new();
+        blocks.iter().for_each(|block| whole.update(&block));
+        whole.finish()
+    };
+    thread::scope(|scope| {
+        let whole = thread::Builder::new().name("hasher".to_owned()).spawn_scoped(scope, hash_whole);
+        let whole = whole.map_err(|error| FetchError::file("start a thread to hash", path, error))?;
+        let forward = move |block: &[u8]| drop(sender.send(block.into()));
+        let chunks = read_chunks(path, files::open_model(path, 0)?, cuts, reporter, forward)?;
+        Ok(Checksums { sha256: whole.join().map_err(|_| FetchError::Cancelled)?, chunks })
+    })
+}
+
+/// Hashes each chunk of a file, and passes on all that it reads.
+fn read_chunks(
     path: &Path,
+    file: impl Read,
     cuts: &[Cut],
     reporter: &ProgressReporter,
-) -> Result<(String, Vec<WeightChunk>), FetchError> {
-    let (mut whole, mut read, mut chunks) = (Sha256::new(), 0, Vec::new());
+    forward: impl Fn(&[u8]),
+) -> Result<Vec<WeightChunk>, FetchError> {
+    let (mut read, mut chunks) = (0, Vec::new());
     let (mut chunk, mut start) = (Sha256::new(), 0);
     let push = |chunks: &mut Vec<WeightChunk>, size, digest: &mut Sha256| {
         // The first chunk is the header, which is before the first cut.
@@ -73,9 +119,9 @@ fn hash_chunks(
         chunks.push(WeightChunk { size: Bytes(size), sha256: digest.finish(), layer });
     };
     let read_error = |error| FetchError::file("read", path, error);
-    files::read_blocks(files::open_model(path, 0)?, read_error, |mut block| {
+    files::read_blocks(file, read_error, |mut block| {
         reporter.check_cancelled()?;
-        whole.update(block);
+        forward(block);
         while !block.is_empty() {
             let end = cuts.get(chunks.len()).map_or(u64::MAX, |cut| cut.offset as u64);
             let length = usize::try_from(end - read).unwrap_or(usize::MAX).min(block.len());
@@ -92,7 +138,7 @@ fn hash_chunks(
     })?;
     push(&mut chunks, read - start, &mut chunk);
     reporter.report(FetchStage::Ready, read);
-    Ok((whole.finish(), chunks))
+    Ok(chunks)
 }
 
 /// Returns the file's name without its ending, with '-' for characters that a model id cannot contain. A name with other
@@ -120,6 +166,6 @@ fn text(path: &Path) -> Result<&str, FetchError> {
 }
 
 fn invalid_path(path: &Path, problem: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> FetchError {
-    let source = std::io::Error::new(std::io::ErrorKind::InvalidInput, problem);
+    let source = io::Error::new(io::ErrorKind::InvalidInput, problem);
     FetchError::file("derive a model id from", path, source)
 }

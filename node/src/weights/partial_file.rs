@@ -2,14 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
 
+use super::checksums::{ChecksumCache, FileVersion};
 use super::error::FetchError;
 use super::files::{self, Sha256, WeightPaths};
 use super::progress::{FetchStage, ProgressReporter};
+
+/// The bytes that are copied between two reports of progress.
+const COPY_BYTES: u64 = 32 << 20;
 
 /// The parameters of fetching one file, which is a model's file or a chunk of it.
 #[derive(Clone)]
@@ -25,6 +29,7 @@ pub(super) struct FetchJob {
     pub(super) model_size: u64,
     /// Peak disk usage of the fetch in bytes, reported when the disk is full.
     pub(super) disk_space: u64,
+    pub(super) checksums: ChecksumCache,
     pub(super) reporter: ProgressReporter,
 }
 
@@ -84,9 +89,36 @@ impl<'j> PartialFile<'j> {
         result
     }
 
+    /// Copies a file whose checksum is known for this version, and finishes the copy. Removes the partial file if that fails.
+    pub(super) fn copy_verified(
+        mut self,
+        source: &Path,
+        version: &FileVersion,
+    ) -> Result<PathBuf, FetchError> {
+        let FetchJob { paths, sha256, size, disk_space, reporter, .. } = self.job;
+        let mut copy = || {
+            let file = files::open(source)?;
+            while self.written < *size {
+                reporter.check_cancelled()?;
+                // The kernel copies, or shares the blocks where the file system can.
+                let copied = io::copy(&mut (&file).take(COPY_BYTES), &mut self.file);
+                match copied.map_err(|error| FetchError::write(&paths.partial, *disk_space, error))? {
+                    0 => break,
+                    bytes => self.written += bytes,
+                }
+                reporter.report(FetchStage::Copying, self.written);
+            }
+            if !self.is_complete() || FileVersion::of(source).as_ref() != Some(version) {
+                return Err(FetchError::file("copy", source, io::Error::other("it has changed meanwhile")));
+            }
+            self.commit(sha256)
+        };
+        copy().or_else(|error| files::remove(&paths.partial).and(Err(error)))
+    }
+
     /// Verifies size and checksum, syncs the file to disk and renames it to its final name.
     pub(super) fn finish(mut self) -> Result<PathBuf, FetchError> {
-        let FetchJob { paths, sha256, is_range, size, disk_space, .. } = self.job;
+        let FetchJob { paths, sha256, is_range, size, .. } = self.job;
         if !self.is_complete() {
             return Err(FetchError::SizeMismatch { expected: *size, actual: self.written });
         }
@@ -97,9 +129,15 @@ impl<'j> PartialFile<'j> {
             files::remove(&paths.partial)?;
             return Err(FetchError::HashMismatch { expected: sha256.clone(), actual });
         }
+        self.commit(&actual)
+    }
+
+    fn commit(&self, sha256: &str) -> Result<PathBuf, FetchError> {
+        let FetchJob { paths, disk_space, checksums, .. } = self.job;
         self.file.sync_all().map_err(|error| FetchError::write(&paths.partial, *disk_space, error))?;
         let renamed = RealDisk.rename_durably(&paths.partial, &paths.complete);
         renamed.map_err(|error| FetchError::file("rename a download to", &paths.complete, error))?;
+        checksums.insert_written(&paths.complete, sha256);
         Ok(paths.complete.clone())
     }
 

@@ -20,6 +20,8 @@ pub struct FetchSettings {
     pub proxy: Option<SecretText>,
     /// The cache of Hugging Face's own libraries, whose files are used in place.
     pub hub_cache: Option<PathBuf>,
+    /// The directory that remembers the checksums of files outside a weights directory.
+    pub checksums: Option<PathBuf>,
     /// Commands that start pip, each a program and its first arguments; the first one installed is used.
     pub pip: Vec<Vec<String>>,
     /// Timeouts and retries.
@@ -52,7 +54,7 @@ impl FetchSettings {
         };
         let path = |names: &[&str]| first(names).and_then(|path| expand_path(&path).ok());
         let cache_home = path(&["XDG_CACHE_HOME"]).or_else(|| Some(home?.join(".cache")));
-        let hf_home = path(&["HF_HOME"]).or_else(|| Some(cache_home?.join("huggingface")));
+        let hf_home = path(&["HF_HOME"]).or_else(|| Some(cache_home.as_ref()?.join("huggingface")));
         let in_home = |name: &str| hf_home.as_ref().map(|home| home.join(name));
         let default = Self::default();
         Self {
@@ -61,6 +63,7 @@ impl FetchSettings {
             token_file: path(&["HF_TOKEN_PATH"]).or_else(|| in_home("token")),
             proxy: first(&["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"]).map(SecretText),
             hub_cache: path(&["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"]).or_else(|| in_home("hub")),
+            checksums: cache_home.map(|cache| cache.join("helixflow/checksums")),
             ..default
         }
     }
@@ -102,6 +105,7 @@ impl Default for FetchSettings {
             token_file: None,
             proxy: None,
             hub_cache: None,
+            checksums: None,
             pip: vec![command("python3 -m pip"), command("pip3")],
             limits: FetchLimits::default(),
         }

@@ -16,7 +16,7 @@ use super::error::FetchError;
 use super::fetch::{Fetcher, Holders};
 use super::files;
 use super::folder::{GGUF_HEADER_SIZES, SmallFiles, is_weights};
-use super::folder_fetch::{fetch_folder, is_folder};
+use super::folder_fetch::{FolderCheck, fetch_folder, is_folder};
 use super::partial_file::FetchJob;
 use super::progress::{FetchProgress, run_on_thread};
 use super::selection::MAX_SMALL_BYTES;
@@ -57,6 +57,7 @@ pub(crate) struct FolderFiles {
     /// The weights of which the folder has no whole file, by their paths.
     pub(super) ranges: BTreeMap<String, FileRanges>,
     pub(super) quantization: Quantization,
+    pub(super) check: Option<FolderCheck>,
 }
 
 /// The header and some byte ranges of a safetensors file.
@@ -81,6 +82,11 @@ impl ShardFiles {
                 path
             }
         }
+    }
+
+    /// Takes the verification that is still due. The shard must not serve before it has passed.
+    pub(crate) fn take_check(&mut self) -> Option<FolderCheck> {
+        if let Self::Folder(folder) = self { folder.check.take() } else { None }
     }
 
     /// Opens them for the built-in engine.
@@ -264,7 +270,8 @@ mod tests {
         std::fs::write(&path, file).expect("a file");
         let cuts = GgufFile::open(&path).expect("a sound file").cuts();
         let progress = watch::Sender::new(FetchProgress::default());
-        let (weights, chunks) = local_model(&path, &cuts, &progress).await.expect("a model");
+        let (weights, chunks) =
+            local_model(&path, &cuts, &FetchSettings::default(), &progress).await.expect("a model");
         let other = Catalogue::embedded().expect("the catalogue").models()[0].clone();
         (ModelSpec { sha256: weights.sha256, size: weights.size, layers: 3, ..other }, chunks)
     }

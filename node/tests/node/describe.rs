@@ -5,7 +5,7 @@ use helixflow_engine::gguf::TensorType;
 use helixflow_gguf_reference::GgufWriter;
 use helixflow_model::{ModelSpec, ShardPhase};
 use helixflow_node::describe;
-use helixflow_node::weights::FetchProgress;
+use helixflow_node::weights::{FetchProgress, FetchSettings};
 use tokio::sync::watch;
 
 use crate::model;
@@ -16,7 +16,8 @@ async fn describe_file(content: &[u8]) -> Result<ModelSpec, String> {
     // Nothing depends on the ending.
     let path = folder.path().join("sha256-12ab");
     write(&path, content);
-    let described = describe(&path, None, &watch::Sender::new(FetchProgress::default())).await;
+    let described =
+        describe(&path, None, &FetchSettings::default(), &watch::Sender::new(FetchProgress::default())).await;
     described.map_err(|error| with_causes(&error))?.model.for_built_in()
 }
 

@@ -52,8 +52,13 @@ async fn chunks(file: &[u8]) -> Vec<WeightChunk> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("m.gguf");
     write(&path, file);
-    let described =
-        helixflow_node::describe(&path, None, &watch::Sender::new(FetchProgress::default())).await;
+    let described = helixflow_node::describe(
+        &path,
+        None,
+        &Default::default(),
+        &watch::Sender::new(FetchProgress::default()),
+    )
+    .await;
     described.expect("a model").chunks
 }
 
@@ -160,7 +165,8 @@ async fn a_model_in_several_files_is_served_like_one() {
         write(&path(part), &writer.to_bytes());
     }
     let progress = watch::Sender::new(FetchProgress::default());
-    let described = helixflow_node::describe(&path(1), None, &progress).await.expect("a model");
+    let described =
+        helixflow_node::describe(&path(1), None, &Default::default(), &progress).await.expect("a model");
     assert_eq!(described.model.spec.id.as_str(), "m");
     let node = TestNode::start_in(Env::simulated(1), Vec::new(), |assignment| {
         let (model, details) = helixflow_proto::convert::model_to_wire(described.model.spec);

@@ -139,7 +139,8 @@ async fn a_model_described_from_a_file_can_be_fetched() {
     symlink("my model.gguf", &link).expect("a link");
     let file = fixture.path("elsewhere/../elsewhere/my-model.gguf");
     let cuts = [Cut { offset: 1000, layer: Some(2) }];
-    let (model, chunks) = local_model(&file, &cuts, &progress).await.expect("the file is read");
+    let (model, chunks) =
+        local_model(&file, &cuts, &fixture.settings, &progress).await.expect("the file is read");
     assert_eq!((model.id.as_str(), model.size), ("my-model", Bytes(3_000_000)));
     assert_eq!(model.sha256, fixture.sha256());
     let (first, last) = fixture.weights.split_at(1000);
@@ -151,8 +152,44 @@ async fn a_model_described_from_a_file_can_be_fetched() {
     assert_eq!(chunks, [chunk(first, None), chunk(last, Some(2))]);
     fixture.assert_fetched(fixture.fetch(vec![model.source]).await);
 
-    let error = local_model(&fixture.path("none.gguf"), &[], &progress).await.expect_err("no such file");
+    let error = local_model(&fixture.path("none.gguf"), &[], &fixture.settings, &progress)
+        .await
+        .expect_err("no such file");
     assert!(error.to_string().contains("none.gguf"), "{error}");
+}
+
+/// Returns the bytes that this process has read so far.
+fn bytes_read() -> usize {
+    let io = std::fs::read_to_string("/proc/self/io").expect("Linux counts them");
+    io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("a count")
+}
+
+/// The test runner gives each test its own process.
+#[tokio::test]
+async fn an_unchanged_file_is_read_for_its_checksum_only_once() {
+    let mut fixture = Fixture::new();
+    fixture.settings.checksums = Some(fixture.path("checksums"));
+    let (source, file) = (file_source(&fixture), fixture.path("elsewhere/my model.gguf"));
+    let backdate = || std::fs::File::open(&file).and_then(|file| file.set_modified(std::time::UNIX_EPOCH));
+    backdate().expect("a time");
+    let (progress, cuts) = (watch::Sender::default(), [Cut { offset: 1000, layer: Some(2) }]);
+    let describe =
+        async |cuts| local_model(&file, cuts, &fixture.settings, &progress).await.expect("a model");
+    let first = describe(&cuts[..]).await;
+    fixture.assert_fetched(fixture.fetch(vec![source]).await);
+    let before = bytes_read();
+    assert_eq!(describe(&cuts[..]).await, first);
+    fixture.fetch(vec![]).await.expect("the copy");
+    assert!(bytes_read() - before < fixture.weights.len() / 10);
+    assert_eq!(describe(&[]).await.1.len(), 1);
+
+    let mut changed = fixture.weights.clone();
+    changed.swap(10, 11);
+    fixture.write(&fixture.cached_path("gguf"), &changed);
+    fixture.fetch(vec![]).await.expect_err("the copy was changed");
+    fixture.write(&file, &changed);
+    backdate().expect("a time");
+    assert_ne!(describe(&[]).await.0.sha256, first.0.sha256);
 }
 
 #[tokio::test]
@@ -165,7 +202,7 @@ async fn files_of_different_names_are_different_models() {
     for name in names {
         let file = fixture.path(&format!("{name}.gguf"));
         fixture.write(&file, b"weights");
-        ids.insert(local_model(&file, &[], &progress).await.expect("a model").0.id);
+        ids.insert(local_model(&file, &[], &fixture.settings, &progress).await.expect("a model").0.id);
     }
     assert_eq!(ids.len(), names.len(), "{ids:?}");
     assert!(ids.iter().any(|id| id.as_str() == "my-model--2-"), "{ids:?}");

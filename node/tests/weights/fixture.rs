@@ -99,12 +99,12 @@ impl Fixture {
         assert!(self.leftovers().is_empty(), "left behind: {:?}", self.leftovers());
     }
 
-    /// Returns the files in the weights directory other than the model and its lock.
+    /// Returns the files in the weights directory other than the model, its lock and its checksum.
     pub(crate) fn leftovers(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir()).expect("the directory is read");
         entries
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
-            .filter(|name| !name.ends_with(".gguf") && !name.ends_with(".lock"))
+            .filter(|name| !name.ends_with(".gguf") && !name.ends_with(".lock") && name != "checksums")
             .collect()
     }
 }

@@ -245,5 +245,10 @@ pub(super) async fn describe_file(
 ) -> anyhow::Result<ModelDescription> {
     let (progress, latest) = watch::channel(FetchProgress::default());
     let name = file.file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    Ok(follow_fetch(&name, latest, describe(file, quantization, &progress)).await?)
+    Ok(follow_fetch(
+        &name,
+        latest,
+        describe(file, quantization, &FetchSettings::from_environment(), &progress),
+    )
+    .await?)
 }

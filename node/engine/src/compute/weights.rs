@@ -1,5 +1,8 @@
 //! The weights of a range of layers: validated and packed into one memory region.
 
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use helixflow_model::LayerRange;
 
 use super::architecture::{PairOrder, has_tensor};
@@ -8,6 +11,7 @@ use super::{Hyperparameters, LoadError, OutputLayer};
 use crate::gguf::{GgufError, TensorType, layer_tensor};
 use crate::kernels::{LANES, Needs, PackedMatrix, floats, packed_bytes};
 use crate::memory::Region;
+use crate::parallel;
 use crate::tensors::TensorSource;
 
 /// Matrices are aligned to cache lines.
@@ -279,10 +283,20 @@ impl MemoryLayout<'_> {
     /// Allocates the memory and packs the matrices. `progress` is called with the packed bytes and their total.
     pub(super) fn pack(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Region<u8>, LoadError> {
         let mut memory = allocate(self.bytes)?;
+        let (mut rest, mut start, mut matrices) = (&mut memory[..], 0, Vec::new());
         for one in &self.matrices {
-            self.pack_matrix(one, &mut memory[one.matrix.range.clone()])?;
-            progress(one.matrix.range.end as u64, self.bytes as u64);
+            let (own, later) = rest.split_at_mut(one.matrix.range.end - start);
+            matrices.push((one, &mut own[one.matrix.range.start - start..]));
+            (rest, start) = (later, one.matrix.range.end);
         }
+        // A matrix is in memory twice while it is packed, so the largest come first, while most memory is untouched.
+        matrices.sort_by_key(|(_, packed)| Reverse(packed.len()));
+        let (done, total) = (AtomicU64::new(0), self.bytes as u64);
+        let pack = |(one, packed): (&LaidOutMatrix, &mut [u8])| {
+            self.pack_matrix(one, packed).map(|()| _ = done.fetch_add(packed.len() as u64, Relaxed))
+        };
+        parallel::try_for_each(matrices.into_iter(), pack, &mut || progress(done.load(Relaxed), total))?;
+        progress(total, total);
         Ok(memory)
     }
 
@@ -293,6 +307,7 @@ impl MemoryLayout<'_> {
             Some(order) => matrix.pack(&order.reorder(&raw, raw.len() / matrix.rows.max(1)), packed),
             None => matrix.pack(&raw, packed),
         }
+        self.source.release(&one.tensor);
         Ok(())
     }
 }

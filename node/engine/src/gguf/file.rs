@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Deref, Range};
 use std::path::Path;
 
+use memmap2::Mmap;
+
 use super::cursor::Cursor;
 use super::metadata::{Metadata, MetadataIndex};
 use super::split_file::{JoinedLayout, open_parts};
 use super::{GgufError, TensorEntry, TensorInfo, TensorType};
-use crate::memory::map_file;
+use crate::memory::{map_file, release};
 
 /// Maximum number of metadata keys; real files have fewer than a hundred.
 const MAX_KEYS: u64 = 65_536;
@@ -25,7 +27,21 @@ const DEFAULT_ALIGNMENT: usize = 32;
 const MAX_ALIGNMENT: u64 = 1 << 20;
 
 /// A mapped file, or a copy in memory.
-type Content = Box<dyn Deref<Target = [u8]> + Send + Sync>;
+enum Content {
+    Mapped(Mmap),
+    Copied(Vec<u8>),
+}
+
+impl Deref for Content {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Mapped(map) => map,
+            Self::Copied(bytes) => bytes,
+        }
+    }
+}
 
 /// A GGUF file with a validated header.
 pub struct GgufFile {
@@ -61,7 +77,7 @@ impl GgufFile {
     /// whose bytes a part lacks are missing from the result too.
     pub fn join(parts: Vec<Self>) -> Result<Self, GgufError> {
         let JoinedLayout { header, offsets, size } = JoinedLayout::of(&parts)?;
-        let mut file = Self::parse(Box::new(header), size)?;
+        let mut file = Self::parse(Content::Copied(header), size)?;
         for (part, offset) in parts.into_iter().zip(offsets) {
             let range = part.data_range().start.min(part.start.len())..part.start.len();
             file.chunks.insert(offset, Chunk { content: part.start, range });
@@ -101,14 +117,14 @@ impl GgufFile {
     /// Reads the header of a file in memory.
     pub fn from_bytes(bytes: Vec<u8>) -> Result<Self, GgufError> {
         let size = bytes.len();
-        Self::parse(Box::new(bytes), size)
+        Self::parse(Content::Copied(bytes), size)
     }
 
     /// Reads the header from the first bytes of a file. If they are too few, the error says [`GgufError::needs_more_bytes`].
     pub fn from_header(mut bytes: Vec<u8>, file_size: u64) -> Result<Self, GgufError> {
         let size = usize::try_from(file_size).unwrap_or(usize::MAX);
         bytes.truncate(size);
-        Self::parse(Box::new(bytes), size).map_err(|error| match error {
+        Self::parse(Content::Copied(bytes), size).map_err(|error| match error {
             GgufError::Truncated { offset, .. } if offset < file_size => {
                 GgufError::IncompleteHeader { given: offset }
             }
@@ -173,6 +189,16 @@ impl GgufFile {
         chunk.content.get(chunk.range.clone())?.get(range.start - offset..range.end - offset)
     }
 
+    /// Takes the mapped pages of a tensor out of the process's resident memory.
+    pub(crate) fn release_tensor(&self, name: &str) {
+        let Ok((_, bytes)) = self.tensor(name) else { return };
+        for content in self.chunks.values().map(|chunk| &chunk.content).chain([&self.start]) {
+            if let Content::Mapped(map) = content {
+                release(map, bytes);
+            }
+        }
+    }
+
     /// Returns a tensor's bytes. Reads them all, and refuses infinite weights and NaN.
     pub fn finite_tensor(&self, name: &str) -> Result<&[u8], GgufError> {
         match self.tensor(name)? {
@@ -188,7 +214,7 @@ fn missing(tensor: &str) -> GgufError {
 
 fn map(path: &Path) -> Result<Content, GgufError> {
     match map_file(path) {
-        Ok(map) => Ok(Box::new(map)),
+        Ok(map) => Ok(Content::Mapped(map)),
         Err(source) => Err(GgufError::Io { path: path.to_owned(), source }),
     }
 }

@@ -18,7 +18,7 @@ use serde::Deserializer;
 use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
 
 use super::SafetensorsError;
-use crate::memory::map_file;
+use crate::memory::{map_file, release};
 
 /// The size of the length that precedes the JSON.
 const PREFIX_BYTES: u64 = 8;
@@ -161,6 +161,12 @@ impl SafetensorsFile {
     pub(super) fn range(&self, tensor: &TensorInfo) -> Range<u64> {
         let [start, end] = offsets(tensor);
         self.header_bytes + start..self.header_bytes + end
+    }
+
+    /// Takes the mapped pages of one of its tensors out of the process's resident memory.
+    pub(super) fn release(&self, tensor: &TensorInfo) {
+        let bytes = self.bytes(tensor).unwrap_or_default();
+        self.chunks.iter().for_each(|(_, content)| release(content, bytes));
     }
 
     /// Returns the bytes of one of its tensors, if they are present.

@@ -201,6 +201,7 @@ impl TensorSource for SafetensorsModel {
         let tensor = self.tensor(name)?;
         let kind = self.kind(name, tensor)?;
         let fits = kind != TensorType::F16 || fits_f16(tensor.dtype()?, self.data(tensor)?);
+        self.release(name);
         Ok(if fits { kind } else { TensorType::F32 })
     }
 
@@ -218,6 +219,12 @@ impl TensorSource for SafetensorsModel {
         };
         let reason = "holds a weight that is not finite, or too large to quantize";
         Ok(bytes.ok_or_else(|| self.files[tensor.file].bad_tensor(&tensor.stored_name, reason))?)
+    }
+
+    fn release(&self, name: &str) {
+        if let Some(tensor) = self.tensors.get(name) {
+            self.files[tensor.file].release(&tensor.stored);
+        }
     }
 }
 

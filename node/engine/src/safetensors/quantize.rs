@@ -4,21 +4,16 @@
 //! threads. Replicas rely on that: a change of any result needs a new `ARITHMETIC_REVISION`.
 
 use std::array::from_fn;
-use std::num::NonZero;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 
 use half::f16;
 use half::slice::HalfFloatSliceExt;
-use parking_lot::Mutex;
 
 use crate::gguf::TensorType;
 use crate::kernels::BLOCK;
+use crate::parallel;
 
 /// The weights that a thread converts at a time: whole blocks of every type, and few enough to stay in cache as floats.
 const PIECE: usize = 1 << 15;
-/// With more threads, reading the file and packing take most of the time.
-const MAX_THREADS: usize = 8;
 /// The sub-blocks of a Q4_K block.
 const SUB_BLOCKS: usize = 8;
 /// How often the line through a Q4_K sub-block is fitted again. Each round gains less than the one before.
@@ -81,30 +76,17 @@ pub(super) fn fits_f16(dtype: Dtype, raw: &[u8]) -> bool {
 pub(super) fn convert(dtype: Dtype, raw: &[u8], offset: f32, kind: TensorType) -> Option<Vec<u8>> {
     let mut converted = vec![0; kind.row_bytes(raw.len() / dtype.bytes())?];
     let pieces = raw.chunks(PIECE * dtype.bytes()).zip(converted.chunks_mut(kind.row_bytes(PIECE)?));
-    let threads = thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS).min(pieces.len());
-    let (pieces, is_valid) = (Mutex::new(pieces), AtomicBool::new(true));
-    let next = || pieces.lock().next();
-    let work = || {
-        let mut values = Vec::new();
-        while let Some((raw, out)) = next() {
-            dtype.decode(raw, &mut values);
-            let mut is_finite = true;
-            for value in &mut values {
-                is_finite &= value.is_finite();
-                *value += offset;
-            }
-            encode(&values, kind, out);
-            is_valid.fetch_and(is_finite && kind.all_finite(out), Ordering::Relaxed);
+    let convert_piece = |(raw, out): (&[u8], &mut [u8])| {
+        let (mut values, mut is_finite) = (Vec::new(), true);
+        dtype.decode(raw, &mut values);
+        for value in &mut values {
+            is_finite &= value.is_finite();
+            *value += offset;
         }
+        encode(&values, kind, out);
+        if is_finite && kind.all_finite(out) { Ok(()) } else { Err(()) }
     };
-    thread::scope(|scope| {
-        for _ in 1..threads {
-            // If a thread cannot be started, the others do its share.
-            drop(thread::Builder::new().name("quantizer".to_owned()).spawn_scoped(scope, work));
-        }
-        work();
-    });
-    is_valid.into_inner().then_some(converted)
+    parallel::try_for_each(pieces, convert_piece, &mut || {}).ok().map(|()| converted)
 }
 
 fn encode(values: &[f32], kind: TensorType, out: &mut [u8]) {

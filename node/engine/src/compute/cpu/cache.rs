@@ -13,6 +13,9 @@ use crate::compute::{PAGE_POSITIONS, PageId};
 use crate::kernels::{HeadShape, StoreHead};
 use crate::memory::Region;
 
+/// The start of each region has small pages. A model has hundreds of regions, each of which would occupy 2 MiB for its first token.
+const SMALL_PAGE_BYTES: usize = 8 << 20;
+
 /// The pages of all layers and heads of a range.
 pub(super) struct Cache {
     heads: Vec<RwLock<Region<u16>>>,
@@ -26,7 +29,7 @@ impl Cache {
     pub(super) fn new(hyper: &Hyperparameters, layers: u32, pages: usize) -> Result<Self, LoadError> {
         let heads = hyper.num_key_value_heads.saturating_mul(layers as usize);
         let length = hyper.head_shape().page_len().saturating_mul(pages);
-        let region = |_| Region::zeroed(length).map(RwLock::new);
+        let region = |_| Region::growing(length, SMALL_PAGE_BYTES).map(RwLock::new);
         let heads = (0..heads).map(region).collect::<Result<_, _>>();
         let heads =
             heads.map_err(|source| LoadError::Resources { resource: "memory for the KV cache", source })?;

@@ -92,7 +92,7 @@ impl CpuModel {
         Ok(hyper)
     }
 
-    /// Loads a range of layers, and the output layer with the last one. `progress` is called after each matrix with the packed
+    /// Loads a range of layers, and the output layer with the last one. `progress` is called with the packed
     /// bytes and their total.
     pub fn load(
         source: &dyn TensorSource,

@@ -6,7 +6,7 @@
 
 use super::{
     BLOCK, Format, HALF_BYTES, Isa, Numbers, QUAD, QUAD_BYTES, QUADS, Quads, QuantFormat, half_of, lanes,
-    put_half, quad_byte,
+    put_half, put_quad, quad_byte, raw_quad,
 };
 
 /// Scale times a signed byte, -128 among them.
@@ -18,8 +18,8 @@ impl Format for Q8_0 {
 
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         put_half(raw, row, packed, 0);
-        for column in 0..BLOCK {
-            packed[HALF_BYTES + quad_byte(row, column)] = raw[2 + column];
+        for quad in 0..QUADS {
+            put_quad(&mut packed[HALF_BYTES..], quad, row, raw_quad(&raw[2..], quad));
         }
     }
 

@@ -8,7 +8,7 @@
 
 use super::{
     BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Numbers, QUAD_BYTES, Quads, QuantFormat, bit_position,
-    fifth_bits, half_of, nibble_of, nibble_quads, or_quads, put_half, put_nibble, raw_nibble,
+    fifth_bits, half_of, nibble_of, nibble_quads, or_quads, pack_nibbles, put_half,
 };
 
 /// Scale times a number less 16.
@@ -21,8 +21,8 @@ const OFFSET: i32 = 16;
 
 /// Packs the numbers of a row: `high` are the raw fifth bits, `low` the raw low four.
 fn put_numbers(high: &[u8], low: &[u8], row: usize, packed: &mut [u8]) {
+    pack_nibbles(low, row, packed);
     for column in 0..BLOCK {
-        put_nibble(packed, row, column, raw_nibble(low, column));
         let (byte, bit) = bit_position(row, column);
         packed[NIBBLE_BYTES + byte] |= ((high[column / 8] >> (column % 8)) & 1) << bit;
     }

@@ -7,8 +7,8 @@
 //! A byte holds one column of an even quad in its low half and the same of the next quad in its high half.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Numbers, QUAD, Quads, QuantFormat, half_of, nibble_of,
-    nibble_quads, put_half, quad_byte,
+    BLOCK, Format, HALF_BYTES, Isa, NIBBLE_BYTES, Numbers, Quads, QuantFormat, half_of, nibble_of,
+    nibble_quads, pack_nibbles, put_half,
 };
 
 /// Scale times a number less 8.
@@ -18,16 +18,6 @@ pub(in crate::kernels) struct Q4_1;
 
 /// What Q4_0 takes off its numbers.
 const OFFSET: i32 = 8;
-
-/// Packs the numbers of a block a quad at a time. A file has the first sixteen in the low halves of its bytes.
-fn pack_nibbles(raw: &[u8], row: usize, packed: &mut [u8]) {
-    let words = raw.as_chunks::<QUAD>().0;
-    let quad = |index: usize| (u32::from_le_bytes(words[index % 4]) >> (index / 4 * 4)) & 0x0f0f_0f0f;
-    for pair in 0..BLOCK / QUAD / 2 {
-        let (both, at) = (quad(2 * pair) | (quad(2 * pair + 1) << 4), quad_byte(row, pair * QUAD));
-        packed[at..at + QUAD].copy_from_slice(&both.to_le_bytes());
-    }
-}
 
 impl Format for Q4_0 {
     const COLUMNS: usize = BLOCK;

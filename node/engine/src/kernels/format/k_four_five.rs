@@ -8,8 +8,9 @@
 //! they are exact in an f32 and a sub-block is computed as a Q4_1 block is.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, Numbers, QUAD_BYTES, Quads, QuantFormat,
-    bit_position, fifth_bits, half_of, lanes, nibble_of, nibble_quads, or_quads, put_half, put_nibble,
+    BLOCK, Format, HALF_BYTES, Isa, LANES, LOW_BITS, NIBBLE_BYTES, Numbers, QUAD_BYTES, QUADS, Quads,
+    QuantFormat, bit_position, fifth_bits, half_of, lanes, nibble_of, nibble_quads, or_quads, put_half,
+    put_nibbles, put_quad, raw_quad,
 };
 
 /// Four bits.
@@ -27,12 +28,6 @@ const HIGH: usize = NUMBERS + NIBBLE_BYTES;
 const Q4K_SUB_BLOCK: usize = HIGH;
 const Q5K_SUB_BLOCK: usize = HIGH + QUAD_BYTES;
 
-/// Four bits of a raw block: each 32 bytes hold 32 elements in their low halves and the next 32 in their high ones.
-fn raw_nibble(bytes: &[u8], index: usize) -> u8 {
-    let byte = bytes[index / 64 * 32 + index % 32];
-    if index % 64 < 32 { byte & 15 } else { byte >> 4 }
-}
-
 /// The 6-bit scale and minimum of a sub-block, packed into 12 bytes (ggml's `get_scale_min_k4`).
 fn six_bit_pair(packed: &[u8], sub_block: usize) -> (u8, u8) {
     if sub_block < 4 {
@@ -46,15 +41,15 @@ fn six_bit_pair(packed: &[u8], sub_block: usize) -> (u8, u8) {
 }
 
 /// Packs what the two types share: scales, minimums and the low four bits at `raw_numbers`.
+#[inline(always)]
 fn pack_common(raw: &[u8], raw_numbers: usize, row: usize, packed: &mut [u8], sub_block_bytes: usize) {
     put_half(raw, row, packed, 0);
     put_half(&raw[2..], row, packed, HALF_BYTES);
     for (index, sub_block) in packed[HEADER..].chunks_exact_mut(sub_block_bytes).enumerate() {
         (sub_block[row], sub_block[LANES + row]) = six_bit_pair(&raw[4..16], index);
-        for column in 0..BLOCK {
-            let number = raw_nibble(&raw[raw_numbers..], index * BLOCK + column);
-            put_nibble(&mut sub_block[NUMBERS..], row, column, number);
-        }
+        // Each 32 raw bytes hold a sub-block in their low halves and the next one in their high halves.
+        let numbers = &raw[raw_numbers + index / 2 * BLOCK..][..BLOCK];
+        put_nibbles(&mut sub_block[NUMBERS..], row, |quad| raw_quad(numbers, quad) >> (index % 2 * 4));
     }
 }
 
@@ -111,10 +106,8 @@ impl Format for Q5K {
     fn pack(raw: &[u8], row: usize, packed: &mut [u8]) {
         pack_common(raw, 48, row, packed, Q5K_SUB_BLOCK);
         for (index, sub_block) in packed[HEADER..].chunks_exact_mut(Q5K_SUB_BLOCK).enumerate() {
-            for column in 0..BLOCK {
-                let (byte, bit) = bit_position(row, column);
-                sub_block[HIGH + byte] |= ((raw[16 + column] >> index) & 1) << bit;
-            }
+            let bits = (0..QUADS).map(|quad| ((raw_quad(&raw[16..], quad) >> index) & LOW_BITS) << quad);
+            put_quad(&mut sub_block[HIGH..], 0, row, bits.sum());
         }
     }
 

@@ -8,8 +8,8 @@
 //! The eight-bit scales are whole numbers, so they are multiplied into the exact dot product.
 
 use super::{
-    BLOCK, Format, HALF_BYTES, Isa, LANES, NIBBLE_BYTES, Numbers, QUAD, QUAD_BYTES, Quads, QuantFormat,
-    half_of, lanes, nibble_of, nibble_quads, put_half, put_nibble,
+    BLOCK, Format, HALF_BYTES, Isa, LANES, LOW_BITS, NIBBLE_BYTES, Numbers, QUAD, QUAD_BYTES, Quads,
+    QuantFormat, half_of, lanes, nibble_of, nibble_quads, put_half, put_nibbles, put_quad, raw_quad,
 };
 
 /// Scale times sub-scale times a number less 32.
@@ -31,17 +31,6 @@ const fn high_position(row: usize, column: usize) -> (usize, u32) {
     (HIGH + quad / 4 * QUAD_BYTES + row * QUAD + column % QUAD, 2 * (quad % 4) as u32)
 }
 
-/// Six bits of a raw block: four in the first 128 bytes, two in the next 64; each half of the block has its own part of
-/// both.
-fn six_bits(raw: &[u8], index: usize) -> u8 {
-    let (half, within) = (index / 128, index % 128);
-    let (quarter, lane) = (within / 32, within % 32);
-    let low = raw[half * 64 + (quarter % 2) * 32 + lane];
-    let low = if quarter < 2 { low & 15 } else { low >> 4 };
-    let high = (raw[128 + half * 32 + lane] >> (2 * quarter)) & 3;
-    low | (high << 4)
-}
-
 fn sub_block_start(sub_block: usize) -> usize {
     HALF_BYTES + sub_block * SUB_BLOCK
 }
@@ -55,11 +44,16 @@ impl Format for Q6K {
         for (index, sub_block) in packed[HALF_BYTES..].chunks_exact_mut(SUB_BLOCK).enumerate() {
             sub_block[row] = raw[192 + 2 * index];
             sub_block[LANES + row] = raw[193 + 2 * index];
-            for column in 0..BLOCK {
-                let number = six_bits(raw, index * BLOCK + column);
-                put_nibble(&mut sub_block[LOW..], row, column, number & 15);
-                let (byte, shift) = high_position(row, column);
-                sub_block[byte] |= number >> 4 << shift;
+            // The first 128 raw bytes have the low four bits, the next 64 the high two; each half of the block has its own part of both.
+            let (half, quarter) = (index / 4, index % 4);
+            let (low, high) =
+                (&raw[half * 64 + quarter % 2 * BLOCK..][..BLOCK], &raw[128 + half * BLOCK..][..BLOCK]);
+            put_nibbles(&mut sub_block[LOW..], row, |quad| raw_quad(low, quad) >> (quarter / 2 * 4));
+            for plane in 0..2 {
+                let bits = |quad| {
+                    ((raw_quad(high, 4 * plane + quad) >> (2 * quarter)) & (3 * LOW_BITS)) << (2 * quad)
+                };
+                put_quad(&mut sub_block[HIGH..], plane, row, (0..4).map(bits).sum());
             }
         }
     }

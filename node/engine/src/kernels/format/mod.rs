@@ -163,15 +163,34 @@ fn half_of(packed: &[u8], offset: usize, row: usize) -> f32 {
     half::f16::from_le_bytes([packed[offset + 2 * row], packed[offset + 2 * row + 1]]).to_f32()
 }
 
-/// Four bits of a raw block of 32: elements 0 to 15 in the low halves of 16 bytes, 16 to 31 in the high halves.
-fn raw_nibble(bytes: &[u8], index: usize) -> u8 {
-    if index < 16 { bytes[index] & 15 } else { bytes[index - 16] >> 4 }
+/// The lowest bit of each byte of a quad.
+const LOW_BITS: u32 = 0x0101_0101;
+
+/// Returns the four bytes of a quad of raw columns.
+#[inline(always)]
+fn raw_quad(raw: &[u8], quad: usize) -> u32 {
+    u32::from_le_bytes(raw.as_chunks::<QUAD>().0[quad])
 }
 
-/// Sets four bits that were zero.
-fn put_nibble(packed: &mut [u8], row: usize, column: usize, value: u8) {
-    let (byte, shift) = nibble_position(row, column);
-    packed[byte] |= value << shift;
+/// Writes a row's four bytes of one plane of [`QUAD_BYTES`] bytes.
+#[inline(always)]
+fn put_quad(packed: &mut [u8], plane: usize, row: usize, bytes: u32) {
+    packed.as_chunks_mut::<QUAD>().0[plane * LANES + row] = bytes.to_le_bytes();
+}
+
+/// Writes 32 columns of a row in four bits each. `quad` returns the numbers of a quad in the low halves of its bytes.
+#[inline(always)]
+fn put_nibbles(packed: &mut [u8], row: usize, quad: impl Fn(usize) -> u32) {
+    let nibbles = |index| quad(index) & (15 * LOW_BITS);
+    for pair in 0..QUADS / 2 {
+        put_quad(packed, pair, row, nibbles(2 * pair) | (nibbles(2 * pair + 1) << 4));
+    }
+}
+
+/// The same from a raw block of 32: elements 0 to 15 in the low halves of 16 bytes, 16 to 31 in the high halves.
+#[inline(always)]
+fn pack_nibbles(raw: &[u8], row: usize, packed: &mut [u8]) {
+    put_nibbles(packed, row, |quad| raw_quad(raw, quad % 4) >> (quad / 4 * 4));
 }
 
 fn nibble_of(packed: &[u8], row: usize, column: usize) -> u8 {

@@ -50,7 +50,7 @@ impl Encoder {
         Ok(parameters)
     }
 
-    /// Loads the model. `progress` is called after each matrix with the packed bytes and their total.
+    /// Loads the model. `progress` is called with the packed bytes and their total.
     pub fn load(
         source: &dyn TensorSource,
         threads: usize,
