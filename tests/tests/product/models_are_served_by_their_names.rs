@@ -267,7 +267,11 @@ fn a_local_folder_is_not_served_after_it_has_changed() -> Result<()> {
     tiny_repository().into_iter().try_for_each(|(path, content)| fs::write(folder.join(path), content))?;
     stdout_of(cluster.run(&["model", "add", folder.to_str().context("a path")?])?)?;
     complete(&cluster, "tuned-1.5")?;
-    fs::copy(folder.join("model-1.safetensors"), folder.join("model-2.safetensors"))?;
+    // The file keeps its size and still loads, so only its hash reveals the change.
+    let mut weights = fs::read(folder.join("model-2.safetensors"))?;
+    let lowest_byte = weights.len() - 4;
+    weights[lowest_byte] ^= 1;
+    fs::write(folder.join("model-2.safetensors"), weights)?;
     cluster.restart("node-1")?;
     let has_failed = |status: Value| status["nodes"].to_string().contains("model-2.safetensors has changed");
     cluster.wait_for("the replica to fail", |cluster| cluster.status().is_ok_and(has_failed))
