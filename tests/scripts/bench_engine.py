@@ -7,7 +7,7 @@ is the median of its paired ratios. The peer `llama.cpp` is the pinned wheel `xl
 file, repacking, flash attention as it chooses); only the number of threads and the sizes are set.
 
 The limit of a row is the nearer of two: the bytes of weights and KV cache that a step reads, by bytes a second, and
-its products, by products a second. `machine_limits.c` measures both rates.
+its products, by products a second. `machine_limits.c` measures both rates, right after each of our turns.
 """
 
 import argparse
@@ -151,26 +151,31 @@ def measure(model: str, name: str, options: argparse.Namespace) -> tuple[list[Ro
     loaded = [side for side in sides.values() if isinstance(side, Side)]
     for side in loaded:
         side.speed("prompt-32")
-    limits = limits_of(options.work, options.threads, ours.about["bytes"])
+    shares: dict[str, list[float]] = {work: [] for work in options.rows}
     speeds: dict[str, dict[str, list[float]]] = {work: {side: [] for side in sides} for work in options.rows}
     for number in range(options.rounds):
         for work in options.rows:
             for label, measured in list(sides.items())[:: -1 if number % 2 else 1]:
                 speeds[work][label].append(measured.speed(work))
+                if measured is ours:
+                    # On a shared machine, the limits change from minute to minute.
+                    limits = limits_of(options.work, options.threads, ours.about["bytes"])
+                    most = limit(work, limits, ours.about)
+                    shares[work] += [speeds[work][label][-1] / most] if most else []
     for side in loaded:
         side.close()
-    rows = [summarize(f"{name} {work}", speeds[work], limit(work, limits, ours.about)) for work in options.rows]
+    rows = [summarize(f"{name} {work}", speeds[work], shares[work]) for work in options.rows]
     return rows, {**limits, "kernels": ours.about["kernels"]}
 
 
-def summarize(name: str, speeds: dict[str, list[float]], most: float | None) -> Row:
+def summarize(name: str, speeds: dict[str, list[float]], shares: list[float]) -> Row:
     own = speeds.pop("ours")
     peers = {peer: theirs for peer, theirs in speeds.items() if theirs[0] > 0}
     ratios = {
         peer: statistics.median(mine / other for mine, other in zip(own, theirs, strict=True))
         for peer, theirs in peers.items()
     }
-    share = statistics.median(own) / most if most else None
+    share = statistics.median(shares) if shares else None
     return {"name": name, "unit": "tokens/s", "ours": own, "peers": peers, "ratios": ratios, "share": share}
 
 

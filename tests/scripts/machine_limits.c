@@ -18,7 +18,7 @@
 #include <time.h>
 
 #define MAX_THREADS 256
-#define ROUNDS 50
+#define ROUNDS 10
 #define LARGE_PAGE (2u << 20)
 #define INT8_STEPS 1000000u
 #define STREAMS 8
