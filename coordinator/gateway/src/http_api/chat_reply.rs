@@ -48,6 +48,10 @@ struct AssistantMessage {
 /// The call of a tool.
 #[derive(Debug, Serialize, JsonSchema)]
 struct CallObject {
+    /// Only in pieces of an answer.
+    // Never set here, but clients that were generated for earlier releases have the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    index: Option<usize>,
     id: String,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -63,7 +67,7 @@ struct CallFunction {
 
 impl From<(ToolCallStart, String)> for CallObject {
     fn from((ToolCallStart { id, name, .. }, arguments): (ToolCallStart, String)) -> Self {
-        Self { id, kind: "function", function: CallFunction { name, arguments } }
+        Self { index: None, id, kind: "function", function: CallFunction { name, arguments } }
     }
 }
 
