@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -13,6 +13,7 @@ const FILES: [&str; 13] = [
     "helixflow/v1/telemetry.proto",
     "helixflow/v1/cluster.proto",
     "helixflow/v1/models.proto",
+    "helixflow/v1/deployments.proto",
     "helixflow/v1/raft.proto",
     "helixflow/v1/identity.proto",
     "helixflow/v1/quotas.proto",
@@ -42,6 +43,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".helixflow.v1.RecordEntry",
             "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
         )
+        .btree_map(".helixflow.v1.NodeInventory")
+        .btree_map(".helixflow.v1.Deployment")
         .bytes(".helixflow.v1.RaftFrame")
         .bytes(".helixflow.v1.LayerBatch")
         .bytes(".helixflow.v1.SnapshotChunk")

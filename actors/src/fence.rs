@@ -130,6 +130,7 @@ mod tests {
         };
         let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
         let slot = ShardSlot {
+            requests: Arc::default(),
             desired: Arc::new(assignment),
             incarnation: Incarnation(5),
             phase: ShardPhase::Ready,

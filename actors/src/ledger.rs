@@ -214,6 +214,7 @@ mod tests {
                 quantization: None,
                 aliases: [].into(),
                 gpus: None,
+                launch: Default::default(),
                 id: model,
                 version: "1".to_owned(),
                 architecture: "llama".parse().expect("a valid name"),

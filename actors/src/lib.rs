@@ -45,5 +45,5 @@ pub use identity::NodeIdentity;
 pub use ledger::LedgerError;
 pub use node::{ActorStartError, NodeActors, NodePlan};
 pub use reports::Reports;
-pub use shard_table::{ShardSlot, ShardTable};
+pub use shard_table::{RequestCounter, ShardSlot, ShardTable};
 pub use tree::{ActorKind, ActorReport, ActorState, ActorTree, Restarts};

@@ -4,9 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use helixflow_control::DesiredShard;
-use helixflow_model::{Fence, Incarnation, LoadReport, NumericsClass, ReplicaId, ShardPhase, ShardReport};
+use helixflow_model::{
+    Fence, Incarnation, LoadReport, NumericsClass, ReplicaId, RequestCounts, ShardPhase, ShardReport,
+};
 
 use crate::host::{RunningShard, ShardStatusText};
 
@@ -26,6 +29,27 @@ pub struct ShardSlot<R> {
     pub status_text: ShardStatusText,
     /// The running shard, which answers requests; present while the phase is ready or draining.
     pub running: Option<Arc<R>>,
+    /// Counts across restarts of the shard, so that the requests which a crash fails are reported.
+    pub requests: Arc<RequestCounter>,
+}
+
+/// Counts the finished requests of a shard.
+#[derive(Debug, Default)]
+pub struct RequestCounter {
+    succeeded: AtomicU64,
+    failed: AtomicU64,
+}
+
+impl RequestCounter {
+    /// Counts a request.
+    pub fn record(&self, has_succeeded: bool) {
+        (if has_succeeded { &self.succeeded } else { &self.failed }).fetch_add(1, Relaxed);
+    }
+
+    /// Returns the counts so far.
+    pub fn counts(&self) -> RequestCounts {
+        RequestCounts { succeeded: self.succeeded.load(Relaxed), failed: self.failed.load(Relaxed) }
+    }
 }
 
 impl<R: RunningShard> ShardSlot<R> {
@@ -47,6 +71,7 @@ impl<R: RunningShard> ShardSlot<R> {
             detail: self.status_text.latest(),
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
             takes_chat_input: true,
+            requests: self.requests.counts(),
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }

@@ -60,7 +60,7 @@ impl ModelService for Service {
             Some(Model::Name(name)) => {
                 self.inspect(
                     &nodes,
-                    InspectModelRequest { name, quantization: request.quantization },
+                    InspectModelRequest { name, quantization: request.quantization, commit: String::new() },
                     &context,
                 )
                 .await?

@@ -2,6 +2,7 @@
 //!
 //! The shards to run come from the cluster's desired state, not from this configuration.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
@@ -9,7 +10,7 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
-use helixflow_model::{Bytes, ClusterId, Region, Zone};
+use helixflow_model::{Bytes, ClusterId, Region, Zone, check_labels};
 use serde::{Deserialize, Serialize};
 
 use crate::attached::{EngineConfig, check_engines, read_engines};
@@ -42,6 +43,9 @@ pub struct NodeConfig {
     /// The node's failure domain within the region, such as a rack. Replicas are spread over zones.
     #[serde(default)]
     pub zone: Option<Zone>,
+    /// Labels by which the `node_selector` of a deployment selects this node.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// A name that is unique in the region. It lets a node that has lost its `data_dir` rejoin as the same node.
     #[serde(default)]
     pub machine_name: Option<String>,
@@ -130,6 +134,7 @@ impl NodeConfig {
                 );
             }
         }
+        check_labels(&self.labels).map_err(|problem| ConfigError::Value { key: "labels", problem })?;
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         check_engines(&self.engines)?;
         self.simulated.check().map_err(|(key, problem)| ConfigError::Value { key, problem })?;

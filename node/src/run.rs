@@ -243,6 +243,7 @@ fn inventory(config: &NodeConfig, gpus: &NodeGpus, memory: Bytes) -> NodeInvento
         gpus,
         engines: config.engines.iter().map(EngineConfig::profile).collect(),
         built_in_uses_gpus: config.processor != Processor::Cpu,
+        labels: config.labels.clone(),
     }
 }
 

@@ -40,6 +40,7 @@ macro_rules! convert_structs {
 }
 
 mod chat;
+mod deployment;
 mod gpu;
 mod identity;
 mod inventory;
@@ -50,6 +51,7 @@ mod report;
 mod requirements;
 mod sampling;
 
+pub use deployment::{deployment_from_wire, deployment_to_wire};
 pub use identity::role;
 pub use model_spec::{model_from_wire, model_to_wire, parse_gpu_request, parse_quantization};
 

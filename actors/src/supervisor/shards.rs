@@ -115,6 +115,7 @@ impl<R> Shards<R> {
             successor: None,
         };
         let slot = ShardSlot {
+            requests: Arc::default(),
             desired: Arc::clone(&shard.desired),
             incarnation: self.incarnation,
             phase: ShardPhase::Fetching,

@@ -105,6 +105,7 @@ fn first_report(
             detail: String::new(),
             numerics: NumericsClass("simulated".to_owned()),
             takes_chat_input: true,
+            requests: Default::default(),
             load: LoadReport::default(),
             gpus: vec![gpu.clone()],
         });

@@ -81,7 +81,13 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
         gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::PowerOfTwo, can_share: true }),
     };
     let gpus = (0..GPUS as u32).map(gpu).collect::<Result<_, _>>()?;
-    Ok(NodeInventory { host: format!("node-{node}"), gpus, engines: vec![engine], built_in_uses_gpus: false })
+    Ok(NodeInventory {
+        host: format!("node-{node}"),
+        gpus,
+        engines: vec![engine],
+        built_in_uses_gpus: false,
+        labels: Default::default(),
+    })
 }
 
 fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
@@ -124,6 +130,7 @@ fn add_model(state: &mut ClusterState, random: &mut Random, most_replicas: u64) 
         quantization: None,
         aliases: [].into(),
         gpus: None,
+        launch: Default::default(),
     };
     apply(state, Command::AddVersion { spec, settings: Some(Box::default()) })?;
     Ok(vec![gpus; replicas as usize])

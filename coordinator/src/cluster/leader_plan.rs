@@ -8,14 +8,15 @@ use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_env::{Env, Network};
 use helixflow_model::{ClusterId, CoordinatorId};
 use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
-use helixflow_policy::state::{ClusterState, CommandOutcome};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::placement_service_client::PlacementServiceClient;
 use helixflow_proto::v1::placement_service_server::PlacementService;
 use helixflow_proto::v1::{
-    self, ListShortfallsRequest, ListShortfallsResponse, NodeObstacle, PlanRequest, PlanResponse,
+    self, ListShortfallsRequest, ListShortfallsResponse, NodeObstacle, PlanCommandRequest, PlanRequest,
+    PlanResponse,
 };
 use helixflow_raft::{Handle, RaftRole};
 use tokio::sync::watch;
@@ -88,11 +89,9 @@ impl LeaderPlan {
     ) -> Result<PlanResponse, Status> {
         let deadline = deadline_within(context, LEADER_TIMEOUT);
         match self.leader().map_err(|error| status(Reason::NoQuorum, error))? {
-            Leader::This => self.plan_here(changes, deadline).await,
+            Leader::This => self.plan_here(commands(changes)?, deadline).await,
             Leader::Other(_, mut client) => {
-                let answer = timeout_at(deadline, client.plan(request(changes, context, deadline))).await;
-                let late = || status(Reason::NoQuorum, "the leader did not answer in time: ask again");
-                answer.map_err(|_| late())?.map(Response::into_inner)
+                in_time(deadline, client.plan(request(changes, context, deadline))).await
             }
         }
     }
@@ -122,20 +121,13 @@ impl LeaderPlan {
         }
     }
 
-    async fn plan_here(&self, request: PlanRequest, deadline: Instant) -> Result<PlanResponse, Status> {
-        let PlanRequest { changes } = request;
-        if changes.len() > MAX_CHANGES {
-            return Err(invalid_argument(
-                "changes",
-                format!("changes: plan at most {MAX_CHANGES} at a time"),
-            ));
-        }
+    async fn plan_here(&self, commands: Vec<Command>, deadline: Instant) -> Result<PlanResponse, Status> {
         let LastPlan { inputs, .. } =
             self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
         let mut state = ClusterState::clone(&self.raft.state().borrow());
-        for change in changes {
+        for command in commands {
             let next = state.epoch().0.saturating_add(1);
-            if let CommandOutcome::Refused { reason } = state.apply(next, changes::planned(change)?) {
+            if let CommandOutcome::Refused { reason } = state.apply(next, command) {
                 return Err(refusal_status(&reason));
             }
         }
@@ -151,7 +143,7 @@ impl LeaderPlan {
     }
 }
 
-/// Both calls answer from this coordinator alone, so that calls never chain while leadership changes.
+/// All calls answer from this coordinator alone, so that calls never chain while leadership changes.
 #[tonic::async_trait]
 impl PlacementService for LeaderPlan {
     async fn list_shortfalls(
@@ -167,8 +159,35 @@ impl PlacementService for LeaderPlan {
     async fn plan(&self, request: Request<PlanRequest>) -> Result<Response<PlanResponse>, Status> {
         let deadline = deadline_within(CallContext::of(&request)?, LEADER_TIMEOUT);
         self.check_leads()?;
-        Ok(Response::new(self.plan_here(request.into_inner(), deadline).await?))
+        Ok(Response::new(self.plan_here(commands(request.into_inner())?, deadline).await?))
     }
+
+    async fn plan_command(
+        &self,
+        request: Request<PlanCommandRequest>,
+    ) -> Result<Response<PlanResponse>, Status> {
+        let deadline = deadline_within(CallContext::of(&request)?, LEADER_TIMEOUT);
+        self.check_leads()?;
+        let command = serde_json::from_slice(&request.get_ref().command_json);
+        let command = command
+            .map_err(|error| invalid_argument("command_json", format!("{error}: upgrade the leader")))?;
+        Ok(Response::new(self.plan_here(vec![command], deadline).await?))
+    }
+}
+
+fn commands(PlanRequest { changes }: PlanRequest) -> Result<Vec<Command>, Status> {
+    if changes.len() > MAX_CHANGES {
+        return Err(invalid_argument("changes", format!("changes: plan at most {MAX_CHANGES} at a time")));
+    }
+    changes.into_iter().map(changes::planned).collect()
+}
+
+async fn in_time<T>(
+    deadline: Instant,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    let late = |_| status(Reason::NoQuorum, "the leader did not answer in time: ask again");
+    timeout_at(deadline, call).await.map_err(late)?.map(Response::into_inner)
 }
 
 fn request<T>(message: T, context: &CallContext, deadline: Instant) -> Request<T> {

@@ -247,6 +247,7 @@ mod tests {
                 quantization: None,
                 aliases: [].into(),
                 gpus: None,
+                launch: Default::default(),
                 id: ModelId::new("m").expect("a valid name"),
                 version: version.to_owned(),
                 architecture: "llama".parse().expect("a valid name"),

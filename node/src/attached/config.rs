@@ -49,6 +49,9 @@ pub struct EngineConfig {
     /// Arguments that are appended to the command for a model that has only a share of a GPU.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub share_arguments: Vec<String>,
+    /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_flags: Vec<String>,
     /// Environment variables for the program, in addition to those of the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -255,6 +258,18 @@ impl EngineConfig {
         }
         if let Some(Err(error)) = address.as_ref().map(|address| check_address(address)) {
             return Some(format!("{name}.address: {error}"));
+        }
+        if address.is_some() && !self.allowed_flags.is_empty() {
+            return Some(format!(
+                "{name}.allowed_flags: the node does not start an engine with an address: remove the key"
+            ));
+        }
+        if let Some(flag) =
+            self.allowed_flags.iter().find(|flag| !flag.starts_with('-') || flag.contains(['=', ' ']))
+        {
+            return Some(format!(
+                "{name}.allowed_flags: {flag:?} is not a flag: write it with its dashes and without a value"
+            ));
         }
         if self.served_model_name.is_some() && models.len() != 1 {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));

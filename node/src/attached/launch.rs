@@ -142,7 +142,7 @@ impl AttachedEngines {
             calls,
             process,
             context: usable_context(shard.assignment.spec.context, &info),
-            numerics: numerics(config, &info, shard.gpu),
+            numerics: numerics(config, &shard.assignment.spec.launch.engine_args, &info, shard.gpu),
             stall_limit: config.stall_limit(),
             only_embeds,
         })
@@ -204,9 +204,11 @@ impl AttachedEngines {
                 .and_then(DeviceAllocation::assigned_share)
                 .filter(|share| (1..Permille::WHOLE.0).contains(&share.0)),
         };
-        let arguments = config
+        let mut arguments = config
             .command(spec.task(), &values)
             .map_err(|unknown| io::Error::other(format!("unknown placeholder {{{unknown}}}")))?;
+        // A deployment's arguments get no placeholders, which would reveal the engine's key.
+        arguments.extend_from_slice(&spec.launch.engine_args);
         let path = config.environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
         let program = arguments.first().map_or("", String::as_str);
         let path = search_path(program, &path.unwrap_or_else(|| DEFAULT_PATH.into()))?;
@@ -291,10 +293,16 @@ fn usable_context(context: u32, info: &Value) -> usize {
 }
 
 /// Returns what tells replicas apart that may compute different tokens: engine, version, settings and kind of GPU.
-fn numerics(config: &EngineConfig, info: &Value, gpu: Option<&DeviceAllocation>) -> String {
+fn numerics(
+    config: &EngineConfig,
+    arguments: &[String],
+    info: &Value,
+    gpu: Option<&DeviceAllocation>,
+) -> String {
     let (_, field) = config.dialect.info_paths();
     let version = info.get(field).and_then(Value::as_str).unwrap_or("unknown");
-    let settings = (&config.command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
+    let command = [&config.command, arguments].concat();
+    let settings = (command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
     let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}")));
     format!("{}-{}", config.name, hash.get(..SETTINGS_DIGITS).unwrap_or(&hash))
 }

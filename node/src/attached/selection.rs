@@ -33,6 +33,11 @@ pub(super) enum EngineRefusal {
     Quantization(String),
     #[error("only the built-in engine runs reranking models: add the model without --engine {0}")]
     Rerank(String),
+    #[error(
+        "the engine {engine} does not allow the argument {argument:?}: add its flag to `allowed_flags` in the nodes' configuration, \
+         which lists {allowed}"
+    )]
+    Argument { engine: String, argument: String, allowed: String },
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -41,7 +46,8 @@ pub(super) fn select<'a>(
     spec: &ModelSpec,
 ) -> Result<Option<&'a EngineConfig>, EngineRefusal> {
     let Some(name) = spec.requires.engine() else {
-        return Ok(engines.iter().find(|engine| engine.serves(spec)));
+        let engine = engines.iter().find(|engine| engine.serves(spec));
+        return engine.map(|engine| check_arguments(engine, spec).map(|()| engine)).transpose();
     };
     let engine = engines.iter().find(|engine| engine.name == name);
     let engine = engine.ok_or_else(|| EngineRefusal::Unknown(name.to_owned()))?;
@@ -106,8 +112,26 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
     } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else {
-        Ok(())
+        check_arguments(engine, spec)
     }
+}
+
+/// Refuses every argument but the allowed flags and their values, so that an admin's credential cannot run commands on a node.
+fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
+    let arguments = spec.launch.engine_args.iter().map(String::as_str);
+    let unlisted =
+        spec.launch.flags().find(|flag| !engine.allowed_flags.iter().any(|allowed| allowed == flag));
+    let positional =
+        arguments.clone().next().filter(|first| spec.launch.flags().next() != first.split('=').next());
+    // Python's argparse and other parsers can read further arguments from `@FILE`.
+    let Some(argument) =
+        unlisted.or(positional).or_else(|| arguments.clone().find(|one| one.starts_with('@')))
+    else {
+        return Ok(());
+    };
+    let allowed =
+        if engine.allowed_flags.is_empty() { "none".to_owned() } else { engine.allowed_flags.join(", ") };
+    Err(EngineRefusal::Argument { engine: engine.name.clone(), argument: argument.to_owned(), allowed })
 }
 
 #[cfg(test)]
@@ -157,6 +181,7 @@ mod tests {
             quantization: None,
             aliases: BTreeSet::new(),
             gpus: None,
+            launch: Default::default(),
         }
     }
 
@@ -172,6 +197,30 @@ mod tests {
     fn reranker() -> ModelSpec {
         let profile = Some(ModelProfile { task: ModelTask::Rerank, ..ModelProfile::default() });
         ModelSpec { profile, ..spec("qwen3", WeightFormat::Safetensors) }
+    }
+
+    #[test]
+    fn only_allowed_flags_and_their_values_reach_an_engine() {
+        let engines = [engine("a", "completions", "allowed_flags = [\"--dtype\", \"--seed\"]")];
+        let refused = |arguments: &[&str]| {
+            let mut spec = requiring("a", spec("llama", WeightFormat::Gguf));
+            spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
+            match select(&engines, &spec) {
+                Err(EngineRefusal::Argument { argument, .. }) => Some(argument),
+                other => other.map(|_| None).unwrap(),
+            }
+        };
+        assert_eq!(refused(&["--dtype=half", "--seed", "-1"]), None);
+        for (arguments, culprit) in [
+            (&["--seed", "1", "--trust-remote-code"][..], "--trust-remote-code"),
+            (&["--dtyp=half"], "--dtyp"),
+            (&["--dtype", "--config=/file"], "--config"),
+            (&["--seed", "--", "x"], "--"),
+            (&["other/model", "--seed=1"], "other/model"),
+            (&["--seed", "@/file"], "@/file"),
+        ] {
+            assert_eq!(refused(arguments).as_deref(), Some(culprit));
+        }
     }
 
     #[test]

@@ -9,8 +9,8 @@ use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{
-    ArchitectureName, Bytes, InspectedModel, KvProfile, LayerRange, ModelId, ModelProfile, ModelSpec,
-    ModelTask, Quantization, Requirements,
+    ArchitectureName, Bytes, InspectedModel, KvProfile, LaunchOptions, LayerRange, ModelId, ModelProfile,
+    ModelSpec, ModelTask, Quantization, Requirements,
 };
 
 use super::DescribeError;
@@ -64,7 +64,8 @@ pub(super) fn gguf(
         BuiltInModel::check(file, size, Bytes(outside.map(|(_, tensor)| tensor.range.len() as u64).sum()));
     let shape = ModelShape::from_gguf(file.metadata());
     let mut shape = shape.map_err(|source| DescribeError::Shape { model: name.to_owned(), source })?;
-    ModelText::read(file.metadata()).map_err(|error| DescribeError::Text { model, source: error.into() })?;
+    ModelText::read(file.metadata(), &LaunchOptions::default())
+        .map_err(|error| DescribeError::Text { model, source: error.into() })?;
     let attached = ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
     let notes = std::mem::take(&mut shape.notes);
     let BuiltInModel { layers, context, profile } = match built_in {
@@ -108,7 +109,7 @@ impl FolderContents {
     ) -> Result<Self, DescribeError> {
         let shape = ModelShape::from_folder(small);
         let mut shape = shape.map_err(|source| DescribeError::Shape { model: model.to_string(), source })?;
-        match ModelText::from_folder(small) {
+        match ModelText::from_folder(small, &LaunchOptions::default()) {
             Ok(ModelText { template: Err(why), .. }) if shape.task == ModelTask::Generate => {
                 shape.notes.push(why);
             }
@@ -159,5 +160,6 @@ fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> Mod
         quantization: None,
         aliases: BTreeSet::new(),
         gpus: None,
+        launch: Default::default(),
     }
 }

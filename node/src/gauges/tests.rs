@@ -69,6 +69,7 @@ fn replica() -> ShardReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
         gpus: Vec::new(),
     }

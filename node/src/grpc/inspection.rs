@@ -40,8 +40,10 @@ impl InspectionService for InspectionGrpcService {
         &self,
         request: Request<InspectModelRequest>,
     ) -> Result<Response<InspectedModel>, Status> {
-        let InspectModelRequest { name, quantization } = request.into_inner();
-        let name = HubName::parse(&name).map_err(|error| invalid_argument("name", error.to_string()))?;
+        let InspectModelRequest { name, quantization, commit } = request.into_inner();
+        let name = HubName::parse(&name)
+            .and_then(|name| if commit.is_empty() { Ok(name) } else { name.at_commit(commit) });
+        let name = name.map_err(|error| invalid_argument("name", error.to_string()))?;
         let quantization = parse_quantization(&quantization)?;
         let _turn = self.inspections.acquire().await;
         let model = describe_on_hub(&name, quantization, &self.settings).await;

@@ -1,6 +1,7 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and read
 //! model files; coordinators call it to inspect models.
 
+mod counted;
 mod inspection;
 mod pipeline;
 mod service;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
-use helixflow_model::{ModelTask, NumericsClass, Sampling, StreamId, TokenId};
+use helixflow_actors::{GpuWatch, RequestCounter, RunningShard, ShardTable, find_shard};
+use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::counted::Counted;
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, ValidatedRequest, read_schema,
 };
@@ -31,17 +32,22 @@ impl ShardGrpcService {
     fn shard(&self, fence: Option<v1::Fence>, incarnation: u64) -> Result<Arc<NodeShard>, Status> {
         find_shard(&self.roster.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
     }
+
+    fn counter(&self, fence: Option<v1::Fence>) -> Arc<RequestCounter> {
+        let replica = ReplicaId(fence.unwrap_or_default().replica);
+        self.roster.borrow().get(&replica).map(|slot| Arc::clone(&slot.requests)).unwrap_or_default()
+    }
 }
 
 #[tonic::async_trait]
 impl ShardService for ShardGrpcService {
-    type GenerateStream = ResponseStream;
-    type EmbedStream = EmbeddingStream;
+    type GenerateStream = Counted<ResponseStream>;
+    type EmbedStream = Counted<EmbeddingStream>;
 
     async fn generate(
         &self,
         request: Request<v1::ShardGenerateRequest>,
-    ) -> Result<Response<ResponseStream>, Status> {
+    ) -> Result<Response<Self::GenerateStream>, Status> {
         let context = CallContext::of(&request)?.clone();
         let mut request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
@@ -68,8 +74,9 @@ impl ShardService for ShardGrpcService {
             request_id: context.request_id.into(),
             render_time_unix_ms: request.render_time_unix_ms,
         });
-        let stream = with_deadline(context.deadline, stream).await?;
-        Ok(Response::new(if request.heartbeats { stream.with_heartbeats() } else { stream }))
+        let stream = with_deadline(context.deadline, stream).await;
+        let stream = stream.map(|stream| if request.heartbeats { stream.with_heartbeats() } else { stream });
+        Counted::new(stream, self.counter(request.fence)).map(Response::new)
     }
 
     async fn tokenize(
@@ -95,12 +102,13 @@ impl ShardService for ShardGrpcService {
     async fn embed(
         &self,
         request: Request<v1::ShardEmbedRequest>,
-    ) -> Result<Response<EmbeddingStream>, Status> {
+    ) -> Result<Response<Self::EmbedStream>, Status> {
         let deadline = CallContext::of(&request)?.deadline;
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let input = EmbeddingInput::from_proto(request)?;
-        with_deadline(deadline, shard.engine()?.embed(input, deadline)).await.map(Response::new)
+        let (counter, input) = (self.counter(request.fence), EmbeddingInput::from_proto(request)?);
+        Counted::new(with_deadline(deadline, shard.engine()?.embed(input, deadline)).await, counter)
+            .map(Response::new)
     }
 }
 

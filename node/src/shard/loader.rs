@@ -8,7 +8,7 @@ use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
-use helixflow_model::{Bytes, GpuUse, LayerRange, ModelSpec, ModelTask, NodeInventory};
+use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
 use tokio::sync::watch;
 
 use super::engine_shard::EngineShard;
@@ -149,10 +149,10 @@ impl ShardLoader {
         gpu: Option<DeviceAllocation>,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
-        let model = weights.path().to_owned();
+        let (model, options) = (weights.path().to_owned(), assignment.spec.launch.clone());
         let text = background::run(move || match &weights {
-            ShardFiles::Folder(folder) => Ok(ModelText::from_folder(&folder.small_files()?)?),
-            gguf => read_text(&gguf.open()?),
+            ShardFiles::Folder(folder) => Ok(ModelText::from_folder(&folder.small_files()?, &options)?),
+            gguf => read_text(&gguf.open()?, &options),
         });
         let text = text.await.ok_or(ModelLoadError::Panicked)??;
         let files = EngineShardFiles { assignment, model, text: &text, gpu: gpu.as_ref() };
@@ -248,7 +248,7 @@ fn load(
     let hyper = Hyperparameters::read(tensors(&model))?;
     check_layers(hyper.num_hidden_layers, spec)?;
     let is_first = layers.first == 0;
-    let text = is_first.then(|| read_text(&model)).transpose()?;
+    let text = is_first.then(|| read_text(&model, &spec.launch)).transpose()?;
     let pages = match kv_memory {
         Some(memory) => kv_pages(&hyper, layers, memory),
         None => kv_pages(&hyper, hyper.all_layers(), spec.kv_memory()),
@@ -274,7 +274,7 @@ fn load_encoder(
     notes: &ShardStatusText,
 ) -> Result<(Encoder, ModelText), ModelLoadError> {
     let model = files.open()?;
-    let text = read_text(&model)?;
+    let text = read_text(&model, &spec.launch)?;
     let encoder = Encoder::load(tensors(&model), threads, KernelSet::best(), &mut loading_progress(notes))?;
     check_layers(encoder.parameters().num_hidden_layers, spec)?;
     Ok((encoder, text))
@@ -287,10 +287,10 @@ fn tensors(model: &OpenModel) -> &dyn TensorSource {
     }
 }
 
-fn read_text(model: &OpenModel) -> Result<ModelText, ModelLoadError> {
+fn read_text(model: &OpenModel, options: &LaunchOptions) -> Result<ModelText, ModelLoadError> {
     Ok(match model {
-        OpenModel::Gguf(file) => ModelText::read(file.metadata())?,
-        OpenModel::Safetensors(_, small) => ModelText::from_folder(small)?,
+        OpenModel::Gguf(file) => ModelText::read(file.metadata(), options)?,
+        OpenModel::Safetensors(_, small) => ModelText::from_folder(small, options)?,
     })
 }
 

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use helixflow_engine::gguf::{GgufError, Metadata};
-use helixflow_model::TokenId;
+use helixflow_model::{LaunchOptions, TokenId};
 use helixflow_text::{
     ChatTemplate, HuggingFaceError, TokenType, Tokenizer, UnknownTokenType, Vocabulary, VocabularyError,
     chat_template,
@@ -48,25 +48,43 @@ impl TextError {
 
 impl ModelText {
     /// Reads the vocabulary, the chat template and the default sampling of a GGUF file.
-    pub(crate) fn read(metadata: Metadata<'_>) -> Result<Self, TextError> {
+    pub(crate) fn read(metadata: Metadata<'_>, options: &LaunchOptions) -> Result<Self, TextError> {
         let vocabulary = vocabulary(metadata)?;
         let tokenizer = Tokenizer::new(&vocabulary)?;
-        Ok(Self::new(tokenizer, vocabulary.chat_template.as_deref(), DefaultSampling::from_gguf(metadata)))
+        Ok(Self::new(
+            tokenizer,
+            vocabulary.chat_template.as_deref(),
+            DefaultSampling::from_gguf(metadata),
+            options,
+        ))
     }
 
     /// Reads the same from the small files of a Hugging Face folder, by their paths.
-    pub(crate) fn from_folder(files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+    pub(crate) fn from_folder(
+        files: &BTreeMap<String, Vec<u8>>,
+        options: &LaunchOptions,
+    ) -> Result<Self, TextError> {
         let tokenizer = Tokenizer::from_hugging_face(files)?;
-        Ok(Self::new(tokenizer, chat_template(files).as_deref(), DefaultSampling::from_folder(files)))
+        Ok(Self::new(
+            tokenizer,
+            chat_template(files).as_deref(),
+            DefaultSampling::from_folder(files),
+            options,
+        ))
     }
 
     /// Logs what is wrong with the tokenizer or the template but does not prevent the model's use.
-    fn new(tokenizer: Tokenizer, template: Option<&str>, sampling: DefaultSampling) -> Self {
+    fn new(
+        tokenizer: Tokenizer,
+        template: Option<&str>,
+        sampling: DefaultSampling,
+        options: &LaunchOptions,
+    ) -> Self {
         for warning in tokenizer.warnings() {
             tracing::warn!(warning, "the model's vocabulary has a non-fatal problem");
         }
         let source = template.filter(|source| !source.trim().is_empty());
-        let template = match source.map(|source| ChatTemplate::new(source, &tokenizer)) {
+        let template = match source.map(|source| ChatTemplate::with_parsers(source, &tokenizer, options)) {
             None => Err("this model has no chat template; call Generate with a text prompt".to_owned()),
             Some(template) => template.map_err(|error| {
                 let cause = error.source().map(|cause| format!(" ({cause})")).unwrap_or_default();

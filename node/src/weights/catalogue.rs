@@ -91,6 +91,8 @@ struct EntryFields {
     aliases: BTreeSet<String>,
     #[serde(skip)]
     gpus: Option<helixflow_model::GpuRequest>,
+    #[serde(skip)]
+    launch: helixflow_model::LaunchOptions,
 }
 
 impl Catalogue {

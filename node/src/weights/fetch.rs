@@ -26,7 +26,7 @@ use super::hub_client::HubClient;
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::{FetchProgress, FetchStage, ProgressReporter, run_on_thread};
 use super::settings::FetchSettings;
-use super::source::{format_source, validate_source};
+use super::source::validate_source;
 use super::store::fetch_stored;
 use super::{hub, pip};
 use crate::peers::PeerNetwork;
@@ -226,7 +226,7 @@ impl Fetcher {
         for source in &self.file.sources {
             match fetch_source(source, job, &self.settings, &self.dir.join(link_name(&self.file.id))).await {
                 Ok(_) => return Ok(()),
-                Err(error) => self.record(&mut failures, format_source(source), error)?,
+                Err(error) => self.record(&mut failures, source.to_string(), error)?,
             }
         }
         Err(FetchError::AllSourcesFailed { model: self.file.id.clone(), failures })

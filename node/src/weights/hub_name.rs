@@ -61,6 +61,16 @@ impl HubName {
         name.ok_or_else(|| InvalidHubName(text.to_owned()))
     }
 
+    /// Returns the name with a commit in place of its revision. The id and the aliases stay.
+    pub(crate) fn at_commit(self, commit: String) -> Result<Self, InvalidHubName> {
+        if is_path(&commit) { Ok(Self { revision: commit, ..self }) } else { Err(InvalidHubName(commit)) }
+    }
+
+    /// Returns the model's id, unless the user chooses another.
+    pub const fn id(&self) -> &ModelId {
+        &self.id
+    }
+
     /// Returns whether the text can only be meant as a model on the hub, and not as a path.
     pub fn is_address(text: &str) -> bool {
         ["https:", "hf:"].iter().chain(&HOSTS).any(|start| text.starts_with(start))

@@ -62,5 +62,5 @@ pub(crate) use progress::{ProgressReporter, run_on_thread};
 pub use selection::SelectionError;
 pub use settings::{FetchLimits, FetchSettings, SecretText};
 pub(crate) use shard_files::{OpenModel, ShardFiles, WeightCache};
-pub use source::{InvalidSource, format_source, parse_source};
+pub use source::{InvalidSource, parse_source};
 pub use store::push;

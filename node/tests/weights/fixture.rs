@@ -77,6 +77,7 @@ impl Fixture {
             quantization: None,
             aliases: [].into(),
             gpus: None,
+            launch: Default::default(),
         }
     }
 

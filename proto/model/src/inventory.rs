@@ -1,8 +1,32 @@
 //! A node's inventory: its GPUs, their interconnect, and the engines that compute on them. Placement assigns GPUs from it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::ids::is_name_byte;
 use crate::{Bytes, DeviceKind, GpuId, GpuTraits, ModelId, ModelSpec, ModelTask};
+
+const MAX_LABELS: usize = 32;
+const MAX_LABEL_BYTES: usize = 128;
+
+/// The labels of a node, or those that a deployment requires of one.
+pub type NodeLabels = BTreeMap<String, String>;
+
+/// Checks the number of labels and their characters. The error says what to write instead.
+pub fn check_labels(labels: &NodeLabels) -> Result<(), String> {
+    if labels.len() > MAX_LABELS {
+        return Err(format!("use at most {MAX_LABELS} labels"));
+    }
+    let is_name =
+        |text: &String| (1..=MAX_LABEL_BYTES).contains(&text.len()) && text.bytes().all(is_name_byte);
+    match labels.iter().flat_map(|(key, value)| [key, value]).find(|text| !is_name(text)) {
+        Some(text) => Err(format!(
+            "{text:?} is not valid: use 1 to {MAX_LABEL_BYTES} letters, digits, '.', '_', '-', ':' or '/'"
+        )),
+        None => Ok(()),
+    }
+}
 
 /// What a node registers when it joins. A node of an earlier release has the default, without GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +39,9 @@ pub struct NodeInventory {
     pub engines: Vec<EngineProfile>,
     /// Whether the built-in engine computes on the GPUs instead of the CPU.
     pub built_in_uses_gpus: bool,
+    /// The labels from the node's configuration, by which deployments select nodes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: NodeLabels,
 }
 
 /// One GPU of a node.
@@ -98,6 +125,11 @@ pub enum GpuUse {
 impl NodeInventory {
     /// Maximum number of GPUs of a node.
     pub const MAX_GPUS: usize = 64;
+
+    /// Returns whether the node has every label of a selector.
+    pub fn matches(&self, selector: &NodeLabels) -> bool {
+        selector.iter().all(|(key, value)| self.labels.get(key) == Some(value))
+    }
 
     /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in engine.
     pub fn engine(&self, spec: &ModelSpec, format: WeightFormat) -> Option<&EngineProfile> {

@@ -4,6 +4,7 @@
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
 mod clock_reasons;
+mod deployment;
 mod deprecated;
 mod gpu;
 mod gpu_request;
@@ -11,6 +12,7 @@ mod identity;
 mod ids;
 mod inspected_model;
 mod inventory;
+mod launch_options;
 mod model_profile;
 mod model_spec;
 mod placement;
@@ -23,6 +25,7 @@ mod sensor_value;
 mod units;
 
 pub use clock_reasons::ClockReasons;
+pub use deployment::{DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]
 pub use deprecated::{
     BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
@@ -38,8 +41,10 @@ pub use ids::{
 };
 pub use inspected_model::InspectedModel;
 pub use inventory::{
-    EngineGpus, EngineProfile, GpuScaling, GpuUse, InventoryGpu, NodeInventory, WeightFormat,
+    EngineGpus, EngineProfile, GpuScaling, GpuUse, InventoryGpu, NodeInventory, NodeLabels, WeightFormat,
+    check_labels,
 };
+pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile, ModelTask};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, Quantization, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};
@@ -47,7 +52,7 @@ pub use reading::{
     DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,
 };
 pub use region_status::RegionStatus;
-pub use report::{GpuAssessment, GpuReport, LoadReport, NodeReport, ShardReport};
+pub use report::{GpuAssessment, GpuReport, LoadReport, NodeReport, RequestCounts, ShardReport};
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use sampling::{
     FinishReason, HEARTBEAT_INTERVAL, InvalidSampling, MAX_CHOICES, MAX_LOGPROBS, MAX_STOP_BYTES,

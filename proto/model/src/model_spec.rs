@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ArchitectureName, Bytes, GpuRequest, InvalidName, KvProfile, ModelId, ModelProfile, ModelTask,
-    Requirements, engine_feature,
+    ArchitectureName, Bytes, GpuRequest, InvalidName, KvProfile, LaunchOptions, ModelId, ModelProfile,
+    ModelTask, Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -52,6 +52,18 @@ pub enum ModelSource {
     },
     /// The address of an object store, such as `s3://bucket/folder`, to which the model was pushed.
     Store(String),
+}
+
+impl fmt::Display for ModelSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Path(path) => write!(f, "path:{path}"),
+            Self::Pypi { package, version, member } => write!(f, "pypi:{package}=={version}#{member}"),
+            Self::Hf { repo, revision, file } if file.is_empty() => write!(f, "hf:{repo}@{revision}"),
+            Self::Hf { repo, revision, file } => write!(f, "hf:{repo}@{revision}#{file}"),
+            Self::Store(address) => f.write_str(address),
+        }
+    }
 }
 
 /// A part of a model's file: its header, the tensors of one layer, or another tensor. Its hash names it, so versions with the same
@@ -163,6 +175,9 @@ pub struct ModelSpec {
     /// The GPUs of each replica. Without a request, placement derives their number from the model's memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<GpuRequest>,
+    /// Its engine arguments and parser overrides.
+    #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
+    pub launch: LaunchOptions,
 }
 
 impl ModelSpec {

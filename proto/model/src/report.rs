@@ -64,6 +64,15 @@ pub struct LoadReport {
     pub sequences: u32,
 }
 
+/// The requests that a replica has ended since it was assigned to its node. Cancelled and invalid ones do not count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestCounts {
+    /// The requests that it answered.
+    pub succeeded: u64,
+    /// The requests that failed by a fault of its engine.
+    pub failed: u64,
+}
+
 /// The state of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReport {
@@ -88,6 +97,9 @@ pub struct ShardReport {
     /// Whether its node takes typed chat requests. Those of earlier releases do not.
     #[serde(default)]
     pub takes_chat_input: bool,
+    /// Its finished requests, by which the leader judges a canary.
+    #[serde(default)]
+    pub requests: RequestCounts,
 }
 
 /// The state of a node at one moment.

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 28] = [
+const TABLE: [Row; 29] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -55,7 +55,7 @@ const TABLE: [Row; 28] = [
     row("helixflow.v1.RecordService", &[Operator], &["ReadRecords"]),
     row("helixflow.v1.ComplianceService", &[Coordinator], &["Inspect"]),
     row("helixflow.v1.ComplianceService", &[Operator], &["FindTenant", "EraseTenant", "CollectEvidence"]),
-    row("helixflow.v1.PlacementService", &[Coordinator], &["ListShortfalls", "Plan"]),
+    row("helixflow.v1.PlacementService", &[Coordinator], &["ListShortfalls", "Plan", "PlanCommand"]),
     row("helixflow.v1.RaftService", &[Coordinator], &["Describe", "PreVote", "Vote", "Append", "Snapshot", "TransferLeader", "Propose", "ReadIndex", "Change"]),
     row("helixflow.v1.ClusterService", &[Node], &["JoinNode", "WatchNode"]),
     row("helixflow.v1.ClusterService", &[Operator, Coordinator], &["Status", "ListCoordinators", "AddCoordinator"]),
@@ -64,6 +64,7 @@ const TABLE: [Row; 28] = [
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
+    row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join"]),
     row("helixflow.v1.IdentityService", HOLDERS_OF_CERTIFICATES, &["Renew", "WatchTrust"]),
     row("helixflow.v1.IdentityService", &[Operator, Coordinator], &["CreateJoinToken"]),

@@ -12,12 +12,13 @@ convert_enums! {
 }
 
 impl From<NodeInventory> for v1::NodeInventory {
-    fn from(NodeInventory { host, gpus, engines, built_in_uses_gpus }: NodeInventory) -> Self {
+    fn from(NodeInventory { host, gpus, engines, built_in_uses_gpus, labels }: NodeInventory) -> Self {
         Self {
             host,
             gpus: gpus.into_iter().map(Into::into).collect(),
             engines: engines.into_iter().map(Into::into).collect(),
             built_in_uses_gpus,
+            labels,
         }
     }
 }
@@ -31,6 +32,7 @@ impl TryFrom<v1::NodeInventory> for NodeInventory {
             gpus: wire.gpus.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             engines: wire.engines.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             built_in_uses_gpus: wire.built_in_uses_gpus,
+            labels: wire.labels,
         })
     }
 }

@@ -17,6 +17,7 @@ pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails
         quantization: spec.quantization.map_or("", Quantization::as_str).to_owned(),
         aliases: spec.aliases.iter().cloned().collect(),
         gpu_thousandths: spec.gpus.map_or(0, GpuRequest::thousandths),
+        launch: (!spec.launch.is_empty()).then(|| spec.launch.clone().into()),
     };
     (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
 }
@@ -27,7 +28,7 @@ pub fn model_from_wire(
     details: Option<v1::ModelDetails>,
 ) -> Result<ModelSpec, InvalidMessage> {
     let spec = ModelSpec::try_from(model.ok_or_else(|| InvalidMessage::missing("model"))?)?;
-    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths } =
+    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths, launch } =
         details.unwrap_or_default();
     Ok(ModelSpec {
         profile: profile.map(Into::into),
@@ -35,6 +36,7 @@ pub fn model_from_wire(
         quantization: parse_quantization(&quantization)?,
         aliases: aliases.into_iter().collect(),
         gpus: parse_gpu_request(gpu_thousandths)?,
+        launch: launch.unwrap_or_default().into(),
         ..spec
     })
 }
@@ -86,6 +88,7 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             quantization: None,
             aliases: [].into(),
             gpus: None,
+            launch: Default::default(),
         })
     }
 }
@@ -285,6 +288,7 @@ mod tests {
             quantization: Some(Quantization::Q4K),
             aliases: ["owner/name".to_owned()].into(),
             gpus: None,
+            launch: Default::default(),
         }
     }
 

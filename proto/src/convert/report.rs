@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Epoch, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, ShardPhase,
-    ShardReport, Zone,
+    Bytes, Epoch, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, RequestCounts,
+    ShardPhase, ShardReport, Zone,
 };
 
 use super::InvalidMessage;
@@ -57,6 +57,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: report.takes_chat_input,
+            requests: Some(report.requests.into()),
             boards: report.gpus.into_iter().map(Into::into).collect(),
         }
     }
@@ -77,6 +78,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
             takes_chat_input: wire.takes_chat_input,
+            requests: wire.requests.unwrap_or_default().into(),
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
@@ -91,6 +93,7 @@ convert_structs! {
     LoadReport {
         queued, active, kv_pages_free, kv_pages_total, prefill_backlog, millitokens_per_second, busy_milli, sequences,
     }
+    RequestCounts { succeeded, failed }
 }
 
 #[cfg(test)]
@@ -118,6 +121,7 @@ mod tests {
                 detail: String::new(),
                 numerics: NumericsClass("cpu-1".to_owned()),
                 takes_chat_input: true,
+                requests: Default::default(),
                 load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..Default::default() },
                 gpus: vec![GpuId::new("simulated-0").expect("a valid name")],
             }],

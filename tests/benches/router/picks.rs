@@ -54,6 +54,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         detail: String::new(),
         numerics: NumericsClass(String::new()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
     };

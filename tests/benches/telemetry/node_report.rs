@@ -41,6 +41,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
         takes_chat_input: true,
+        requests: Default::default(),
         fence: Some(fence),
         epoch: 1,
         model: MODEL.to_owned(),

@@ -28,6 +28,7 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             quantization: None,
             aliases: [].into(),
             gpus: None,
+            launch: Default::default(),
             id: model,
             version: "1".to_owned(),
             architecture: "llama".parse().expect("a valid name"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use comfy_table::Table;
 use helixflow_model::ModelSpec;
-use helixflow_node::weights::{self, Catalogue};
+use helixflow_node::weights::Catalogue;
 use helixflow_proto::shown::ShownStatus;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -56,7 +56,7 @@ fn catalogue_table(models: &[ModelSpec]) -> Table {
         "sources",
     ]);
     for model in models {
-        let sources: Vec<String> = model.sources.iter().map(weights::format_source).collect();
+        let sources: Vec<String> = model.sources.iter().map(ToString::to_string).collect();
         table.add_row([
             model.id.to_string(),
             model.version.clone(),

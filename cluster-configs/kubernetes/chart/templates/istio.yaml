@@ -131,6 +131,7 @@ spec:
             paths:
               - /helixflow.v1.ClusterService/*
               - /helixflow.v1.ModelService/*
+              - /helixflow.v1.DeploymentService/*
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords

@@ -38,6 +38,7 @@ pub fn replica(phase: ShardPhase) -> ShardReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
     }

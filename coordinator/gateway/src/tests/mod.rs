@@ -350,6 +350,7 @@ fn spec() -> ModelSpec {
         quantization: None,
         aliases: [].into(),
         gpus: None,
+        launch: Default::default(),
         id: ModelId::new("m").expect("a valid name"),
         version: "1".to_owned(),
         architecture: "llama".parse().expect("a valid name"),
@@ -373,6 +374,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
     };

@@ -31,6 +31,7 @@ fn spec() -> ModelSpec {
         quantization: None,
         aliases: [].into(),
         gpus: None,
+        launch: Default::default(),
     }
 }
 

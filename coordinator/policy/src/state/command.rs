@@ -28,6 +28,7 @@ use super::{
 /// A change, proposed through the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
+#[expect(clippy::large_enum_variant, reason = "a command is moved a few times on its way to the disk")]
 pub enum Command {
     /// Creates the cluster. Every other command is refused before it.
     Bootstrap {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use helixflow_model::{EngineProfile, GpuId, InventoryGpu, NodeId, NodeInventory, Permille};
+use helixflow_model::{EngineProfile, GpuId, InventoryGpu, NodeId, NodeInventory, Permille, check_labels};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -130,7 +130,7 @@ impl ClusterState {
     }
 }
 
-fn is_valid(NodeInventory { host, gpus, engines, .. }: &NodeInventory) -> bool {
+fn is_valid(NodeInventory { host, gpus, engines, labels, .. }: &NodeInventory) -> bool {
     let is_name = |name: &String| name.len() <= MAX_ADDRESS_BYTES && !name.contains(char::is_control);
     let mut ids = BTreeSet::new();
     let is_gpu = |gpu: &InventoryGpu| {
@@ -142,6 +142,7 @@ fn is_valid(NodeInventory { host, gpus, engines, .. }: &NodeInventory) -> bool {
         is_name(&engine.name) && engine.models.len() <= MAX_MODELS && has_gpus
     };
     is_name(host)
+        && check_labels(labels).is_ok()
         && gpus.len() <= NodeInventory::MAX_GPUS
         && gpus.iter().all(is_gpu)
         && engines.len() <= MAX_ENGINES

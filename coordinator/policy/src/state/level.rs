@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = GPU_OWNERSHIP;
+pub const FEATURE_LEVEL: FeatureLevel = DEPLOYMENTS;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -22,6 +22,8 @@ const OPERATOR_SETTINGS: FeatureLevel = FeatureLevel(4);
 pub const NAMED_FIELDS: FeatureLevel = FeatureLevel(5);
 /// Nodes register their GPUs, shards claim them, and models request them.
 const GPU_OWNERSHIP: FeatureLevel = FeatureLevel(6);
+/// The state has deployments, versions have launch options, and nodes have labels.
+const DEPLOYMENTS: FeatureLevel = FeatureLevel(7);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -29,6 +31,7 @@ impl Command {
         match self {
             Self::AddVersion { spec, settings: None } => level_of_spec(spec),
             Self::AddVersion { spec, settings: Some(_) } => level_of_spec(spec).max(OPERATOR_SETTINGS),
+            Self::RegisterInventory { inventory, .. } if !inventory.labels.is_empty() => DEPLOYMENTS,
             Self::RegisterInventory { .. } => GPU_OWNERSHIP,
             Self::ApplyPlan { moves, .. } if moves.to_old().is_none() => GPU_OWNERSHIP,
             Self::Bootstrap { .. }
@@ -70,7 +73,9 @@ impl Command {
 
 fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {
     let is_in_store = spec.sources.iter().any(|source| matches!(source, ModelSource::Store(_)));
-    if spec.gpus.is_some() {
+    if !spec.launch.is_empty() {
+        DEPLOYMENTS
+    } else if spec.gpus.is_some() {
         GPU_OWNERSHIP
     } else if spec.to_old().is_none() {
         NAMED_FIELDS

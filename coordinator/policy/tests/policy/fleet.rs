@@ -35,6 +35,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         detail: String::new(),
         numerics: NumericsClass("cpu-1".to_owned()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
         gpus: Vec::new(),
     };

@@ -37,7 +37,13 @@ pub(crate) fn server(gpus: u32) -> NodeInventory {
         gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::PowerOfTwo, can_share: true }),
     };
     let gpus = (0..gpus).map(describe).collect();
-    NodeInventory { host: "host".to_owned(), gpus, engines: vec![engine], built_in_uses_gpus: false }
+    NodeInventory {
+        host: "host".to_owned(),
+        gpus,
+        engines: vec![engine],
+        built_in_uses_gpus: false,
+        labels: Default::default(),
+    }
 }
 
 pub(crate) fn register(state: &mut ClusterState, node: u64, inventory: NodeInventory) {

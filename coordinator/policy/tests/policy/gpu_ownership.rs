@@ -192,6 +192,7 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
         detail: String::new(),
         numerics: NumericsClass(String::new()),
         takes_chat_input: true,
+        requests: Default::default(),
         load: LoadReport::default(),
         gpus: gpus.clone(),
     };

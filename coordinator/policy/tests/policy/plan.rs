@@ -318,6 +318,7 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
             detail: String::new(),
             numerics: NumericsClass("cpu-1".to_owned()),
             takes_chat_input: true,
+            requests: Default::default(),
             load: LoadReport::default(),
             gpus: Vec::new(),
         }],

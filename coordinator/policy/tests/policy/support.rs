@@ -47,6 +47,7 @@ pub(crate) fn spec(name: &str, memory: u64, replicas: u32) -> ModelSpec {
         quantization: None,
         aliases: [].into(),
         gpus: None,
+        launch: Default::default(),
     }
 }
 

@@ -115,6 +115,7 @@ fn spec(name: &str, requires: Requirements) -> ModelSpec {
         quantization: None,
         aliases: [].into(),
         gpus: None,
+        launch: Default::default(),
     }
 }
 

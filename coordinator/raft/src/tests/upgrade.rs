@@ -46,6 +46,7 @@ fn add_described_model() -> Command {
         quantization: Some(Quantization::Q4K),
         aliases: ["Qwen/Qwen3-8B@main".to_owned()].into(),
         gpus: None,
+        launch: Default::default(),
         ..demanding()
     };
     Command::AddVersion { spec, settings: Some(Box::default()) }

@@ -73,14 +73,14 @@ pub(super) const DEEPSEEK_R1: &str = "deepseek-r1";
 pub(super) const DEEPSEEK_V3: &str = "deepseek-v3.1";
 pub(super) const KIMI_K2: &str = "kimi-k2";
 
-/// The markers around reasoning. A template has each pair of which it writes one.
-pub(super) const REASONING: [(&str, &str); 6] = [
-    ("<think>", "</think>"),
-    ("[THINK]", "[/THINK]"),
-    ("<|channel>thought", "<channel|>"),
-    ("<|open|>think<|sep|>", "<|close|>think<|sep|>"),
-    ("<mm:think>", "</mm:think>"),
-    ("<seed:think>", "</seed:think>"),
+/// The name of each reasoning parser, and its markers. A template has each pair of which it writes one.
+pub(super) const REASONING: [(&str, &str, &str); 6] = [
+    ("think", "<think>", "</think>"),
+    ("mistral", "[THINK]", "[/THINK]"),
+    ("gemma-4", "<|channel>thought", "<channel|>"),
+    ("kimi-k3", "<|open|>think<|sep|>", "<|close|>think<|sep|>"),
+    ("minimax-m3", "<mm:think>", "</mm:think>"),
+    ("seed", "<seed:think>", "</seed:think>"),
 ];
 
 /// Qwen 2.5 and 3, Hermes, Mistral Nemo, Granite, Nemotron Nano 2, MiniMax M1, and any template that matches no other format.
@@ -153,3 +153,20 @@ pub(super) static FORMATS: [CallFormat; 14] = [
         (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"),
     ])},
 ];
+
+#[cfg(test)]
+mod tests {
+    use helixflow_model::LaunchOptions;
+
+    use super::*;
+
+    #[test]
+    fn a_deployment_can_name_exactly_the_parsers_that_exist() {
+        let mut calls: Vec<_> = FORMATS.iter().chain([&JSON]).map(|format| format.name).collect();
+        let mut reasoning: Vec<_> = REASONING.iter().map(|(name, ..)| *name).chain(["none"]).collect();
+        calls.sort_unstable();
+        reasoning.sort_unstable();
+        assert_eq!(calls, LaunchOptions::TOOL_CALL_PARSERS);
+        assert_eq!(reasoning, LaunchOptions::REASONING_PARSERS);
+    }
+}

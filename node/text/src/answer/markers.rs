@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use helixflow_model::TokenId;
+use helixflow_model::{LaunchOptions, TokenId};
 
 use super::formats::{
     CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
@@ -44,12 +44,20 @@ pub struct AnswerFormat {
 }
 
 impl AnswerFormat {
-    /// Chooses the format by the texts that a chat template writes.
-    pub(crate) fn detect(template_text: &str, tokenizer: &Tokenizer) -> Self {
+    /// Chooses the format that the options name, or else the one whose texts a chat template writes.
+    pub(crate) fn detect(template_text: &str, tokenizer: &Tokenizer, options: &LaunchOptions) -> Self {
         let has = |sign: &&str| template_text.contains(sign);
-        let calls = FORMATS.iter().find(|format| format.signs.iter().all(has)).unwrap_or(&JSON);
-        let reasoning: Vec<_> =
-            REASONING.into_iter().filter(|(open, close)| has(open) || has(close)).collect();
+        let is_chosen = |parser: &Option<String>, name: &str, is_implied: bool| {
+            parser.as_ref().map_or(is_implied, |parser| parser == name)
+        };
+        let calls = FORMATS
+            .iter()
+            .find(|format| is_chosen(&options.tool_call_parser, format.name, format.signs.iter().all(has)));
+        let calls = calls.unwrap_or(&JSON);
+        let reasoning = REASONING.iter().filter(|(name, open, close)| {
+            is_chosen(&options.reasoning_parser, name, has(open) || has(close))
+        });
+        let reasoning: Vec<_> = reasoning.map(|(_, open, close)| (*open, *close)).collect();
         let is_control = |(id, text): &(TokenId, &str)| {
             text.len() > 1 && tokenizer.token_bytes(*id).is_ok_and(<[u8]>::is_empty)
         };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::sync::{Arc, OnceLock};
 
+use helixflow_model::LaunchOptions;
 use minijinja::{Environment, ErrorKind, Value};
 use serde_json::{Map, Value as Json};
 
@@ -108,6 +109,15 @@ struct Globals {
 impl ChatTemplate {
     /// Parses a template. `tokenizer` must belong to the same model.
     pub fn new(source: &str, tokenizer: &Tokenizer) -> Result<Self, ChatError> {
+        Self::with_parsers(source, tokenizer, &LaunchOptions::default())
+    }
+
+    /// Parses a template whose answers are read by the parsers that the options name.
+    pub fn with_parsers(
+        source: &str,
+        tokenizer: &Tokenizer,
+        options: &LaunchOptions,
+    ) -> Result<Self, ChatError> {
         if source.len() > MAX_TEMPLATE_BYTES {
             return Err(ChatError::TemplateTooLong(source.len()));
         }
@@ -120,7 +130,7 @@ impl ChatTemplate {
             jinja,
             source: source.to_owned(),
             control: marks::control_texts(&tokenizer.control_texts(), source),
-            format: Arc::new(AnswerFormat::detect(&written, tokenizer)),
+            format: Arc::new(AnswerFormat::detect(&written, tokenizer, options)),
             capabilities: OnceLock::new(),
         })
     }

@@ -205,6 +205,17 @@ pub(crate) struct Model {
 }
 
 impl Model {
+    /// Returns the model with these parsers in place of those that its template implies.
+    pub(crate) fn with_parsers(self, tool_calls: &str, reasoning: &str) -> Self {
+        let options = helixflow_model::LaunchOptions {
+            tool_call_parser: Some(tool_calls.to_owned()),
+            reasoning_parser: Some(reasoning.to_owned()),
+            ..Default::default()
+        };
+        let source = "<think></think><tool_call><arg_key>";
+        Self { template: ChatTemplate::with_parsers(source, &self.tokenizer, &options).unwrap(), ..self }
+    }
+
     pub(crate) fn options(&self, tools: impl IntoIterator<Item = (String, Value)>) -> AnswerOptions {
         AnswerOptions {
             format: Arc::clone(self.template.answer_format()),

@@ -40,6 +40,17 @@ fn answer(reasoning: &str, text: &str, arguments: &[Value]) -> Answer {
     Answer { reasoning: reasoning.to_owned(), text: text.to_owned(), calls }
 }
 
+#[test]
+fn parsers_that_a_deployment_names_replace_those_of_the_template() {
+    let read = |reasoning: &str, text: &str| {
+        let model = Family::named("glm").model(false).with_parsers("mistral", reasoning);
+        model.read(model.options(tools()), text, &[1])
+    };
+    let text = r#"[THINK]r[/THINK]t[TOOL_CALLS]f[ARGS]{"a": "x"}"#;
+    assert_eq!(read("mistral", text), answer("r", "t", &[json!({ "a": "x" })]));
+    assert_eq!(read("none", "<think>r</think>t"), answer("", "<think>r</think>t", &[]));
+}
+
 fn schema(value: &Value) -> Value {
     match value {
         Value::Object(members) => {

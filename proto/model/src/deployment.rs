@@ -1,0 +1,209 @@
+//! A deployment: the desired state of one model name, which admins change. Model versions are immutable, and are derived from it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{GpuRequest, LaunchOptions, ModelSpec, NodeLabels, Quantization, Region, TenantId, check_labels};
+
+const MAX_MODEL_BYTES: usize = 4096;
+const MAX_ENGINE_ARGS: usize = 64;
+const MAX_ENGINE_ARG_BYTES: usize = 1024;
+const MAX_REGIONS: usize = 64;
+const MAX_TENANTS: usize = 256;
+const MAX_REPLICAS: u32 = 16_384;
+
+/// The settings of a deployment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeploymentSpec {
+    /// The settings whose change starts a rollout.
+    pub template: ReplicaTemplate,
+    /// The desired number of replicas.
+    pub replicas: u32,
+    /// Other names by which clients may request the model.
+    pub aliases: BTreeSet<String>,
+    /// The tenants that may use the model; all if empty.
+    pub tenants: BTreeSet<TenantId>,
+    /// When GPUs run out, a deployment displaces the replicas of those with a lower priority.
+    pub priority: i32,
+    /// For how many seconds a coordinator without a quorum serves the model; without limit by default.
+    pub max_staleness_s: Option<u32>,
+    /// How a new version replaces the current one.
+    pub rollout: RolloutStrategy,
+}
+
+/// What each replica of a deployment runs, and where it may run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaTemplate {
+    /// The weights as the admin named them: a repository, a path, a catalogue id or a store address.
+    pub model: String,
+    /// The name of an attached engine.
+    pub engine: Option<String>,
+    /// The GPUs of each replica.
+    pub gpus: Option<GpuRequest>,
+    /// The maximum context length.
+    pub context: Option<u32>,
+    /// The format of safetensors weights on the built-in engine.
+    pub quantize: Option<Quantization>,
+    /// The engine arguments and parser overrides.
+    pub launch: LaunchOptions,
+    /// The regions whose nodes may run it; all if empty.
+    pub regions: BTreeSet<Region>,
+    /// The labels that a node must have.
+    pub node_selector: NodeLabels,
+}
+
+/// How a new version replaces the current one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutStrategy {
+    /// The number of replicas that may be stopped before their replacements are ready, if no GPU is spare.
+    pub max_unavailable: Option<u32>,
+    /// Pauses a rollout while the new version gets this percentage of the requests.
+    pub canary_percent: Option<u32>,
+    /// The number of replicas of the canary.
+    pub canary_replicas: Option<u32>,
+}
+
+/// An invalid setting of a deployment.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {problem}")]
+pub struct InvalidSetting {
+    /// The key in a deployment file.
+    pub key: &'static str,
+    /// What is wrong, and what to write instead.
+    pub problem: String,
+}
+
+impl InvalidSetting {
+    /// Creates the error for a key.
+    pub fn new(key: &'static str, problem: impl Into<String>) -> Self {
+        Self { key, problem: problem.into() }
+    }
+}
+
+fn require(holds: bool, key: &'static str, problem: impl Into<String>) -> Result<(), InvalidSetting> {
+    if holds { Ok(()) } else { Err(InvalidSetting::new(key, problem)) }
+}
+
+fn is_text(text: &str, max_bytes: usize) -> bool {
+    (1..=max_bytes).contains(&text.len()) && !text.contains(char::is_control)
+}
+
+impl DeploymentSpec {
+    /// Checks every setting that can be checked without a cluster.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
+        self.check_limits()?;
+        let ReplicaTemplate { engine, quantize, launch, .. } = &self.template;
+        let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
+        require(engine.as_deref() != Some("built-in"), "engine", problem)?;
+        let problem = "only the built-in engine quantizes while it loads: remove either this key or `engine`";
+        require(engine.is_none() || quantize.is_none(), "quantize", problem)?;
+        let problem = "the arguments are for an attached engine: name it in `engine`";
+        require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
+        check_engine_args(launch)?;
+        check_parser(
+            "tool_call_parser",
+            launch.tool_call_parser.as_deref(),
+            &LaunchOptions::TOOL_CALL_PARSERS,
+        )?;
+        check_parser(
+            "reasoning_parser",
+            launch.reasoning_parser.as_deref(),
+            &LaunchOptions::REASONING_PARSERS,
+        )
+    }
+
+    /// Checks the ranges and sizes. The state machine calls this, so every release must give the same result.
+    pub fn check_limits(&self) -> Result<(), InvalidSetting> {
+        let Self { template, replicas, aliases, tenants, rollout, .. } = self;
+        let ReplicaTemplate { model, engine, context, launch, regions, node_selector, .. } = template;
+        let problem = "name a model in one line, such as Qwen/Qwen3-8B";
+        require(is_text(model, MAX_MODEL_BYTES), "model", problem)?;
+        require(*replicas <= MAX_REPLICAS, "replicas", format!("use at most {MAX_REPLICAS}"))?;
+        require(*context != Some(0), "context", "use at least 1")?;
+        let names = [
+            ("engine", engine),
+            ("tool_call_parser", &launch.tool_call_parser),
+            ("reasoning_parser", &launch.reasoning_parser),
+        ];
+        for (key, name) in names {
+            require(name.as_ref().is_none_or(|name| is_text(name, 64)), key, "use a name of 1 to 64 bytes")?;
+        }
+        let are_short = launch.engine_args.iter().all(|argument| is_text(argument, MAX_ENGINE_ARG_BYTES));
+        let problem = format!(
+            "use at most {MAX_ENGINE_ARGS} arguments, each one line of 1 to {MAX_ENGINE_ARG_BYTES} bytes"
+        );
+        require(are_short && launch.engine_args.len() <= MAX_ENGINE_ARGS, "engine_args", problem)?;
+        require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
+        check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;
+        let (count, bytes) = (ModelSpec::MAX_ALIASES, ModelSpec::MAX_ALIAS_BYTES);
+        let problem = format!("use at most {count} names, each one line of 1 to {bytes} bytes");
+        require(
+            aliases.len() <= count && aliases.iter().all(|alias| is_text(alias, bytes)),
+            "aliases",
+            problem,
+        )?;
+        require(tenants.len() <= MAX_TENANTS, "tenants", format!("use at most {MAX_TENANTS}"))?;
+        let is_within = |value: Option<u32>, max| value.is_none_or(|value| (1..=max).contains(&value));
+        require(is_within(rollout.canary_percent, 99), "rollout.canary_percent", "use 1 to 99")?;
+        let problem = format!("use 1 to {MAX_REPLICAS}");
+        require(is_within(rollout.canary_replicas, MAX_REPLICAS), "rollout.canary_replicas", problem)
+    }
+}
+
+fn check_engine_args(launch: &LaunchOptions) -> Result<(), InvalidSetting> {
+    let invalid = |problem: String| Err(InvalidSetting::new("engine_args", problem));
+    if let Some(joined) = launch.flags().find(|flag| flag.contains(' ')) {
+        return invalid(format!(
+            "{joined:?} is several arguments: write each as an item of the list, or as --flag=value"
+        ));
+    }
+    match launch.engine_args.first().filter(|first| !first.starts_with('-')) {
+        Some(first) => invalid(format!("{first:?} is not a flag: begin with one, such as --{first}")),
+        None => Ok(()),
+    }
+}
+
+fn check_parser(key: &'static str, name: Option<&str>, known: &[&str]) -> Result<(), InvalidSetting> {
+    match name.filter(|name| !known.contains(name)) {
+        Some(name) => {
+            Err(InvalidSetting::new(key, format!("unknown parser {name:?}: use one of {}", known.join(", "))))
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_arguments(arguments: &[&str]) -> DeploymentSpec {
+        let launch = LaunchOptions {
+            engine_args: arguments.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        let template = ReplicaTemplate {
+            model: "a/b".to_owned(),
+            engine: Some("vllm".to_owned()),
+            launch,
+            ..Default::default()
+        };
+        DeploymentSpec { template, ..Default::default() }
+    }
+
+    #[test]
+    fn flags_are_told_from_their_values() {
+        let spec = with_arguments(&["--a=1 2", "--b", "-1", "-c", "text", "--", "-", "-0.5"]);
+        assert_eq!(spec.check(), Ok(()));
+        assert_eq!(spec.template.launch.flags().collect::<Vec<_>>(), ["--a", "--b", "-c", "--", "-"]);
+    }
+
+    #[test]
+    fn arguments_that_are_written_as_for_a_shell_or_without_dashes_are_refused() {
+        for (argument, advice) in [("--dtype half", "--flag=value"), ("dtype", "--dtype"), ("", "1 to 1024")]
+        {
+            let error = with_arguments(&[argument]).check().unwrap_err();
+            assert!(error.key == "engine_args" && error.problem.contains(advice), "{error}");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The options with which nodes start the replicas of one model version.
+
+use serde::{Deserialize, Serialize};
+
+/// The engine arguments and parser overrides of a model version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LaunchOptions {
+    /// Arguments that are appended to the command of an attached engine, if the node's configuration allows their flags.
+    pub engine_args: Vec<String>,
+    /// The format of tool calls, in place of the one that the chat template implies.
+    pub tool_call_parser: Option<String>,
+    /// The markers around reasoning, in place of those that the chat template implies.
+    pub reasoning_parser: Option<String>,
+}
+
+impl LaunchOptions {
+    /// The values of [`Self::tool_call_parser`].
+    pub const TOOL_CALL_PARSERS: [&str; 15] = [
+        "deepseek-dsml",
+        "deepseek-r1",
+        "deepseek-v3.1",
+        "gemma-4",
+        "glm",
+        "harmony",
+        "json",
+        "kimi-k2",
+        "kimi-k3",
+        "llama",
+        "minimax-m2",
+        "minimax-m3",
+        "mistral",
+        "qwen-xml",
+        "seed",
+    ];
+    /// The values of [`Self::reasoning_parser`].
+    pub const REASONING_PARSERS: [&str; 7] =
+        ["gemma-4", "kimi-k3", "minimax-m3", "mistral", "none", "seed", "think"];
+
+    /// Returns whether no option is set.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the flags among the engine arguments, each without a value that follows `=`. A negative number is a value.
+    pub fn flags(&self) -> impl Iterator<Item = &str> {
+        let is_number =
+            |argument: &str| argument[1..].bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+        let flags = self
+            .engine_args
+            .iter()
+            .filter(move |one| one.starts_with('-') && (one.len() == 1 || !is_number(one)));
+        flags.filter_map(|flag| flag.split('=').next())
+    }
+}

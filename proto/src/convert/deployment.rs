@@ -1,0 +1,115 @@
+//! Deployments. Errors name the keys of a deployment file.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use helixflow_model::{
+    DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, ModelId, Quantization,
+    ReplicaTemplate, RolloutStrategy,
+};
+
+use super::{parse_gpu_request, parse_quantization};
+use crate::v1;
+
+convert_structs! {
+    RolloutStrategy { max_unavailable, canary_percent, canary_replicas }
+}
+
+/// Converts a deployment to its message.
+pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deployment {
+    let DeploymentSpec { template, replicas, aliases, tenants, priority, max_staleness_s, rollout } = spec;
+    let ReplicaTemplate { model, engine, gpus, context, quantize, launch, regions, node_selector } = template;
+    v1::Deployment {
+        name: name.to_string(),
+        model,
+        replicas: Some(replicas),
+        gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
+        engine: engine.unwrap_or_default(),
+        context,
+        quantization: quantize.map_or("", Quantization::as_str).to_owned(),
+        launch: Some(launch.into()),
+        regions: regions.into_iter().map(Into::into).collect(),
+        node_selector,
+        aliases: aliases.into_iter().collect(),
+        tenants: tenants.into_iter().map(Into::into).collect(),
+        priority,
+        max_staleness_s,
+        rollout: Some(rollout.into()),
+    }
+}
+
+/// Reads a deployment and fills in its defaults. [`DeploymentSpec::check`] validates the result.
+pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, DeploymentSpec), InvalidSetting> {
+    let name = ModelId::new(wire.name).map_err(|error| InvalidSetting::new("name", error.to_string()))?;
+    let template = ReplicaTemplate {
+        model: given(wire.model).unwrap_or_else(|| name.to_string()),
+        engine: given(wire.engine),
+        gpus: parse_gpu_request(wire.gpu_thousandths)
+            .map_err(|error| InvalidSetting::new("gpus", error.problem))?,
+        context: wire.context,
+        quantize: parse_quantization(&wire.quantization)
+            .map_err(|error| InvalidSetting::new("quantize", error.problem))?,
+        launch: wire.launch.unwrap_or_default().into(),
+        regions: names("regions", &wire.regions)?,
+        node_selector: wire.node_selector,
+    };
+    let spec = DeploymentSpec {
+        template,
+        replicas: wire.replicas.unwrap_or(1),
+        aliases: wire.aliases.into_iter().collect(),
+        tenants: names("tenants", &wire.tenants)?,
+        priority: wire.priority,
+        max_staleness_s: wire.max_staleness_s,
+        rollout: wire.rollout.unwrap_or_default().into(),
+    };
+    Ok((name, spec))
+}
+
+fn given(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn names<T: FromStr<Err = InvalidName> + Ord>(
+    key: &'static str,
+    texts: &[String],
+) -> Result<BTreeSet<T>, InvalidSetting> {
+    texts
+        .iter()
+        .map(|text| T::from_str(text).map_err(|error| InvalidSetting::new(key, error.to_string())))
+        .collect()
+}
+
+impl From<LaunchOptions> for v1::LaunchOptions {
+    fn from(LaunchOptions { engine_args, tool_call_parser, reasoning_parser }: LaunchOptions) -> Self {
+        Self {
+            engine_args,
+            tool_call_parser: tool_call_parser.unwrap_or_default(),
+            reasoning_parser: reasoning_parser.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<v1::LaunchOptions> for LaunchOptions {
+    fn from(
+        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser }: v1::LaunchOptions,
+    ) -> Self {
+        Self {
+            engine_args,
+            tool_call_parser: given(tool_call_parser),
+            reasoning_parser: given(reasoning_parser),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_alone_deploys_one_replica_of_that_repository() {
+        let (name, spec) =
+            deployment_from_wire(v1::Deployment { name: "a/b".to_owned(), ..Default::default() }).unwrap();
+        assert_eq!((spec.template.model.as_str(), spec.replicas, spec.check()), ("a/b", 1, Ok(())));
+        assert_eq!(deployment_from_wire(deployment_to_wire(&name, spec.clone())), Ok((name, spec)));
+    }
+}
