@@ -169,6 +169,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
     let reason = match reason {
         ShortfallReason::NoLiveNode => "no-live-node",
         ShortfallReason::OutsideRegions => "outside-regions",
+        ShortfallReason::WrongLabels => "wrong-labels",
         ShortfallReason::NoFurtherNode => "no-further-node",
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",

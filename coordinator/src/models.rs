@@ -10,7 +10,7 @@ use helixflow_env::Network;
 use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
 use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
-use helixflow_policy::state::{ClusterState, Node, NodeHealth};
+use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::convert::{model_to_wire, parse_gpu_request};
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -54,7 +54,7 @@ impl ModelService for Service {
         let context = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let (choices, state) = (choices(&request)?, Arc::clone(&self.state.borrow()));
-        let nodes = self.live_nodes(&state, &choices.regions);
+        let nodes = self.live_nodes(&state, &choices.placement());
         let model = match request.model {
             Some(Model::Inspected(model)) => model.try_into()?,
             Some(Model::Name(name)) => {
@@ -76,16 +76,19 @@ impl ModelService for Service {
 }
 
 impl Service {
-    /// Returns the live nodes in these regions, those of this coordinator's region first.
-    fn live_nodes<'a>(&self, state: &'a ClusterState, regions: &BTreeSet<Region>) -> Vec<&'a Node> {
+    /// Returns the live nodes that may run a model, those of this coordinator's region first.
+    pub(crate) fn live_nodes<'a>(
+        &self,
+        state: &'a ClusterState,
+        placement: &VersionSettings,
+    ) -> Vec<&'a Node> {
         let live = state.nodes().values().filter(|node| node.health == NodeHealth::Live);
-        let mut nodes: Vec<_> =
-            live.filter(|node| regions.is_empty() || regions.contains(&node.region)).collect();
+        let mut nodes: Vec<_> = live.filter(|node| placement.selects(node)).collect();
         nodes.sort_by_key(|node| node.region != self.region);
         nodes
     }
 
-    async fn inspect(
+    pub(crate) async fn inspect(
         &self,
         nodes: &[&Node],
         message: InspectModelRequest,
@@ -99,7 +102,7 @@ impl Service {
     }
 
     /// Asks one node for each set of attached engines which of them it would use.
-    async fn offers(
+    pub(crate) async fn offers(
         &self,
         nodes: &[&Node],
         model: &InspectedModel,
@@ -128,7 +131,11 @@ impl Service {
         let answers = join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &context, call))).await;
         let answers = answers.into_iter().collect::<Result<Vec<_>, _>>();
         // A node of an earlier release runs such a model as it always has.
-        let answers = if model.spec.files.is_empty() { answers.unwrap_or_default() } else { answers? };
+        let answers = if model.spec.files.is_empty() && model.spec.launch.is_empty() {
+            answers.unwrap_or_default()
+        } else {
+            answers?
+        };
         Ok(answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect())
     }
 
@@ -209,6 +216,7 @@ fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
         gpus: parse_gpu_request(request.gpu_thousandths)?,
         replicas: request.replicas.unwrap_or(1),
         regions: regions.map_err(|error| invalid_argument("regions", error.to_string()))?,
+        node_selector: Default::default(),
         replaces_versions: request.replaces_versions,
     })
 }

@@ -19,6 +19,7 @@ use helixflow_proto::context::{ContextLayer, FindClient, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
 use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
+use helixflow_proto::v1::deployment_service_server::DeploymentServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
 use helixflow_proto::v1::identity_service_server::IdentityServiceServer;
 use helixflow_proto::v1::model_service_server::ModelServiceServer;
@@ -438,6 +439,13 @@ impl Tasks {
             updates: trust,
             stop: self.stop.clone(),
         };
+        let deployments = cluster::Deployments {
+            plan: leader_plan.clone(),
+            models: self.model_service(),
+            reports: telemetry.watch(),
+            lease: self.config.timings.node_lease,
+        };
+        let deployments = Audited(DeploymentServiceServer::new(deployments), Arc::clone(auditor));
         let here = Runtime::current();
         let cluster = Offloaded::new(Audited(ClusterServiceServer::new(cluster), Arc::clone(auditor)), &here);
         let for_http = Routes::new(cluster.clone());
@@ -448,6 +456,7 @@ impl Tasks {
             ))
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(Offloaded::new(ModelServiceServer::new(self.model_service()), &here))
+            .add_service(Offloaded::new(deployments, &here))
             .add_service(cluster);
         (routes, for_http)
     }

@@ -1,7 +1,7 @@
 //! Model names: resolves the id or alias in a request to a model's id. Quotas, metrics and records see only the id.
 
-use helixflow_model::{ModelId, ModelSpec};
-use helixflow_policy::routing::ServedVersion;
+use helixflow_model::{ModelId, ModelSpec, TenantId};
+use helixflow_policy::routing::{NoReplica, ServedVersion};
 use helixflow_policy::state::ModelKey;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
@@ -26,16 +26,23 @@ impl ModelName {
     }
 
     /// Returns the model with this id, or else the one with this alias. An id that is not served is left for routing to refuse.
-    pub(super) fn resolve(&self, snapshot: &Snapshot) -> Result<Target, RequestError> {
+    /// A model that the tenant may not use is refused as if it did not exist.
+    pub(super) fn resolve(&self, snapshot: &Snapshot, tenant: &TenantId) -> Result<Target, RequestError> {
         let (model, aliased_version) = match ModelId::new(self.name.as_str()) {
             Ok(id) if snapshot.table.contains(&id) => (id, None),
-            id => match (find_alias(snapshot, &self.name), id) {
+            id => match (
+                find_alias(snapshot, &self.name).filter(|(model, _)| snapshot.state.may_use(tenant, model)),
+                id,
+            ) {
                 (Some(found), _) => found,
                 (None, Ok(id)) => (id, None),
                 (None, Err(_)) if self.has_revision() => return Err(not_served(snapshot, &self.name)),
                 (None, Err(error)) => return Err(RequestError::invalid("model", error.to_string())),
             },
         };
+        if !snapshot.state.may_use(tenant, &model) {
+            return Err(snapshot.no_replica_error(&NoReplica::UnknownModel { model }));
+        }
         let version = if self.version.is_empty() { aliased_version } else { Some(self.version.clone()) };
         Ok(Target { model, version, numerics_class: String::new() })
     }
@@ -80,6 +87,6 @@ impl Dispatch {
                 break;
             }
         }
-        name.resolve(&self.current.load())
+        name.resolve(&self.current.load(), &context.tenant)
     }
 }

@@ -4,10 +4,11 @@ use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
 /// The services that reflection lists.
-pub(super) const SERVED: [&str; 8] = [
+pub(super) const SERVED: [&str; 9] = [
     "helixflow.v1.InferenceService",
     "helixflow.v1.ClusterService",
     "helixflow.v1.ModelService",
+    "helixflow.v1.DeploymentService",
     "helixflow.v1.TelemetryService",
     "inference.GRPCInferenceService",
     "grpc.health.v1.Health",

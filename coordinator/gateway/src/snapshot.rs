@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use helixflow_model::{ModelId, NodeId, Region, ReplicaId, TenantId};
-use helixflow_policy::routing::{Candidate, EnergyCounter, InFlight, NoReplica, PowerDraw, RoutingTable};
+use helixflow_policy::routing::{
+    Candidate, EnergyCounter, InFlight, NoReplica, PowerDraw, RoutingTable, ServedVersion,
+};
 use helixflow_policy::state::{ClusterState, Node, NodeUuid};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Handshake;
@@ -242,6 +244,11 @@ impl Snapshot {
     /// Whether requests can be answered: this coordinator belongs to a cluster and a ready replica has reported lately.
     pub(super) fn is_ready(&self) -> bool {
         self.incarnation() > 0 && self.table.candidates().any(|candidate| candidate.age <= MAX_REPORT_AGE)
+    }
+
+    /// Returns every version of the models that a tenant may use.
+    pub(super) fn served_to<'a>(&'a self, tenant: &'a TenantId) -> impl Iterator<Item = ServedVersion<'a>> {
+        self.table.served().filter(|served| self.state.may_use(tenant, served.model))
     }
 
     /// Returns the only regions in which the requests of a tenant are served; `None` if there are no such.

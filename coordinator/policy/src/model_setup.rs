@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Bytes, GpuRequest, InspectedModel, ModelId, ModelSource, ModelSpec, Region};
+use helixflow_model::{
+    Bytes, GpuRequest, InspectedModel, ModelId, ModelSource, ModelSpec, NodeLabels, Region,
+};
 
 use crate::placement::{
     PlacementInputs, ShortfallReason, gpu_memory_limit, longest_context, longest_context_within,
 };
-use crate::state::{ClusterState, ModelKey, NodeHealth};
+use crate::state::{ClusterState, ModelKey, NodeHealth, VersionSettings};
 
 /// What the user has chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,8 +26,21 @@ pub struct ModelChoices {
     pub replicas: u32,
     /// The regions in which it may run; any if empty.
     pub regions: BTreeSet<Region>,
+    /// The labels that its nodes must have.
+    pub node_selector: NodeLabels,
     /// Whether the model's other versions will be removed.
     pub replaces_versions: bool,
+}
+
+impl ModelChoices {
+    /// Returns where the model may run.
+    pub fn placement(&self) -> VersionSettings {
+        VersionSettings {
+            regions: self.regions.clone(),
+            node_selector: self.node_selector.clone(),
+            ..Default::default()
+        }
+    }
 }
 
 /// The attached engine that some nodes would use for the model.
@@ -76,7 +91,7 @@ pub fn set_up(
             let spec = pinned(spec.clone())?;
             // Nodes whose GPUs placement does not assign name their engine's limit themselves.
             let limit =
-                gpu_memory_limit(state, &spec, &choices.regions).or(limit.filter(|_| engine.is_some()));
+                gpu_memory_limit(state, &spec, &choices.placement()).or(limit.filter(|_| engine.is_some()));
             fit_context(state, &spec, choices, limit, &mut notes)
         }
     };
@@ -126,7 +141,7 @@ fn fit_context(
     let live = state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Live).map(|(id, _)| *id);
     let (observed, own) =
         (PlacementInputs { live: live.collect(), ..PlacementInputs::default() }, spec.context);
-    let fit = longest_context(state, &observed, spec, &choices.regions, choices.replaces_versions, limit);
+    let fit = longest_context(state, &observed, spec, &choices.placement(), choices.replaces_versions, limit);
     let context = match fit {
         Ok(context) => context,
         Err(why) => {

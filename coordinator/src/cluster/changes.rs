@@ -23,7 +23,9 @@ pub(super) fn add_model(request: AddModelRequest) -> Result<Command, Status> {
     let chunks = chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?;
     Ok(Command::AddVersion {
         spec,
-        settings: Some(VersionSettings { regions, traffic, chunks, max_staleness_s }.into()),
+        settings: Some(
+            VersionSettings { regions, traffic, chunks, max_staleness_s, ..Default::default() }.into(),
+        ),
     })
 }
 

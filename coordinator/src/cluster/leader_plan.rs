@@ -96,6 +96,27 @@ impl LeaderPlan {
         }
     }
 
+    /// Returns what the leader would plan after a command.
+    pub(super) async fn plan_command(
+        &self,
+        command: Command,
+        context: &CallContext,
+    ) -> Result<PlanResponse, Status> {
+        let deadline = deadline_within(context, LEADER_TIMEOUT);
+        match self.leader().map_err(|error| status(Reason::NoQuorum, error))? {
+            Leader::This => self.plan_here(vec![command], deadline).await,
+            Leader::Other(_, mut client) => {
+                let command_json = serde_json::to_vec(&command)
+                    .map_err(|error| status(Reason::Internal, error.to_string()))?;
+                in_time(
+                    deadline,
+                    client.plan_command(request(PlanCommandRequest { command_json }, context, deadline)),
+                )
+                .await
+            }
+        }
+    }
+
     fn leader(&self) -> Result<Leader, String> {
         let raft = self.raft.status();
         let leader = raft.leader.ok_or("no leader is known: ask again after the election")?;

@@ -1,10 +1,12 @@
-//! ClusterService: bootstrap, status, coordinators, nodes and their desired state, models, tenants, keys and backups.
+//! ClusterService and DeploymentService: bootstrap, status, coordinators, nodes and their desired state, models, tenants, keys and
+//! backups.
 //!
 //! Any coordinator answers. Writes go through the log at the leader. Each response contains whether a majority confirmed it, or
 //! how old it may be.
 
 mod backup;
 mod changes;
+mod deployments;
 mod freshness;
 mod leader_plan;
 mod member;
@@ -18,6 +20,7 @@ mod warnings;
 mod watch;
 mod writes;
 
+pub(crate) use deployments::Deployments;
 pub(crate) use leader_plan::LeaderPlan;
 pub(crate) use service::Service;
 pub(crate) use writes::{check_outcome, context, refusal_status, unexpected_outcome};

@@ -16,7 +16,15 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
     let fragile = fragility(regions.map(|coordinator| coordinator.region.clone()));
     let fragile = fragile.map(|fragile| fragile.to_string());
     let advice = advice.map(|advice| advice.to_string());
-    [missing_quorum(raft), even_voters(raft), fragile, advice].into_iter().flatten().collect()
+    let rollbacks = state.deployments().iter().map(|(name, deployment)| {
+        let reason = deployment.rollback_reason.as_ref()?;
+        Some(format!("{name} was rolled back, because {reason}; correct the deployment and apply it again"))
+    });
+    [missing_quorum(raft), even_voters(raft), fragile, advice]
+        .into_iter()
+        .chain(rollbacks)
+        .flatten()
+        .collect()
 }
 
 /// Warns of live nodes that nobody can connect to.

@@ -1,7 +1,7 @@
 //! The reconcile loop compares the desired state with what nodes report and proposes the changes that close the gap.
 //!
-//! The regional reporter judges the health of its region's nodes; the leader plans placement and moves leadership to the
-//! preferred region. Pure functions of `helixflow-policy` decide; this shell observes, proposes and logs. It runs where the
+//! The regional reporter judges the health of its region's nodes; the leader plans placement, advances rollouts and moves
+//! leadership to the preferred region. Pure functions of `helixflow-policy` decide; this shell observes, proposes and logs. It runs where the
 //! reports arrive and not on Raft's runtime: a stall that delays reports delays the judge as well, and a judge whose round
 //! is late judges no node.
 
@@ -260,16 +260,19 @@ impl<L: ReplicatedLog> Round<'_, L> {
         are_current
     }
 
-    /// Plans placement, publishes the plan and proposes its moves.
+    /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts.
     async fn place_replicas(&self, monitor: &mut NodeMonitor, last_plan: &watch::Sender<Option<LastPlan>>) {
         let inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
         let plan = plan(self.state, &inputs);
         log_moves(&plan);
+        let steps = monitor.rollout_steps(self.state, (&inputs, &plan), self.reports, self.now);
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
         last_plan.send_replace(Some(LastPlan { inputs, shortfalls }));
         if let Some(command) = plan.into_command() {
             self.propose(command).await;
         }
+        // They follow the plan, which they would make stale.
+        join_all(steps.into_iter().inspect(log_step).map(|step| self.propose(step))).await;
     }
 
     fn draw_secret(&self) -> StreamSecret {
@@ -295,5 +298,17 @@ impl<L: ReplicatedLog> Round<'_, L> {
 fn log_moves(plan: &PlacementPlan) {
     for step in &plan.moves {
         tracing::info!(%step, "placement move is proposed");
+    }
+}
+
+fn log_step(command: &Command) {
+    match command {
+        Command::StepRollout { name, step, .. } => {
+            tracing::info!(model = %name, phase = ?step.phase, versions = ?step.versions, "rollout advances");
+        }
+        Command::RollBack { name, reason, .. } => {
+            tracing::warn!(model = %name, reason, "rollout is rolled back");
+        }
+        _ => {}
     }
 }

@@ -10,7 +10,8 @@ use helixflow_model::{
 };
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
-use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs};
+use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan};
+use helixflow_policy::rollout::{RolloutMonitor, next_step};
 use helixflow_policy::state::{ClusterState, Command, Heat};
 use tokio::time::Instant;
 
@@ -24,6 +25,7 @@ pub(super) struct NodeMonitor {
     processed: BTreeMap<NodeId, Instant>,
     failures: FailureLog,
     losses: LossLog,
+    rollouts: RolloutMonitor,
     /// When thermal bands and scheduling states were last proposed.
     heat_proposed: Option<Instant>,
     /// How many of the silent nodes others hear, while so many are silent that they are asked.
@@ -39,6 +41,7 @@ impl NodeMonitor {
             processed: BTreeMap::new(),
             failures: FailureLog::default(),
             losses: LossLog::default(),
+            rollouts: RolloutMonitor::default(),
             heat_proposed: None,
             heard_elsewhere: None,
         }
@@ -59,6 +62,7 @@ impl NodeMonitor {
             }
         }
         self.processed.retain(|node, _| reports.get(*node).is_some());
+        self.failures.forget_removed(state);
         self.losses.record(state, now.saturating_duration_since(self.started));
         self.report_times.leases(state, now.saturating_duration_since(self.started))
     }
@@ -97,6 +101,20 @@ impl NodeMonitor {
         let command = heat::changes(state, reports.filter(|report| scope.includes(&report.region)))?;
         self.heat_proposed = Some(now);
         Some(command)
+    }
+
+    /// Returns the next step of each rollout that can advance.
+    pub(super) fn rollout_steps(
+        &mut self,
+        state: &ClusterState,
+        placement: (&PlacementInputs, &PlacementPlan),
+        reports: &NodeReports,
+        now: Instant,
+    ) -> Vec<Command> {
+        let report = |node| reports.get(node).map(|received| received.report.as_ref());
+        let rollouts =
+            self.rollouts.observe(state, placement, report, now.saturating_duration_since(self.started));
+        rollouts.iter().filter_map(|(name, inputs)| next_step(state, name, inputs)).collect()
     }
 
     /// Returns what the planner needs beyond the state.

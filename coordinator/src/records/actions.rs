@@ -2,6 +2,7 @@
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use helixflow_gateway::shorten;
+use helixflow_model::LaunchOptions;
 use helixflow_proto::v1::{self, WriteId};
 use prost::Message;
 use serde_json::{Value, json};
@@ -46,6 +47,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "ScaleModel", r: ScaleModelRequest => Action::new(json!({ "model": r.model, "version": r.version, "replicas": r.replicas })).numbered(r.write);
     "RemoveModel", r: RemoveModelRequest => Action::new(json!({ "model": r.model, "version": r.version })).numbered(r.write);
     "SetTraffic", r: SetTrafficRequest => Action::new(json!({ "model": r.model, "version": r.version, "percent": r.percent })).numbered(r.write);
+    "ApplyDeployments", r: ApplyDeploymentsRequest => apply_deployments(&r);
+    "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_") })).numbered(r.write);
     "SetRegionStatus", r: SetRegionStatusRequest => Action::new(json!({ "region": r.region, "status": short(r.status().as_str_name(), "REGION_STATUS_") })).numbered(r.write);
     "PutTenant", r: PutTenantRequest => Action::new(json!({ "display_name": r.display_name })).of(r.tenant).numbered(r.write);
@@ -75,6 +78,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
 
 /// The length of a join token's id. A whole token that is given by mistake must not be recorded.
 const TOKEN_ID_BYTES: usize = 8;
+/// The most deployments that fit into one record.
+const MAX_DEPLOYMENTS: usize = 16;
 
 /// Returns the method of a path and how to describe its calls, if those are actions.
 pub(super) fn find(path: &str) -> Option<(&'static str, Describe)> {
@@ -94,6 +99,22 @@ fn add_model(request: v1::AddModelRequest) -> Action {
         "regions": request.regions, "traffic_percent": request.traffic_percent,
     });
     Action::new(details).numbered(request.write)
+}
+
+/// Leaves out what may be secret or personal: the query of a URL, the values of engine arguments, and the names of tenants.
+fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
+    let describe = |deployment: &v1::Deployment| {
+        let launch = LaunchOptions::from(deployment.launch.clone().unwrap_or_default());
+        json!({
+            "name": shorten(&deployment.name, 128), "model": shorten(deployment.model.split('?').next().unwrap_or_default(), 160),
+            "replicas": deployment.replicas, "priority": deployment.priority, "tenants": deployment.tenants.len(),
+            "engine_flags": shorten(&launch.flags().collect::<Vec<_>>().join(" "), 96),
+        })
+    };
+    let deployments: Vec<Value> = request.deployments.iter().take(MAX_DEPLOYMENTS).map(describe).collect();
+    Action::new(
+        json!({ "deployments": deployments, "count": request.deployments.len(), "prune": request.prune, "dry_run": request.dry_run }),
+    )
 }
 
 /// Returns the id of an access token that is given whole, or by that id.
@@ -124,7 +145,8 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 14] = [
+    const NO_ACTIONS: [&str; 15] = [
+        "ListDeployments",
         "Status",
         "JoinNode",
         "WatchNode",
@@ -146,7 +168,7 @@ mod tests {
         let files = FileDescriptorSet::decode(helixflow_proto::DESCRIPTORS).expect("descriptors").file;
         let services = files.iter().flat_map(|file| &file.service);
         let audited = services.filter(|service| {
-            ["ClusterService", "IdentityService", "RecordService", "ComplianceService"]
+            ["ClusterService", "DeploymentService", "IdentityService", "RecordService", "ComplianceService"]
                 .contains(&service.name())
         });
         let methods: Vec<_> =

@@ -11,6 +11,7 @@ mod backup;
 mod cluster;
 mod compliance;
 mod coordinators;
+mod deployments;
 mod endpoints;
 mod error;
 mod identity;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::{Path, State};
-use helixflow_model::{ModelId, ModelSpec, ModelTask};
+use axum::{Extension, Json};
+use helixflow_model::{ModelId, ModelSpec, ModelTask, TenantId};
 use helixflow_policy::state::ModelKey;
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -41,13 +42,17 @@ pub(super) struct ModelList {
     data: Vec<ModelObject>,
 }
 
-pub(super) async fn list(State(api): State<HttpApi>) -> Json<ModelList> {
-    let data = models(&api.current.load(), None).into_values().collect();
+pub(super) async fn list(
+    State(api): State<HttpApi>,
+    Extension(context): Extension<CallContext>,
+) -> Json<ModelList> {
+    let data = models(&api.current.load(), &context.tenant, None).into_values().collect();
     Json(ModelList { object: "list", data })
 }
 
 pub(super) async fn find(
     State(api): State<HttpApi>,
+    Extension(context): Extension<CallContext>,
     Path(id): Path<String>,
 ) -> Result<Json<ModelObject>, ApiError> {
     let unknown = || {
@@ -55,14 +60,20 @@ pub(super) async fn find(
         ApiError::from(RequestError::new(Reason::UnknownModel, text))
     };
     let snapshot = api.current.load();
-    let target = ModelName::any_version(id.clone()).resolve(&snapshot).map_err(|_| unknown())?;
-    models(&snapshot, target.version.as_deref()).remove(&target.model).map(Json).ok_or_else(unknown)
+    let target =
+        ModelName::any_version(id.clone()).resolve(&snapshot, &context.tenant).map_err(|_| unknown())?;
+    models(&snapshot, &context.tenant, target.version.as_deref())
+        .remove(&target.model)
+        .map(Json)
+        .ok_or_else(unknown)
 }
 
-/// Describes each model by this version, or else by its newest one.
-fn models(snapshot: &Snapshot, version: Option<&str>) -> BTreeMap<ModelId, ModelObject> {
+/// Describes each model that a tenant may use by this version, or else by its newest one.
+fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTreeMap<ModelId, ModelObject> {
     let mut models = BTreeMap::new();
-    for served in snapshot.table.served().filter(|served| version.is_none_or(|name| served.version == name)) {
+    for served in
+        snapshot.served_to(tenant).filter(|served| version.is_none_or(|name| served.version == name))
+    {
         let id = served.model;
         let key = ModelKey { id: id.clone(), version: served.version.to_owned() };
         let spec = snapshot.state.models().get(&key);
@@ -77,7 +88,9 @@ fn models(snapshot: &Snapshot, version: Option<&str>) -> BTreeMap<ModelId, Model
             aliases: Vec::new(),
         });
         // Those of older versions work as long as these are served.
-        for alias in spec.iter().flat_map(|spec| &spec.aliases) {
+        let of_deployment =
+            snapshot.state.deployments().get(id).into_iter().flat_map(|known| &known.spec.aliases);
+        for alias in of_deployment.chain(spec.iter().flat_map(|spec| &spec.aliases)) {
             if !model.aliases.contains(alias) {
                 model.aliases.push(alias.clone());
             }

@@ -1,6 +1,7 @@
 //! Server metadata, model metadata and the repository index, from the routing table.
 
-use helixflow_policy::routing::{RoutingTable, ServedVersion};
+use helixflow_model::TenantId;
+use helixflow_policy::routing::ServedVersion;
 use helixflow_proto::error::Reason;
 use helixflow_proto::inference::model_metadata_response::TensorMetadata;
 use helixflow_proto::inference::repository_index_response::ModelIndex;
@@ -45,16 +46,21 @@ pub(super) fn server() -> ServerMetadataResponse {
 }
 
 /// A model that is not served is not ready, which clients poll for while it is being added.
-pub(super) fn ready(snapshot: &Snapshot, request: ModelReadyRequest) -> ModelReadyResponse {
-    let served = find(snapshot, request.name, request.version).unwrap_or_default();
+pub(super) fn ready(
+    snapshot: &Snapshot,
+    tenant: &TenantId,
+    request: ModelReadyRequest,
+) -> ModelReadyResponse {
+    let served = find(snapshot, tenant, request.name, request.version).unwrap_or_default();
     ModelReadyResponse { ready: served.iter().any(|version| version.ready > 0) }
 }
 
 pub(super) fn model(
     snapshot: &Snapshot,
+    tenant: &TenantId,
     request: ModelMetadataRequest,
 ) -> Result<ModelMetadataResponse, RequestError> {
-    let served = find(snapshot, request.name.clone(), request.version)?;
+    let served = find(snapshot, tenant, request.name.clone(), request.version)?;
     let tensors =
         |list: &[(&str, &str)]| list.iter().map(|(name, datatype)| tensor(name, datatype)).collect();
     Ok(ModelMetadataResponse {
@@ -67,7 +73,7 @@ pub(super) fn model(
     })
 }
 
-pub(super) fn index(table: &RoutingTable, only_ready: bool) -> RepositoryIndexResponse {
+pub(super) fn index(snapshot: &Snapshot, tenant: &TenantId, only_ready: bool) -> RepositoryIndexResponse {
     let entry = |served: ServedVersion<'_>| ModelIndex {
         name: served.model.to_string(),
         version: served.version.to_owned(),
@@ -77,17 +83,24 @@ pub(super) fn index(table: &RoutingTable, only_ready: bool) -> RepositoryIndexRe
             failure => failure.unwrap_or("no replica is ready").to_owned(),
         },
     };
-    let models = table.served().filter(|served| !only_ready || served.ready > 0).map(entry).collect();
+    let models =
+        snapshot.served_to(tenant).filter(|served| !only_ready || served.ready > 0).map(entry).collect();
     RepositoryIndexResponse { models }
 }
 
 /// Returns the named version of a model, or all versions.
-fn find(snapshot: &Snapshot, name: String, version: String) -> Result<Vec<ServedVersion<'_>>, RequestError> {
+fn find<'a>(
+    snapshot: &'a Snapshot,
+    tenant: &TenantId,
+    name: String,
+    version: String,
+) -> Result<Vec<ServedVersion<'a>>, RequestError> {
     let in_name = |error: RequestError| RequestError {
         field: error.field.as_ref().map(|_| "name".to_owned()),
         ..error
     };
-    let Target { model, version, .. } = ModelName { name, version }.resolve(snapshot).map_err(in_name)?;
+    let Target { model, version, .. } =
+        ModelName { name, version }.resolve(snapshot, tenant).map_err(in_name)?;
     let matches = |served: &ServedVersion<'_>| {
         *served.model == model && version.as_ref().is_none_or(|version| served.version == version)
     };

@@ -111,7 +111,8 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelReadyRequest>,
     ) -> Result<Response<ModelReadyResponse>, Status> {
-        Ok(Response::new(metadata::ready(&self.current.load(), request.into_inner())))
+        let tenant = CallContext::of(&request)?.tenant.clone();
+        Ok(Response::new(metadata::ready(&self.current.load(), &tenant, request.into_inner())))
     }
 
     async fn server_metadata(
@@ -125,7 +126,8 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelMetadataRequest>,
     ) -> Result<Response<ModelMetadataResponse>, Status> {
-        Ok(Response::new(metadata::model(&self.current.load(), request.into_inner())?))
+        let tenant = CallContext::of(&request)?.tenant.clone();
+        Ok(Response::new(metadata::model(&self.current.load(), &tenant, request.into_inner())?))
     }
 
     async fn model_infer(
@@ -161,6 +163,10 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<RepositoryIndexRequest>,
     ) -> Result<Response<RepositoryIndexResponse>, Status> {
-        Ok(Response::new(metadata::index(&self.current.load().table, request.into_inner().ready)))
+        Ok(Response::new(metadata::index(
+            &self.current.load(),
+            &CallContext::of(&request)?.tenant,
+            request.get_ref().ready,
+        )))
     }
 }

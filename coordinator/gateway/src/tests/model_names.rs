@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use helixflow_env::Env;
-use helixflow_model::{ModelSpec, ShardPhase};
-use helixflow_policy::state::Command;
-use helixflow_proto::inference::ModelReadyRequest;
+use helixflow_model::{ModelId, ModelSpec, ShardPhase};
+use helixflow_policy::state::{Command, DeploymentChange, TargetVersion};
+use helixflow_proto::inference::{ModelReadyRequest, RepositoryIndexRequest};
 use helixflow_proto::v1::{EmbedRequest, GenerateRequest, TokenizeRequest};
 use http::StatusCode;
 use serde_json::json;
@@ -104,4 +104,38 @@ async fn a_model_is_found_by_a_name_with_slashes_whether_encoded_or_not() {
     assert_eq!(gateway.call_http("/v1/models/Owner/Other", None).await.0, StatusCode::NOT_FOUND);
     let (_, list) = gateway.call_http("/v1/models", None).await;
     assert_eq!(list["data"][0]["aliases"], json!(["Owner/Name", ALIAS]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deployment_has_aliases_and_is_hidden_from_other_tenants() {
+    let (gateway, id) = (start([], true).await, ModelId::new("m").expect("a valid name"));
+    for (tenant, expected) in [("anonymous", Code::Ok), ("acme", Code::NotFound)] {
+        let mut known = gateway.state.borrow().deployment(&id).expect("a model");
+        known.spec.aliases = ["prod".to_owned()].into();
+        known.spec.tenants = [tenant.parse().expect("a valid name")].into();
+        let change = DeploymentChange {
+            expected: known.changed,
+            spec: known.spec,
+            version: TargetVersion::Known(known.version),
+        };
+        gateway
+            .apply(Command::ApplyDeployments { changes: [(id.clone(), change)].into(), remove: [].into() });
+        gateway.report(ShardPhase::Ready);
+        sleep(Duration::from_secs(1)).await;
+        for name in ["m", "prod", ALIAS] {
+            assert_eq!(code(&gateway, name).await, expected, "{name}");
+        }
+        let list = gateway.call_http("/v1/models", None).await.1;
+        let index = gateway
+            .open_inference()
+            .repository_index(RepositoryIndexRequest::default())
+            .await
+            .expect("an index");
+        let is_visible = expected == Code::Ok;
+        assert_eq!(
+            (list["data"][0]["aliases"][0] == "prod", index.get_ref().models.is_empty()),
+            (is_visible, !is_visible)
+        );
+        assert_eq!(gateway.call_http("/v1/models/m", None).await.0 == StatusCode::OK, is_visible);
+    }
 }

@@ -28,6 +28,7 @@ pub fn check(state: &ClusterState) -> Vec<Violation> {
     check_whole(state, &mut violations);
     members::check(state, &mut violations);
     replicas::check(state, &mut violations);
+    check_deployments(state, &mut violations);
     tenants::check(state, &mut violations);
     violations
 }
@@ -82,6 +83,22 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     }
     for node in state.settings.nodes.keys().filter(|node| !state.nodes.contains_key(node)) {
         violations.push(Violation::of(node, "it has settings, but is not a member"));
+    }
+}
+
+/// Checks that each deployment has its versions, and that its aliases are its own.
+fn check_deployments(state: &ClusterState, violations: &mut Vec<Violation>) {
+    for (name, deployment) in &state.deployments {
+        let previous = deployment.previous.iter().map(|previous| &previous.version);
+        for version in previous.chain([&deployment.version]) {
+            if !state.models.contains_key(&ModelKey { id: name.clone(), version: version.clone() }) {
+                violations
+                    .push(Violation::of(name, format!("its deployment names the unknown version {version}")));
+            }
+        }
+        for alias in deployment.spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(name)) {
+            violations.push(Violation::of(name, format!("its alias {alias} names another model")));
+        }
     }
 }
 

@@ -1,12 +1,8 @@
 //! The longest context with which a new model fits the free memory of the cluster.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId, Region};
+use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId};
 
 use super::{
     Obstacle, PlacementInputs, ShortfallReason,
@@ -57,7 +53,7 @@ impl fmt::Display for NoContextFits {
     }
 }
 
-/// Returns the longest context with which the planner places the model in `regions` (anywhere if empty): the spec's own, or a
+/// Returns the longest context with which the planner places the model where `settings` permit: the spec's own, or a
 /// multiple of 1024 from 2048 on, for [`ModelSpec::with_context`].
 ///
 /// It leaves room for all requested replicas if any context does, and else for one. A replica on one node is preferred to a split
@@ -67,7 +63,7 @@ pub fn longest_context(
     state: &ClusterState,
     observed: &PlacementInputs,
     spec: &ModelSpec,
-    regions: &BTreeSet<Region>,
+    settings: &VersionSettings,
     replaces_versions: bool,
     limit: Option<Bytes>,
 ) -> Result<u32, NoContextFits> {
@@ -81,8 +77,7 @@ pub fn longest_context(
     state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
     // No served model has the empty version, so the trial inherits no replicas and no failures.
     let key = ModelKey { id: spec.id.clone(), version: String::new() };
-    let settings = VersionSettings { regions: regions.clone(), ..VersionSettings::default() };
-    state.settings.versions.insert_mut(key.clone(), settings);
+    state.settings.versions.insert_mut(key.clone(), settings.clone());
     let mut trial = Trial { state, observed, key, spec, limit };
     let all = if spec.replicas > 1 { trial.longest(spec.replicas).ok() } else { None };
     all.map_or_else(|| trial.longest(1), Ok)
@@ -93,11 +88,11 @@ pub fn longest_context(
 pub(crate) fn gpu_memory_limit(
     state: &ClusterState,
     spec: &ModelSpec,
-    regions: &BTreeSet<Region>,
+    settings: &VersionSettings,
 ) -> Option<Bytes> {
     let ample = spec.clone().within_context(Some(AMPLE));
     let nodes = state.nodes().values().filter(|node| !state.is_lost(node));
-    let nodes = nodes.filter(|node| regions.is_empty() || regions.contains(&node.region));
+    let nodes = nodes.filter(|node| settings.selects(node));
     nodes.filter_map(|node| owned_memory(&node.inventory, &ample)).max()
 }
 

@@ -4,15 +4,18 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use helixflow_model::{GpuRequest, ModelSpec, ReplicaId, SchedulingState};
 
-use crate::state::{ModelKey, MoveReason, Replica};
+use crate::state::{ClusterState, ModelKey, MoveReason, Replica, RolloutPhase};
 
 /// The key by which models are served, the lowest first.
-pub(super) type Urgency<'a> = (u32, Reverse<(u32, u64)>, &'a ModelKey);
+pub(super) type Urgency<'a> = (Reverse<(i32, bool)>, u32, Reverse<(u32, u64)>, &'a ModelKey);
 
 /// The desired and the existing replicas of a model.
 pub(super) struct Demand<'a> {
     pub(super) key: &'a ModelKey,
     pub(super) spec: &'a ModelSpec,
+    pub(super) priority: i32,
+    /// Whether a rollout to this version has just stopped the old one, whose GPUs no other model is to take.
+    inherits_gpus: bool,
     /// The number of serving replicas after the moves so far.
     pub(super) serving: u32,
     /// The replicas without a known problem.
@@ -33,9 +36,20 @@ pub(super) struct DrainingReplica<'a> {
 }
 
 impl<'a> Demand<'a> {
-    pub(super) fn of(key: &'a ModelKey, spec: &'a ModelSpec) -> Self {
+    pub(super) fn of(state: &ClusterState, key: &'a ModelKey, spec: &'a ModelSpec) -> Self {
         let (healthy, unhealthy, draining) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { key, spec, serving: 0, healthy, unhealthy, draining }
+        let rollout = state.deployments().get(&key.id).and_then(|deployment| deployment.rollout);
+        let inherits_gpus = rollout.is_some_and(|rollout| rollout.phase == RolloutPhase::Finishing);
+        Self {
+            key,
+            spec,
+            priority: state.priority(&key.id),
+            inherits_gpus,
+            serving: 0,
+            healthy,
+            unhealthy,
+            draining,
+        }
     }
 
     pub(super) fn target(&self) -> u32 {
@@ -70,8 +84,13 @@ impl<'a> Demand<'a> {
         self.target().saturating_sub(working)
     }
 
-    /// The order in which models are served: the fewest replicas first, then the largest model.
+    /// The order in which models are served: the highest priority first, then the fewest replicas, then the largest model.
     pub(super) fn urgency(&self) -> Urgency<'a> {
-        (self.serving, Reverse((self.spec.gpus.map_or(1, GpuRequest::count), self.spec.memory.0)), self.key)
+        (
+            Reverse((self.priority, self.inherits_gpus)),
+            self.serving,
+            Reverse((self.spec.gpus.map_or(1, GpuRequest::count), self.spec.memory.0)),
+            self.key,
+        )
     }
 }

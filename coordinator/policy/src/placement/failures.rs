@@ -7,7 +7,7 @@ use std::{
 
 use helixflow_model::{Fence, GpuId, NodeId, NodeReport, ShardPhase, ShardReport};
 
-use crate::state::ModelKey;
+use crate::state::{ClusterState, ModelKey};
 
 /// After this time a node may be tried again: the weights may have been downloaded again, or the disk may have space.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
@@ -49,6 +49,13 @@ impl FailureLog {
                 ShardFailure { model: ModelKey { id: model, version }, node: report.node, fence, gpus },
                 now,
             );
+        }
+    }
+
+    /// Forgets the failures of removed versions, so that a version that is added again is tried at once.
+    pub fn forget_removed(&mut self, state: &ClusterState) {
+        for known in self.failures.values_mut() {
+            known.retain(|failure, _| state.models().contains_key(&failure.model));
         }
     }
 

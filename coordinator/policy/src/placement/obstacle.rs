@@ -15,6 +15,8 @@ pub enum Obstacle {
     NotLive,
     /// The model may not run in its region.
     OutsideRegions,
+    /// It lacks a label that the model requires.
+    WrongLabels,
     /// It has a replica of the model, on each GPU that could run one.
     HasReplica,
     /// No connection to it succeeds.
@@ -63,6 +65,7 @@ impl Obstacle {
         match self {
             Self::NotLive => ShortfallReason::NoLiveNode,
             Self::OutsideRegions => ShortfallReason::OutsideRegions,
+            Self::WrongLabels => ShortfallReason::WrongLabels,
             Self::HasReplica => ShortfallReason::NoFurtherNode,
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
@@ -86,6 +89,7 @@ impl fmt::Display for Obstacle {
         match self {
             Self::NotLive => f.write_str("does not report"),
             Self::OutsideRegions => f.write_str("is outside the model's regions"),
+            Self::WrongLabels => f.write_str("lacks a label of the model's node_selector"),
             Self::HasReplica => f.write_str("has a replica already"),
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),

@@ -5,10 +5,10 @@ use std::{
     fmt,
 };
 
-use helixflow_model::{Bytes, Epoch, Fence, GpuId, NodeId, Requirements, SchedulingState, Zone};
+use helixflow_model::{Bytes, Epoch, Fence, GpuId, NodeId, ReplicaId, Requirements, SchedulingState, Zone};
 
 use super::{Obstacle, ShardFailure};
-use crate::state::{Command, Heat, ModelKey, Move};
+use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +33,20 @@ pub struct PlacementInputs {
     pub gpu_heat: BTreeMap<NodeId, BTreeMap<GpuId, Heat>>,
     /// The GPUs that ready shards run on.
     pub running_on: BTreeMap<(Fence, NodeId), Vec<GpuId>>,
+}
+
+impl PlacementInputs {
+    /// Whether all nodes of a replica have reported within their lease.
+    pub fn has_reported(&self, replica: &Replica) -> bool {
+        replica.shards.iter().all(|shard| self.live.contains(&shard.node))
+    }
+
+    /// Whether all shards of a replica are ready, according to current reports.
+    pub fn is_serving(&self, id: ReplicaId, replica: &Replica) -> bool {
+        let fence = Fence { replica: id, generation: replica.generation };
+        self.has_reported(replica)
+            && replica.shards.iter().all(|shard| self.ready.contains(&(fence, shard.node)))
+    }
 }
 
 /// The moves to make, and the replicas that cannot be placed.
@@ -112,6 +126,11 @@ pub enum ShortfallReason {
         "no live node is in a region where it may run: start one there, or add the model without --regions"
     )]
     OutsideRegions,
+    /// No live node has the labels that the model requires.
+    #[error(
+        "no live node has the labels of its node_selector: add them to a node's configuration, or change the selector"
+    )]
+    WrongLabels,
     /// Each live node where the model may run has a replica of it already.
     #[error("each live node already has a replica: start more nodes, or scale the model down")]
     NoFurtherNode,

@@ -10,14 +10,15 @@ use super::{
     adoption::GpuConflicts,
     capacity::FreeCapacity,
     demand::{Demand, DrainingReplica, Urgency},
+    preemption::MAX_PREEMPTIONS,
     search::Search,
 };
 use crate::state::{ClusterState, MAX_MOVES, MAX_REPLICAS, ModelKey, Move, MoveReason, Replica, Shard};
 
 /// Plans the moves that lead to the desired replicas; none if they exist.
 ///
-/// The same arguments give the same plan. Every model gets its first replica before any gets its second. Among equals
-/// the model with the most GPUs or the largest memory goes first, because it is the hardest to place.
+/// The same arguments give the same plan. Higher priorities go first. Within one, every model gets its first replica before any
+/// gets its second. Among equals the model with the most GPUs or the largest memory goes first, because it is the hardest to place.
 pub fn plan(state: &ClusterState, observed: &PlacementInputs) -> PlacementPlan {
     let (planner, demands) = make(state, observed);
     planner.into_plan(&demands)
@@ -40,6 +41,14 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
         planner.remove_surplus(demand);
     }
     planner.fill(&mut demands);
+    let mut hopeless = BTreeSet::new();
+    for _ in 0..MAX_PREEMPTIONS {
+        if !planner.preempt(&mut demands, &mut hopeless) {
+            break;
+        }
+        // The displaced replicas may fit elsewhere.
+        planner.fill(&mut demands);
+    }
     while let Freed::Memory = planner.replace_draining(&mut demands) {
         // Replicas that did not fit before may fit now.
         planner.fill(&mut demands);
@@ -48,7 +57,7 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
 }
 
 pub(super) struct Planner<'a> {
-    state: &'a ClusterState,
+    pub(super) state: &'a ClusterState,
     failed: BTreeMap<Fence, BTreeSet<NodeId>>,
     live: &'a BTreeSet<NodeId>,
     ready: &'a BTreeSet<(Fence, NodeId)>,
@@ -83,7 +92,7 @@ impl<'a> Planner<'a> {
     fn demands(&self, conflicts: &GpuConflicts) -> Vec<Demand<'a>> {
         let mut demands: BTreeMap<&ModelKey, Demand<'a>> = BTreeMap::new();
         for (key, spec) in self.state.models() {
-            demands.insert(key, Demand::of(key, spec));
+            demands.insert(key, Demand::of(self.state, key, spec));
         }
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };

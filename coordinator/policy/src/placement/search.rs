@@ -180,6 +180,8 @@ impl<'a> Search<'a> {
         let (node, presence) = (&self.capacity.nodes[index], &self.presence[index]);
         Err(if !self.settings.permits(&node.node.region) {
             Obstacle::OutsideRegions
+        } else if !node.node.inventory.matches(&self.settings.node_selector) {
+            Obstacle::WrongLabels
         } else if is_pooled && self.shards.nodes[index] > 0 {
             Obstacle::HasReplica
         } else if self.capacity.observed.unreachable.contains(&node.id) {

@@ -18,6 +18,7 @@ use super::{
     prefix_memory::Elsewhere,
     table::Version,
 };
+use crate::state::Traffic;
 
 /// A request goes to another region only if it would take this many times as long in its own, as it does behind a queue
 /// of three batches. A ratio works for fast and for slow models.
@@ -122,7 +123,7 @@ impl<'a> Pick<'a> {
 /// Picks a replica for one request.
 ///
 /// Without a version, the newest one with a ready replica is used, or an older one if no node of it answers or if it gets
-/// only a part of the [traffic](crate::state::Traffic). `own` returns what the gateway itself knows of a replica. The same
+/// only a part of the [traffic](Traffic). `own` returns what the gateway itself knows of a replica. The same
 /// arguments give the same pick.
 pub fn pick<'a>(
     table: &'a RoutingTable,
@@ -164,7 +165,11 @@ pub fn pick<'a>(
         .find(|version| draws.percent() < version.traffic.0)
         .or_else(|| answering().rev().max_by_key(|version| version.traffic));
     let picked = match newest {
-        Some(version) => choose(version, false),
+        // While versions share the traffic, a request that one has refused may go to another.
+        Some(version) => choose(version, false).or_else(|| {
+            answering().next().filter(|first| (1..Traffic::ALL.0).contains(&first.traffic.0))?;
+            answering().find_map(|version| choose(version, false))
+        }),
         None => versions.iter().find_map(|version| choose(version, true)),
     };
     let ready = || versions.iter().find(|version| !version.ready.is_empty());

@@ -21,8 +21,9 @@ use helixflow_model::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Capacity, Consumer, Coordinator, GpuClaim, Heat, JoinToken, Key, KeyDigest, Month, NodeHealth, NodeUuid,
-    PrivateKey, Shard, StreamSecret, TenantQuotas, TenantSettings, Traffic, VersionSettings, Voting,
+    Capacity, Consumer, Coordinator, DeploymentChange, GpuClaim, Heat, JoinToken, Key, KeyDigest, Month,
+    NodeHealth, NodeUuid, PrivateKey, RolloutStep, Shard, StreamSecret, TenantQuotas, TenantSettings,
+    Traffic, VersionSettings, Voting,
 };
 
 /// A change, proposed through the log.
@@ -89,6 +90,31 @@ pub enum Command {
         model: ModelId,
         /// Which version of it.
         version: String,
+    },
+    /// Creates, changes and removes deployments, all of them or none.
+    ApplyDeployments {
+        /// The new settings, by the name of the deployment.
+        changes: BTreeMap<ModelId, DeploymentChange>,
+        /// The models to remove with all their versions.
+        remove: BTreeSet<ModelId>,
+    },
+    /// Advances a rollout.
+    StepRollout {
+        /// The deployment.
+        name: ModelId,
+        /// Compare and set: the [`changed`](super::Deployment::changed) that the step is based on.
+        expected: Epoch,
+        /// The step.
+        step: RolloutStep,
+    },
+    /// Starts a rollout to the previous version of a deployment.
+    RollBack {
+        /// The deployment.
+        name: ModelId,
+        /// Compare and set, as for a step.
+        expected: Epoch,
+        /// Why the leader rolls it back; `None` for an admin's decision.
+        reason: Option<String>,
     },
     /// Makes every move of a placement plan, in order, or none of them.
     ApplyPlan {
@@ -391,6 +417,10 @@ pub enum MoveReason {
         /// The node.
         node: NodeId,
     },
+    /// A model with a higher priority needs the replica's GPUs.
+    Preempted,
+    /// The new version of a rollout needs the replica's GPUs.
+    Superseded,
 }
 
 impl fmt::Display for MoveReason {
@@ -403,6 +433,8 @@ impl fmt::Display for MoveReason {
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
+            Self::Preempted => f.write_str("a model with a higher priority needs its place"),
+            Self::Superseded => f.write_str("the new version needs its place"),
         }
     }
 }

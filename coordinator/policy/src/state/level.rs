@@ -5,7 +5,7 @@
 
 use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 
-use super::{ClusterState, Command, legacy::Frozen};
+use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
 pub const FEATURE_LEVEL: FeatureLevel = DEPLOYMENTS;
@@ -29,6 +29,11 @@ impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
+            Self::AddVersion { settings: Some(settings), .. } if !settings.node_selector.is_empty() => {
+                DEPLOYMENTS
+            }
+            Self::ApplyPlan { moves, .. } if moves.iter().any(is_preemption) => DEPLOYMENTS,
             Self::AddVersion { spec, settings: None } => level_of_spec(spec),
             Self::AddVersion { spec, settings: Some(_) } => level_of_spec(spec).max(OPERATOR_SETTINGS),
             Self::RegisterInventory { inventory, .. } if !inventory.labels.is_empty() => DEPLOYMENTS,
@@ -69,6 +74,10 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+const fn is_preemption(step: &Move) -> bool {
+    matches!(step, Move::RemoveReplica { reason: MoveReason::Preempted | MoveReason::Superseded, .. })
 }
 
 fn level_of_spec(spec: &ModelSpec) -> FeatureLevel {

@@ -7,6 +7,8 @@
 mod access_tokens;
 mod command;
 mod coordinators;
+mod deployment;
+mod deployments;
 mod gpus;
 mod heat;
 mod legacy;
@@ -33,13 +35,16 @@ use std::{
 };
 
 use helixflow_model::{
-    Bytes, CoordinatorId, Epoch, Fence, KeyId, LayerRange, ModelSpec, NodeId, Region, ReplicaId, SessionId,
-    ShardAssignment, TenantId, UnixMillis,
+    Bytes, CoordinatorId, Epoch, Fence, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region, ReplicaId,
+    SessionId, ShardAssignment, TenantId, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use command::{Command, Move, MoveReason};
+pub use deployment::{
+    Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, TargetVersion,
+};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
@@ -48,10 +53,11 @@ use limits::MAX_HOLDERS;
 pub use limits::{
     MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_ENGINES, MAX_FEATURES,
     MAX_GPU_KINDS, MAX_HEAT_CHANGES, MAX_KEYS, MAX_LAYERS, MAX_LEADER_REGIONS, MAX_MODEL_FILES,
-    MAX_MODEL_REGIONS, MAX_MODELS, MAX_MOVES, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_SHARDS,
-    MAX_SOURCE_BYTES, MAX_SOURCES, MAX_TENANTS, MAX_USAGES, MAX_VERSION_BYTES,
+    MAX_MODEL_REGIONS, MAX_MODELS, MAX_MOVES, MAX_NODES, MAX_REASON_BYTES, MAX_REPLICAS, MAX_SESSIONS,
+    MAX_SHARDS, MAX_SOURCE_BYTES, MAX_SOURCES, MAX_TENANTS, MAX_USAGES, MAX_VERSION_BYTES,
 };
 pub use model_memory::ModelMemory;
+pub(crate) use models::is_same_model;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
 pub use proposal::{Proposal, WriteId};
 use quotas::Quotas;
@@ -138,6 +144,8 @@ pub struct ClusterState {
     pub(crate) trust: ClusterTrust,
     pub(crate) access_tokens: AccessTokens,
     pub(crate) quotas: Quotas,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(crate) deployments: SharedMap<ModelId, Deployment>,
 }
 
 impl ClusterState {
@@ -179,6 +187,9 @@ impl ClusterState {
                 self.scale_model(ModelKey { id: model, version }, replicas)
             }
             Command::RemoveModel { model, version } => self.remove_model(&ModelKey { id: model, version }),
+            Command::ApplyDeployments { changes, remove } => self.apply_deployments(&changes, &remove),
+            Command::StepRollout { name, expected, step } => self.step_rollout(&name, expected, step),
+            Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {
                 self.put_tenant(tenant, display_name, expected)

@@ -15,13 +15,15 @@ impl ClusterState {
     /// The model that has this id or alias. No name belongs to two models.
     pub fn resolve_model(&self, name: &str) -> Option<&ModelId> {
         let is_named = |spec: &&ModelSpec| spec.id.as_str() == name || spec.aliases.contains(name);
-        self.models.values().find(is_named).map(|spec| &spec.id)
+        let by_deployment =
+            || self.deployments.iter().find(|(_, known)| known.spec.aliases.contains(name)).map(|(id, _)| id);
+        self.models.values().find(is_named).map(|spec| &spec.id).or_else(by_deployment)
     }
 
     pub(super) fn add_model(&mut self, mut spec: ModelSpec) -> Result<CommandOutcome, CommandRefusal> {
         check_spec(&spec)?;
         check_replicas(spec.replicas)?;
-        self.check_names(&spec)?;
+        self.check_names(&spec.id, &spec.aliases)?;
         let key = ModelKey::of(&spec);
         match self.models.get(&key) {
             Some(known) if !is_same_model(known, &spec) => {
@@ -39,9 +41,9 @@ impl ClusterState {
         Ok(CommandOutcome::Applied)
     }
 
-    fn check_names(&self, spec: &ModelSpec) -> Result<(), CommandRefusal> {
-        for name in spec.aliases.iter().map(String::as_str).chain([spec.id.as_str()]) {
-            if let Some(model) = self.resolve_model(name).filter(|model| **model != spec.id) {
+    pub(super) fn check_names(&self, id: &ModelId, aliases: &BTreeSet<String>) -> Result<(), CommandRefusal> {
+        for name in aliases.iter().map(String::as_str).chain([id.as_str()]) {
+            if let Some(model) = self.resolve_model(name).filter(|model| *model != id) {
                 return Err(CommandRefusal::NameTaken { name: name.to_owned(), model: model.clone() });
             }
         }
@@ -87,11 +89,12 @@ impl ClusterState {
             return Ok(outcome);
         }
         let added = self.mark_changed();
-        self.added.insert(key, added);
+        self.added.insert(key.clone(), added);
+        self.follow_versions(&key.id);
         Ok(CommandOutcome::Applied)
     }
 
-    pub(super) fn scale_model(
+    pub(super) fn scale_version(
         &mut self,
         key: ModelKey,
         replicas: u32,
@@ -108,21 +111,21 @@ impl ClusterState {
         Ok(CommandOutcome::Applied)
     }
 
-    pub(super) fn remove_model(&mut self, key: &ModelKey) -> Result<CommandOutcome, CommandRefusal> {
+    pub(super) fn remove_version(&mut self, key: &ModelKey) -> CommandOutcome {
         if Arc::make_mut(&mut self.models).remove(key).is_none() {
-            return Ok(CommandOutcome::Unchanged);
+            return CommandOutcome::Unchanged;
         }
         self.added.remove(key);
         self.settings.versions.remove_mut(key);
         self.replicas.retain(|_, replica| replica.model != *key);
         self.mark_changed();
-        Ok(CommandOutcome::Applied)
+        CommandOutcome::Applied
     }
 }
 
 /// Whether two specs describe the same version, apart from their aliases. Earlier releases recorded neither a profile nor files,
 /// knew few architectures and estimated the memory differently, so these count only if both specs have them.
-fn is_same_model(known: &ModelSpec, spec: &ModelSpec) -> bool {
+pub(crate) fn is_same_model(known: &ModelSpec, spec: &ModelSpec) -> bool {
     let mut spec = ModelSpec { aliases: known.aliases.clone(), ..spec.clone() };
     if known.profile.is_some() != spec.profile.is_some() {
         spec.architecture = known.architecture.clone();

@@ -269,6 +269,18 @@ pub enum CommandRefusal {
         /// The shard's node.
         node: NodeId,
     },
+    /// The deployment changed since the command was prepared.
+    #[error("the deployment {name} was changed at the same time: try again")]
+    DeploymentChanged {
+        /// The deployment.
+        name: ModelId,
+    },
+    /// There is nothing to roll back to.
+    #[error("{name} has no earlier version: `helixflow model rollout` adds versions")]
+    NoPreviousVersion {
+        /// The deployment.
+        name: ModelId,
+    },
 }
 
 /// A resource of which the state holds a limited number.
@@ -383,6 +395,8 @@ pub enum Field {
     Aliases,
     /// A node's inventory.
     Inventory,
+    /// The settings of a deployment.
+    Deployment,
 }
 
 impl Field {
@@ -414,6 +428,7 @@ impl Field {
                  lower-case hexadecimal digits"
             }
             Self::Aliases => "at most 16 for each version, of 1 to 512 bytes without control characters",
+            Self::Deployment => "the ranges in docs/deployments.md",
             Self::Inventory => {
                 "at most 64 GPUs with distinct ids and 16 engines, with names of at most 259 bytes"
             }
@@ -447,6 +462,7 @@ impl std::fmt::Display for Field {
             Self::Files => "list of files",
             Self::Aliases => "list of aliases",
             Self::Inventory => "node's inventory",
+            Self::Deployment => "deployment",
         })
     }
 }

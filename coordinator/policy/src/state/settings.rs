@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{NodeId, Region, SchedulingState, TenantId, WeightChunk};
+use helixflow_model::{
+    NodeId, NodeLabels, Region, ReplicaTemplate, SchedulingState, TenantId, WeightChunk, check_labels,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -48,6 +50,9 @@ pub struct VersionSettings {
     pub chunks: Vec<WeightChunk>,
     /// For how many seconds a coordinator that is cut off from the majority serves the model; without end by default.
     pub max_staleness_s: Option<u32>,
+    /// The labels that a node must have to get a replica.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_selector: NodeLabels,
 }
 
 /// The percentage of a model's requests that a version gets if it is newer than the others that answer. The older ones get the
@@ -74,6 +79,7 @@ static NOT_SET: VersionSettings = VersionSettings {
     traffic: Traffic::ALL,
     chunks: Vec::new(),
     max_staleness_s: None,
+    node_selector: BTreeMap::new(),
 };
 
 impl OperatorSettings {
@@ -89,10 +95,23 @@ impl VersionSettings {
         self.regions.is_empty() || self.regions.contains(region)
     }
 
+    /// Whether a node has the region and the labels that the version requires.
+    pub fn selects(&self, node: &Node) -> bool {
+        self.permits(&node.region) && node.inventory.matches(&self.node_selector)
+    }
+
+    /// Whether the version may run exactly where a template says.
+    pub fn has_placement_of(&self, template: &ReplicaTemplate) -> bool {
+        self.regions == template.regions && self.node_selector == template.node_selector
+    }
+
     pub(super) fn check(&self) -> Result<(), CommandRefusal> {
         let invalid = |field| Err(CommandRefusal::InvalidField { field });
         if self.regions.len() > MAX_MODEL_REGIONS {
             return invalid(Field::ModelRegions);
+        }
+        if check_labels(&self.node_selector).is_err() {
+            return invalid(Field::Deployment);
         }
         if self.chunks.len() > WeightChunk::MAX_COUNT
             || !self.chunks.iter().all(|chunk| is_sha256(&chunk.sha256))

@@ -1,6 +1,6 @@
 //! Tests of `longest_context`: the planner places what it returns, and nothing longer that it would prefer.
 
-use std::collections::BTreeSet;
+use helixflow_policy::state::VersionSettings;
 
 use helixflow_model::{Bytes, KvProfile, ModelProfile, ModelSpec};
 use helixflow_policy::{
@@ -29,7 +29,7 @@ fn all_live(state: &ClusterState) -> PlacementInputs {
 }
 
 fn longest(state: &ClusterState, spec: &ModelSpec) -> Result<u32, NoContextFits> {
-    longest_context(state, &all_live(state), spec, &BTreeSet::new(), false, None)
+    longest_context(state, &all_live(state), spec, &VersionSettings::default(), false, None)
 }
 
 /// The number of shards of each replica that the planner places with this context.
@@ -75,14 +75,24 @@ fn only_the_memory_of_what_is_replaced_counts_as_free() {
     assert_eq!(longest(&state, &old), Ok(8192));
     let new = ModelSpec { version: "2".to_owned(), sha256: "f".repeat(64), ..old };
     assert!(longest(&state, &new).is_err(), "the first version waits for the next plan");
-    assert_eq!(longest_context(&state, &all_live(&state), &new, &BTreeSet::new(), true, None), Ok(8192));
+    assert_eq!(
+        longest_context(&state, &all_live(&state), &new, &VersionSettings::default(), true, None),
+        Ok(8192)
+    );
 }
 
 #[test]
 fn regions_and_the_limit_of_an_engine_apply_and_a_refusal_says_why() {
     let (state, spec) = (nodes(&[WEIGHTS + 8192]), sized(8192, 1, false));
     let fit = |name, limit| {
-        longest_context(&state, &all_live(&state), &spec, &[region(name)].into(), false, Some(Bytes(limit)))
+        longest_context(
+            &state,
+            &all_live(&state),
+            &spec,
+            &VersionSettings { regions: [region(name)].into(), ..Default::default() },
+            false,
+            Some(Bytes(limit)),
+        )
     };
     assert_eq!(fit("a", WEIGHTS + 4000), Ok(3072));
     assert!(

@@ -3,6 +3,7 @@
 
 mod apply;
 mod context_fit;
+mod deployments;
 mod files;
 mod fleet;
 mod gpu_fleet;
@@ -16,12 +17,15 @@ mod model_setup;
 mod models;
 mod plan;
 mod plan_text;
+mod preemption;
 mod quotas;
 mod regions;
 mod relief;
 mod replicas_agree;
 mod reporting;
 mod requirements;
+mod rollout_fleet;
+mod rollouts;
 mod route;
 mod route_heat;
 mod sessions;

@@ -225,6 +225,7 @@ fn any_settings() -> impl Strategy<Value = VersionSettings> {
     let chunks = prop::collection::vec((0_u64..4, prop::option::of(0_u32..2)), 0..3);
     let chunk = |(size, layer)| WeightChunk { size: Bytes(size), sha256: "0".repeat(64), layer };
     (regions, any_traffic(), chunks).prop_map(move |(regions, traffic, chunks)| VersionSettings {
+        node_selector: Default::default(),
         regions,
         traffic,
         chunks: chunks.into_iter().map(chunk).collect(),

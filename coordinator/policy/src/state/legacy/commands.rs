@@ -102,7 +102,7 @@ freeze_enums! {
         RecordUsage { month: Month, tokens: Vec<(Consumer, u64)> },
     }
     to_old {
-        Self::RegisterInventory { .. } => None,
+        Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -164,7 +164,10 @@ freeze_enums! {
         NoAuthority,
         JoinTokenOfRegion { region: Region },
     }
-    to_old { Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } => None, };
+    to_old {
+        Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
+        | Self::NoPreviousVersion { .. } => None,
+    };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],
         Sessions, HeatChanges, Authorities, RevokedCertificates, JoinTokens, RevokedTokens, Usages,
@@ -174,5 +177,5 @@ freeze_enums! {
         Address, Version, Layers, Context, Sha256, Sources, ReplicaCount, DisplayName, LeaderRegions, Gpus,
         Requirements, ModelRegions, Traffic, Scheduling, Chunks, Authority, JoinToken, SigningKey, AccessToken, Usage,
     }
-    to_old { Self::Files | Self::Aliases | Self::Inventory => None, };
+    to_old { Self::Files | Self::Aliases | Self::Inventory | Self::Deployment => None, };
 }

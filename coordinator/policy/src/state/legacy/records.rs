@@ -32,7 +32,7 @@ copy_of_struct! {
         last_coordinator: u64, observers: BTreeSet<CoordinatorId>, leader_regions: Vec<Region>,
         sessions: SharedMap<SessionId, WriterSession>, clock: UnixMillis,
     }
-    newer { settings, stream_keys, regions, trust, access_tokens, quotas }
+    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments }
 }
 
 copy_of_struct! {
@@ -47,6 +47,7 @@ copy_of_struct! {
         settings: OperatorSettings, stream_keys: Vec<StreamKey>, regions: BTreeMap<Region, RegionRecord>,
         trust: ClusterTrust, access_tokens: AccessTokens, quotas: Quotas,
     }
+    newer { deployments }
 }
 
 // Members.
@@ -74,7 +75,7 @@ freeze_structs! {
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,
-    };
+    } newer { node_selector };
     WeightChunk { size: Bytes, sha256: String, layer: Option<u32> };
     Replica { generation: Generation, model: ModelKey, shards: Vec<Shard>, placed: Epoch, reason: MoveReason };
     Shard { node: NodeId, layers: LayerRange } newer { gpus };
@@ -136,6 +137,6 @@ freeze_enums! {
         ReplicaFailed { node: NodeId },
         GpusDrain { node: NodeId },
     }
-    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } => None, };
+    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

@@ -1,0 +1,106 @@
+//! Checks a deployment against the cluster, and finds or names the model version that its template stands for.
+
+use std::collections::BTreeSet;
+
+use helixflow_model::{InvalidSetting, ModelId, ModelSource, ModelSpec, ReplicaTemplate};
+
+use crate::model_setup::ModelChoices;
+use crate::state::{ClusterState, ModelKey, is_same_model};
+
+/// The most names that an error lists.
+const MAX_LISTED: usize = 32;
+
+/// Refuses an engine, a region or a label that nothing in the cluster has, because it is probably mistyped.
+pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(), InvalidSetting> {
+    let nodes = || state.nodes().values();
+    let engines = nodes().flat_map(|node| &node.gpus).flat_map(|gpu| gpu.engines()).map(str::to_owned);
+    check_known("engine", "no node has the engine", template.engine.iter().cloned(), engines)?;
+    let regions =
+        nodes().map(|node| &node.region).chain(state.coordinators().values().map(|known| &known.region));
+    let wanted = template.regions.iter().map(ToString::to_string);
+    check_known(
+        "regions",
+        "no node or coordinator is in the region",
+        wanted,
+        regions.map(ToString::to_string),
+    )?;
+    let label = |(key, value): (&String, &String)| format!("{key}={value}");
+    let labels = nodes().flat_map(|node| &node.inventory.labels).map(label);
+    check_known("node_selector", "no node has the label", template.node_selector.iter().map(label), labels)
+}
+
+fn check_known(
+    key: &'static str,
+    problem: &str,
+    mut wanted: impl Iterator<Item = String>,
+    known: impl Iterator<Item = String>,
+) -> Result<(), InvalidSetting> {
+    let known: BTreeSet<String> = known.collect();
+    let Some(unknown) = wanted.find(|name| !known.contains(name)) else { return Ok(()) };
+    let advice = if known.is_empty() {
+        "the cluster has none, so add it to the configuration of a node first".to_owned()
+    } else {
+        format!("use one of {}", known.into_iter().take(MAX_LISTED).collect::<Vec<_>>().join(", "))
+    };
+    Err(InvalidSetting::new(key, format!("{problem} {unknown:?}: {advice}")))
+}
+
+/// Returns the current or previous version of a deployment if it was made from this template.
+pub fn version_of<'a>(
+    state: &'a ClusterState,
+    name: &ModelId,
+    template: &ReplicaTemplate,
+) -> Option<&'a ModelSpec> {
+    let deployment = state.deployment(name)?;
+    let previous = deployment.previous.map(|previous| (previous.template, previous.version));
+    let (_, version) = [(deployment.spec.template, deployment.version)]
+        .into_iter()
+        .chain(previous)
+        .find(|(known, _)| known == template)?;
+    state.models().get(&ModelKey { id: name.clone(), version })
+}
+
+/// Returns the commit that a deployment runs, unless the template names other weights: a changed flag must not change them.
+pub fn pinned_commit(state: &ClusterState, name: &ModelId, template: &ReplicaTemplate) -> Option<String> {
+    let deployment = state.deployment(name).filter(|known| known.spec.template.model == template.model)?;
+    match state.models().get(&ModelKey { id: name.clone(), version: deployment.version })?.sources.first()? {
+        ModelSource::Hf { revision, .. } => Some(revision.clone()),
+        _ => None,
+    }
+}
+
+/// Returns what the setup of a model needs of a template. A model that is deployed under its own id keeps its aliases.
+pub fn choices(name: &ModelId, own_id: &ModelId, template: &ReplicaTemplate, replicas: u32) -> ModelChoices {
+    ModelChoices {
+        id: (name != own_id).then(|| name.clone()),
+        engine: template.engine.clone(),
+        context: template.context,
+        gpus: template.gpus,
+        replicas,
+        regions: template.regions.clone(),
+        node_selector: template.node_selector.clone(),
+        replaces_versions: true,
+    }
+}
+
+/// Gives a described model the name of an equal version, or else an unused one. Names show the weights, the context, the GPUs and
+/// the engine, so versions that differ in anything else get a number.
+pub fn name_version(state: &ClusterState, spec: &ModelSpec, template: &ReplicaTemplate) -> ModelSpec {
+    let versions = state.versions(&spec.id);
+    let is_on_hub = |spec: &ModelSpec| matches!(spec.sources[..], [ModelSource::Hf { .. }]);
+    let as_known = |(key, known): &(&ModelKey, &ModelSpec)| {
+        // A later commit with the same files is the same version.
+        let sources =
+            if is_on_hub(known) && is_on_hub(spec) { &known.sources } else { &spec.sources }.clone();
+        let same =
+            ModelSpec { version: known.version.clone(), replicas: known.replicas, sources, ..spec.clone() };
+        (is_same_model(known, &same) && state.version_settings(key).has_placement_of(template))
+            .then_some(same)
+    };
+    versions.iter().find_map(as_known).unwrap_or_else(|| {
+        let numbered = (2..=versions.len() + 1).map(|number| format!("{}-r{number}", spec.version));
+        let mut names = std::iter::once(spec.version.clone()).chain(numbered);
+        let unused = names.find(|name| versions.iter().all(|(key, _)| key.version != *name));
+        ModelSpec { version: unused.unwrap_or_default(), ..spec.clone() }
+    })
+}

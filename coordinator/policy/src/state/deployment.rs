@@ -1,0 +1,222 @@
+//! The record of a deployment, and the one that a model implies if it was added without any.
+
+use std::collections::BTreeMap;
+
+use helixflow_model::{
+    DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, ReplicaTemplate, RolloutStrategy, TenantId,
+    WeightChunk,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, ModelKey, SharedMap, Traffic};
+
+/// The desired state of one model name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deployment {
+    /// The admin's settings.
+    pub spec: DeploymentSpec,
+    /// The model version that the template stands for.
+    pub version: String,
+    /// Where a rollback leads.
+    pub previous: Option<Revision>,
+    /// The rollout in progress.
+    pub rollout: Option<Rollout>,
+    /// Why the last rollout was rolled back automatically.
+    pub rollback_reason: Option<String>,
+    /// The log index of the last change other than a rollout step; 0 for an implied deployment.
+    pub changed: Epoch,
+}
+
+/// What a rollback restores. Aliases, tenants and priority are not among it, so that a rollback never widens access.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// The template.
+    pub template: ReplicaTemplate,
+    /// The model version.
+    pub version: String,
+    /// The number of replicas.
+    pub replicas: u32,
+}
+
+/// The progress of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    /// The phase.
+    pub phase: RolloutPhase,
+    /// The desired number of replicas before the rollout.
+    pub old_replicas: u32,
+    /// Whether it returns to an earlier version.
+    pub is_rollback: bool,
+}
+
+/// The phases of a rollout, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RolloutPhase {
+    /// The first new replicas start, and their error rate is observed.
+    Canary,
+    /// New replicas replace old ones.
+    Replacing,
+    /// The new version gets all new requests. The last old replicas finish their streams, which cannot move to another version.
+    Draining,
+    /// The old versions are stopped, and the last new replicas start.
+    Finishing,
+}
+
+/// The new settings of a deployment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeploymentChange {
+    /// Compare and set: the [`Deployment::changed`] that the version was chosen with; 0 for a new deployment.
+    pub expected: Epoch,
+    /// The settings.
+    pub spec: DeploymentSpec,
+    /// The model version that the template stands for.
+    pub version: TargetVersion,
+}
+
+/// The model version of a changed deployment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TargetVersion {
+    /// A version that the state has, by its name.
+    Known(String),
+    /// A new version, or a known one with further aliases.
+    Described {
+        /// The model.
+        spec: Box<ModelSpec>,
+        /// The chunks of its file.
+        chunks: Vec<WeightChunk>,
+    },
+}
+
+/// One step of a rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutStep {
+    /// The next phase; `None` completes the rollout.
+    pub phase: Option<RolloutPhase>,
+    /// The number of replicas and the traffic of each version.
+    pub versions: BTreeMap<String, (u32, Traffic)>,
+}
+
+impl TargetVersion {
+    /// Returns the version's name.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Known(name) => name,
+            Self::Described { spec, .. } => &spec.version,
+        }
+    }
+}
+
+impl Deployment {
+    pub(super) fn revision(&self) -> Revision {
+        Revision {
+            template: self.spec.template.clone(),
+            version: self.version.clone(),
+            replicas: self.spec.replicas,
+        }
+    }
+
+    pub(super) fn restore(&mut self, Revision { template, version, replicas }: Revision) {
+        (self.spec.template, self.version, self.spec.replicas) = (template, version, replicas);
+    }
+
+    /// Returns the percentage of requests at which the rollout pauses, while it is in its canary phase.
+    pub fn paused_at(&self) -> Option<u32> {
+        self.rollout
+            .filter(|rollout| rollout.phase == RolloutPhase::Canary)
+            .and(self.spec.rollout.canary_percent)
+    }
+
+    /// Returns the number of replicas of a canary.
+    pub fn canary_replicas(&self) -> u32 {
+        let DeploymentSpec { replicas, rollout, .. } = &self.spec;
+        let needed = rollout.canary_percent.map_or(1, |percent| (replicas * percent).div_ceil(100));
+        rollout.canary_replicas.unwrap_or(needed).min(*replicas)
+    }
+}
+
+impl ClusterState {
+    /// The deployments that admins have applied. [`Self::deployment`] also knows the other models.
+    pub fn deployments(&self) -> &SharedMap<ModelId, Deployment> {
+        &self.deployments
+    }
+
+    /// The versions of a model, the newest first.
+    pub fn versions(&self, id: &ModelId) -> Vec<(&ModelKey, &ModelSpec)> {
+        let first = ModelKey { id: id.clone(), version: String::new() };
+        let mut versions: Vec<_> = self.models.range(first..).take_while(|(key, _)| key.id == *id).collect();
+        // The first release did not record the order. Like routing, this takes its names for numbers if they are.
+        versions.sort_by_key(|(key, _)| (self.added(key), key.version.parse::<u64>().unwrap_or(u64::MAX)));
+        versions.reverse();
+        versions
+    }
+
+    /// The deployment of a model, or the one that its versions imply; `None` if the model is not served.
+    pub fn deployment(&self, id: &ModelId) -> Option<Deployment> {
+        self.deployments.get(id).cloned().or_else(|| self.implied_deployment(id))
+    }
+
+    /// The priority of a model.
+    pub fn priority(&self, id: &ModelId) -> i32 {
+        self.deployments.get(id).map_or(0, |deployment| deployment.spec.priority)
+    }
+
+    /// Whether a tenant may use a model.
+    pub fn may_use(&self, tenant: &TenantId, id: &ModelId) -> bool {
+        let allowed = self.deployments.get(id).map(|deployment| &deployment.spec.tenants);
+        allowed.is_none_or(|allowed| allowed.is_empty() || allowed.contains(tenant))
+    }
+
+    /// Describes the newest version that has replicas.
+    pub(super) fn implied_deployment(&self, id: &ModelId) -> Option<Deployment> {
+        let mut versions = self.versions(id);
+        versions.sort_by_key(|(_, spec)| spec.replicas == 0);
+        let (key, spec) = *versions.first()?;
+        let settings = self.version_settings(key);
+        let has_others = versions.get(1).is_some_and(|(_, other)| other.replicas > 0);
+        let canary_percent =
+            Some(u32::from(settings.traffic.0)).filter(|percent| has_others && (1..100).contains(percent));
+        let previous = versions.get(1).map(|(key, other)| Revision {
+            template: self.implied_template(key, other),
+            version: key.version.clone(),
+            replicas: if has_others { other.replicas } else { spec.replicas },
+        });
+        let spec = DeploymentSpec {
+            template: self.implied_template(key, spec),
+            replicas: spec.replicas,
+            max_staleness_s: settings.max_staleness_s,
+            rollout: RolloutStrategy { canary_percent, ..RolloutStrategy::default() },
+            ..DeploymentSpec::default()
+        };
+        Some(Deployment {
+            spec,
+            version: key.version.clone(),
+            previous,
+            rollout: None,
+            rollback_reason: None,
+            changed: Epoch(0),
+        })
+    }
+
+    fn implied_template(&self, key: &ModelKey, spec: &ModelSpec) -> ReplicaTemplate {
+        let settings = self.version_settings(key);
+        let model = match spec.sources.first() {
+            Some(ModelSource::Path(path)) => path.clone(),
+            // What follows the first hyphen are the options that the version was added with.
+            Some(ModelSource::Store(store)) => {
+                format!("{store}#{}@{}", spec.id, spec.version.split('-').next().unwrap_or_default())
+            }
+            Some(source) => source.to_string(),
+            None => spec.id.to_string(),
+        };
+        ReplicaTemplate {
+            model,
+            engine: spec.requires.engine().map(str::to_owned),
+            gpus: spec.gpus,
+            context: spec.version.contains("-context-").then_some(spec.context),
+            quantize: spec.quantization,
+            launch: spec.launch.clone(),
+            regions: settings.regions.clone(),
+            node_selector: settings.node_selector.clone(),
+        }
+    }
+}

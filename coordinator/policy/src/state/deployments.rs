@@ -1,0 +1,285 @@
+//! Applies the commands that change deployments, and keeps a deployment true when its versions are changed directly.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use helixflow_model::{Epoch, ModelId, ModelSpec};
+
+use super::{
+    ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
+    ModelKey, Rollout, RolloutPhase, RolloutStep, TargetVersion, Traffic, VersionSettings,
+};
+
+type Outcome = Result<CommandOutcome, CommandRefusal>;
+
+impl ClusterState {
+    /// Makes all changes and removals, or none.
+    pub(super) fn apply_deployments(
+        &mut self,
+        changes: &BTreeMap<ModelId, DeploymentChange>,
+        remove: &BTreeSet<ModelId>,
+    ) -> Outcome {
+        self.all_or_nothing(|draft| {
+            for name in remove {
+                draft.deployments.remove_mut(name);
+                for key in draft.version_keys(name) {
+                    draft.remove_version(&key);
+                }
+            }
+            // Taken out first, so that an alias can move from one deployment to another.
+            let before: Vec<_> = changes.keys().map(|name| draft.deployment(name)).collect();
+            for name in changes.keys() {
+                draft.deployments.remove_mut(name);
+            }
+            for ((name, change), before) in changes.iter().zip(before) {
+                draft.change_deployment(name, before, change)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn all_or_nothing(&mut self, change: impl FnOnce(&mut Self) -> Result<(), CommandRefusal>) -> Outcome {
+        let mut draft = self.clone();
+        change(&mut draft)?;
+        if (&draft.deployments, &draft.models, &draft.settings)
+            == (&self.deployments, &self.models, &self.settings)
+        {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        *self = draft;
+        self.mark_changed();
+        Ok(CommandOutcome::Applied)
+    }
+
+    fn change_deployment(
+        &mut self,
+        name: &ModelId,
+        before: Option<Deployment>,
+        change: &DeploymentChange,
+    ) -> Result<(), CommandRefusal> {
+        let DeploymentChange { expected, spec, version } = change;
+        spec.check_limits().map_err(|_| CommandRefusal::InvalidField { field: Field::Deployment })?;
+        if before.as_ref().map_or(Epoch(0), |before| before.changed) != *expected {
+            return Err(CommandRefusal::DeploymentChanged { name: name.clone() });
+        }
+        self.check_names(name, &spec.aliases)?;
+        let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
+        self.add_target(&key, change)?;
+        let (spec, version) = (spec.clone(), key.version);
+        let mut next = Deployment {
+            spec,
+            version,
+            previous: None,
+            rollout: None,
+            rollback_reason: None,
+            changed: self.epoch,
+        };
+        if let Some(before) = before {
+            if (&before.spec, &before.version) == (&next.spec, &next.version) {
+                if before.changed > Epoch(0) {
+                    self.deployments.insert_mut(name.clone(), Deployment { rollback_reason: None, ..before });
+                }
+                return Ok(());
+            }
+            continue_from(before, &mut next);
+        }
+        self.put_deployment(name, next)
+    }
+
+    /// Adds a new version without replicas and without traffic.
+    fn add_target(&mut self, key: &ModelKey, change: &DeploymentChange) -> Result<(), CommandRefusal> {
+        let (known, template) = (self.models.get(key).map(|known| known.replicas), &change.spec.template);
+        if known.is_some() && !self.version_settings(key).has_placement_of(template) {
+            return Err(CommandRefusal::ModelDiffers { model: key.clone() });
+        }
+        let TargetVersion::Described { spec, chunks } = &change.version else {
+            return known.map(drop).ok_or_else(|| CommandRefusal::UnknownModel { model: key.clone() });
+        };
+        self.add_model(ModelSpec {
+            id: key.id.clone(),
+            replicas: known.unwrap_or(0),
+            ..ModelSpec::clone(spec)
+        })?;
+        if known.is_none() {
+            let settings = VersionSettings {
+                regions: template.regions.clone(),
+                node_selector: template.node_selector.clone(),
+                traffic: Traffic::NONE,
+                chunks: chunks.clone(),
+                max_staleness_s: None,
+            };
+            settings.check()?;
+            self.put_version_settings(key.clone(), settings);
+        }
+        Ok(())
+    }
+
+    /// Stores a changed deployment. If other versions have replicas, a rollout is to replace them; otherwise it takes effect at once.
+    fn put_deployment(&mut self, name: &ModelId, mut deployment: Deployment) -> Result<(), CommandRefusal> {
+        let target = ModelKey { id: name.clone(), version: deployment.version.clone() };
+        let others = self.versions(name).into_iter().filter(|(key, _)| **key != target);
+        let old_replicas = others.map(|(_, spec)| spec.replicas).max().unwrap_or(0);
+        let is_needed = deployment.spec.replicas > 0
+            && (old_replicas > 0 || deployment.rollout.is_some_and(is_finishing));
+        let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
+        deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
+        if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
+            || self.added(&target) == Epoch(0)
+        {
+            self.added.insert(target.clone(), self.epoch);
+        }
+        for key in self.version_keys(name) {
+            let max_staleness_s = deployment.spec.max_staleness_s;
+            self.put_version_settings(
+                key.clone(),
+                VersionSettings { max_staleness_s, ..self.version_settings(&key).clone() },
+            );
+        }
+        if deployment.rollout.is_none() {
+            self.complete(&target, &deployment)?;
+        }
+        self.deployments.insert_mut(name.clone(), Deployment { changed: self.epoch, ..deployment });
+        Ok(())
+    }
+
+    /// Gives the target all replicas and requests. Of the other versions, only the previous one stays, for a rollback.
+    fn complete(&mut self, target: &ModelKey, deployment: &Deployment) -> Result<(), CommandRefusal> {
+        for key in self.version_keys(&target.id) {
+            if key == *target {
+                self.set_version(key, deployment.spec.replicas, Traffic::ALL)?;
+            } else if deployment.previous.as_ref().is_some_and(|previous| previous.version == key.version) {
+                self.scale_version(key, 0)?;
+            } else {
+                self.remove_version(&key);
+            }
+        }
+        Ok(())
+    }
+
+    fn set_version(&mut self, key: ModelKey, replicas: u32, traffic: Traffic) -> Result<(), CommandRefusal> {
+        self.scale_version(key.clone(), replicas)?;
+        self.set_traffic(key, traffic).map(drop)
+    }
+
+    fn version_keys(&self, name: &ModelId) -> Vec<ModelKey> {
+        self.versions(name).into_iter().map(|(key, _)| key.clone()).collect()
+    }
+
+    fn unchanged_since(&self, name: &ModelId, expected: Epoch) -> Result<Deployment, CommandRefusal> {
+        let deployment = self.deployment(name).filter(|deployment| deployment.changed == expected);
+        deployment.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })
+    }
+
+    pub(super) fn step_rollout(&mut self, name: &ModelId, expected: Epoch, step: RolloutStep) -> Outcome {
+        let mut deployment = self.unchanged_since(name, expected)?;
+        let rollout =
+            deployment.rollout.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
+        deployment.rollout = step.phase.map(|phase| Rollout { phase, ..rollout });
+        self.all_or_nothing(|draft| {
+            for (version, (replicas, traffic)) in step.versions {
+                draft.set_version(ModelKey { id: name.clone(), version }, replicas, traffic)?;
+            }
+            if deployment.rollout.is_none() {
+                draft.complete(
+                    &ModelKey { id: name.clone(), version: deployment.version.clone() },
+                    &deployment,
+                )?;
+            }
+            draft.deployments.insert_mut(name.clone(), deployment);
+            Ok(())
+        })
+    }
+
+    pub(super) fn roll_back(&mut self, name: &ModelId, expected: Epoch, reason: Option<String>) -> Outcome {
+        if reason.as_ref().is_some_and(|reason| reason.len() > MAX_REASON_BYTES) {
+            return Err(CommandRefusal::InvalidField { field: Field::Deployment });
+        }
+        let mut deployment = self.unchanged_since(name, expected)?;
+        let left = deployment.revision();
+        let previous = deployment
+            .previous
+            .take()
+            .ok_or_else(|| CommandRefusal::NoPreviousVersion { name: name.clone() })?;
+        deployment.restore(previous);
+        // A version that failed loses its requests at once, and is not worth returning to.
+        let phase = if reason.is_some() { RolloutPhase::Draining } else { RolloutPhase::Replacing };
+        deployment.rollout = Some(Rollout { phase, old_replicas: left.replicas, is_rollback: true });
+        deployment.previous = reason.is_none().then_some(left);
+        deployment.rollback_reason = reason;
+        deployment.spec.rollout.canary_percent = None;
+        self.all_or_nothing(|draft| draft.put_deployment(name, deployment))
+    }
+
+    /// Scales a version; for the current version of a deployment, the deployment.
+    pub(super) fn scale_model(&mut self, key: ModelKey, replicas: u32) -> Outcome {
+        let Some(mut deployment) =
+            self.deployments.get(&key.id).filter(|known| known.version == key.version).cloned()
+        else {
+            return self.scale_version(key, replicas);
+        };
+        if std::mem::replace(&mut deployment.spec.replicas, replicas) == replicas {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        deployment
+            .spec
+            .check_limits()
+            .map_err(|_| CommandRefusal::InvalidField { field: Field::ReplicaCount })?;
+        if deployment.rollout.is_some() {
+            return self.all_or_nothing(|draft| draft.put_deployment(&key.id, deployment));
+        }
+        self.deployments.insert_mut(key.id.clone(), Deployment { changed: self.epoch, ..deployment });
+        self.scale_version(key, replicas)
+    }
+
+    /// Removes a version. If a rollout leads to it, the rollout is rolled back.
+    pub(super) fn remove_model(&mut self, key: &ModelKey) -> Outcome {
+        let known = self.deployments.get(&key.id).filter(|known| known.version == key.version);
+        if let Some(known) = known.filter(|known| known.rollout.is_some() && known.previous.is_some()) {
+            self.roll_back(&key.id, known.changed, None)?;
+        }
+        let outcome = self.remove_version(key);
+        let Some(mut deployment) = self.deployments.get(&key.id).cloned() else { return Ok(outcome) };
+        if deployment.version == key.version {
+            self.follow_versions(&key.id);
+        } else if deployment.previous.take_if(|previous| previous.version == key.version).is_some() {
+            self.deployments.insert_mut(key.id.clone(), deployment);
+        }
+        Ok(outcome)
+    }
+
+    /// Makes a deployment describe what a client has added or removed by version, and ends its rollout. Who may use the model stays.
+    pub(super) fn follow_versions(&mut self, name: &ModelId) {
+        let Some(known) = self.deployments.get(name).cloned() else { return };
+        let Some(implied) = self.implied_deployment(name) else {
+            self.deployments.remove_mut(name);
+            return;
+        };
+        if implied.version != known.version {
+            let mut next = Deployment { spec: known.spec, changed: self.epoch, ..implied.clone() };
+            next.restore(implied.revision());
+            self.deployments.insert_mut(name.clone(), next);
+        }
+    }
+}
+
+fn is_finishing(rollout: Rollout) -> bool {
+    rollout.phase == RolloutPhase::Finishing
+}
+
+/// Sets where a rollback of the changed deployment leads, and which rollout goes on.
+fn continue_from(before: Deployment, next: &mut Deployment) {
+    if before.version == next.version {
+        (next.previous, next.rollout) = (before.previous, before.rollout);
+        return;
+    }
+    // A version that is still being rolled out has not proven itself.
+    let is_unproven = before.rollout.is_some_and(|rollout| !rollout.is_rollback);
+    let proven = before.previous.clone().filter(|_| is_unproven).unwrap_or_else(|| before.revision());
+    let is_rollback = proven.version == next.version;
+    let (phase, previous) = if is_rollback {
+        (RolloutPhase::Replacing, before.revision())
+    } else {
+        (RolloutPhase::Canary, proven)
+    };
+    next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
+    next.previous = Some(previous);
+}

@@ -1,0 +1,103 @@
+//! `DeploymentService`: turns the deployments of a request into one command, and reports their rollouts.
+
+mod resolve;
+mod status;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_gateway::telemetry::NodeReports;
+use helixflow_model::ModelId;
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::deployment_service_server::DeploymentService;
+use helixflow_proto::v1::{
+    ApplyDeploymentsRequest, ApplyDeploymentsResponse, ListDeploymentsRequest, ListDeploymentsResponse,
+    RollBackDeploymentRequest, RollBackDeploymentResponse,
+};
+use helixflow_raft::Consistency;
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use self::resolve::Resolver;
+use super::writes::{check_outcome, context, write_context};
+use super::{LeaderPlan, freshness};
+use crate::models;
+
+/// Serves admins.
+pub(crate) struct Deployments {
+    pub(crate) plan: LeaderPlan,
+    pub(crate) models: models::Service,
+    pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
+    /// The age at which a node's report no longer counts.
+    pub(crate) lease: Duration,
+}
+
+#[tonic::async_trait]
+impl DeploymentService for Deployments {
+    async fn apply_deployments(
+        &self,
+        request: Request<ApplyDeploymentsRequest>,
+    ) -> Result<Response<ApplyDeploymentsResponse>, Status> {
+        let (context, raft) = (CallContext::of(&request)?.clone(), &self.plan.raft);
+        let (request, state) =
+            (request.into_inner(), raft.read(Consistency::Confirmed, write_context(&context)).await?.state);
+        let dry_run = request.dry_run;
+        let resolver =
+            Resolver { models: &self.models, context: &context, update_revision: request.update_revision };
+        let (command, deployments) = resolver.resolve(&state, request).await?;
+        let outcome = ClusterState::clone(&state).apply(state.epoch().0.saturating_add(1), command.clone());
+        if let CommandOutcome::Refused { reason } = &outcome {
+            return Err(resolve::refusal_of(&command, reason));
+        }
+        let plan =
+            if dry_run { Some(self.plan.plan_command(command.clone(), &context).await?) } else { None };
+        if !dry_run && outcome != CommandOutcome::Unchanged {
+            check_outcome(raft.propose(command, write_context(&context)).await?)?;
+        }
+        Ok(Response::new(ApplyDeploymentsResponse { deployments, plan }))
+    }
+
+    async fn list_deployments(
+        &self,
+        request: Request<ListDeploymentsRequest>,
+    ) -> Result<Response<ListDeploymentsResponse>, Status> {
+        let (context, consistency) = (
+            context(&request)?,
+            freshness::consistency(request.get_ref().consistency, Consistency::Confirmed)?,
+        );
+        let state = self.plan.raft.read(consistency, context.clone()).await?.state;
+        // During an election the obstacles are unknown, and the rest is still true.
+        let shortfalls = self.plan.shortfalls(&context).await.unwrap_or_default();
+        let reports = Arc::clone(&self.reports.borrow());
+        let sources =
+            status::Sources { state: &state, reports: &reports, shortfalls: &shortfalls, lease: self.lease };
+        Ok(Response::new(ListDeploymentsResponse { deployments: sources.deployments() }))
+    }
+
+    async fn roll_back_deployment(
+        &self,
+        request: Request<RollBackDeploymentRequest>,
+    ) -> Result<Response<RollBackDeploymentResponse>, Status> {
+        let (context, raft) = (context(&request)?, &self.plan.raft);
+        let name = ModelId::new(request.into_inner().name)
+            .map_err(|error| invalid_argument("name", error.to_string()))?;
+        let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
+        let unknown = || {
+            status(
+                Reason::UnknownModel,
+                format!("{name} is not served: `helixflow model list` shows the models"),
+            )
+        };
+        let deployment = state.deployment(&name).ok_or_else(unknown)?;
+        let none =
+            || status(Reason::Refused, CommandRefusal::NoPreviousVersion { name: name.clone() }.to_string());
+        let version = deployment.previous.ok_or_else(none)?.version;
+        check_outcome(
+            raft.propose(Command::RollBack { name, expected: deployment.changed, reason: None }, context)
+                .await?,
+        )?;
+        Ok(Response::new(RollBackDeploymentResponse { version }))
+    }
+}

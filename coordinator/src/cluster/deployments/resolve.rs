@@ -1,0 +1,245 @@
+//! Resolves the deployments of a request to model versions. Nodes are asked only about a deployment whose template has changed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use helixflow_model::{
+    DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Quantization,
+    WeightChunk,
+};
+use helixflow_policy::deployment_setup::{check_names, choices, name_version, pinned_commit, version_of};
+use helixflow_policy::model_setup::{ModelSetup, set_up};
+use helixflow_policy::state::{ClusterState, Command, CommandRefusal, DeploymentChange, TargetVersion};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
+use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, InspectModelRequest, LocalModel};
+use tonic::Status;
+
+use crate::cluster::refusal_status;
+use crate::models;
+
+/// The most deployments of one request.
+const MAX_DEPLOYMENTS: usize = 256;
+/// The most alternatives of a local model.
+const MAX_ALTERNATIVES: usize = 8;
+
+/// A deployment of the request.
+struct Wanted {
+    name: ModelId,
+    spec: DeploymentSpec,
+    /// What the caller has inspected; empty for a model on the hub.
+    local: Vec<InspectedModel>,
+    chunks: Vec<WeightChunk>,
+}
+
+/// Resolves one request.
+pub(super) struct Resolver<'a> {
+    pub(super) models: &'a models::Service,
+    pub(super) context: &'a CallContext,
+    pub(super) update_revision: bool,
+}
+
+impl Resolver<'_> {
+    /// Returns the command, and what it changes.
+    pub(super) async fn resolve(
+        &self,
+        state: &ClusterState,
+        request: ApplyDeploymentsRequest,
+    ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
+        let prune = request.prune;
+        let mut wanted = read(request)?;
+        let served = state.models().keys().map(|key| &key.id);
+        let remove: BTreeSet<ModelId> =
+            served.filter(|id| prune && wanted.iter().all(|one| one.name != **id)).cloned().collect();
+        let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
+        // Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
+        wanted.sort_by_key(|Wanted { spec, .. }| {
+            Reverse((spec.priority, spec.template.gpus.map(GpuRequest::count)))
+        });
+        let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
+        preview(&mut draft, BTreeMap::new(), remove.clone());
+        for one in wanted {
+            let (version, notes) = self.version(&draft, &one).await?;
+            let Wanted { name, spec, .. } = one;
+            let (after, version_after) =
+                (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
+            applied.push(AppliedDeployment { after, version_after, notes, ..before(state, &name) });
+            let change = DeploymentChange {
+                expected: state.deployment(&name).map_or(Epoch(0), |known| known.changed),
+                spec,
+                version,
+            };
+            preview(&mut draft, [(name.clone(), change.clone())].into(), BTreeSet::new());
+            changes.insert(name, change);
+        }
+        applied.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok((Command::ApplyDeployments { changes, remove }, applied))
+    }
+
+    async fn version(
+        &self,
+        state: &ClusterState,
+        wanted: &Wanted,
+    ) -> Result<(TargetVersion, Vec<String>), Status> {
+        let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
+        let known = version_of(state, name, template);
+        let keep = |version: &String| Ok((TargetVersion::Known(version.clone()), Vec::new()));
+        match known {
+            Some(known) if local.is_empty() && !self.update_revision => return keep(&known.version),
+            Some(_) => {}
+            None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
+        }
+        let models = if local.is_empty() { vec![self.inspect(state, wanted).await?] } else { local.clone() };
+        let acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
+        if let Some(known) =
+            known.filter(|known| acceptable.clone().any(|model| self.has_weights_of(known, &model.spec)))
+        {
+            return keep(&known.version);
+        }
+        let mut first_refusal = None;
+        for model in models {
+            match self.set_up(state, wanted, model).await {
+                Ok(ModelSetup { spec, notes }) => {
+                    let spec = Box::new(name_version(state, &spec, template));
+                    return Ok((TargetVersion::Described { spec, chunks: wanted.chunks.clone() }, notes));
+                }
+                Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
+            }
+        }
+        Err(first_refusal
+            .unwrap_or_else(|| invalid(name.as_str(), &InvalidSetting::new("model", "it has no version"))))
+    }
+
+    /// Earlier releases hashed a folder differently and did not list its files. Such a version stays until an update is requested.
+    fn has_weights_of(&self, known: &ModelSpec, model: &ModelSpec) -> bool {
+        known.sha256 == model.sha256
+            || (known.files.is_empty() && !model.files.is_empty() && !self.update_revision)
+    }
+
+    async fn inspect(
+        &self,
+        state: &ClusterState,
+        Wanted { name, spec, .. }: &Wanted,
+    ) -> Result<InspectedModel, Status> {
+        let template = &spec.template;
+        let request = InspectModelRequest {
+            name: template.model.clone(),
+            quantization: template.quantize.map_or("", Quantization::as_str).to_owned(),
+            commit: pinned_commit(state, name, template)
+                .filter(|_| !self.update_revision)
+                .unwrap_or_default(),
+        };
+        let nodes = self.models.live_nodes(state, &choices(name, name, template, spec.replicas).placement());
+        self.models.inspect(&nodes, request, self.context).await.map_err(|error| in_model(name, &error))
+    }
+
+    async fn set_up(
+        &self,
+        state: &ClusterState,
+        Wanted { name, spec, .. }: &Wanted,
+        mut model: InspectedModel,
+    ) -> Result<ModelSetup, Status> {
+        let template = &spec.template;
+        model.spec.launch = template.launch.clone();
+        let choices = choices(name, &model.spec.id, template, spec.replicas);
+        let nodes = self.models.live_nodes(state, &choices.placement());
+        let offers = self
+            .models
+            .offers(&nodes, &model, &choices, self.context)
+            .await
+            .map_err(|error| in_model(name, &error))?;
+        set_up(state, &model, &choices, &offers).map_err(|refusal| {
+            let key = match &template.engine {
+                Some(_) if refusal.contains("allowed_flags") => "engine_args",
+                Some(_) => "engine",
+                None => "model",
+            };
+            invalid(name.as_str(), &InvalidSetting::new(key, refusal))
+        })
+    }
+}
+
+fn read(request: ApplyDeploymentsRequest) -> Result<Vec<Wanted>, Status> {
+    let ApplyDeploymentsRequest { deployments, local_models, .. } = request;
+    if deployments.len() > MAX_DEPLOYMENTS {
+        return Err(invalid_argument(
+            "deployments",
+            format!("deployments: apply at most {MAX_DEPLOYMENTS} at a time"),
+        ));
+    }
+    let mut local: BTreeMap<String, LocalModel> =
+        local_models.into_iter().map(|model| (model.name.clone(), model)).collect();
+    let mut all: Vec<Wanted> = Vec::new();
+    for deployment in deployments {
+        let given = deployment.name.clone();
+        let (name, mut spec) = deployment_from_wire(deployment).map_err(|error| invalid(&given, &error))?;
+        if all.iter().any(|other| other.name == name) {
+            return Err(invalid(&given, &InvalidSetting::new("name", "two deployments have it: rename one")));
+        }
+        let LocalModel { versions, chunks, .. } = local.remove(&given).unwrap_or_default();
+        // The query of a URL may contain a token.
+        if let Some(query) = spec.template.model.find('?').filter(|_| !spec.template.model.starts_with('/')) {
+            spec.template.model.truncate(query);
+        }
+        spec.check().map_err(|error| invalid(&given, &error))?;
+        let local =
+            versions.into_iter().take(MAX_ALTERNATIVES).map(TryInto::try_into).collect::<Result<_, _>>()?;
+        all.push(Wanted {
+            name,
+            spec,
+            local,
+            chunks: chunks.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        });
+    }
+    Ok(all)
+}
+
+/// Applies changes to a draft. A refusal is ignored, since a later change may free an alias; the whole command is checked at the end.
+fn preview(
+    draft: &mut ClusterState,
+    changes: BTreeMap<ModelId, DeploymentChange>,
+    remove: BTreeSet<ModelId>,
+) {
+    draft.apply(draft.epoch().0.saturating_add(1), Command::ApplyDeployments { changes, remove });
+}
+
+fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {
+    let (before, version) =
+        state.deployment(name).map(|known| (deployment_to_wire(name, known.spec), known.version)).unzip();
+    AppliedDeployment {
+        name: name.to_string(),
+        before,
+        version_before: version.unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+fn invalid(name: &str, InvalidSetting { key, problem }: &InvalidSetting) -> Status {
+    let field = format!("deployments.{name}.{key}");
+    invalid_argument(&field, format!("{field}: {problem}"))
+}
+
+/// Attributes the error of a node to the model of a deployment.
+fn in_model(name: &ModelId, error: &Status) -> Status {
+    let reason = Reason::of(error).and_then(|reason| reason.parse().ok()).unwrap_or(Reason::Refused);
+    let field = format!("deployments.{name}.model");
+    invalid_argument_because(reason, &field, format!("{field}: {}", error.message()))
+}
+
+/// Returns the status of a refused command, with the setting that is at fault if it is a name.
+pub(super) fn refusal_of(command: &Command, reason: &CommandRefusal) -> Status {
+    let (Command::ApplyDeployments { changes, .. }, CommandRefusal::NameTaken { name: taken, model }) =
+        (command, reason)
+    else {
+        return refusal_status(reason);
+    };
+    let with_alias =
+        changes.iter().find(|(name, change)| *name != model && change.spec.aliases.contains(taken));
+    let problem =
+        format!("{taken} is already a name of the model {model}: choose another, or remove it there");
+    match with_alias {
+        Some((name, _)) => invalid(name.as_str(), &InvalidSetting::new("aliases", problem)),
+        None => invalid(taken, &InvalidSetting::new("name", problem)),
+    }
+}

@@ -1,0 +1,42 @@
+//! Deployments and their rollouts.
+
+use helixflow_proto::v1::deployment_service_client::DeploymentServiceClient;
+use helixflow_proto::v1::{
+    ApplyDeploymentsRequest, ApplyDeploymentsResponse, DeploymentStatus, ListDeploymentsRequest,
+    RollBackDeploymentRequest,
+};
+
+use crate::retry::CallKind;
+use crate::{Client, ClientError};
+
+impl Client {
+    /// Creates or replaces deployments, all of them or none. The leader rolls them out afterwards.
+    pub async fn apply_deployments(
+        &self,
+        request: ApplyDeploymentsRequest,
+    ) -> Result<ApplyDeploymentsResponse, ClientError> {
+        let call =
+            async |channel, request| DeploymentServiceClient::new(channel).apply_deployments(request).await;
+        // Applying the same deployments again changes nothing, so a repetition is as safe as that of a numbered write.
+        Ok(self.call(request, CallKind::NumberedWrite, call).await?.0)
+    }
+
+    /// Returns every served model as a deployment, with the progress of its rollout.
+    pub async fn deployments(&self) -> Result<Vec<DeploymentStatus>, ClientError> {
+        let call =
+            async |channel, request| DeploymentServiceClient::new(channel).list_deployments(request).await;
+        Ok(self.call(ListDeploymentsRequest::default(), CallKind::ReadOnly, call).await?.0.deployments)
+    }
+
+    /// Starts a rollout to the previous version of a deployment, and returns that version.
+    pub async fn roll_back(&self, name: &str) -> Result<String, ClientError> {
+        let call = async |channel, request| {
+            DeploymentServiceClient::new(channel).roll_back_deployment(request).await
+        };
+        Ok(self
+            .call(RollBackDeploymentRequest { name: name.to_owned() }, CallKind::UnnumberedWrite, call)
+            .await?
+            .0
+            .version)
+    }
+}
