@@ -26,8 +26,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 use helixflow_coordinator::CoordinatorError;
 
 use commands::{
-    bench, certificate, chaos, chat, check, cluster, completion, compliance, coordinator, database, explain,
-    generate, init, install, join, key, model, node, plan, records, region, status, tenant, token, top, up,
+    bench, certificate, chaos, chat, check, cluster, completion, compliance, coordinator, database,
+    deployment, explain, generate, init, install, join, key, model, node, plan, records, region, status,
+    tenant, token, top, up,
 };
 use daemon::telemetry;
 use output::exit_code::{OUTPUT_CLOSED, REMOVED};
@@ -110,6 +111,10 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
+    /// Deploy the models of a file, and roll out its changes
+    Apply(deployment::ApplyArgs),
+    /// Print the served models as a file for `apply`
+    Export(deployment::ExportArgs),
     /// List, add, scale, replace and remove models, and fetch, push and pull model files
     Model {
         #[command(subcommand)]
@@ -198,6 +203,8 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Chat(args) => chat::run(args),
         Command::Status(args) => status::run(&args),
         Command::Top(args) => top::run(&args),
+        Command::Apply(args) => deployment::apply(&args),
+        Command::Export(args) => deployment::export(&args),
         Command::Model { command } => model::run(command),
         Command::Plan(args) => plan::run(&args),
         Command::Cluster { command } => cluster::run(command),

@@ -7,7 +7,8 @@ engine notes its sequences, its key, and each request's `max_tokens` with the ca
 answers: it holds a JSON object, and the first key that occurs in the prompt selects its value. Such an answer stops for
 good before the byte at position N if there is a file `hold-N`, which becomes `held-NODE`. The file `constrained` is the
 answer to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it
-has a share, and takes a while to exit.
+has a share, and takes a while to exit. With the argument `--crash` it never starts, and with `--fail` it
+fails every request for more tokens than a health probe asks for.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -138,6 +139,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(429, {"error": {"message": "too many requests"}})
         if has_fault("unavailable"):
             return self.answer(503, {"error": {"message": "the queue is full"}})
+        if "--fail" in sys.argv and request["max_tokens"] > 4:
+            return self.answer(500, {"error": {"message": "CUDA error: an illegal memory access was encountered"}})
         self.send_response(200)
         self.send_header("Content-Type", "text/event-stream")
         self.send_header("Transfer-Encoding", "chunked")
@@ -216,7 +219,7 @@ def main() -> None:
     if not has_fault("no-worker"):
         worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
         (FOLDER / f"worker-{worker.pid}").touch()
-    if has_fault("die-while-loading"):
+    if has_fault("die-while-loading") or "--crash" in sys.argv:
         die("torch.OutOfMemoryError: CUDA out of memory.")
     if has_fault("small-state-cache"):
         die("ValueError: Please lower max_num_seqs to at most 3 or increase gpu_memory_utilization.")

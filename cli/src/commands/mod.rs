@@ -1,7 +1,8 @@
-//! The subcommands of `helixflow`, each in the module of its name. `records` has `usage` and `audit`.
+//! The subcommands of `helixflow`, each in the module of its name. `records` has `usage` and `audit`, and
+//! `deployment` has `apply` and `export`.
 //!
 //! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
-//! - Inference: `generate`, `chat`, `model`.
+//! - Inference: `generate`, `chat`, `model`, `deployment`.
 //! - Monitoring: `status`, `top`, `plan`, `explain`, `records`.
 //! - Operations: `cluster`, `coordinator`, `node`, `region`, `database`.
 //! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
@@ -19,6 +20,7 @@ pub(crate) mod compliance;
 pub(crate) mod coordinator;
 #[cfg(feature = "postgres")]
 pub(crate) mod database;
+pub(crate) mod deployment;
 pub(crate) mod explain;
 pub(crate) mod generate;
 pub(crate) mod init;

@@ -1,7 +1,7 @@
 //! `helixflow model`: the models of the catalogue, their files, and the models that a cluster serves.
 
+mod deploy;
 mod list;
-mod rollout;
 mod source;
 mod store;
 
@@ -14,12 +14,12 @@ use helixflow_env::config::expand_path;
 use helixflow_model::{ModelId, ModelSpec};
 use helixflow_node::weights::{self, FetchProgress, FetchSettings};
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{AddModelRequest, DescribeModelRequest, RemoveModelRequest, ScaleModelRequest};
+use helixflow_proto::v1::{RemoveModelRequest, ScaleModelRequest};
 use tokio::sync::watch;
 
-use self::rollout::Rollout;
-use self::source::Source;
-pub(crate) use self::source::{DescribedModel, describe_for_cluster, find, newest, quantization_parser};
+pub(crate) use self::source::{
+    DescribedModel, describe_for_cluster, find, find_local, is_earlier_release, newest, quantization_parser,
+};
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target, runtime};
 use crate::context::interrupt::Interrupt;
@@ -80,28 +80,12 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = expand_path)]
         to: PathBuf,
     },
-    /// Serve a model, or a new version of a model, which then receives its requests
+    /// Serve a model, or change one that is served
     #[command(
-        after_help = "`helixflow model list` shows the replicas while they load, and `helixflow plan` why one cannot be placed."
+        after_help = "A served model keeps the settings that no option names, and a new version is rolled out. `helixflow apply` has more settings.\n\
+            `helixflow model list` shows the replicas while they load, and `helixflow plan` why one cannot be placed."
     )]
-    Add {
-        #[command(flatten)]
-        source: Source,
-        /// Number of replicas; they are spread over zones and nodes first
-        #[arg(long, value_name = "N", default_value_t = 1)]
-        replicas: u32,
-        /// Place replicas only on nodes in these regions
-        #[arg(long, value_name = "REGION", value_delimiter = ',')]
-        regions: Vec<String>,
-        /// Staleness limit: a coordinator without a quorum for this long rejects the model's requests
-        #[arg(long, value_name = "SECONDS")]
-        max_staleness: Option<u32>,
-        /// Show the planned replica moves, and change nothing
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        target: Target,
-    },
+    Add(deploy::AddArgs),
     /// Change the number of replicas of a served model
     Scale {
         /// Model id, as shown by `helixflow status`
@@ -119,24 +103,13 @@ pub(crate) enum Command {
     },
     /// Roll out another version of a served model without downtime
     #[command(
-        after_help = "The new version is loaded next to the current one, in the same regions and with as many replicas, so it needs spare GPUs.\n\
-            Once it is ready, it receives new requests; the current version finishes its in-flight requests and stops.\n\n  \
+        after_help = "The new version inherits the settings that no option names. It starts on spare GPUs, or else replaces the old replicas a few at a\n\
+            time, and is rolled back if it fails. The leader runs the rollout; this command only waits for it.\n\n  \
             helixflow model rollout tuned.gguf --name assistant --traffic 10   try it with a tenth of the requests\n  \
             helixflow model rollout tuned.gguf --name assistant                then with all\n  \
             helixflow model rollback assistant                                 or return to the version before"
     )]
-    Rollout {
-        #[command(flatten)]
-        source: Source,
-        /// Percentage of requests for the new version; below 100 it is a canary, and the current version keeps serving
-        #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
-        traffic: u32,
-        /// Number of replicas [default: as many as the current version has]
-        #[arg(long, value_name = "N")]
-        replicas: Option<u32>,
-        #[command(flatten)]
-        target: Target,
-    },
+    Rollout(deploy::RolloutArgs),
     /// Return to the version that a rollout replaced
     Rollback {
         /// Model id, as shown by `helixflow status`
@@ -174,47 +147,17 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             return runtime()?
                 .block_on(async { fetch(&newest(find(&id, None).await?, true)?.model.spec, &to).await });
         }
-        Command::Add { source, replicas, regions, max_staleness, dry_run, target } => {
-            let session = target.open()?;
-            let request = DescribeModelRequest {
-                replicas: Some(replicas),
-                regions: regions.clone(),
-                ..Default::default()
-            };
-            let model = session.wait(source.describe(&session.client, request))?;
-            add(&session, &model, regions, max_staleness, dry_run)?;
-        }
+        Command::Add(args) => deploy::add(&args)?,
         Command::Scale { id, replicas, version, dry_run, target } => {
             scale(&target.open()?, &id, replicas, version.as_deref(), dry_run)?;
         }
-        Command::Rollout { source, traffic, replicas, target } => {
-            let session = target.open()?;
-            let request = DescribeModelRequest { replicas, replaces_versions: true, ..Default::default() };
-            let model = session.wait(source.describe(&session.client, request))?;
-            return rollout::run(&session, &Rollout { model, replicas, traffic });
-        }
-        Command::Rollback { id, target } => return rollout::roll_back(&target.open()?, &id),
+        Command::Rollout(args) => return deploy::roll_out(&args),
+        Command::Rollback { id, target } => return deploy::roll_back(&id, &target),
         Command::Remove { id, version, dry_run, target } => {
             remove(&target.open()?, &id, version.as_deref(), dry_run)?;
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn add(
-    session: &ClusterConnection,
-    model: &DescribedModel,
-    regions: Vec<String>,
-    max_staleness_s: Option<u32>,
-    dry_run: bool,
-) -> anyhow::Result<()> {
-    let (id, version) = (&model.spec.id, &model.spec.version);
-    let request = AddModelRequest { regions, max_staleness_s, ..model.addition() };
-    if dry_run {
-        return plan::dry_run(session, vec![Change::AddModel(request)]);
-    }
-    session.wait(session.client.add_version(request))?;
-    terminal::line(format_args!("{id} version {version} is added: `helixflow model list` shows its replicas"))
 }
 
 fn scale(
@@ -254,7 +197,12 @@ fn served_versions(
     version: Option<&str>,
 ) -> anyhow::Result<Vec<String>> {
     let status = session.wait(session.client.confirmed_status())?;
-    let versions = rollout::versions(&status, id).into_iter().map(|model| model.spec.version);
+    let versions = status
+        .models
+        .into_iter()
+        .filter_map(|known| known.model)
+        .filter(|spec| spec.id == id)
+        .map(|spec| spec.version);
     let versions: Vec<_> = versions.filter(|known| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
         let named = version.map(|version| format!(" version {version}")).unwrap_or_default();

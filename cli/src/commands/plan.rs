@@ -38,11 +38,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Prints what the cluster would do after these changes, and makes none of them.
 pub(crate) fn dry_run(session: &ClusterConnection, changes: Vec<Change>) -> anyhow::Result<()> {
-    let plan = session.wait(session.client.plan(changes))?;
-    terminal::write(format_args!("nothing is changed; the cluster would\n{}", render(&plan)))
+    print_dry_run(&session.wait(session.client.plan(changes))?)
 }
 
-fn to_json(plan: &PlanResponse) -> serde_json::Value {
+pub(crate) fn print_dry_run(plan: &PlanResponse) -> anyhow::Result<()> {
+    terminal::write(format_args!("nothing is changed; the cluster would\n{}", render(plan)))
+}
+
+pub(crate) fn to_json(plan: &PlanResponse) -> serde_json::Value {
     let blocked = |model: &BlockedModel| {
         let node =
             |one: &helixflow_proto::v1::NodeObstacle| json!({ "node": one.node, "reason": one.reason });

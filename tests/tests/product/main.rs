@@ -22,6 +22,7 @@ mod commands_refuse_bad_input;
 mod compliance_policies_fail_for_planted_causes;
 mod coordinators_are_found_through_consul_and_dns;
 mod databases_agree_on_records;
+mod deployments_are_applied_and_rolled_out;
 mod distant_regions_take_over;
 mod embeddings_are_served;
 mod engine_agrees_with_a_plain_reference;

@@ -102,6 +102,9 @@ fn models_fill_sixteen_gpus_and_none_is_used_twice() -> Result<()> {
 
     let rollout =
         cluster.run(&["model", "rollout", &file, "--engine=stand-in", "--name=four", "--gpus=2"])?;
-    assert!(!rollout.status.success() && stderr_of(&rollout).contains("needs spare GPUs"), "{rollout:?}");
+    assert!(
+        !rollout.status.success() && stderr_of(&rollout).contains("raise max_unavailable"),
+        "{rollout:?}"
+    );
     Ok(())
 }

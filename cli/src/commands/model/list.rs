@@ -10,8 +10,9 @@ use helixflow_proto::shown::ShownStatus;
 use serde::Serialize;
 use tokio::time::timeout;
 
+use crate::commands::deployment::report::rollout_line;
 use crate::commands::status::models_table;
-use crate::context::endpoint::Target;
+use crate::context::endpoint::{ClusterConnection, Target};
 use crate::output::terminal::{self, table};
 
 /// Time limit for a cluster whose models are only shown beside the catalogue.
@@ -22,7 +23,11 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
     if only_served {
         let session = target.open()?;
         let status = ShownStatus::from(session.wait(session.client.status())?);
-        return if json { print_json(&status.models) } else { terminal::line(models_table(&status)) };
+        return if json {
+            print_json(&status.models)
+        } else {
+            terminal::line(format_args!("{}{}", models_table(&status), rollouts(&session)))
+        };
     }
     if json {
         return print_json(catalogue.models());
@@ -31,12 +36,25 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
     if let Ok(session) = target.open() {
         match session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.status()).await }) {
             Ok(Ok(status)) => {
-                terminal::line(format_args!("served by the cluster\n{}\n", models_table(&status.into())))?;
+                terminal::line(format_args!(
+                    "served by the cluster\n{}{}\n",
+                    models_table(&status.into()),
+                    rollouts(&session)
+                ))?;
             }
             _ => terminal::message("the cluster does not answer, so only the catalogue is listed\n"),
         }
     }
     terminal::line(format_args!("catalogue\n{}", catalogue_table(catalogue.models())))
+}
+
+/// Describes the rollouts that are in progress or were rolled back. A cluster without a quorum, or of an earlier release, tells none.
+fn rollouts(session: &ClusterConnection) -> String {
+    let Ok(Ok(all)) = session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.deployments()).await })
+    else {
+        return String::new();
+    };
+    all.iter().filter_map(rollout_line).flat_map(|line| ["\n".to_owned(), line]).collect()
 }
 
 fn print_json<T: Serialize>(models: &[T]) -> anyhow::Result<()> {

@@ -2,20 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail, ensure};
-use clap::ValueHint;
+use anyhow::{Context, bail, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use helixflow_checkpoints::is_store_address;
 use helixflow_client::{Client, ClientError};
 use helixflow_env::config::expand_path;
-use helixflow_model::{GpuRequest, InspectedModel, ModelId, Quantization};
+use helixflow_model::{InspectedModel, ModelId, ModelSource, Quantization};
 use helixflow_node::weights::{Catalogue, FetchProgress, FetchSettings, HubName};
 use helixflow_node::{ModelDescription, describe, describe_on_hub};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::describe_model_request::Model;
 use helixflow_proto::v1::{
-    AddModelRequest, DescribeModelRequest, DescribeModelResponse, ModelDetails, ModelSpec, ModelStatus,
-    WeightChunk,
+    AddModelRequest, Deployment, DescribeModelRequest, DescribeModelResponse, LocalModel, ModelDetails,
+    ModelSpec, ModelStatus, WeightChunk,
 };
 use tokio::sync::watch;
 use tonic::Code;
@@ -24,30 +23,8 @@ use super::store::find_stored;
 use crate::output::progress::follow_fetch;
 use crate::output::terminal;
 
-/// The model that a command adds.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Source {
-    /// OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model list`; a GGUF
-    /// file or a folder with safetensors, which the nodes read from the same path; or an address printed by `helixflow model push`
-    #[arg(value_name = "MODEL", value_hint = ValueHint::FilePath)]
-    model: String,
-    /// Model name in requests [default: OWNER/NAME, the model's id, or the name of the file]
-    #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
-    name: Option<ModelId>,
-    /// Maximum context length in tokens [default: the longest that fits in memory]
-    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
-    context: Option<u32>,
-    /// Inference engine for the model, by its name in the nodes' configuration [default: an engine of the nodes that can run
-    /// it, else the built-in engine]
-    #[arg(long, value_name = "NAME")]
-    engine: Option<String>,
-    /// GPUs for each replica: the tensor-parallel size, or a share of one GPU such as 0.25 [default: as many as the model needs]
-    #[arg(long, value_name = "N")]
-    gpus: Option<GpuRequest>,
-    /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
-    #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
-    quantize: Option<Quantization>,
-}
+/// The versions of a model that this process has inspected, the newest first.
+pub(crate) struct FoundModel(pub(super) Vec<ModelDescription>);
 
 /// A model as a cluster will run it.
 #[derive(Clone)]
@@ -84,57 +61,28 @@ pub(crate) fn quantization_parser() -> impl TypedValueParser<Value = Quantizatio
     names.map(|name| Quantization::from_name(&name).unwrap_or_default())
 }
 
-impl Source {
-    /// Describes the model for a cluster. `request` has the options other than those of the source.
-    pub(super) async fn describe(
-        &self,
-        client: &Client,
-        request: DescribeModelRequest,
-    ) -> anyhow::Result<DescribedModel> {
-        ensure!(
-            self.engine.as_deref() != Some("built-in"),
-            "omit --engine: the built-in engine runs every model that no node's `engines` claim, and each one with --quantize"
-        );
-        let request = DescribeModelRequest {
-            id: self.name.as_ref().map(ToString::to_string).unwrap_or_default(),
-            engine: self.engine.clone().unwrap_or_default(),
-            context: self.context,
-            gpu_thousandths: self.gpus.map_or(0, GpuRequest::thousandths),
-            quantization: self.quantize.map_or("", Quantization::as_str).to_owned(),
-            ..request
-        };
-        let model = self.describe_with(client, request).await?;
-        // A coordinator of an earlier release ignores the request.
-        let has_gpus = model.details.as_ref().is_some_and(|details| details.gpu_thousandths > 0);
-        ensure!(
-            has_gpus || self.gpus.is_none(),
-            "--gpus needs a later release: upgrade the coordinators and the nodes first"
-        );
-        Ok(model)
+impl FoundModel {
+    pub(super) fn id(&self) -> anyhow::Result<&ModelId> {
+        Ok(&self.0.first().context("the model has no version")?.model.spec.id)
     }
 
-    async fn describe_with(
-        &self,
-        client: &Client,
-        request: DescribeModelRequest,
-    ) -> anyhow::Result<DescribedModel> {
-        if matches!(Place::of(&self.model)?, Place::Hub(_)) {
-            // The query of a URL may contain a token.
-            let name = self.model.split('?').next().map(|name| Model::Name(name.to_owned()));
-            match client.describe_model(DescribeModelRequest { model: name, ..request.clone() }).await {
-                // Without a node, this process reads the hub.
-                Err(error) if has_reason(&error, Reason::NoReplica) || is_earlier_release(&error) => {}
-                answer => return described(answer?, Vec::new()),
-            }
+    pub(super) fn is_gguf(&self) -> bool {
+        self.0.iter().all(|version| !version.model.spec.has_safetensors())
+    }
+
+    /// Returns the model for a deployment, whose path becomes the absolute one that nodes read.
+    pub(crate) fn attach_to(self, deployment: &mut Deployment) -> LocalModel {
+        let first = self.0.first();
+        if let Some(ModelSource::Path(path)) = first.and_then(|version| version.model.spec.sources.first()) {
+            deployment.model.clone_from(path);
         }
-        let mut refusal = None;
-        for version in find(&self.model, self.quantize).await? {
-            match describe_for_cluster(client, version, request.clone()).await {
-                Ok(model) => return Ok(model),
-                Err(error) => refusal = refusal.or(Some(error)),
-            }
+        let chunks =
+            first.into_iter().flat_map(|version| version.chunks.iter().cloned().map(Into::into)).collect();
+        LocalModel {
+            name: deployment.name.clone(),
+            chunks,
+            versions: self.0.into_iter().map(|version| version.model.into()).collect(),
         }
-        Err(refusal.unwrap_or_else(|| anyhow!("{} has no version", self.model)))
     }
 }
 
@@ -175,26 +123,36 @@ fn for_earlier_release(model: &InspectedModel, request: DescribeModelRequest) ->
     Ok(ModelSpec { id, replicas: request.replicas.unwrap_or(1), ..spec.into() })
 }
 
-fn has_reason(error: &ClientError, reason: Reason) -> bool {
+pub(super) fn has_reason(error: &ClientError, reason: Reason) -> bool {
     error.status().and_then(Reason::of).as_deref() == Some(reason.as_str())
 }
 
 /// With mTLS, a coordinator denies a method that it does not know. A caller without the right is refused by the next call.
-fn is_earlier_release(error: &ClientError) -> bool {
+pub(crate) fn is_earlier_release(error: &ClientError) -> bool {
     error.status().is_some_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied))
 }
 
 impl Place {
-    fn of(name: &str) -> anyhow::Result<Self> {
+    /// A relative path starts in `folder`.
+    fn of(name: &str, folder: &Path) -> anyhow::Result<Self> {
         if HubName::is_address(name) {
             return Ok(Self::Hub(HubName::parse(name)?));
         }
         if is_store_address(name) {
             return Ok(Self::Store);
         }
-        let path = expand_path(name).map_err(anyhow::Error::msg)?;
+        let catalogue = Catalogue::embedded()?;
+        // An export names a model that was added without a deployment by its source.
+        if let Some(spec) = catalogue
+            .models()
+            .iter()
+            .find(|spec| spec.sources.iter().any(|source| source.to_string() == name))
+        {
+            return Ok(Self::Catalogue(vec![spec.clone()]));
+        }
+        let path = folder.join(expand_path(name).map_err(anyhow::Error::msg)?);
         let is_gguf = name.ends_with(".gguf");
-        Ok(match (Catalogue::embedded()?.versions(name), HubName::parse(name)) {
+        Ok(match (catalogue.versions(name), HubName::parse(name)) {
             (Ok(versions), _) => Self::Catalogue(versions),
             // A file is known by its content, so its name may end with anything.
             _ if path.exists() => Self::Disk(path),
@@ -205,12 +163,32 @@ impl Place {
     }
 }
 
+/// Describes a model in this process, unless it is on the hub, which nodes read. A relative path starts in `folder`.
+pub(crate) async fn find_local(
+    name: &str,
+    folder: &Path,
+    quantization: Option<Quantization>,
+) -> anyhow::Result<Option<FoundModel>> {
+    match Place::of(name, folder)? {
+        Place::Hub(_) => Ok(None),
+        place => Ok(Some(FoundModel(find_at(place, name, quantization).await?))),
+    }
+}
+
 /// Describes a model in this process. Returns one version, or those of the catalogue, the newest one first.
 pub(crate) async fn find(
     name: &str,
     quantization: Option<Quantization>,
 ) -> anyhow::Result<Vec<ModelDescription>> {
-    let mut versions: Vec<ModelDescription> = match Place::of(name)? {
+    find_at(Place::of(name, Path::new(""))?, name, quantization).await
+}
+
+async fn find_at(
+    place: Place,
+    name: &str,
+    quantization: Option<Quantization>,
+) -> anyhow::Result<Vec<ModelDescription>> {
+    let mut versions: Vec<ModelDescription> = match place {
         Place::Disk(path) => return Ok(vec![describe_file(&path, quantization).await?]),
         Place::Hub(name) => {
             return Ok(vec![

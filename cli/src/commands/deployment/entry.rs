@@ -1,0 +1,185 @@
+//! One deployment in the form that a deployment file has.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use helixflow_model::{GpuRequest, Quantization};
+use helixflow_proto::v1::{Deployment, LaunchOptions, RolloutStrategy};
+use serde::de::{Error, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The keys of a deployment. Those with their default value are not written.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "keys such as `model` and `replicas`")]
+pub(super) struct Entry {
+    #[serde(skip_serializing_if = "is_default")]
+    model: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    replicas: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    gpus: Option<Gpus>,
+    #[serde(skip_serializing_if = "is_default")]
+    engine: Option<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
+    engine_args: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    context: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    quantize: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    tool_call_parser: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    reasoning_parser: Option<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
+    regions: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    node_selector: Option<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
+    aliases: Vec<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
+    tenants: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    priority: Option<i32>,
+    #[serde(skip_serializing_if = "is_default")]
+    max_staleness_s: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    rollout: Option<RolloutKeys>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "keys such as `max_unavailable`")]
+struct RolloutKeys {
+    #[serde(skip_serializing_if = "is_default")]
+    max_unavailable: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    canary_percent: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    canary_replicas: Option<u32>,
+}
+
+/// Read from its digits, because a binary fraction would turn 0.29 into 0.289.
+#[derive(Debug, PartialEq)]
+struct Gpus(GpuRequest);
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    Some(value).filter(|value| !is_default(value))
+}
+
+impl Entry {
+    pub(super) fn into_deployment(self, name: String) -> Deployment {
+        let RolloutKeys { max_unavailable, canary_percent, canary_replicas } =
+            self.rollout.unwrap_or_default();
+        Deployment {
+            model: self.model.unwrap_or_else(|| name.clone()),
+            name,
+            replicas: self.replicas.or(Some(1)),
+            gpu_thousandths: self.gpus.map_or(0, |gpus| gpus.0.thousandths()),
+            engine: self.engine.unwrap_or_default(),
+            context: self.context,
+            quantization: self.quantize.unwrap_or_default(),
+            launch: Some(LaunchOptions {
+                engine_args: self.engine_args,
+                tool_call_parser: self.tool_call_parser.unwrap_or_default(),
+                reasoning_parser: self.reasoning_parser.unwrap_or_default(),
+            }),
+            regions: self.regions,
+            node_selector: self.node_selector.unwrap_or_default(),
+            aliases: self.aliases,
+            tenants: self.tenants,
+            priority: self.priority.unwrap_or_default(),
+            max_staleness_s: self.max_staleness_s,
+            rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
+        }
+    }
+
+    /// Returns each key that is set, with its value in one line.
+    pub(super) fn values(&self) -> BTreeMap<String, String> {
+        let show =
+            |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let all = serde_json::to_value(self).unwrap_or_default();
+        let rollout = all["rollout"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| (format!("rollout.{key}"), show(value)));
+        let others = all.as_object().into_iter().flatten().filter(|(key, _)| *key != "rollout");
+        others.map(|(key, value)| (key.clone(), show(value))).chain(rollout).collect()
+    }
+}
+
+impl From<Deployment> for Entry {
+    fn from(deployment: Deployment) -> Self {
+        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser } =
+            deployment.launch.unwrap_or_default();
+        let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
+            deployment.rollout.unwrap_or_default();
+        Self {
+            model: unless_default(deployment.model),
+            replicas: deployment.replicas,
+            gpus: GpuRequest::from_thousandths(deployment.gpu_thousandths).ok().map(Gpus),
+            engine: unless_default(deployment.engine),
+            engine_args,
+            context: deployment.context,
+            quantize: Quantization::from_name(&deployment.quantization)
+                .map(|format| format.as_str().to_owned()),
+            tool_call_parser: unless_default(tool_call_parser),
+            reasoning_parser: unless_default(reasoning_parser),
+            regions: deployment.regions,
+            node_selector: unless_default(deployment.node_selector),
+            aliases: deployment.aliases,
+            tenants: deployment.tenants,
+            priority: unless_default(deployment.priority),
+            max_staleness_s: deployment.max_staleness_s,
+            rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Gpus {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        String::deserialize(input)?.parse().map(Self).map_err(D::Error::custom)
+    }
+}
+
+impl Serialize for Gpus {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        match self.0.thousandths() {
+            share @ ..1000 => output.serialize_f64(f64::from(share) / 1000.0),
+            _ => output.serialize_u32(self.0.count()),
+        }
+    }
+}
+
+/// Reads a list of texts, or a single one without brackets.
+fn list<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+    input.deserialize_any(ListVisitor)
+}
+
+struct ListVisitor;
+
+impl<'de> Visitor<'de> for ListVisitor {
+    type Value = Vec<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list such as [a, b]")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Vec<String>, E> {
+        Ok(Vec::new())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Vec<String>, E> {
+        if text.contains([',', ' ']) {
+            return Err(E::custom(format!("{text:?} is one text: write a list such as [a, b]")));
+        }
+        Ok(vec![text.to_owned()])
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<String>, A::Error> {
+        std::iter::from_fn(|| items.next_element().transpose()).collect()
+    }
+}

@@ -1,0 +1,167 @@
+//! `helixflow apply` and `helixflow export`: deployments from and to a file.
+
+mod entry;
+mod file;
+pub(crate) mod report;
+pub(crate) mod wait;
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow};
+use clap::ValueHint;
+use helixflow_client::{Client, ClientError};
+use helixflow_env::config::expand_path;
+use helixflow_model::Quantization;
+use helixflow_proto::error::invalid_field;
+use helixflow_proto::v1::{ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
+use serde_json::json;
+
+use self::file::DeploymentFile;
+use crate::commands::model::{find_local, is_earlier_release};
+use crate::commands::plan;
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// Options of `apply`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The file has one entry for each model, under the name that requests use; docs/deployments.md lists the keys:\n\n  \
+    deployments:\n    coder:\n      model: Qwen/Qwen3-32B\n      replicas: 2\n      gpus: 2"
+)]
+pub(crate) struct ApplyArgs {
+    /// Deployment file in YAML or JSON, or - for standard input
+    #[arg(short, long, visible_alias = "filename", value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
+    file: PathBuf,
+    /// Show the differences and the first replica moves, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Remove every model that the file does not list
+    #[arg(long)]
+    prune: bool,
+    /// Wait until all replicas are ready; fail if a rollout is rolled back or a replica cannot be placed
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// Print JSON; its keys are stable
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Options of `export`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ExportArgs {
+    /// Print JSON instead of YAML; `apply` reads both
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
+    let is_piped = args.file == Path::new("-");
+    let name = if is_piped { "standard input".to_owned() } else { args.file.display().to_string() };
+    let bytes = read(&args.file, is_piped)
+        .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
+    let (file, session) = (DeploymentFile::parse(&name, bytes)?, args.target.open()?);
+    let ApplyDeploymentsResponse { deployments, plan } = session.wait(send(&session.client, &file, args))?;
+    report::print_notes(&deployments);
+    if args.json {
+        let deployments: Vec<_> = deployments.iter().map(report::to_json).collect();
+        let document = json!({ "dry_run": args.dry_run, "deployments": deployments, "plan": plan.as_ref().map(plan::to_json) });
+        terminal::line(serde_json::to_string_pretty(&document)?)?;
+    } else {
+        deployments.iter().try_for_each(|applied| terminal::line(report::render(applied)))?;
+        plan.iter().try_for_each(plan::print_dry_run)?;
+    }
+    if !args.wait {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let versions =
+        deployments.into_iter().filter(|one| one.after.is_some()).map(|one| (one.name, one.version_after));
+    session.wait(wait::until_settled(&session.client, versions.collect(), args.target.timeout()))
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the file may be a pipe or a device, of which only the beginning is read"
+)]
+fn read(path: &Path, is_piped: bool) -> io::Result<Vec<u8>> {
+    let input: Box<dyn Read> =
+        if is_piped { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
+    let mut bytes = Vec::new();
+    input.take(file::MAX_BYTES as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// Inspects the models that nodes cannot read from the hub, and applies the file.
+async fn send(
+    client: &Client,
+    file: &DeploymentFile,
+    args: &ApplyArgs,
+) -> anyhow::Result<ApplyDeploymentsResponse> {
+    let (known, folder) = (current(client).await?, args.file.parent().unwrap_or(Path::new("")));
+    let mut request =
+        ApplyDeploymentsRequest { prune: args.prune, dry_run: args.dry_run, ..Default::default() };
+    for mut deployment in file.deployments.iter().cloned() {
+        match find_local(&deployment.model, folder, Quantization::from_name(&deployment.quantization)).await {
+            Ok(local) => request.local_models.extend(local.map(|local| local.attach_to(&mut deployment))),
+            // The cluster needs no file to keep a version, so an export can be applied on any machine.
+            Err(_) if known.iter().any(|known| has_same_template(known, &deployment)) => {}
+            Err(error) => {
+                return Err(
+                    file.error(&format!("deployments.{}.model", deployment.name), &format!("{error:#}"))
+                );
+            }
+        }
+        request.deployments.push(deployment);
+    }
+    client.apply_deployments(request).await.map_err(|error| match invalid_setting(&error) {
+        Some((key, problem)) => file.error(&key, &problem),
+        None => error.into(),
+    })
+}
+
+fn has_same_template(one: &Deployment, other: &Deployment) -> bool {
+    let template = |deployment: &Deployment| {
+        helixflow_proto::convert::deployment_from_wire(deployment.clone())
+            .map(|(name, spec)| (name, spec.template))
+    };
+    template(one) == template(other)
+}
+
+pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
+    let session = args.target.open()?;
+    terminal::write(file::render(session.wait(current(&session.client))?, args.json)?)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn current(client: &Client) -> anyhow::Result<Vec<Deployment>> {
+    Ok(client
+        .deployments()
+        .await
+        .map_err(with_upgrade_advice)?
+        .into_iter()
+        .filter_map(|status| status.deployment)
+        .collect())
+}
+
+/// Explains the error of a coordinator that does not know deployments.
+pub(crate) fn with_upgrade_advice(error: ClientError) -> anyhow::Error {
+    let is_unknown = is_earlier_release(&error)
+        && error.status().is_some_and(|status| !status.message().contains("only admins"));
+    if is_unknown {
+        anyhow!("deployments need a later release: upgrade the coordinators first")
+    } else {
+        error.into()
+    }
+}
+
+/// Returns the key in a deployment file that a refusal concerns, and the problem.
+pub(crate) fn invalid_setting(error: &ClientError) -> Option<(String, String)> {
+    let status = error.status()?;
+    let key = invalid_field(status).filter(|field| field.starts_with("deployments."))?;
+    let problem = status.message().strip_prefix(&format!("{key}: "))?.to_owned();
+    Some((key, problem))
+}

@@ -1,0 +1,86 @@
+//! Describes what applying deployments changes, and the state of rollouts.
+
+use std::collections::BTreeSet;
+
+use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, RolloutPhase};
+use serde_json::{Value, json};
+
+use super::entry::Entry;
+use crate::output::terminal;
+
+/// What happens to a deployment.
+pub(crate) fn action(applied: &AppliedDeployment) -> &'static str {
+    match (&applied.before, &applied.after) {
+        (None, _) => "created",
+        (_, None) => "removed",
+        (before, after) if before == after && applied.version_before == applied.version_after => "unchanged",
+        _ => "changed",
+    }
+}
+
+/// Returns each key that differs, with its values before and after.
+fn differences(applied: &AppliedDeployment) -> Vec<(String, Option<String>, Option<String>)> {
+    let [before, after] = [&applied.before, &applied.after]
+        .map(|one| one.clone().map(|one| Entry::from(one).values()).unwrap_or_default());
+    let keys: BTreeSet<&String> =
+        before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key)).collect();
+    keys.into_iter().map(|key| (key.clone(), before.get(key).cloned(), after.get(key).cloned())).collect()
+}
+
+/// Renders a line for the deployment, and a diff of its keys below it.
+pub(super) fn render(applied: &AppliedDeployment) -> String {
+    let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;
+    let is_rollout = !old.is_empty() && !new.is_empty() && old != new;
+    let rollout = if is_rollout { format!(": version {new} replaces version {old}") } else { String::new() };
+    let lines = differences(applied).into_iter().flat_map(|(key, before, after)| {
+        [before.map(|value| format!("  - {key}: {value}")), after.map(|value| format!("  + {key}: {value}"))]
+    });
+    let title = format!("{name} {}{rollout}", action(applied));
+    std::iter::once(title).chain(lines.flatten()).collect::<Vec<_>>().join("\n")
+}
+
+pub(super) fn to_json(applied: &AppliedDeployment) -> Value {
+    let side = |deployment: &Option<_>, version: &str| {
+        deployment.clone().map(|one: helixflow_proto::v1::Deployment| json!({ "version": version, "settings": Entry::from(one) }))
+    };
+    json!({
+        "name": applied.name,
+        "action": action(applied),
+        "before": side(&applied.before, &applied.version_before),
+        "after": side(&applied.after, &applied.version_after),
+    })
+}
+
+/// Prints the notes on the chosen engines and context lengths to standard error.
+pub(crate) fn print_notes(applied: &[AppliedDeployment]) {
+    for AppliedDeployment { name, notes, .. } in applied {
+        notes.iter().for_each(|note| terminal::message(format_args!("{name}: {note}")));
+    }
+}
+
+/// What a deployment is doing.
+pub(super) fn activity(status: &DeploymentStatus) -> &'static str {
+    match status.rollout() {
+        RolloutPhase::Canary if status.is_settled => "canary is paused",
+        RolloutPhase::Canary if status.ready_replicas > 0 => "observing the canary",
+        RolloutPhase::Canary => "starting the canary",
+        RolloutPhase::Replacing => "replacing replicas",
+        RolloutPhase::Draining => "draining the old version",
+        RolloutPhase::Finishing | RolloutPhase::Unspecified => "loading",
+    }
+}
+
+/// Describes a rollout that is in progress or was rolled back; `None` if there is none.
+pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
+    let DeploymentStatus { version, ready_replicas, obstacle, rollback_reason, .. } = status;
+    let deployment = status.deployment.as_ref()?;
+    let (name, replicas) = (&deployment.name, deployment.replicas());
+    if !rollback_reason.is_empty() {
+        return Some(format!("{name} was rolled back to version {version}, because {rollback_reason}"));
+    }
+    let doing = if obstacle.is_empty() { activity(status) } else { obstacle };
+    let line = format!(
+        "{name} is rolling out version {version}, {ready_replicas} of {replicas} replicas ready: {doing}"
+    );
+    (status.rollout() != RolloutPhase::Unspecified).then_some(line)
+}

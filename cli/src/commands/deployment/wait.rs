@@ -1,0 +1,106 @@
+//! Waits for deployments. The leader runs their rollouts, so ending the command changes nothing.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use helixflow_client::Client;
+use helixflow_proto::v1::{DeploymentStatus, RolloutPhase};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::report::activity;
+use crate::context::interrupt::Interrupt;
+use crate::output::exit_code::INTERRUPTED;
+use crate::output::progress::Progress;
+use crate::output::terminal;
+
+const POLL: Duration = Duration::from_millis(250);
+/// How long an obstacle must last: the leader needs a moment to make room, and GPUs to change hands.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the cluster may be without a leader or unreachable.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
+const PROGRESS: &str = "{prefix} {msg:24} [{bar:30}] {pos}/{len}";
+const CONTINUES: &str = "the cluster continues, and `helixflow model list` shows how far it is";
+
+/// Waits until the deployments have settled at these versions, by their names. Fails if one is rolled back or cannot be placed.
+pub(crate) async fn until_settled(
+    client: &Client,
+    versions: BTreeMap<String, String>,
+    limit: Option<Duration>,
+) -> anyhow::Result<ExitCode> {
+    let mut interrupt = Interrupt::listen()?;
+    let settled = timeout(limit.unwrap_or(Duration::MAX), poll(client, versions));
+    tokio::select! {
+        result = settled => result.ok().with_context(|| format!("--timeout has passed; {CONTINUES}"))?.map(|()| ExitCode::SUCCESS),
+        () = interrupt.requested() => {
+            terminal::message(format_args!("interrupted; {CONTINUES}"));
+            Ok(ExitCode::from(INTERRUPTED))
+        }
+    }
+}
+
+async fn poll(client: &Client, versions: BTreeMap<String, String>) -> anyhow::Result<()> {
+    let title = if versions.len() == 1 {
+        versions.keys().cloned().collect()
+    } else {
+        format!("{} models", versions.len())
+    };
+    let (mut progress, mut answered, mut advanced) =
+        (Progress::new(&title, PROGRESS), Instant::now(), Instant::now());
+    loop {
+        match client.deployments().await {
+            Err(error) if answered.elapsed() > CLUSTER_TIMEOUT => return Err(error.into()),
+            Err(_) => {}
+            Ok(all) => {
+                answered = Instant::now();
+                let awaited: Vec<_> = versions
+                    .iter()
+                    .map(|(name, version)| find(&all, name, version))
+                    .collect::<Result<_, _>>()?;
+                let open: Vec<_> = awaited.iter().copied().filter(|status| !status.is_settled).collect();
+                let Some(first) = open.first() else { return Ok(()) };
+                if open.iter().any(|status| status.obstacle.is_empty()) {
+                    advanced = answered;
+                } else if advanced.elapsed() > OBSTACLE_TIMEOUT {
+                    bail!(open.into_iter().map(obstacle).collect::<Vec<_>>().join("\n"));
+                }
+                let ready = awaited.iter().map(|status| u64::from(status.ready_replicas)).sum();
+                let wanted = awaited
+                    .iter()
+                    .filter_map(|status| status.deployment.as_ref()?.replicas)
+                    .map(u64::from)
+                    .sum();
+                progress.show(activity(first), ready, wanted);
+            }
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Returns the status of a deployment that still has this version.
+fn find<'a>(all: &'a [DeploymentStatus], name: &str, version: &str) -> anyhow::Result<&'a DeploymentStatus> {
+    let status = all.iter().find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name));
+    let status = status.with_context(|| format!("{name} was removed meanwhile"))?;
+    match status {
+        DeploymentStatus { version: now, .. } if now == version => Ok(status),
+        DeploymentStatus { version: now, rollback_reason, .. } if rollback_reason.is_empty() => {
+            bail!("{name} was changed to version {now} meanwhile")
+        }
+        DeploymentStatus { version: now, rollback_reason, .. } => {
+            bail!("{name} is rolled back to version {now}, because {rollback_reason}")
+        }
+    }
+}
+
+fn obstacle(status: &DeploymentStatus) -> String {
+    let name = status.deployment.as_ref().map_or("", |deployment| &deployment.name);
+    match status.rollout() {
+        RolloutPhase::Unspecified | RolloutPhase::Finishing => status.obstacle.clone(),
+        _ => format!(
+            "{}\nThe rollout waits, and the old version is still serving. Free some GPUs, raise max_unavailable to let more old \
+             replicas stop first, or end it with `helixflow model rollback {name}`",
+            status.obstacle
+        ),
+    }
+}

@@ -1,0 +1,299 @@
+//! `helixflow model add`, `rollout` and `rollback`: short forms that change one deployment, which keeps what their options do not name.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::ValueHint;
+use helixflow_client::{Client, ClientError};
+use helixflow_model::{GpuRequest, ModelId, Quantization};
+use helixflow_node::weights::HubName;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::planned_change::Change;
+use helixflow_proto::v1::{
+    AddModelRequest, AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment,
+    DescribeModelRequest,
+};
+
+use super::source::{
+    FoundModel, describe_for_cluster, find, find_local, has_reason, is_earlier_release, newest,
+    quantization_parser,
+};
+use crate::commands::deployment::{invalid_setting, report, wait, with_upgrade_advice};
+use crate::commands::plan;
+use crate::context::endpoint::Target;
+use crate::output::terminal;
+
+/// The model of a deployment, and how it is run.
+#[derive(Debug, clap::Args)]
+struct Source {
+    /// OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model list`; a GGUF
+    /// file or a folder with safetensors, which the nodes read from the same path; or an address printed by `helixflow model push`
+    #[arg(value_name = "MODEL", value_hint = ValueHint::FilePath)]
+    model: String,
+    /// Model name in requests [default: OWNER/NAME, the model's id, or the name of the file]
+    #[arg(long, value_name = "ID", value_parser = |text: &str| ModelId::new(text))]
+    name: Option<ModelId>,
+    /// Maximum context length in tokens [default: the longest that fits in memory]
+    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
+    context: Option<u32>,
+    /// Inference engine for the model, by its name in the nodes' configuration [default: an engine of the nodes that can run
+    /// it, else the built-in engine]
+    #[arg(long, value_name = "NAME")]
+    engine: Option<String>,
+    /// GPUs for each replica: the tensor-parallel size, or a share of one GPU such as 0.25 [default: as many as the model needs]
+    #[arg(long, value_name = "N")]
+    gpus: Option<GpuRequest>,
+    /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
+    #[arg(long, value_name = "FORMAT", conflicts_with = "engine", value_parser = quantization_parser())]
+    quantize: Option<Quantization>,
+}
+
+/// Options of `model add`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    source: Source,
+    /// Number of replicas; they are spread over zones and nodes first [default: 1, or as many as the model has]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// Place replicas only on nodes in these regions
+    #[arg(long, value_name = "REGION", value_delimiter = ',')]
+    regions: Vec<String>,
+    /// Staleness limit: a coordinator without a quorum for this long rejects the model's requests
+    #[arg(long, value_name = "SECONDS")]
+    max_staleness: Option<u32>,
+    /// Show the planned replica moves, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Options of `model rollout`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RolloutArgs {
+    #[command(flatten)]
+    source: Source,
+    /// Percentage of requests for the new version; below 100 it is a canary, and the current version keeps serving
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
+    traffic: u32,
+    /// Number of replicas; with --traffic, those of the canary [default: as many as the current version has]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// Replicas that may stop before their replacements are ready, if no GPU is spare [default: a quarter, and never the only one]
+    #[arg(long, value_name = "N")]
+    max_unavailable: Option<u32>,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Source {
+    /// Returns the model's name, and its versions unless it is on the hub.
+    async fn find(&self) -> anyhow::Result<(String, Option<FoundModel>)> {
+        let local = find_local(&self.model, Path::new(""), self.quantize).await?;
+        let name = match (&self.name, &local) {
+            (Some(name), _) => name.to_string(),
+            (None, Some(local)) => local.id()?.to_string(),
+            (None, None) => HubName::parse(&self.model)?.id().to_string(),
+        };
+        Ok((name, local))
+    }
+
+    /// Returns the request that applies these options on top of a deployment.
+    async fn request(
+        &self,
+        mut deployment: Deployment,
+        mut local: Option<FoundModel>,
+    ) -> anyhow::Result<ApplyDeploymentsRequest> {
+        // The query of a URL may contain a token.
+        deployment.model =
+            if local.is_some() { &self.model } else { self.model.split('?').next().unwrap_or_default() }
+                .to_owned();
+        deployment.context = self.context.or(deployment.context);
+        deployment.gpu_thousandths = self.gpus.map_or(deployment.gpu_thousandths, GpuRequest::thousandths);
+        let engine = self.quantize.map(|_| String::new()).or_else(|| self.engine.clone());
+        if let Some(engine) = engine.filter(|engine| *engine != deployment.engine) {
+            // Arguments belong to their engine.
+            deployment.launch.get_or_insert_default().engine_args.clear();
+            deployment.engine = engine;
+        }
+        let is_gguf =
+            local.as_ref().map_or_else(|| self.model.to_lowercase().contains("gguf"), FoundModel::is_gguf);
+        let inherited = Quantization::from_name(&deployment.quantization)
+            .filter(|_| !is_gguf && deployment.engine.is_empty());
+        let quantize = self.quantize.or(inherited);
+        quantize.map_or("", Quantization::as_str).clone_into(&mut deployment.quantization);
+        if quantize != self.quantize && local.is_some() {
+            local = find_local(&self.model, Path::new(""), quantize).await?;
+        }
+        let local_models = local.map(|local| local.attach_to(&mut deployment)).into_iter().collect();
+        Ok(ApplyDeploymentsRequest {
+            deployments: vec![deployment],
+            local_models,
+            update_revision: true,
+            ..Default::default()
+        })
+    }
+
+    async fn apply(
+        &self,
+        client: &Client,
+        mut request: ApplyDeploymentsRequest,
+    ) -> anyhow::Result<Result<ApplyDeploymentsResponse, ClientError>> {
+        let answer = client.apply_deployments(request.clone()).await;
+        let Some(deployment) = request
+            .deployments
+            .first_mut()
+            .filter(|_| answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica)))
+        else {
+            return Ok(answer);
+        };
+        // Without a node, this process reads the hub.
+        let found = FoundModel(find(&self.model, Quantization::from_name(&deployment.quantization)).await?);
+        request.local_models = vec![found.attach_to(deployment)];
+        Ok(client.apply_deployments(request).await)
+    }
+}
+
+pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
+    let session = args.target.open()?;
+    let (client, (name, local)) = (&session.client, session.wait(args.source.find())?);
+    let mut deployment = match session.wait(current(client, &name)) {
+        Err(error) if is_earlier_release(&error) => return add_during_upgrade(args),
+        known => known?.unwrap_or(Deployment { name, ..Default::default() }),
+    };
+    deployment.replicas = args.replicas.or(deployment.replicas);
+    deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
+    if !args.regions.is_empty() {
+        deployment.regions.clone_from(&args.regions);
+    }
+    let request = ApplyDeploymentsRequest {
+        dry_run: args.dry_run,
+        ..session.wait(args.source.request(deployment, local))?
+    };
+    let answer = match session.wait(args.source.apply(client, request))? {
+        Err(error) if has_reason(&error, Reason::LevelTooLow) || is_earlier_release(&error) => {
+            return add_during_upgrade(args);
+        }
+        answer => answer.map_err(refusal)?,
+    };
+    let applied = only(&answer)?;
+    if let Some(plan) = &answer.plan {
+        return plan::print_dry_run(plan);
+    }
+    let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;
+    let what = match report::action(applied) {
+        "created" => "added".to_owned(),
+        _ if old != new => format!("added, and replaces version {old}"),
+        action => action.to_owned(),
+    };
+    terminal::line(format_args!("{name} version {new} is {what}: `helixflow model list` shows its replicas"))
+}
+
+/// Adds a version to a cluster with coordinators that do not know deployments.
+fn add_during_upgrade(
+    AddArgs { source, replicas, regions, max_staleness, dry_run, target }: &AddArgs,
+) -> anyhow::Result<()> {
+    ensure!(
+        source.gpus.is_none(),
+        "--gpus needs a later release: upgrade the coordinators and the nodes first"
+    );
+    let session = target.open()?;
+    let request = DescribeModelRequest {
+        id: source.name.as_ref().map(ToString::to_string).unwrap_or_default(),
+        engine: source.engine.clone().unwrap_or_default(),
+        context: source.context,
+        replicas: *replicas,
+        regions: regions.clone(),
+        ..Default::default()
+    };
+    let description = newest(session.wait(find(&source.model, source.quantize))?, true)?;
+    let model = session.wait(describe_for_cluster(&session.client, description, request))?;
+    let request =
+        AddModelRequest { regions: regions.clone(), max_staleness_s: *max_staleness, ..model.addition() };
+    if *dry_run {
+        return plan::dry_run(&session, vec![Change::AddModel(request)]);
+    }
+    session.wait(session.client.add_version(request))?;
+    terminal::line(format_args!(
+        "{} version {} is added: `helixflow model list` shows its replicas",
+        model.spec.id, model.spec.version
+    ))
+}
+
+pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
+    let session = args.target.open()?;
+    let (client, (name, local)) = (&session.client, session.wait(args.source.find())?);
+    let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
+    let mut deployment = known.with_context(|| {
+        format!("{name} has no other version to replace: `helixflow model add` serves a model")
+    })?;
+    let strategy = deployment.rollout.get_or_insert_default();
+    strategy.max_unavailable = args.max_unavailable.or(strategy.max_unavailable);
+    strategy.canary_percent = Some(args.traffic).filter(|percent| *percent < 100);
+    if args.traffic < 100 {
+        strategy.canary_replicas = args.replicas.or(strategy.canary_replicas);
+    } else {
+        deployment.replicas = args.replicas.or(deployment.replicas);
+    }
+    let request = session.wait(args.source.request(deployment, local))?;
+    let version =
+        only(&session.wait(args.source.apply(client, request))?.map_err(refusal)?)?.version_after.clone();
+    session.wait(follow(client, &name, version, &args.target))
+}
+
+pub(super) fn roll_back(id: &str, target: &Target) -> anyhow::Result<ExitCode> {
+    let session = target.open()?;
+    let version = session.wait(session.client.roll_back(id)).map_err(with_upgrade_advice)?;
+    session.wait(follow(&session.client, id, version, target))
+}
+
+/// Waits for a rollout, and says how to go on.
+async fn follow(client: &Client, name: &str, version: String, target: &Target) -> anyhow::Result<ExitCode> {
+    let code =
+        wait::until_settled(client, [(name.to_owned(), version.clone())].into(), target.timeout()).await?;
+    if code != ExitCode::SUCCESS {
+        return Ok(code);
+    }
+    let all = client.deployments().await?;
+    let status = all
+        .into_iter()
+        .find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name))
+        .unwrap_or_default();
+    let paused_at = status
+        .deployment
+        .and_then(|deployment| deployment.rollout?.canary_percent)
+        .filter(|_| status.rollout != 0);
+    let state = match (paused_at, status.previous_version.as_str()) {
+        (Some(percent), _) => format!(
+            "gets {percent} % of the requests: run the command again without --traffic to complete the rollout, or \
+             `helixflow model rollback {name}`"
+        ),
+        (None, "") => "is serving".to_owned(),
+        (None, previous) => {
+            format!("is serving; `helixflow model rollback {name}` returns to version {previous}")
+        }
+    };
+    terminal::line(format_args!("{name} version {version} {state}")).map(|()| code)
+}
+
+async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, ClientError> {
+    Ok(client
+        .deployments()
+        .await?
+        .into_iter()
+        .filter_map(|status| status.deployment)
+        .find(|known| known.name == name))
+}
+
+/// Prints the notes on the one deployment of a response, and returns it.
+fn only(answer: &ApplyDeploymentsResponse) -> anyhow::Result<&AppliedDeployment> {
+    report::print_notes(&answer.deployments);
+    answer.deployments.first().context("the coordinator applied no deployment")
+}
+
+/// Leaves out the key of a deployment file, which these commands do not have.
+fn refusal(error: ClientError) -> anyhow::Error {
+    invalid_setting(&error).map_or_else(|| error.into(), |(_, problem)| anyhow!(problem))
+}
