@@ -43,6 +43,7 @@ CONFIGURATIONS = {
         image: {tag: "1", pullSecrets: [registry]}
         monitoring: {prometheus: true, dashboards: true, labels: {release: prometheus}}
         sentry: {secretName: sentry}
+        deployments: {chat: {model: Qwen/Qwen3-8B}}
         service: {type: LoadBalancer, annotations: {owner: platform}}
         networkPolicy: {clients: [{ipBlock: {cidr: 192.0.2.0/24}}]}
         identity: {hours: 24, certManager: {dnsNames: [llm.example]}}

@@ -134,6 +134,8 @@ class Pod:
     def local(self, text: str) -> str:
         """Replaces the paths, names and addresses of the pod by those on this machine."""
         known = {mount["mountPath"]: str(self.folder / mount["name"]) for mount in self.container["volumeMounts"]}
+        # The test's own files may be below a mount path.
+        known = {str(self.release.world.folder): str(self.release.world.folder)} | known
         known |= self.release.world.hosts | dict.fromkeys(["0.0.0.0", "127.0.0.1", "[::]"], self.address)
         return re.sub("|".join(map(re.escape, known)), lambda found: known[found[0]], text)
 

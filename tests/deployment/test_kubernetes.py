@@ -31,7 +31,7 @@ from processes import PATIENCE_SECONDS, REMEDIES, ROOT, binary, program, skip_wi
 SCHEMAS = ROOT / "target/tools/schemas"
 # The oldest version that the chart accepts, and the newest one with schemas.
 KUBERNETES_VERSIONS = ["1.30", "1.37"]
-BUILT_IN = {"v1", "apps/v1", "policy/v1", "networking.k8s.io/v1"}
+BUILT_IN = {"v1", "apps/v1", "batch/v1", "policy/v1", "networking.k8s.io/v1"}
 OBSERVABILITY = ROOT / "cluster-configs/observability"
 
 
@@ -107,6 +107,7 @@ def test_the_schemas_refuse_planted_mistakes() -> None:
         ("coordinators: {ids: [1, 2, 2]}", "ids"),
         ("identity: {provider: none}", "provider"),
         ("join: [host]", "join"),
+        ("deployments: [chat]", "deployments"),
         ("join: ['host:7100']", "networkPolicy.regions is empty"),
         ("{join: ['host:7100'], networkPolicy: {enabled: false}}", "issuerRef is missing"),
         ("{identity: {provider: istio}, coordinators: {expose: {domain: a.example}}}", "bypass the mesh"),
@@ -249,6 +250,29 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         "Coordinator",
         "Node",
     }
+
+
+def test_the_chart_takes_the_deployment_file_of_the_docs_and_its_job_may_only_deploy() -> None:
+    file = (ROOT / "docs/deployments.md").read_text().split("```")[1].removeprefix("yaml")
+    file += "  owner/without-settings:\n  large: {context: 1048576, gpus: 0.25}\n"
+    plain, resources = render(*CONFIGURATIONS["istio"]), render(*CONFIGURATIONS["istio"], file)
+    assert problems(resources) == []
+    applied = named(resources, "ConfigMap", "helixflow-deployer")["data"]["deployments.yaml"]
+    assert yaml.safe_load(applied) == yaml.safe_load(file)
+    assert "context: 1048576" in applied
+    assert [of_kind(resources, kind) == of_kind(plain, kind) for kind in ["StatefulSet", "DaemonSet", "Job"]] == [
+        True,
+        True,
+        False,
+    ]
+    pod = named(resources, "Job", "helixflow-deployer")["spec"]["template"]
+    policy = named(resources, "AuthorizationPolicy", "helixflow-coordinator")
+    principal = f"cluster.local/ns/llm/sa/{pod['spec']['serviceAccountName']}"
+    allowed = {path.split("/")[1] for path in permissions() if is_allowed(policy, principal, 7100, path)}
+    assert allowed == {"helixflow.v1.DeploymentService"}
+    grpc, *_ = named(resources, "NetworkPolicy", "helixflow-coordinator")["spec"]["ingress"]
+    selectors = [one["podSelector"]["matchLabels"] for one in grpc["from"] if "podSelector" in one]
+    assert any(labels.items() <= pod["metadata"]["labels"].items() for labels in selectors)
 
 
 def test_the_chart_ships_the_rules_and_dashboards_and_labels_the_targets_for_them() -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from charts import BETWEEN_REGIONS, CONFIGURATIONS, UNPRIVILEGED, render
-from kubelet import Pod, Release, World
+from kubelet import Pod, Release, World, of_kind
 from processes import PATIENCE_SECONDS, wait_until
 from tiny_model import write_tiny_model
 
@@ -88,14 +88,17 @@ def test_the_binary_accepts_each_configuration_with_its_variables_and_certificat
 
 
 def test_two_regions_form_a_closed_cluster_that_answers_through_renewals_and_a_rolling_update(world: World) -> None:
-    resources = render(BETWEEN_REGIONS, UNPRIVILEGED, NVIDIA_ONLY, PATIENT)
+    small = {"model": str(write_tiny_model(world.folder / "small.gguf")), "replicas": 2}
+    models = json.dumps({"deployments": {"small": small}, "apply": {"prune": True, "wait": True}})
+    resources = render(BETWEEN_REGIONS, UNPRIVILEGED, NVIDIA_ONLY, PATIENT, models)
     first = Release(world, resources, ("gpu-1", "2"))
     second = Release(world, render(*CONFIGURATIONS["further region"], PATIENT))
     start(first.pods)
     start(second.pods)
     console = first.coordinators[0]
     wait_for_voters(console, [1, 2, 3, 4, 5])
-    console.output("model", "add", str(write_tiny_model(world.folder / "small.gguf")), "--replicas=2")
+    job = Pod(first, "deployer", of_kind(resources, "Job")[0])
+    assert job.start().wait(PATIENCE_SECONDS) == 0, job.log.read_text()
     key = console.output("key", "create", "acme").strip()
     wait_for_answer(second.coordinators[1], key)
     assert complete(console, "none") == 401

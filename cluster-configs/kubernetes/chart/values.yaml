@@ -65,6 +65,15 @@ nodes:
     nvidia: {vendor: nvidia}
     amd: {vendor: amd}
 
+# The models to serve, as in the file for `helixflow apply` (docs/deployments.md), so `--values` takes that file. A Job applies them
+# after each install and upgrade. Give them to one region only.
+deployments: {}
+apply:
+  # Whether to remove every model that `deployments` does not list. Nothing is removed while it is empty.
+  prune: false
+  # Whether the Job waits for all replicas, and fails if a rollout is rolled back. Raise Helm's --timeout for large models.
+  wait: false
+
 identity:
   # Who issues the certificates: cert-manager or istio.
   provider: cert-manager

@@ -78,10 +78,19 @@ impl DeploymentFile {
             {
                 return self.error_at(Some(line.0), "", "is indented with a tab: YAML needs spaces");
             }
+            // It comes along when an example is copied from a web page.
+            let has_nbsp = |line: &str| line.split('#').next().is_some_and(|code| code.contains('\u{a0}'));
+            if let Some(line) = (1..).zip(text.lines()).find(|(_, line)| has_nbsp(line)) {
+                return self.error_at(
+                    Some(line.0),
+                    "",
+                    "has a no-break space: replace it with a plain space",
+                );
+            }
             let problem = message.rsplit_once(" at line ").map_or(message.as_str(), |(problem, _)| problem);
             let problem = match problem {
-                "invalid u32" => "use a whole number, 0 or more",
-                "invalid i32" => "use a whole number",
+                "invalid u32" => "use a whole number, 0 or more, without quotes",
+                "invalid i32" => "use a whole number, without quotes",
                 other => other,
             };
             let line = self.lines.get(&key).copied().or(error.location().map(|place| place.line()));
@@ -259,6 +268,7 @@ deployments:
             ("replicas: 3", "replicas: -1", "5: deployments.chat.replicas:", "whole number"),
             ("replicas: 3", "model: c/d", "5: deployments.chat", "duplicate"),
             ("    replicas", "\treplicas", "5:", "tab"),
+            ("replicas: 3", "replicas:\u{a0}3", "5:", "no-break space"),
             ("gpus: 0.29", "gpus: 1.5", "6: deployments.chat.gpus:", "share of one GPU"),
             ("context: 4096", "context: 32k", "9: deployments.chat.context:", "whole number"),
             ("context: 4096", "quantize: int4", "9: deployments.chat.quantize:", "q8_0"),

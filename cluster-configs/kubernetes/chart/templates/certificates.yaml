@@ -45,6 +45,9 @@ spec:
 {{- range .Values.identity.certManager.operators }}
 {{- $holders = append $holders (dict "name" (print $.Release.Name "-operator-" .) "path" (print "operator/" .)) }}
 {{- end }}
+{{- if .Values.deployments }}
+{{- $holders = append $holders (dict "name" (print .Release.Name "-deployer") "path" "operator/helm") }}
+{{- end }}
 {{- range $holders }}
 ---
 apiVersion: cert-manager.io/v1

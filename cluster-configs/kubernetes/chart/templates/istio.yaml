@@ -107,6 +107,10 @@ spec:
               - /helixflow.v1.ClusterService/JoinNode
               - /helixflow.v1.ClusterService/WatchNode
               - /helixflow.v1.IdentityService/WatchTrust
+    {{- if .Values.deployments }}
+    - from: [{source: {principals: [{{ $accounts }}-deployer]}}]
+      to: [{operation: {ports: ["7100"], paths: [/helixflow.v1.DeploymentService/*]}}]
+    {{- end }}
     {{- with concat $istio.clients $istio.operators }}
     - from: [{source: {principals: {{ toJson . }}}}]
       to:

@@ -1,0 +1,88 @@
+{{- if .Values.deployments }}
+{{- $name := print .Release.Name "-deployer" }}
+{{- $hasCertificates := eq .Values.identity.provider "cert-manager" }}
+{{- $file := toYaml (dict "deployments" .Values.deployments) }}
+{{- $apply := list "apply" "--file=/etc/helixflow/deployments.yaml" }}
+{{- $apply = append $apply (print "--endpoint=" (include "helixflow.addresses" . | fromJsonArray | join ",")) }}
+{{- $apply = concat $apply (ternary (list "--identity=/tmp/identity.pem") list $hasCertificates) }}
+{{- $apply = concat $apply (ternary (list "--prune") list .Values.apply.prune) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "helixflow.metadata" (list . $name) | nindent 2 }}
+---
+# It is no hook, so that Argo CD notices a change of it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "helixflow.metadata" (list . $name) | nindent 2 }}
+data:
+  deployments.yaml: |
+    {{- $file | nindent 4 }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "helixflow.metadata" (list . $name) | nindent 2 }}
+  annotations:
+    # Argo CD runs these as PostSync.
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  # The dry run is repeated until coordinators and nodes run. The change is not, since that would roll a broken version out again.
+  backoffLimit: 8
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: deployer, operator: In, values: [1]}
+  template:
+    metadata:
+      {{- include "helixflow.podMetadata" (list . "deployer" "" $file) | nindent 6 }}
+    spec:
+      {{- include "helixflow.podSpec" (list . "deployer") | nindent 6 }}
+      restartPolicy: Never
+      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+      {{- with .Values.coordinators.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.coordinators.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      initContainers:
+        {{- if $hasCertificates }}
+        - name: identity
+          command: [sh, -c]
+          args: ["umask 077 && cd /run/helixflow && cat tls.crt tls.key ca.crt > /tmp/identity.pem"]
+          {{- include "helixflow.deployerContainer" . | nindent 10 }}
+        {{- end }}
+        - name: dry-run
+          command: [helixflow]
+          args: {{ append $apply "--dry-run" | toJson }}
+          {{- include "helixflow.deployerContainer" . | nindent 10 }}
+      containers:
+        - name: deployer
+          command: [helixflow]
+          args: {{ concat $apply (ternary (list "--wait") list .Values.apply.wait) | toJson }}
+          {{- include "helixflow.deployerContainer" . | nindent 10 }}
+      volumes:
+        - {name: config, configMap: {name: {{ $name }}}}
+        - {name: data, emptyDir: {}}
+        - {name: tmp, emptyDir: {}}
+        {{- if $hasCertificates }}
+        - {name: certificates, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+        {{- end }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}
+
+{{- define "helixflow.deployerContainer" -}}
+image: {{ include "helixflow.image" . | quote }}
+env:
+  {{- include "helixflow.env" . | nindent 2 }}
+resources: {requests: {cpu: 100m, memory: 256Mi}}
+securityContext:
+  {{- include "helixflow.unprivileged" . | nindent 2 }}
+volumeMounts:
+  {{- include "helixflow.volumeMounts" . | nindent 2 }}
+{{- end }}
