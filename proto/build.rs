@@ -45,6 +45,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )
         .btree_map(".helixflow.v1.NodeInventory")
         .btree_map(".helixflow.v1.Deployment")
+        // Stream tags and cache keys hash the encoding, which needs a fixed order.
+        .btree_map(".helixflow.v1.Sampling")
         .bytes(".helixflow.v1.RaftFrame")
         .bytes(".helixflow.v1.LayerBatch")
         .bytes(".helixflow.v1.SnapshotChunk")

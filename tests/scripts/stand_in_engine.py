@@ -163,6 +163,13 @@ class Handler(BaseHTTPRequestHandler):
             self.send(json.dumps({"choices": [{"text": "?", "token_ids": [FIRST_BYTE + byte], "finish_reason": end}]}))
 
     def stream(self, request: dict[str, Any]) -> None:
+        (FOLDER / "last-request").write_text(json.dumps(request))
+        if request.get("echo"):
+            entries = [logprobs(one, request["logprobs"]) for one in [*request["prompt"], LETTER_A]]
+            lists = {key: [entry[key][0] for entry in entries] for key in entries[0]}
+            lists["token_logprobs"][0] = lists["top_logprobs"][0] = None
+            echo = {"text": "?", "token_ids": [LETTER_A], "logprobs": lists, "finish_reason": "length"}
+            return self.send(json.dumps({"choices": [echo]}))
         if "response_format" in request:
             schema = request["response_format"]["json_schema"]["schema"]
             return self.say(json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))

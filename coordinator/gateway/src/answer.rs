@@ -1,12 +1,7 @@
 //! Response aggregation: collects the messages of a stream into one complete answer.
 
-use std::pin::pin;
-
-use futures::{Stream, TryStreamExt};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{FinishReason, GenerateResponse, StreamStart, TokenLogprobs, Usage};
-
-use crate::request_error::RequestError;
 
 /// Everything that a request has generated.
 #[derive(Debug, Default)]
@@ -27,17 +22,6 @@ pub(super) struct AnswerChoice {
 }
 
 impl Answer {
-    /// Waits for the end of a stream.
-    pub(super) async fn read(
-        stream: impl Stream<Item = Result<GenerateResponse, RequestError>>,
-    ) -> Result<Self, RequestError> {
-        let (mut answer, mut stream) = (Self::default(), pin!(stream));
-        while let Some(message) = stream.try_next().await? {
-            answer.add(message);
-        }
-        Ok(answer)
-    }
-
     /// Adds the next message of its stream.
     pub(super) fn add(&mut self, message: GenerateResponse) {
         match message.event {

@@ -3,11 +3,15 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use crate::request_error::RequestError;
 use helixflow_model::{Fence, ModelId, ReplicaId, TenantId};
 use helixflow_policy::routing::PrefixHashes;
 use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{ChatInput, GenerateResponse, Sampling, ShardGenerateRequest, TokenIds};
+use helixflow_proto::v1::{
+    ChatInput, GenerateResponse, Sampling, ShardGenerateRequest, StreamStart, TokenIds,
+};
 use tonic::{Request, Status};
 
 use super::channels::NodeChannel;
@@ -128,6 +132,24 @@ impl ClientRequest {
     /// The number of choices.
     pub(super) fn choices(&self) -> u32 {
         self.message.sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1)
+    }
+
+    /// Rejects the stream of a node that would silently ignore a sampling parameter.
+    pub(super) fn check_start(&self, start: &StreamStart) -> Result<(), RequestError> {
+        let Some(sampling) = self.message.sampling.as_ref().filter(|_| !start.knows_penalties) else {
+            return Ok(());
+        };
+        let parameters = [
+            ("presence_penalty", sampling.presence_penalty != 0.0),
+            ("frequency_penalty", sampling.frequency_penalty != 0.0),
+            ("logit_bias", !sampling.logit_bias.is_empty()),
+            ("stop_token_ids", !sampling.stop_token_ids.is_empty()),
+            ("prompt_logprobs", sampling.prompt_logprobs.is_some()),
+        ];
+        let Some((name, _)) = parameters.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
+        let text =
+            format!("a node of this model runs an earlier release, which lacks {name}: upgrade the nodes");
+        Err(RequestError::new(Reason::NotServed, text))
     }
 
     /// Returns the conversation, if the request is a chat.

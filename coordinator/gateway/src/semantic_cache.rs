@@ -194,7 +194,9 @@ fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatTurn], &str)>
     request
         .sampling
         .iter()
-        .all(|sampling| sampling.n.unwrap_or(1) == 1 && sampling.logprobs.is_none())
+        .all(|sampling| {
+            sampling.n.unwrap_or(1) == 1 && sampling.logprobs.or(sampling.prompt_logprobs).is_none()
+        })
         .then_some(())?;
     let (instructions, text) = match request.prompt.as_ref()? {
         Prompt::Text(text) => (&[][..], text),

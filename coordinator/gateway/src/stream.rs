@@ -231,7 +231,10 @@ impl Relay {
                 match &message.event {
                     // Heartbeats too show that the request runs.
                     None => self.permits.admission.spend(0, Instant::now()),
-                    Some(Event::Start(start)) => self.meter.accept(&start.model_version, start.prompt_tokens),
+                    Some(Event::Start(start)) => {
+                        self.request.check_start(start)?;
+                        self.meter.accept(&start.model_version, start.prompt_tokens);
+                    }
                     Some(_) => {}
                 }
                 let is_moving = self.next.is_some() || self.successor.is_some();

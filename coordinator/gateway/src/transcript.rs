@@ -13,6 +13,8 @@ pub(super) struct Transcript {
     start: StreamStart,
     choices: Vec<SentChoice>,
     ended: BTreeSet<u32>,
+    /// The number of prompt tokens whose log-probabilities the client has.
+    scored: usize,
     /// The number of replicas that the stream has left.
     moves: u32,
     /// The number of tokens that the current replica began with.
@@ -58,6 +60,7 @@ impl Transcript {
             start: StreamStart::default(),
             choices: vec![SentChoice::default(); choices as usize],
             ended: BTreeSet::new(),
+            scored: 0,
             moves: 0,
             replaying: 0,
             replayed: 0,
@@ -91,6 +94,7 @@ impl Transcript {
             // A node tells with an empty message that it still works.
             None => false,
             Some(Event::Start(start)) => self.begin(start)?,
+            Some(Event::Chunk(chunk)) if !chunk.prompt_logprobs.is_empty() => self.add_scores(chunk),
             Some(Event::Chunk(chunk)) => match self.choices.get_mut(chunk.choice as usize) {
                 Some(choice) => choice.add(chunk)?,
                 None => return Err(differs("it sends a choice that was not requested")),
@@ -105,6 +109,15 @@ impl Transcript {
             }
         };
         Ok(is_new.then_some(message))
+    }
+
+    /// Returns false for prompt log-probabilities that an earlier replica has sent. All nodes divide them into the same chunks.
+    const fn add_scores(&mut self, chunk: &TokenChunk) -> bool {
+        let is_new = chunk.prompt_index as usize == self.scored;
+        if is_new {
+            self.scored += chunk.prompt_logprobs.len();
+        }
+        is_new
     }
 
     fn begin(&mut self, start: &StreamStart) -> Result<bool, RequestError> {
@@ -203,6 +216,20 @@ mod tests {
     fn end(generated_tokens: u32, replayed_tokens: u32) -> GenerateResponse {
         let usage = Usage { generated_tokens, replayed_tokens, ..Default::default() };
         message(Event::End(StreamEnd { usage: Some(usage) }))
+    }
+
+    #[test]
+    fn prompt_logprobs_that_another_replica_repeats_are_dropped() {
+        let mut transcript = Transcript::new(1);
+        let mut is_new = |prompt_index| {
+            let chunk = TokenChunk {
+                prompt_index,
+                prompt_logprobs: vec![Default::default(); 2],
+                ..Default::default()
+            };
+            transcript.add(message(Event::Chunk(chunk))).unwrap().is_some()
+        };
+        assert_eq!([0, 2, 0, 2, 4].map(&mut is_new), [true, true, false, false, true]);
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Sink for EndSink {
         match event {
             RequestEvent::End { .. } => drop(self.0.send(Ok(()))),
             RequestEvent::Failed(failure) => drop(self.0.send(Err(failure))),
-            RequestEvent::Token { .. } | RequestEvent::ChoiceEnd { .. } => {}
+            RequestEvent::Prompt(_) | RequestEvent::Token { .. } | RequestEvent::ChoiceEnd { .. } => {}
         }
         SinkResponse::Continue
     }

@@ -97,7 +97,8 @@ impl ChoiceState {
             self.push(token, logprobs)?;
         }
         self.finish = self.finish.or(event.finish);
-        if event.is_last { self.end() } else { Ok(()) }
+        let is_cut = self.finish.is_some() && !self.options.dialect.takes_end_tokens();
+        if event.is_last || is_cut { self.end() } else { Ok(()) }
     }
 
     /// Adds the tokens that the engine has generated but not sent, because the character was incomplete.

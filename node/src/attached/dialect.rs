@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::sampling::Logprobs;
+use helixflow_engine::sampling::{Logprobs, SampledToken};
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub(super) struct ChoiceRequest<'a> {
     /// At most `sampling.max_tokens`, and no more than fit into the context.
     pub(super) max_tokens: u32,
     pub(super) seed: u64,
-    /// The tokens that end the answer, unless the request ignores them.
+    /// The tokens that end the answer.
     pub(super) ends: &'a [TokenId],
     /// Keeps the tenant's cached prefixes from other tenants.
     pub(super) salt: CacheSalt,
@@ -106,8 +106,47 @@ impl Dialect {
     pub(super) const fn unsupported(self, sampling: &Sampling) -> Option<&'static str> {
         match self {
             Self::LlamaServer if sampling.min_tokens > 0 => Some("min_tokens"),
+            Self::LlamaServer if sampling.prompt_logprobs.is_some() => Some("prompt_logprobs"),
             _ => None,
         }
+    }
+
+    /// Returns whether the engine stops at the tokens that a request lists. Otherwise the node closes the stream there.
+    pub(super) const fn takes_end_tokens(self) -> bool {
+        matches!(self, Self::Completions)
+    }
+
+    /// Returns the body of a request whose first event has the log-probabilities of the prompt.
+    pub(super) fn scoring_body(self, request: &ChoiceRequest<'_>) -> Value {
+        let mut body = self.body(request);
+        body["echo"] = json!(true);
+        body
+    }
+
+    /// Reads the log-probabilities of a prompt from the first event of such a request.
+    pub(super) fn read_scores(
+        data: &[u8],
+        prompt: &[TokenId],
+        alternatives: u32,
+        names: &TokenNames,
+    ) -> Result<Vec<SampledToken>, EngineError> {
+        let event = CompletionsEvent::deserialize(parse_event(data)?).map_err(unreadable)?;
+        let all = event.choices.into_iter().next().and_then(|choice| choice.logprobs);
+        let score = |(index, &token): (usize, &TokenId)| {
+            let logprobs = if index == 0 {
+                None
+            } else {
+                Some(all.as_ref()?.of(index, token, alternatives as usize, names)?)
+            };
+            Some(SampledToken { token, logprobs })
+        };
+        let missing = "the engine returns no log-probabilities for the prompt: leave out echo or logprobs";
+        prompt
+            .iter()
+            .enumerate()
+            .map(score)
+            .collect::<Option<_>>()
+            .ok_or_else(|| EngineError::Refused(missing.to_owned()))
     }
 
     /// Returns the body of a request.
@@ -128,6 +167,9 @@ impl Dialect {
                 "top_k": sampling.top_k,
                 "top_p": sampling.top_p,
                 "repeat_penalty": sampling.repetition_penalty,
+                "presence_penalty": sampling.presence_penalty,
+                "frequency_penalty": sampling.frequency_penalty,
+                "logit_bias": Vec::from_iter(&sampling.logit_bias),
                 // The whole sequence.
                 "repeat_last_n": prompt.len() + *max_tokens as usize,
                 "ignore_eos": sampling.ignore_eos,
@@ -151,13 +193,18 @@ impl Dialect {
                     "top_k": if sampling.top_k == 0 { -1 } else { i64::from(sampling.top_k) },
                     "top_p": sampling.top_p,
                     "repetition_penalty": sampling.repetition_penalty,
+                    "presence_penalty": sampling.presence_penalty,
+                    "frequency_penalty": sampling.frequency_penalty,
                     "ignore_eos": sampling.ignore_eos,
                 });
+                if !sampling.logit_bias.is_empty() {
+                    body["logit_bias"] = json!(sampling.logit_bias);
+                }
                 if let Some(count) = sampling.logprobs {
                     body["logprobs"] = json!(count);
                     body["return_tokens_as_token_ids"] = json!(true);
                 }
-                if !sampling.ignore_eos {
+                if !ends.is_empty() {
                     body["stop_token_ids"] = ends.iter().map(|token| token.0).collect();
                 }
                 body
@@ -183,17 +230,10 @@ impl Dialect {
         logprobs: Option<u32>,
         names: &TokenNames,
     ) -> Result<EngineEvent, EngineError> {
-        let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         if data == b"[DONE]" {
             return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
         }
-        let value: Value = serde_json::from_slice(data).map_err(unreadable)?;
-        if let Some(error) = value.get("error").filter(|error| !error.is_null()) {
-            // vLLM checks some parameters only after the stream has begun.
-            let is_refusal = error.get("code").and_then(Value::as_u64) == Some(400);
-            let text = error_text(error);
-            return Err(if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) });
-        }
+        let value = parse_event(data)?;
         let alternatives = logprobs.unwrap_or(0) as usize;
         match self {
             Self::LlamaServer => LlamaEvent::deserialize(value).map_err(unreadable)?.into_event(alternatives),
@@ -202,6 +242,20 @@ impl Dialect {
             }
         }
     }
+}
+
+/// Parses an event, which may be an error.
+fn parse_event(data: &[u8]) -> Result<Value, EngineError> {
+    let value: Value = serde_json::from_slice(data).map_err(unreadable)?;
+    let Some(error) = value.get("error").filter(|error| !error.is_null()) else { return Ok(value) };
+    // vLLM checks some parameters only after the stream has begun.
+    let is_refusal = error.get("code").and_then(Value::as_u64) == Some(400);
+    let text = error_text(error);
+    Err(if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) })
+}
+
+fn unreadable(error: impl std::fmt::Display) -> EngineError {
+    EngineError::Failed(format!("cannot parse the engine's response: {error}"))
 }
 
 fn normalized(mut embedding: Vec<f32>) -> Vec<f32> {

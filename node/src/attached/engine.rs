@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, try_unfold};
+use helixflow_engine::sampling::SampledToken;
 use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal, SinkResponse};
 use helixflow_engine::{EngineProgress, check_texts};
 use helixflow_model::{FinishReason, LoadReport, Sampling, TokenId, Usage};
@@ -223,6 +224,14 @@ impl Calls {
         request: &Arc<Request>,
         sink: &mut dyn RequestSink,
     ) -> Result<Option<Usage>, EngineError> {
+        let is_new = request.generated.iter().all(Vec::is_empty);
+        let alternatives = request.sampling.prompt_logprobs.filter(|_| is_new);
+        if let Some(alternatives) = alternatives
+            && sink.emit(RequestEvent::Prompt(self.score_prompt(request, alternatives).await?))
+                == SinkResponse::Disconnected
+        {
+            return Ok(None);
+        }
         let mut choices = StreamMap::new();
         for number in 0..request.sampling.choices {
             choices.insert(number, self.choice(context, request, number));
@@ -239,7 +248,8 @@ impl Calls {
                     (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))
                 }
                 Step::End { finish, cached } => {
-                    usage.cached = usage.cached.max(cached);
+                    // Scoring has just put the prompt into the cache.
+                    usage.cached = if alternatives.is_some() { 0 } else { usage.cached.max(cached) };
                     (SinkResponse::Continue, Some(finish))
                 }
             };
@@ -255,6 +265,27 @@ impl Calls {
             }
         }
         Ok(Some(usage))
+    }
+
+    /// Returns the prompt's tokens with their log-probabilities. It takes a request of its own, which all choices share.
+    async fn score_prompt(
+        &self,
+        request: &Request,
+        alternatives: u32,
+    ) -> Result<Vec<SampledToken>, EngineError> {
+        let body = self.dialect.scoring_body(&ChoiceRequest {
+            model: &self.model,
+            prompt: &request.prompt,
+            // SGLang takes 0 for no log-probabilities.
+            sampling: &Sampling { logprobs: Some(alternatives.max(1)), ..Sampling::default() },
+            max_tokens: 1,
+            seed: 0,
+            ends: &[],
+            salt: request.salt,
+        });
+        let first = self.client.stream(self.dialect.path(), &body).await?.next().await?;
+        self.traffic.count_token();
+        Dialect::read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
@@ -319,6 +350,7 @@ impl Calls {
         if max_tokens == 0 {
             return Ok(None);
         }
+        let ends = sampling.end_tokens(eos);
         let mut body = self.dialect.body(&ChoiceRequest {
             model: &self.model,
             prompt: &[prompt, appended].concat(),
@@ -328,7 +360,7 @@ impl Calls {
             },
             max_tokens,
             seed: choice_seed(*seed, number),
-            ends: eos,
+            ends: &ends,
             salt: *salt,
         });
         if let Some(schema) = self.options.json_schema.as_ref().filter(|_| segments.has_schema()) {
@@ -341,7 +373,7 @@ impl Calls {
             names: Arc::clone(&self.names),
             traffic: Arc::clone(&self.traffic),
             logprobs: sampling.logprobs,
-            ends: if sampling.ignore_eos { Vec::new() } else { eos.clone() },
+            ends,
             generated: repeated.to_vec(),
             first_index,
         };

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use helixflow_engine::sampling::Logprobs;
+use helixflow_engine::sampling::{Logprobs, SampledToken};
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use helixflow_proto::v1;
 use helixflow_proto::v1::chat_delta::Kind;
@@ -12,6 +12,9 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_text::{
     AnswerDelta, AnswerOptions, AnswerParser, Detokenizer, TextDelta, Tokenizer, UnknownToken,
 };
+
+/// Prompt tokens in one chunk: with all their alternatives, far less than gRPC's default limit of 4 MiB.
+pub(super) const PROMPT_TOKENS_PER_CHUNK: usize = 256;
 
 /// The decoded text and the unsent tokens of one choice.
 pub(super) struct Choice {
@@ -125,10 +128,27 @@ impl Choice {
             token_ids: std::mem::take(&mut self.unsent),
             text: delta.text,
             text_offset: delta.offset as u64,
-            tag: Vec::new(),
             logprobs: std::mem::take(&mut self.logprobs),
             deltas: deltas.into_iter().map(delta_to_proto).collect(),
+            ..Default::default()
         }))
+    }
+
+    /// Returns the chunks with the log-probabilities of the prompt.
+    pub(super) fn prompt_chunks(&self, prompt: &[SampledToken]) -> Vec<v1::GenerateResponse> {
+        let entry = |SampledToken { token, logprobs }: &SampledToken| {
+            let logprobs = logprobs.clone().unwrap_or(Logprobs { chosen: 0.0, top: Vec::new() });
+            logprobs_to_proto(*token, logprobs, &self.tokenizer)
+        };
+        let chunk = |(prompt_index, tokens): (u32, &[SampledToken])| {
+            let prompt_logprobs = tokens.iter().map(entry).collect();
+            response(Event::Chunk(v1::TokenChunk { prompt_index, prompt_logprobs, ..Default::default() }))
+        };
+        (0..)
+            .step_by(PROMPT_TOKENS_PER_CHUNK)
+            .zip(prompt.chunks(PROMPT_TOKENS_PER_CHUNK))
+            .map(chunk)
+            .collect()
     }
 }
 

@@ -244,6 +244,7 @@ impl EngineShard {
             cached: false,
             default_sampling,
             is_parsed_by_node: request.answer.is_some(),
+            knows_penalties: true,
         }
     }
 }

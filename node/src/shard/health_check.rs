@@ -148,7 +148,7 @@ impl Sink for ProbeSink {
         match event {
             RequestEvent::End { .. } => self.end(Ok(())),
             RequestEvent::Failed(failure) => self.end(Err(Status::unknown(failure.to_string()))),
-            RequestEvent::Token { .. } | RequestEvent::ChoiceEnd { .. } => {}
+            RequestEvent::Prompt(_) | RequestEvent::Token { .. } | RequestEvent::ChoiceEnd { .. } => {}
         }
         SinkResponse::Continue
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::backend::RequestSink;
-use super::choice::{Choice, GeneratedToken, response};
+use super::choice::{Choice, GeneratedToken, PROMPT_TOKENS_PER_CHUNK, response};
 use super::replica_metrics::ReplicaMetrics;
 
 /// Maximum unread messages of a client: minutes of one choice, about a megabyte.
@@ -55,7 +55,8 @@ impl ChunkSink {
         let tokens = context.min(sampling.max_tokens as usize);
         // Each choice may end with a held-back chunk and has an end message; so has the stream.
         let messages = (tokens + 2).saturating_mul(sampling.choices as usize).saturating_add(1);
-        messages.min(MAX_UNREAD_MESSAGES)
+        let prompt = sampling.prompt_logprobs.map_or(0, |_| context.div_ceil(PROMPT_TOKENS_PER_CHUNK));
+        messages.saturating_add(prompt).min(MAX_UNREAD_MESSAGES)
     }
 
     fn send_token(&mut self, number: u32, token: GeneratedToken) -> SinkResponse {
@@ -70,8 +71,12 @@ impl ChunkSink {
 
     fn finish_choice(&mut self, number: u32, finish: FinishReason) -> SinkResponse {
         let Some(choice) = self.choices.get_mut(number as usize) else { return self.fail_unknown_token() };
-        let mut messages = choice.finish(finish);
-        let all_sent = messages.all(|message| self.send(Ok(message)) == SinkResponse::Continue);
+        let messages = choice.finish(finish);
+        self.send_all(messages)
+    }
+
+    fn send_all(&mut self, messages: impl IntoIterator<Item = v1::GenerateResponse>) -> SinkResponse {
+        let all_sent = messages.into_iter().all(|message| self.send(Ok(message)) == SinkResponse::Continue);
         if all_sent { SinkResponse::Continue } else { SinkResponse::Disconnected }
     }
 
@@ -115,6 +120,10 @@ impl RequestSink for ChunkSink {
 impl Sink for ChunkSink {
     fn emit(&mut self, event: RequestEvent) -> SinkResponse {
         match event {
+            RequestEvent::Prompt(prompt) => {
+                let chunks = self.choices.first().map(|choice| choice.prompt_chunks(&prompt));
+                self.send_all(chunks.unwrap_or_default())
+            }
             RequestEvent::Token { choice, index, token, logprobs } => {
                 self.send_token(choice, GeneratedToken { index, id: token, logprobs })
             }

@@ -25,6 +25,8 @@ pub struct TokenStream {
     messages: Streaming<GenerateResponse>,
     endpoint: String,
     complete: bool,
+    /// Where the latest chunk of prompt log-probabilities began.
+    last_prompt_index: Option<u32>,
     client: Client,
     context: CallContext,
     request: Begun,
@@ -50,6 +52,7 @@ impl TokenStream {
             messages,
             endpoint,
             complete: false,
+            last_prompt_index: None,
             client,
             context,
             request,
@@ -114,6 +117,12 @@ impl TokenStream {
     fn record(&mut self, event: &Event) -> bool {
         match event {
             Event::Start(start) => self.start = Some(start.clone()),
+            Event::Chunk(chunk) if !chunk.prompt_logprobs.is_empty() => {
+                if self.last_prompt_index >= Some(chunk.prompt_index) {
+                    return false;
+                }
+                self.last_prompt_index = Some(chunk.prompt_index);
+            }
             Event::Chunk(TokenChunk { choice, token_ids, text, tag, .. }) => {
                 if let Some(choice) = self.choices.get_mut(*choice as usize) {
                     choice.token_ids.extend_from_slice(token_ids);

@@ -1,6 +1,6 @@
 //! Sampling parameters, finish reasons and usage.
 
-use helixflow_model::{FinishReason, InvalidSampling, Sampling, Usage};
+use helixflow_model::{FinishReason, InvalidSampling, Sampling, TokenId, Usage};
 
 use super::InvalidMessage;
 use crate::v1;
@@ -20,7 +20,12 @@ impl TryFrom<v1::Sampling> for Sampling {
             repetition_penalty: wire.repetition_penalty.unwrap_or(default.repetition_penalty),
             max_tokens,
             min_tokens: wire.min_tokens.unwrap_or(default.min_tokens),
+            presence_penalty: wire.presence_penalty,
+            frequency_penalty: wire.frequency_penalty,
+            logit_bias: wire.logit_bias.into_iter().map(|(token, bias)| (TokenId(token), bias)).collect(),
             stop: wire.stop,
+            stop_token_ids: wire.stop_token_ids.into_iter().map(TokenId).collect(),
+            prompt_logprobs: wire.prompt_logprobs,
             ignore_eos: wire.ignore_eos,
             logprobs: wire.logprobs,
             choices: wire.n.unwrap_or(default.choices),
@@ -46,7 +51,12 @@ impl From<Sampling> for v1::Sampling {
             repetition_penalty: Some(sampling.repetition_penalty),
             max_tokens: Some(sampling.max_tokens),
             min_tokens: Some(sampling.min_tokens),
+            presence_penalty: sampling.presence_penalty,
+            frequency_penalty: sampling.frequency_penalty,
+            logit_bias: sampling.logit_bias.into_iter().map(|(token, bias)| (token.0, bias)).collect(),
             stop: sampling.stop,
+            stop_token_ids: sampling.stop_token_ids.into_iter().map(|token| token.0).collect(),
+            prompt_logprobs: sampling.prompt_logprobs,
             ignore_eos: sampling.ignore_eos,
             logprobs: sampling.logprobs,
             n: Some(sampling.choices),
@@ -96,6 +106,11 @@ mod tests {
             temperature: 0.7,
             stop: vec!["\n".to_owned()],
             logprobs: Some(3),
+            presence_penalty: 1.5,
+            frequency_penalty: -0.5,
+            logit_bias: [(TokenId(4), 2.0)].into(),
+            stop_token_ids: vec![TokenId(5)],
+            prompt_logprobs: Some(1),
             ..Default::default()
         };
         assert_eq!(Sampling::try_from(v1::Sampling::from(sampling.clone())), Ok(sampling));

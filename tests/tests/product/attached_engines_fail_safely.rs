@@ -190,6 +190,23 @@ async fn requests_stay_within_what_vllm_and_sglang_accept() -> Result<()> {
         let alternatives = answer["choices"][0]["logprobs"]["top_logprobs"][0].as_object();
         assert_eq!(alternatives.map(serde_json::Map::len), Some(3), "{imitated}: {answer}");
 
+        let sampling = json!({
+            "presence_penalty": 1.5, "frequency_penalty": -0.5, "logit_bias": { "7": 2.0 }, "stop_token_ids": [9], "ignore_eos": true,
+        });
+        assert_eq!(fleet.complete(sampling.clone())?.0, 200);
+        let received: Value =
+            serde_json::from_slice(&std::fs::read(fleet.faults.path().join("last-request"))?)?;
+        assert!(
+            sampling.as_object().into_iter().flatten().all(|(key, value)| received[key] == *value),
+            "{received}"
+        );
+
+        let (_, answer) = fleet.complete(json!({ "echo": true, "logprobs": 2, "max_tokens": 1 }))?;
+        let scores =
+            answer["choices"][0]["logprobs"]["token_logprobs"].as_array().context("log-probabilities")?;
+        assert_eq!(answer["usage"]["total_tokens"], scores.len());
+        assert!(scores[0].is_null() && scores[1..].iter().all(|score| *score == -1.0), "{answer}");
+
         let (status, answer) = fleet.complete(json!({ limited: 3 }))?;
         assert_eq!((status, answer["error"]["param"].as_str()), (400, Some(limited)), "{answer}");
     }

@@ -9,8 +9,8 @@ use helixflow_tests::program::stdout_of;
 use helixflow_tests::{http, model_file, python, workspace_root};
 use serde_json::{Value, json};
 
-const MODEL: &str = "smollm2-135m-instruct";
-const SMALL: [&str; 4] = ["--coordinators", "1", "--threads", "1"];
+pub(crate) const MODEL: &str = "smollm2-135m-instruct";
+pub(crate) const SMALL: [&str; 4] = ["--coordinators", "1", "--threads", "1"];
 
 /// Returns a model's answer that should match the schema.
 fn answer(cluster: &TestCluster, model: &str, schema: &Value) -> Result<Value> {
@@ -25,7 +25,12 @@ fn answer(cluster: &TestCluster, model: &str, schema: &Value) -> Result<Value> {
 }
 
 /// Starts a node whose engine is a script of the tests.
-fn with_engine(script: &str, dialect: &str, arguments: &[&str], model: &str) -> Result<TestCluster> {
+pub(crate) fn with_engine(
+    script: &str,
+    dialect: &str,
+    arguments: &[&str],
+    model: &str,
+) -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let program = [python()?, workspace_root().join("tests/scripts").join(script)];
     let program = program.map(|path| path.to_string_lossy().into_owned());

@@ -62,6 +62,7 @@ mod removed_coordinators_are_not_restarted;
 mod replicas_own_their_gpus;
 mod requests_and_actions_are_recorded;
 mod requests_go_on_without_leader_or_quorum;
+mod sampling_parameters_take_effect;
 mod sdk_versions_follow_the_document;
 mod services_run_under_systemd;
 mod streams_survive_lost_processes;

@@ -71,6 +71,8 @@ fn request(number: u64) -> GenerateRequest {
         temperature: Some(0.9),
         top_p: Some(0.95),
         repetition_penalty: Some(1.1),
+        presence_penalty: 0.5,
+        frequency_penalty: 0.25,
         max_tokens: Some(MAX_TOKENS),
         ignore_eos: !number.is_multiple_of(3),
         stop: if number % 4 == 1 { vec![" the end".to_owned(), ".\n".to_owned()] } else { Vec::new() },

@@ -4,9 +4,10 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use futures::future::try_join_all;
-use futures::stream::{BoxStream, select_all};
+use futures::stream::{self, BoxStream, select_all};
 use futures::{StreamExt, TryStreamExt};
 use helixflow_model::ModelSpec;
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{GenerateResponse, TokenIds};
@@ -15,11 +16,11 @@ use serde::Deserialize;
 
 use super::chat::{ResponseFormat, StreamOptions};
 use super::completions_reply::{Completion, CompletionEvents};
+use super::echo::{Echo, EchoOptions};
 use super::error::ApiError;
 use super::ignored::IgnoredFields;
 use super::parameters::{self, SamplingOptions};
-use super::{HttpApi, context, events, unsupported};
-use crate::answer::Answer;
+use super::{HttpApi, context, events, tokenize, unsupported};
 use crate::chat::{EnforcedSchema, answer_schema};
 use crate::inference::ClientPrompt;
 use crate::request_error::RequestError;
@@ -44,7 +45,7 @@ pub(super) struct CompletionRequest {
     /// Tells the log-probability of each token and of this many alternatives.
     #[serde(default)]
     logprobs: Option<u32>,
-    /// Begins each answer with its prompt.
+    /// Begins each answer with its prompt, and `logprobs` with those of the prompt. Allows a `max_tokens` of 0.
     #[serde(default)]
     echo: Option<bool>,
     #[serde(default)]
@@ -90,12 +91,12 @@ impl Prompts {
 }
 
 impl CompletionRequest {
-    /// Returns a request for each prompt, and what each answer begins with.
+    /// Returns a request for each prompt, and the options of `echo` if it is set.
     fn into_prompts(
         self,
         options: SamplingOptions,
         ignored: &IgnoredFields,
-    ) -> Result<(Vec<ClientPrompt>, Vec<String>), RequestError> {
+    ) -> Result<(Vec<ClientPrompt>, Option<EchoOptions>), RequestError> {
         // Each prompt gets a copy of the name.
         if self.model.len() > ModelSpec::MAX_ALIAS_BYTES {
             return Err(RequestError::invalid(
@@ -112,23 +113,22 @@ impl CompletionRequest {
         let seed = options.seed();
         let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
         sampling.logprobs = self.logprobs;
-        let echoes = self.echo.unwrap_or_default();
-        if echoes && self.logprobs.is_some() {
-            let text = "prompt logprobs are not supported: omit echo or logprobs";
-            return Err(RequestError::invalid("echo", text));
+        let echo = self.echo.unwrap_or_default().then(|| EchoOptions {
+            choices: sampling.n.unwrap_or(1),
+            alternatives: self.logprobs.unwrap_or(0),
+            is_prompt_only: sampling.max_tokens == Some(0),
+        });
+        if echo.is_some() {
+            sampling.prompt_logprobs = self.logprobs;
+            sampling.max_tokens = sampling.max_tokens.max(Some(1));
         }
         let prompts = self.prompt.into_list()?;
-        let echo = |prompt: &Prompt| match prompt {
-            Prompt::Text(text) => Ok(text.clone()),
-            _ => Err(RequestError::invalid("echo", "echo is supported only for text prompts")),
-        };
-        let echoed = if echoes { prompts.iter().map(echo).collect::<Result<_, _>>()? } else { Vec::new() };
         let request = |prompt| ClientPrompt {
             seed,
             schema: schema.clone(),
             ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())
         };
-        Ok((prompts.into_iter().map(request).collect(), echoed))
+        Ok((prompts.into_iter().map(request).collect(), echo))
     }
 }
 
@@ -148,6 +148,20 @@ fn join(relays: Vec<Relay>, choices: u32) -> BoxStream<'static, Result<GenerateR
     select_all(numbered).boxed()
 }
 
+async fn prompt_text(
+    api: &HttpApi,
+    request: &ClientPrompt,
+    context: &CallContext,
+) -> Result<String, RequestError> {
+    match &request.prompt {
+        Prompt::Tokens(tokens) => {
+            tokenize::text_of(api, request.model.name.clone(), tokens.clone(), context).await
+        }
+        Prompt::Text(text) => Ok(text.clone()),
+        Prompt::ChatInput(_) | Prompt::Chat(_) | Prompt::Conversation(_) => Ok(String::new()),
+    }
+}
+
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let body = api.bodies.read(request).await?;
@@ -156,14 +170,20 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let choices = options.choices();
-    let (prompts, echoed) = request.into_prompts(options, &ignored)?;
+    let (prompts, echo) = request.into_prompts(options, &ignored)?;
+    let echoed = prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &context));
+    let echoed = try_join_all(echoed).await?;
     let relays = try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
     let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
-    let messages = join(relays, choices);
+    let mut messages = join(relays, choices);
+    if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
+        let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
+        messages = messages.map(add).try_flatten().boxed();
+    }
     let reply = if is_stream {
-        events::respond(messages, CompletionEvents::new(echoed, choices, stream_options.include_usage))
+        events::respond(messages, CompletionEvents::new(stream_options.include_usage))
     } else {
-        Json(Completion::new(Answer::read(messages).await?, &echoed, choices)).into_response()
+        Json(Completion::read(messages).await?).into_response()
     };
     Ok((quota_headers, reply).into_response())
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::response::sse::Event as ServerEvent;
+use futures::TryStreamExt;
+use futures::stream::BoxStream;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateResponse, TokenLogprobs, Usage};
 use schemars::JsonSchema;
@@ -10,7 +12,8 @@ use serde::Serialize;
 
 use super::events::{self, Convert};
 use super::reply::{Head, UsageObject, finish_reason};
-use crate::answer::{Answer, AnswerChoice, add_usage};
+use crate::answer::add_usage;
+use crate::request_error::RequestError;
 
 const ID: &str = "cmpl";
 const OBJECT: &str = "text_completion";
@@ -25,7 +28,7 @@ pub(super) struct Completion {
     usage: Option<UsageObject>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 struct CompletionChoice {
     index: usize,
     text: String,
@@ -37,59 +40,75 @@ struct CompletionChoice {
 #[derive(Debug, Default, Serialize, JsonSchema)]
 struct CompletionLogprobs {
     tokens: Vec<String>,
-    token_logprobs: Vec<f32>,
-    top_logprobs: Vec<BTreeMap<String, f32>>,
+    /// `null` for the first token of a prompt.
+    token_logprobs: Vec<Option<f32>>,
+    top_logprobs: Vec<Option<BTreeMap<String, f32>>>,
     /// Where each token begins in the text, in characters.
     text_offset: Vec<usize>,
 }
 
 impl CompletionLogprobs {
     /// `offset` is where the first token begins. `None` if the request did not ask for them.
-    fn new(tokens: Vec<TokenLogprobs>, mut offset: usize) -> Option<Self> {
+    fn new(tokens: Vec<TokenLogprobs>, mut offset: usize, is_prompt: bool) -> Option<Self> {
         let mut lists = Self::default();
-        for token in tokens {
+        for (index, token) in tokens.into_iter().enumerate() {
+            let has_probability = index > 0 || !is_prompt;
             let mut texts = token.texts.iter().map(|text| String::from_utf8_lossy(text).into_owned());
             let text = texts.next().unwrap_or_default();
             lists.text_offset.push(offset);
             offset += text.chars().count();
             lists.tokens.push(text);
-            lists.token_logprobs.push(token.chosen.unwrap_or_default().logprob);
+            lists.token_logprobs.push(has_probability.then(|| token.chosen.unwrap_or_default().logprob));
             let logprobs = token.alternatives.iter().map(|alternative| alternative.logprob);
-            lists.top_logprobs.push(texts.zip(logprobs).collect());
+            // Of tokens with the same text, the likeliest is kept.
+            lists.top_logprobs.push(
+                has_probability.then(|| Vec::from_iter(texts.zip(logprobs)).into_iter().rev().collect()),
+            );
         }
         (!lists.tokens.is_empty()).then_some(lists)
     }
 }
 
-/// Returns what a choice begins with: its prompt, or nothing.
-fn echo_of(echoed: &[String], choice: usize, choices: u32) -> &str {
-    echoed.get(choice / (choices as usize).max(1)).map_or("", String::as_str)
+impl CompletionChoice {
+    fn append(&mut self, piece: Self) {
+        self.text.push_str(&piece.text);
+        self.finish_reason = piece.finish_reason;
+        if let Some(more) = piece.logprobs {
+            let lists = self.logprobs.get_or_insert_default();
+            lists.tokens.extend(more.tokens);
+            lists.token_logprobs.extend(more.token_logprobs);
+            lists.top_logprobs.extend(more.top_logprobs);
+            lists.text_offset.extend(more.text_offset);
+        }
+    }
 }
 
 impl Completion {
-    /// `echoed` has the prompts if answers begin with them, and each prompt has this number of choices.
-    pub(super) fn new(answer: Answer, echoed: &[String], choices: u32) -> Self {
-        let choice = |(index, choice): (usize, AnswerChoice)| {
-            let AnswerChoice { text, logprobs, reason, .. } = choice;
-            let echo = echo_of(echoed, index, choices);
-            let logprobs = CompletionLogprobs::new(logprobs, echo.chars().count());
-            let finish_reason = Some(finish_reason(reason));
-            CompletionChoice { index, text: format!("{echo}{text}"), logprobs, finish_reason }
-        };
-        Self {
-            head: Head::new(ID, OBJECT, &answer.start),
-            choices: answer.choices.into_iter().enumerate().map(choice).collect(),
-            usage: Some(answer.usage.into()),
+    /// Joins the pieces of all streams of a request.
+    pub(super) async fn read(
+        mut messages: BoxStream<'static, Result<GenerateResponse, RequestError>>,
+    ) -> Result<Self, RequestError> {
+        let (mut events, mut choices) = (CompletionEvents::new(true), BTreeMap::new());
+        while let Some(message) = messages.try_next().await? {
+            if let Some(piece) = events.piece(message) {
+                let index = piece.index;
+                choices
+                    .entry(index)
+                    .or_insert_with(|| CompletionChoice { index, ..Default::default() })
+                    .append(piece);
+            }
         }
+        Ok(Self {
+            head: events.head,
+            choices: choices.into_values().collect(),
+            usage: Some(events.usage.into()),
+        })
     }
 }
 
 /// Turns the streams of a request into pieces of its answer.
 pub(super) struct CompletionEvents {
     head: Head,
-    echoed: Vec<String>,
-    /// The number of choices for each prompt.
-    choices: u32,
     /// The length of each choice so far, in characters.
     lengths: BTreeMap<usize, usize>,
     include_usage: bool,
@@ -98,56 +117,38 @@ pub(super) struct CompletionEvents {
 }
 
 impl CompletionEvents {
-    pub(super) fn new(echoed: Vec<String>, choices: u32, include_usage: bool) -> Self {
-        Self {
-            head: Head::default(),
-            echoed,
-            choices,
-            lengths: BTreeMap::new(),
-            include_usage,
-            usage: Usage::default(),
+    pub(super) fn new(include_usage: bool) -> Self {
+        Self { head: Head::default(), lengths: BTreeMap::new(), include_usage, usage: Usage::default() }
+    }
+
+    fn piece(&mut self, message: GenerateResponse) -> Option<CompletionChoice> {
+        match message.event? {
+            // Several prompts have several streams, and one answer.
+            Event::Start(start) if self.lengths.is_empty() => self.head = Head::new(ID, OBJECT, &start),
+            Event::Start(_) => {}
+            Event::Chunk(chunk) => {
+                let index = chunk.choice as usize;
+                let length = self.lengths.entry(index).or_default();
+                let logprobs = CompletionLogprobs::new(chunk.prompt_logprobs, 0, true)
+                    .or_else(|| CompletionLogprobs::new(chunk.logprobs, *length, false));
+                *length += chunk.text.chars().count();
+                return Some(CompletionChoice { index, text: chunk.text, logprobs, finish_reason: None });
+            }
+            Event::ChoiceEnd(end) => {
+                let (index, finish_reason) = (end.choice as usize, Some(finish_reason(end.reason())));
+                self.lengths.entry(index).or_default();
+                return Some(CompletionChoice { index, finish_reason, ..CompletionChoice::default() });
+            }
+            Event::End(end) => add_usage(&mut self.usage, end.usage.unwrap_or_default()),
         }
-    }
-
-    fn piece(&mut self, index: usize, text: &str, logprobs: Vec<TokenLogprobs>) -> CompletionChoice {
-        let echo =
-            if self.lengths.contains_key(&index) { "" } else { echo_of(&self.echoed, index, self.choices) };
-        let length = self.lengths.entry(index).or_default();
-        let logprobs = CompletionLogprobs::new(logprobs, *length + echo.chars().count());
-        let text = format!("{echo}{text}");
-        *length += text.chars().count();
-        CompletionChoice { index, text, logprobs, finish_reason: None }
-    }
-
-    fn event(&self, choice: CompletionChoice) -> Vec<ServerEvent> {
-        vec![events::json(&Completion { head: self.head.clone(), choices: vec![choice], usage: None })]
+        None
     }
 }
 
 impl Convert<GenerateResponse> for CompletionEvents {
     fn next(&mut self, message: GenerateResponse) -> Vec<ServerEvent> {
-        let Some(event) = message.event else { return Vec::new() };
-        match event {
-            Event::Start(start) => {
-                // Several prompts have several streams, and one answer.
-                if self.lengths.is_empty() {
-                    self.head = Head::new(ID, OBJECT, &start);
-                }
-                Vec::new()
-            }
-            Event::Chunk(chunk) => {
-                let piece = self.piece(chunk.choice as usize, &chunk.text, chunk.logprobs);
-                self.event(piece)
-            }
-            Event::ChoiceEnd(end) => {
-                let last = self.piece(end.choice as usize, "", Vec::new());
-                self.event(CompletionChoice { finish_reason: Some(finish_reason(end.reason())), ..last })
-            }
-            Event::End(end) => {
-                add_usage(&mut self.usage, end.usage.unwrap_or_default());
-                Vec::new()
-            }
-        }
+        let Some(piece) = self.piece(message) else { return Vec::new() };
+        vec![events::json(&Completion { head: self.head.clone(), choices: vec![piece], usage: None })]
     }
 
     fn end(&mut self) -> Vec<ServerEvent> {

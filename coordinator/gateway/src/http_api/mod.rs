@@ -29,6 +29,7 @@ mod completions;
 mod completions_reply;
 mod content;
 mod deltas;
+mod echo;
 mod embeddings;
 mod encoding;
 mod error;

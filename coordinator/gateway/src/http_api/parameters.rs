@@ -1,10 +1,12 @@
 //! Reads the parameters of a request, and defines the sampling parameters that all HTTP endpoints share.
 
+use std::collections::BTreeMap;
+
 use helixflow_proto::v1::Sampling;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::ignored::IgnoredFields;
 use super::known_fields::KnownFields;
@@ -37,6 +39,13 @@ pub(super) struct SamplingOptions {
     min_p: Option<f32>,
     /// Makes tokens less likely that were there before, if above 1.
     repetition_penalty: Option<f32>,
+    /// Subtracted from the logit of each token that the answer already has; -2 to 2.
+    presence_penalty: Option<f32>,
+    /// Subtracted from the logit of a token for each time that the answer has the token; -2 to 2.
+    frequency_penalty: Option<f32>,
+    /// Maps token ids to numbers from -100 to 100, which are added to their logits.
+    #[schemars(with = "Option<BTreeMap<String, f32>>")]
+    logit_bias: Option<BTreeMap<u32, f32>>,
     /// The most tokens of each choice; -1 for as many as the context holds.
     max_tokens: Option<u32>,
     /// Nothing ends a choice before it has this many tokens.
@@ -45,6 +54,8 @@ pub(super) struct SamplingOptions {
     ignore_eos: Option<bool>,
     /// Texts that end a choice; they are not part of it.
     stop: Option<Stop>,
+    /// Tokens that end a choice; they are not part of it.
+    stop_token_ids: Option<Vec<u32>>,
     /// The number of choices.
     n: Option<u32>,
     /// With the same seed, the same request gets the same answer.
@@ -82,7 +93,12 @@ impl SamplingOptions {
             // An empty string stops nothing.
             stop: stop.into_iter().filter(|text| !text.is_empty()).collect(),
             ignore_eos: self.ignore_eos.unwrap_or_default(),
+            presence_penalty: self.presence_penalty.unwrap_or_default(),
+            frequency_penalty: self.frequency_penalty.unwrap_or_default(),
+            logit_bias: self.logit_bias.unwrap_or_default(),
+            stop_token_ids: self.stop_token_ids.unwrap_or_default(),
             logprobs: None,
+            prompt_logprobs: None,
             n: self.n,
         }
     }
@@ -140,6 +156,11 @@ fn normalize(
 ) -> Result<Value, RequestError> {
     // `logprobs` is a boolean in chats and a number in completions.
     body.retain(|name, value| !(value.is_null() || (name == "logprobs" && *value == false)));
+    // PHP and Lua encode an empty map as a list.
+    let is_empty = |value: &Value| [json!([]), json!({}), json!("")].contains(value);
+    body.retain(|name, value| {
+        !(["logit_bias", "stop_token_ids"].contains(&name.as_str()) && is_empty(value))
+    });
     for (alias, name) in ALIASES {
         if !known.contains(alias)
             && known.contains(name)
@@ -180,8 +201,6 @@ fn part<T: DeserializeOwned>(body: &Value) -> Result<T, RequestError> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[derive(Debug, Deserialize, JsonSchema)]
@@ -201,7 +220,7 @@ mod tests {
     fn known_parameters_are_read_and_unknown_ones_reported() {
         let body = json!({
             "model": "m", "temperature": 1, "top_k": -1, "stop": ["a", ""], "user": "ann", "keep_alive": "5m",
-            "presence_penalty": 0, "logit_bias": {}, "modalities": ["text"], "logprobs": false, "other": null,
+            "presence_penalty": 0, "logit_bias": [], "modalities": ["text"], "logprobs": false, "other": null,
         });
         let (sampling, ignored) = read_json(body).unwrap();
         assert_eq!((sampling.top_k, sampling.max_tokens), (Some(0), Some(16)));
@@ -225,7 +244,7 @@ mod tests {
     fn what_is_unsupported_or_of_another_type_is_refused_by_name() {
         for (body, named) in [
             (json!({"model": "m", "beam_width": 4}), "beam_width"),
-            (json!({"model": "m", "presence_penalty": 0.5}), "presence_penalty"),
+            (json!({"model": "m", "logit_bias": {"word": 1}}), "logit_bias"),
             (json!({"model": 7}), "model: "),
             (json!({}), "`model`"),
             (json!({"model": "m", "temperature": "hot"}), "temperature: "),

@@ -119,11 +119,16 @@ pub(super) async fn decode(
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
     let DetokenizeRequest { model, tokens } =
         parameters::read_own(api.bodies.read(request).await?, &ignored)?;
-    let message = ShardTokenizeRequest {
-        tokens: Some(TokenIds { ids: tokens }),
-        with_pieces: true,
-        ..Default::default()
-    };
-    let bytes = run(&api, model, message, &context).await?.pieces.concat();
-    Ok(Json(TokenText { prompt: String::from_utf8_lossy(&bytes).into_owned() }))
+    Ok(Json(TokenText { prompt: text_of(&api, model, TokenIds { ids: tokens }, &context).await? }))
+}
+
+/// Returns the text of tokens, with the names of control tokens.
+pub(super) async fn text_of(
+    api: &HttpApi,
+    model: String,
+    tokens: TokenIds,
+    context: &CallContext,
+) -> Result<String, RequestError> {
+    let message = ShardTokenizeRequest { tokens: Some(tokens), with_pieces: true, ..Default::default() };
+    Ok(String::from_utf8_lossy(&run(api, model, message, context).await?.pieces.concat()).into_owned())
 }

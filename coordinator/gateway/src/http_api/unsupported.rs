@@ -36,7 +36,6 @@ const GENERATION: &[Parameter] = &[
     ("dynatemp_range", "0", OMIT),
     ("ebnf", "null", USE_SCHEMA),
     ("echo", "false", OMIT),
-    ("frequency_penalty", "0", USE_PENALTY),
     ("functions", "null", USE_TOOLS),
     ("grammar", "null", USE_SCHEMA),
     ("guided_choice", "null", USE_SCHEMA),
@@ -47,19 +46,16 @@ const GENERATION: &[Parameter] = &[
     ("instructions", "null", USE_SYSTEM_MESSAGE),
     ("json_schema", "null", USE_SCHEMA),
     ("length_penalty", "1", OMIT),
-    ("logit_bias", "null", OMIT),
     ("logprobs", "false", OMIT),
     ("lora", "null", OMIT),
     ("lora_path", "null", OMIT),
     ("mirostat", "0", OMIT),
     ("modalities", r#"["text"]"#, OMIT),
-    ("presence_penalty", "0", USE_PENALTY),
-    ("prompt_logprobs", "null", OMIT),
+    ("prompt_logprobs", "null", "use echo and logprobs, in /v1/completions"),
     ("regex", "null", USE_SCHEMA),
     ("response_format", r#"{"type": "text"}"#, USE_SCHEMA),
     ("skip_special_tokens", "true", OMIT),
     ("stop_sequences", "null", "use stop"),
-    ("stop_token_ids", "null", "leave it out, or use stop"),
     ("structured_outputs", "null", USE_SCHEMA),
     ("suffix", "null", "write the model's fill-in-the-middle tokens into the prompt"),
     ("system", "null", USE_SYSTEM_MESSAGE),
@@ -135,6 +131,6 @@ mod tests {
             }
         }
         assert!(check(FOR_CHATS, "typical_p", &json!(1.0)).unwrap());
-        assert!(!check(FOR_EMBEDDINGS, "presence_penalty", &json!(1.5)).unwrap());
+        assert!(!check(FOR_EMBEDDINGS, "typical_p", &json!(1.5)).unwrap());
     }
 }

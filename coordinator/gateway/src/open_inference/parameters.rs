@@ -15,7 +15,7 @@ use crate::request_error::RequestError;
 /// The request parameter that asks for an empty final reply.
 pub(super) const EMPTY_FINAL: &str = "triton_enable_empty_final_response";
 /// The known parameters, for error texts.
-const KNOWN: &str = "max_tokens, temperature, top_k, top_p, min_p, repetition_penalty, seed, stop, min_tokens, ignore_eos, logprobs";
+const KNOWN: &str = "max_tokens, temperature, top_k, top_p, min_p, repetition_penalty, presence_penalty, frequency_penalty, seed, stop, min_tokens, ignore_eos, logprobs";
 
 /// The sampling parameters of a request.
 #[derive(Debug, Default, PartialEq)]
@@ -90,6 +90,8 @@ impl Parameters {
             "top_p" => sampling.top_p = Some(real(name, value)?),
             "min_p" => sampling.min_p = Some(real(name, value)?),
             "repetition_penalty" => sampling.repetition_penalty = Some(real(name, value)?),
+            "presence_penalty" => sampling.presence_penalty = real(name, value)?,
+            "frequency_penalty" => sampling.frequency_penalty = real(name, value)?,
             "logprobs" => sampling.logprobs = Some(whole(name, value)?),
             "ignore_eos" => sampling.ignore_eos = boolean(name, value)?,
             "stop" => sampling.stop = stop(value)?,
@@ -116,7 +118,7 @@ pub(crate) fn changes_nothing(name: &str, value: &Value) -> bool {
     let is = |neutral: f64| number(name, value).is_ok_and(|number| number == neutral);
     match name {
         _ if value.is_null() => true,
-        "presence_penalty" | "frequency_penalty" | "repetition_penalty" => is(0.0),
+        "repetition_penalty" => is(0.0),
         "n" | "best_of" | "beam_width" | "length_penalty" => is(1.0),
         "use_beam_search" | "early_stopping" | "include_stop_str_in_output" => *value == Value::Bool(false),
         "skip_special_tokens" | "detokenize" => *value == Value::Bool(true),
@@ -236,8 +238,8 @@ mod tests {
         parameters.set_json(r#"{"stop": ""}"#).expect("good parameters");
         parameters.set_json(r#"{"stop": [""]}"#).expect("good parameters");
         assert_eq!(parameters, Parameters::default());
-        let refused = parameters.set_json(r#"{"presence_penalty": 0.5}"#).expect_err("an unknown parameter");
-        assert!(refused.message.contains("presence_penalty"));
+        parameters.set_json(r#"{"presence_penalty": 0.5}"#).expect("good parameters");
+        assert_eq!(parameters.sampling, Sampling { presence_penalty: 0.5, ..Sampling::default() });
     }
 
     #[test]

@@ -80,3 +80,22 @@ async fn a_native_stream_takes_no_defaults_whatever_its_client_claims() {
         received(&gateway).iter().map(|sent| (sent.unset_sampling, temperature(sent))).collect();
     assert_eq!(sent, [(None, Some(0.0)); 2]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_parameter_reaches_the_node_unless_an_earlier_release_would_ignore_it() {
+    let gateway = TestGateway::start([ANSWER]).await;
+    let messages = json!([{"role": "user", "content": "x"}]);
+    let request = json!({
+        "model": "m", "messages": messages, "presence_penalty": 1.5, "frequency_penalty": -1, "logit_bias": {"7": -100}, "stop_token_ids": [9],
+    });
+    assert_eq!(gateway.call_http("/v1/chat/completions", Some(request)).await.0, StatusCode::OK);
+    let sent = received(&gateway).remove(0).sampling.expect("parameters");
+    assert_eq!((sent.presence_penalty, sent.frequency_penalty), (1.5, -1.0));
+    assert_eq!((sent.logit_bias, sent.stop_token_ids), ([(7, -100.0)].into(), vec![9]));
+
+    gateway.nodes[0].downgrade();
+    let (status, body) = gateway
+        .call_http("/v1/completions", Some(json!({"model": "m", "prompt": "x", "stop_token_ids": [9]})))
+        .await;
+    assert!(!status.is_success() && body.to_string().contains("lacks stop_token_ids: upgrade"), "{body}");
+}

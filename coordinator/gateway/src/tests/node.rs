@@ -194,6 +194,7 @@ impl Service {
                 class => class.to_owned(),
             },
             is_parsed_by_node: is_typed,
+            knows_penalties: !*self.0.is_outdated.lock(),
             ..Default::default()
         }
     }

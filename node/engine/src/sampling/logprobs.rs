@@ -18,7 +18,7 @@ pub struct Logprobs {
 
 impl Logprobs {
     /// Computes the log-probability of `token` and of the `alternatives` likeliest tokens.
-    pub(super) fn new(logits: &[f32], token: TokenId, alternatives: usize) -> Self {
+    pub fn new(logits: &[f32], token: TokenId, alternatives: usize) -> Self {
         let largest = argmax(logits).and_then(|best| logits.get(best.0 as usize)).copied().unwrap_or(0.0);
         let mut weights = vec![0.0; logits.len()];
         for (weight, &logit) in weights.iter_mut().zip(logits) {

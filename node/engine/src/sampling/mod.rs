@@ -1,8 +1,8 @@
 //! Samples the next token from logits. Pure: the same logits, parameters and position in the stream give the same token
 //! on every CPU.
 //!
-//! The order of the steps is that of vLLM's V1 sampler: end-of-sequence mask (`min_tokens`), repetition penalty,
-//! temperature, min-p, top-k, top-p, draw. Temperature 0 selects the likeliest token after the penalty. Reported
+//! The order of the steps is that of vLLM's V1 sampler: end-of-sequence mask (`min_tokens`), logit bias, penalties,
+//! temperature, min-p, top-k, top-p, draw. Temperature 0 selects the likeliest token after the penalties. Reported
 //! log-probabilities are those of the model, before any of these steps (vLLM's `raw_logprobs`).
 //!
 //! Exactness: the exponential is our own, the logarithm that of the pinned crate `libm` (plain Rust; the platform's
@@ -15,6 +15,7 @@ mod argmax;
 mod candidates;
 mod constraint;
 mod draw;
+mod earlier_tokens;
 mod exp;
 mod logprobs;
 mod philox;
@@ -23,6 +24,7 @@ mod sampler;
 mod stop_conditions;
 
 pub use constraint::{ConstraintFailure, TokenConstraint};
+pub use earlier_tokens::EarlierTokens;
 pub use logprobs::Logprobs;
 pub use philox::RandomKey;
 pub use sampler::{NoFiniteLogit, SampledToken, Sampler, SamplingContext};

@@ -1,11 +1,10 @@
 //! Samples one token from one row of logits.
 
-use std::collections::BTreeSet;
-
 use helixflow_model::{Sampling, TokenId};
 
 use super::argmax::argmax;
 use super::candidates::Candidates;
+use super::earlier_tokens::EarlierTokens;
 use super::logprobs::Logprobs;
 use super::philox::RandomKey;
 
@@ -14,8 +13,8 @@ use super::philox::RandomKey;
 pub struct SamplingContext<'a> {
     /// The request's validated parameters.
     pub sampling: &'a Sampling,
-    /// The distinct tokens of prompt and response; only used with a repetition penalty.
-    pub distinct: &'a BTreeSet<TokenId>,
+    /// The tokens of prompt and response; only used with a penalty.
+    pub earlier: &'a EarlierTokens,
     /// Tokens that must not be sampled.
     pub masked: &'a [TokenId],
     /// The only tokens that may be sampled, as [`super::TokenConstraint`] returns them; `None` for all.
@@ -53,8 +52,8 @@ impl Sampler {
         context: &SamplingContext<'_>,
     ) -> Result<SampledToken, NoFiniteLogit> {
         let sampling = context.sampling;
-        let penalized = sampling.repetition_penalty != 1.0;
-        let adjusted = if penalized || !context.masked.is_empty() || context.allowed.is_some() {
+        let is_biased = sampling.has_penalty() || !sampling.logit_bias.is_empty();
+        let adjusted = if is_biased || !context.masked.is_empty() || context.allowed.is_some() {
             adjust(&mut self.adjusted, logits, context);
             &self.adjusted
         } else {
@@ -73,21 +72,16 @@ impl Sampler {
     }
 }
 
-/// Applies repetition penalty and mask to the logits.
-///
-/// The penalty follows Keskar et al., "CTRL", 2019, section 4.1, in the variant of vLLM: positive logits are divided, the
-/// others multiplied, once for each distinct token.
+/// Applies bias, penalties and masks to the logits.
 fn adjust(adjusted: &mut Vec<f32>, logits: &[f32], context: &SamplingContext<'_>) {
     adjusted.clear();
     adjusted.extend_from_slice(logits);
-    let penalty = context.sampling.repetition_penalty;
-    if penalty != 1.0 {
-        for token in context.distinct {
-            if let Some(logit) = adjusted.get_mut(token.0 as usize) {
-                *logit = if *logit > 0.0 { *logit / penalty } else { *logit * penalty };
-            }
+    for (token, bias) in &context.sampling.logit_bias {
+        if let Some(logit) = adjusted.get_mut(token.0 as usize) {
+            *logit += bias;
         }
     }
+    context.earlier.penalize(adjusted, context.sampling);
     for token in context.masked {
         if let Some(logit) = adjusted.get_mut(token.0 as usize) {
             *logit = f32::NEG_INFINITY;
@@ -114,10 +108,10 @@ mod tests {
 
     const RANDOM_KEY: RandomKey = RandomKey { seed: 1, choice: 0, index: 0 };
 
-    fn sample(logits: &[f32], sampling: &Sampling, distinct: &[u32], masked: &[TokenId]) -> Option<u32> {
-        let distinct = distinct.iter().copied().map(TokenId).collect();
+    fn sample(logits: &[f32], sampling: &Sampling, prompt: &[u32], masked: &[TokenId]) -> Option<u32> {
+        let earlier = EarlierTokens::new(&prompt.iter().copied().map(TokenId).collect::<Vec<_>>(), &[]);
         let context =
-            SamplingContext { sampling, distinct: &distinct, masked, allowed: None, random_key: RANDOM_KEY };
+            SamplingContext { sampling, earlier: &earlier, masked, allowed: None, random_key: RANDOM_KEY };
         Sampler::default().sample(logits, &context).ok().map(|sampled| sampled.token.0)
     }
 
@@ -136,6 +130,18 @@ mod tests {
     }
 
     #[test]
+    fn the_bias_is_added_before_the_penalty_and_lifts_no_mask() {
+        let sampling = Sampling {
+            logit_bias: [(TokenId(0), 5.0)].into(),
+            repetition_penalty: 2.0,
+            ..Sampling::default()
+        };
+        assert_eq!(sample(&[1.0, 4.0], &sampling, &[], &[]), Some(0));
+        assert_eq!(sample(&[1.0, 4.0], &sampling, &[0], &[]), Some(1), "(1 + 5) / 2 is less than 4");
+        assert_eq!(sample(&[1.0, 4.0], &sampling, &[], &[TokenId(0)]), Some(1));
+    }
+
+    #[test]
     fn a_masked_token_is_never_sampled() {
         let masked = [TokenId(1)];
         assert_eq!(sample(&[0.0, 4.0, 1.0], &Sampling::default(), &[], &masked), Some(2));
@@ -149,7 +155,7 @@ mod tests {
         (logits[69], logits[40]) = (9.0, 1.0);
         let context = SamplingContext {
             sampling: &Sampling { logprobs: Some(1), ..Sampling::default() },
-            distinct: &BTreeSet::new(),
+            earlier: &EarlierTokens::default(),
             masked: &[],
             allowed: Some(&[0b100, 0b11 << 8]),
             random_key: RANDOM_KEY,
@@ -165,10 +171,10 @@ mod tests {
     fn logprobs_are_computed_from_unmodified_logits() {
         let sampling =
             Sampling { repetition_penalty: 2.0, logprobs: Some(1), temperature: 5.0, ..Sampling::default() };
-        let distinct = BTreeSet::from([TokenId(0)]);
+        let earlier = EarlierTokens::new(&[TokenId(0)], &[]);
         let context = SamplingContext {
             sampling: &sampling,
-            distinct: &distinct,
+            earlier: &earlier,
             masked: &[],
             allowed: None,
             random_key: RANDOM_KEY,
@@ -193,13 +199,13 @@ mod tests {
             logprobs: Some(0),
             ..Sampling::default()
         };
-        let distinct = BTreeSet::from([TokenId(0), TokenId(8)]);
+        let earlier = EarlierTokens::new(&[TokenId(0)], &[TokenId(8)]);
         let mut sampler = Sampler::default();
         let samples: Vec<(u32, u32)> = (0..6)
             .map(|index| {
                 let context = SamplingContext {
                     sampling: &sampling,
-                    distinct: &distinct,
+                    earlier: &earlier,
                     masked: &[],
                     allowed: None,
                     random_key: RandomKey { index, ..RANDOM_KEY },

@@ -5,7 +5,7 @@ use helixflow_model::{Sampling, TokenId};
 /// The stop conditions of one choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopConditions {
-    eos: Vec<TokenId>,
+    ends: Vec<TokenId>,
     min_tokens: usize,
     max_tokens: usize,
 }
@@ -16,7 +16,7 @@ impl StopConditions {
     /// `eos` are the model's end-of-sequence tokens; they have no effect if the request ignores them.
     pub fn new(sampling: &Sampling, eos: &[TokenId], prompt: usize, context: usize) -> Self {
         Self {
-            eos: if sampling.ignore_eos { Vec::new() } else { eos.to_vec() },
+            ends: sampling.end_tokens(eos),
             min_tokens: sampling.min_tokens as usize,
             max_tokens: (sampling.max_tokens as usize).min(context.saturating_sub(prompt)),
         }
@@ -27,14 +27,14 @@ impl StopConditions {
         self.max_tokens
     }
 
-    /// Returns the tokens that must not be sampled after `generated` tokens: end-of-sequence before `min_tokens`.
+    /// Returns the tokens that must not be sampled after `generated` tokens: all that end a choice, before `min_tokens`.
     pub fn masked(&self, generated: usize) -> &[TokenId] {
-        if generated < self.min_tokens { &self.eos } else { &[] }
+        if generated < self.min_tokens { &self.ends } else { &[] }
     }
 
     /// Returns whether this token ends the sequence.
     pub fn is_end(&self, token: TokenId) -> bool {
-        self.eos.contains(&token)
+        self.ends.contains(&token)
     }
 
     /// Returns whether the maximum number of tokens is reached.
@@ -62,6 +62,19 @@ mod tests {
         let conditions = StopConditions::new(&sampling, &EOS, 10, 100);
         assert!(!conditions.is_end(EOS[0]));
         assert!(conditions.masked(0).is_empty());
+    }
+
+    #[test]
+    fn a_stop_token_ends_a_choice_although_end_of_sequence_is_ignored() {
+        let sampling = Sampling {
+            ignore_eos: true,
+            stop_token_ids: vec![TokenId(7)],
+            min_tokens: 1,
+            ..Sampling::default()
+        };
+        let conditions = StopConditions::new(&sampling, &EOS, 10, 100);
+        assert!(conditions.is_end(TokenId(7)));
+        assert_eq!(conditions.masked(0), [TokenId(7)]);
     }
 
     #[test]

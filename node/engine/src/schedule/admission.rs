@@ -50,14 +50,14 @@ impl Scheduler {
         self.waiting.get(&key)?.finish(&self.requests.get(&key.request)?.stop_conditions)
     }
 
-    /// Returns whether the request's first choice is still computing the prompt pages that this one will share.
+    /// Returns whether the request's first choice is still computing the prompt pages that this one will share, or scores the prompt.
     fn waits_for_prompt(&self, key: SequenceKey) -> bool {
         let leader = key.leader();
         if key == leader {
             return false;
         }
         match self.running.get(&leader) {
-            Some(running) => running.computed < running.history.shareable(),
+            Some(running) => self.is_scoring(leader) || running.computed < running.history.shareable(),
             None => self.waiting.contains_key(&leader),
         }
     }
@@ -70,7 +70,8 @@ impl Scheduler {
         };
         let positions = positions(history.prompt(), &request.stop_conditions)
             .min(history.tokens().len() + self.budget.reserved_tokens);
-        let Some(table) = self.pool.open(request.salt, history.tokens(), positions) else { return false };
+        let reusable = if request.scored.is_some() { &[] } else { history.tokens() };
+        let Some(table) = self.pool.open(request.salt, reusable, positions) else { return false };
         let Some(history) = self.waiting.remove(&key) else { return true };
         let running = Running::new(history, table, self.drafter.as_ref().map(|drafter| drafter.fresh()));
         let cached = running.computed;

@@ -3,11 +3,14 @@
 use helixflow_model::{FinishReason, TokenId, Usage};
 
 use crate::compute::ComputeError;
-use crate::sampling::{ConstraintFailure, Logprobs, NoFiniteLogit};
+use crate::sampling::{ConstraintFailure, Logprobs, NoFiniteLogit, SampledToken};
 
 /// An event of one request. [`RequestEvent::End`] or [`RequestEvent::Failed`] is the last one.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RequestEvent {
+    /// The prompt's tokens with their log-probabilities, if requested. The first token has none. This event precedes all others, and
+    /// a continuation with generated tokens does not repeat it.
+    Prompt(Vec<SampledToken>),
     /// A choice has a new token. The end-of-sequence token that ends a choice is not reported.
     Token {
         /// Index of the choice.

@@ -18,6 +18,7 @@ mod admission;
 mod draft;
 mod event;
 mod plan;
+mod prompt_logprobs;
 mod request;
 mod results;
 mod scheduler;

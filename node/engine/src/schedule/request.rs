@@ -104,6 +104,7 @@ impl RequestLimits {
         if prompt >= context {
             return Err(RequestRefusal::PromptTooLong { prompt, context });
         }
+        request.sampling.validate_for(self.vocab_size, prompt)?;
         let choices = request.sampling.choices;
         let given = request.generated.len();
         if given != 0 && given != choices as usize {

@@ -1,7 +1,5 @@
 //! Processes a computed step: samples tokens, sends events and ends choices.
 
-use std::collections::BTreeSet;
-
 use helixflow_model::{FinishReason, Sampling};
 
 use super::event::{RequestEvent, RequestFailure, SinkResponse};
@@ -10,7 +8,7 @@ use super::request::RequestNumber;
 use super::scheduler::{Deliver, Scheduler, SequenceRows, count};
 use super::sequence::SequenceKey;
 use crate::compute::TokenDraw;
-use crate::sampling::{NoFiniteLogit, RandomKey, SampledToken, SamplingContext};
+use crate::sampling::{EarlierTokens, NoFiniteLogit, RandomKey, SampledToken, SamplingContext};
 
 impl Scheduler {
     /// Samples a token for each complete sequence, and one more after each right token of its draft. Returns the number of new tokens.
@@ -18,7 +16,15 @@ impl Scheduler {
         let output = std::mem::take(&mut self.output);
         let (mut tokens, vocab_size) = (0, self.bounds.vocab_size);
         let (mut drawn, mut logits) = (output.tokens.iter().copied(), output.logits.chunks_exact(vocab_size));
-        for SequenceRows { span: Span { key, .. }, draft } in batch.iter().filter(|rows| rows.span.complete) {
+        for SequenceRows { span: Span { key, complete, .. }, draft, scored } in batch {
+            for row in logits.by_ref().take(*scored) {
+                drawn.next();
+                self.score(*key, row);
+            }
+            if !complete {
+                continue;
+            }
+            self.send_scores(*key, deliver);
             let mut is_valid = true;
             for guess in draft.iter().map(Some).chain([None]) {
                 let sampled = match drawn.next().flatten().ok_or_else(|| logits.next().unwrap_or_default()) {
@@ -47,13 +53,13 @@ impl Scheduler {
     /// Returns how the token `ahead` places after the next one of a sequence is chosen, unless that needs the sampler.
     pub(super) fn draw(&self, key: SequenceKey, ahead: usize) -> Option<TokenDraw> {
         let (request, history) = (self.requests.get(&key.request)?, &self.running.get(&key)?.history);
-        let Sampling { temperature, min_p, top_k, top_p, repetition_penalty, logprobs, .. } =
-            request.sampling;
+        let Sampling { temperature, min_p, top_k, top_p, logprobs, .. } = request.sampling;
         let is_ranked = temperature > 0.0 && (top_k > 0 || top_p < 1.0);
         let index = history.generated() + ahead;
         let is_masked = history.is_constrained() || !request.stop_conditions.masked(index).is_empty();
         let uniform = RandomKey { seed: request.seed, choice: key.choice, index: count(index) }.uniform();
-        let is_plain = !is_ranked && !is_masked && repetition_penalty == 1.0 && logprobs.is_none();
+        let is_biased = request.sampling.has_penalty() || !request.sampling.logit_bias.is_empty();
+        let is_plain = !is_ranked && !is_masked && !is_biased && logprobs.is_none();
         is_plain.then_some(TokenDraw { uniform, temperature, min_p })
     }
 
@@ -64,11 +70,11 @@ impl Scheduler {
         };
         let allowed = running.history.allowed()?;
         let history = &running.history;
-        let none = BTreeSet::new();
+        let none = EarlierTokens::default();
         let generated = history.generated();
         let context = SamplingContext {
             sampling: &request.sampling,
-            distinct: history.distinct().unwrap_or(&none),
+            earlier: history.earlier().unwrap_or(&none),
             masked: request.stop_conditions.masked(generated),
             allowed: allowed.as_deref(),
             random_key: RandomKey { seed: request.seed, choice: key.choice, index: count(generated) },

@@ -15,7 +15,7 @@ use super::sequence::{Running, SequenceKey, TokenHistory};
 use super::turns::Turns;
 use crate::compute::{Batch, BatchRow, Compute, ComputeError, Limits, Output, PageId};
 use crate::kv::{CacheSalt, PagePool};
-use crate::sampling::{Sampler, StopConditions};
+use crate::sampling::{SampledToken, Sampler, StopConditions};
 
 /// Receives the events of all requests.
 pub(super) type Deliver<'a> = &'a mut dyn FnMut(RequestNumber, RequestEvent) -> SinkResponse;
@@ -59,6 +59,8 @@ pub(super) struct ActiveRequest {
     pub(super) usage: Usage,
     /// The choices that have not ended.
     pub(super) open: BTreeSet<SequenceKey>,
+    /// The prompt tokens that have their log-probabilities; `None` if the request wants none, or has received them.
+    pub(super) scored: Option<Vec<SampledToken>>,
 }
 
 /// The rows of one sequence in a batch, followed by a row for each token of its draft.
@@ -66,6 +68,8 @@ pub(super) struct ActiveRequest {
 pub(super) struct SequenceRows {
     pub(super) span: Span<SequenceKey>,
     pub(super) draft: Vec<TokenId>,
+    /// The number of rows whose logits score a prompt token.
+    pub(super) scored: usize,
 }
 
 /// Schedules all requests of an engine.
@@ -114,7 +118,6 @@ impl Scheduler {
         self.bounds.check(&request)?;
         let stop_conditions = self.bounds.stop_conditions(&request);
         let Request { prompt, generated, sampling, constraints, seed, salt, priority, .. } = request;
-        let track_distinct = sampling.repetition_penalty != 1.0;
         if self.waiting.is_empty() {
             self.turns.values_mut().for_each(Turns::clear);
         }
@@ -128,7 +131,8 @@ impl Scheduler {
         for choice in 0..sampling.choices {
             let key = SequenceKey { priority: Reverse(priority), turn, request: number, choice };
             let generated_tokens = generated.get(choice as usize).map_or(&[][..], Vec::as_slice);
-            let history = TokenHistory::new(&prompt, generated_tokens, track_distinct, constraints.next());
+            let history =
+                TokenHistory::new(&prompt, generated_tokens, sampling.has_penalty(), constraints.next());
             self.waiting.insert(key, history);
             open.insert(key);
         }
@@ -137,7 +141,10 @@ impl Scheduler {
             generated: count(generated.iter().map(Vec::len).sum()),
             ..Usage::default()
         };
-        self.requests.insert(number, ActiveRequest { sampling, seed, salt, stop_conditions, usage, open });
+        let first = prompt.first().filter(|_| is_new && sampling.prompt_logprobs.is_some());
+        let scored = first.map(|&token| vec![SampledToken { token, logprobs: None }]);
+        self.requests
+            .insert(number, ActiveRequest { sampling, seed, salt, stop_conditions, usage, open, scored });
         Ok(())
     }
 
@@ -212,7 +219,8 @@ impl Scheduler {
         let share = self.running.len().div_ceil(shares.max(1));
         let pending = self.running.iter().map(|(&key, running)| (key, running.pending()));
         let pending: Vec<(SequenceKey, usize)> = pending.filter(|(_, rows)| *rows > 0).take(share).collect();
-        let spans = plan(&pending, self.budget);
+        let mut spans = plan(&pending, self.budget);
+        self.limit_scored_rows(&mut spans, compute.limits().logit_rows);
         let fewest = if self.under_way.is_empty() { 1 } else { compute.overlap_rows() };
         if spans.iter().map(|span| span.rows).sum::<usize>() < fewest {
             return Ok(false);
@@ -234,7 +242,8 @@ impl Scheduler {
         let allowance = allowance(self.running.len(), free_rows).filter(|_| only_decodes);
         let with_draft = |span: Span<SequenceKey>| {
             let draft = allowance.and_then(|(limit, least_chance)| self.draft(span.key, limit, least_chance));
-            SequenceRows { span, draft: draft.unwrap_or_default() }
+            let scored = if self.is_scoring(span.key) { span.rows - usize::from(span.complete) } else { 0 };
+            SequenceRows { span, draft: draft.unwrap_or_default(), scored }
         };
         spans.into_iter().map(with_draft).collect()
     }
@@ -249,7 +258,7 @@ impl Scheduler {
 
     /// Passes the planned rows on.
     fn begin_rows(&mut self, batch: &[SequenceRows], compute: &mut dyn Compute) -> Result<(), StepError> {
-        for SequenceRows { span, draft } in batch {
+        for SequenceRows { span, draft, .. } in batch {
             let has_pages = self.running.get_mut(&span.key).is_some_and(|running| {
                 let end = running.computed + span.rows + draft.len();
                 self.pool.grow(&mut running.table, end)
@@ -260,7 +269,7 @@ impl Scheduler {
         }
         let mut rows = Vec::with_capacity(self.budget.max_batched_tokens);
         let (mut tables, mut draws): (Vec<&[PageId]>, _) = (Vec::with_capacity(batch.len()), Vec::new());
-        for SequenceRows { span, draft } in batch {
+        for SequenceRows { span, draft, scored } in batch {
             let Some(running) = self.running.get(&span.key) else { continue };
             let (tokens, first) = (running.history.tokens(), running.computed);
             let next = (first..).zip(tokens[first..first + span.rows].iter().chain(draft));
@@ -268,8 +277,9 @@ impl Scheduler {
                 token,
                 position: count(position),
                 table: count(tables.len()),
-                logits: position + 1 >= tokens.len(),
+                logits: *scored > 0 || position + 1 >= tokens.len(),
             }));
+            draws.extend(std::iter::repeat_n(None, *scored));
             draws.extend((0..=draft.len()).filter(|_| span.complete).map(|ahead| self.draw(span.key, ahead)));
             tables.push(running.pages());
         }

@@ -1,7 +1,6 @@
 //! The sequence state of one choice, and the scheduling order of sequences.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 use helixflow_model::{FinishReason, TokenId};
 
@@ -10,7 +9,7 @@ use super::request::RequestNumber;
 use super::turns::Turn;
 use crate::compute::{PAGE_POSITIONS, PageId};
 use crate::kv::{PagePool, PageTable};
-use crate::sampling::{ConstraintFailure, StopConditions, TokenConstraint};
+use crate::sampling::{ConstraintFailure, EarlierTokens, StopConditions, TokenConstraint};
 
 /// Identifies a sequence. The order is that of scheduling: priority, the tenant's turn, arrival, choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +32,8 @@ impl SequenceKey {
 pub(super) struct TokenHistory {
     tokens: Vec<TokenId>,
     prompt: usize,
-    /// Distinct tokens; only tracked if the request has a repetition penalty.
-    distinct: Option<BTreeSet<TokenId>>,
+    /// Only tracked if the request has a penalty.
+    earlier: Option<EarlierTokens>,
     constraint: Option<Box<dyn TokenConstraint>>,
     /// Whether the sequence has run, and has returned to the queue for lack of memory.
     pub(super) is_preempted: bool,
@@ -44,12 +43,12 @@ impl TokenHistory {
     pub(super) fn new(
         prompt: &[TokenId],
         generated: &[TokenId],
-        track_distinct: bool,
+        has_penalty: bool,
         constraint: Option<Box<dyn TokenConstraint>>,
     ) -> Self {
         let tokens = [prompt, generated].concat();
-        let distinct = track_distinct.then(|| tokens.iter().copied().collect());
-        Self { tokens, prompt: prompt.len(), distinct, constraint, is_preempted: false }
+        let earlier = has_penalty.then(|| EarlierTokens::new(prompt, generated));
+        Self { tokens, prompt: prompt.len(), earlier, constraint, is_preempted: false }
     }
 
     pub(super) fn tokens(&self) -> &[TokenId] {
@@ -65,8 +64,8 @@ impl TokenHistory {
         self.tokens.len() - self.prompt
     }
 
-    pub(super) fn distinct(&self) -> Option<&BTreeSet<TokenId>> {
-        self.distinct.as_ref()
+    pub(super) fn earlier(&self) -> Option<&EarlierTokens> {
+        self.earlier.as_ref()
     }
 
     pub(super) fn is_constrained(&self) -> bool {
@@ -80,8 +79,8 @@ impl TokenHistory {
 
     pub(super) fn push(&mut self, token: TokenId) -> Result<(), ConstraintFailure> {
         self.tokens.push(token);
-        if let Some(distinct) = &mut self.distinct {
-            distinct.insert(token);
+        if let Some(earlier) = &mut self.earlier {
+            earlier.push(token);
         }
         self.constraint.as_mut().map_or(Ok(()), |constraint| constraint.push(token))
     }

@@ -200,7 +200,7 @@ fn chooses_as_the_cpu(api: ComputeApi, model: &SyntheticModel, count: usize) -> 
         );
         let context = SamplingContext {
             sampling,
-            distinct: &Default::default(),
+            earlier: &Default::default(),
             masked: &[],
             allowed: None,
             random_key,

@@ -88,7 +88,7 @@ fn a_response_is_cached_as_part_of_the_next_prompt() {
 
 #[test]
 fn a_stream_continued_at_any_point_equals_the_uninterrupted_one() {
-    let whole = request(prompt(5, 70), Sampling { choices: 2, ..warm(80) });
+    let whole = request(prompt(5, 70), Sampling { choices: 2, prompt_logprobs: Some(1), ..warm(80) });
     let expected = streams(&whole, None);
     let usage = TestScheduler::with_ample_limits().run(whole.clone()).usage();
     for cut in [0, 1, 5, 57, 58, 59, 79] {
@@ -101,7 +101,7 @@ fn a_stream_continued_at_any_point_equals_the_uninterrupted_one() {
             assert_eq!(stream.finish, whole.finish);
         }
         assert_eq!(events.usage().generated, usage.generated, "the bill is the same");
-        assert_eq!(events.usage().replayed, 79);
+        assert_eq!((events.usage().replayed, events.prompt), (79, None));
     }
 }
 

@@ -1,8 +1,8 @@
 //! The test oracle: computes the expected streams one token at a time.
 
-use std::collections::BTreeSet;
-
-use helixflow_engine::sampling::{RandomKey, SampledToken, Sampler, SamplingContext, StopConditions};
+use helixflow_engine::sampling::{
+    EarlierTokens, Logprobs, RandomKey, SampledToken, Sampler, SamplingContext, StopConditions,
+};
 use helixflow_engine::schedule::Request;
 use helixflow_model::{FinishReason, TokenId};
 
@@ -26,15 +26,26 @@ pub(crate) fn streams(request: &Request, stop_after: Option<usize>) -> Vec<Strea
     (0..request.sampling.choices).map(|choice| stream(request, choice, stop_after)).collect()
 }
 
+/// Returns the expected log-probabilities of a new request's prompt.
+pub(crate) fn scored_prompt(request: &Request) -> Option<Vec<SampledToken>> {
+    let alternatives = request.sampling.prompt_logprobs? as usize;
+    let score = |(index, &token): (usize, &TokenId)| SampledToken {
+        token,
+        logprobs: (index > 0)
+            .then(|| Logprobs::new(&logits_after(&request.prompt[..index]), token, alternatives)),
+    };
+    Some(request.prompt.iter().enumerate().map(score).collect())
+}
+
 fn stream(request: &Request, choice: u32, stop_after: Option<usize>) -> Stream {
     let ending = StopConditions::new(&request.sampling, &request.eos, request.prompt.len(), CONTEXT);
     let mut all = request.prompt.clone();
     let mut tokens: Vec<SampledToken> = Vec::new();
     loop {
-        let distinct: BTreeSet<TokenId> = all.iter().copied().collect();
+        let earlier = EarlierTokens::new(&request.prompt, &all[request.prompt.len()..]);
         let context = SamplingContext {
             sampling: &request.sampling,
-            distinct: &distinct,
+            earlier: &earlier,
             masked: ending.masked(tokens.len()),
             allowed: None,
             random_key: RandomKey { seed: request.seed, choice, index: tokens.len() as u32 },

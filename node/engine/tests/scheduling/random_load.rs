@@ -9,7 +9,7 @@ use helixflow_engine::schedule::{Budget, Request, RequestNumber};
 use helixflow_model::Sampling;
 use proptest::prelude::*;
 
-use crate::oracle::streams;
+use crate::oracle::{scored_prompt, streams};
 use crate::test_scheduler::{ClientBehavior, TestScheduler, prompt, request, warm};
 use crate::toy_model::PipelinedModel;
 
@@ -27,10 +27,10 @@ struct Arrival {
 }
 
 fn sampling() -> impl Strategy<Value = Sampling> {
-    (1_u32..40, 1_u32..4, any::<bool>(), any::<bool>()).prop_map(
-        |(max_tokens, choices, greedy, ignore_eos)| {
+    (1_u32..40, 1_u32..4, any::<bool>(), any::<bool>(), prop::option::weighted(0.25, 0_u32..3)).prop_map(
+        |(max_tokens, choices, greedy, ignore_eos, prompt_logprobs)| {
             let base = if greedy { Sampling { max_tokens, ..Sampling::default() } } else { warm(max_tokens) };
-            Sampling { choices, ignore_eos, logprobs: None, ..base }
+            Sampling { choices, ignore_eos, logprobs: None, prompt_logprobs, ..base }
         },
     )
 }
@@ -81,6 +81,7 @@ fn assert_correct_events(test_scheduler: &TestScheduler, number: RequestNumber, 
     match &events.end {
         Some(end) => {
             assert_eq!(events.streams(), whole);
+            assert_eq!(events.prompt, scored_prompt(&arrival.request));
             let generated: usize = whole.iter().map(|stream| stream.tokens.len()).sum();
             assert_eq!(end.as_ref().map(|usage| usage.generated as usize), Ok(generated));
         }

@@ -45,6 +45,9 @@ pub(crate) fn warm(max_tokens: u32) -> Sampling {
         top_p: 0.95,
         min_p: 0.01,
         repetition_penalty: 1.3,
+        presence_penalty: 0.5,
+        frequency_penalty: 0.125,
+        logit_bias: [(TokenId(5), 1.5)].into(),
         ignore_eos: true,
         logprobs: Some(3),
         max_tokens,
@@ -55,6 +58,7 @@ pub(crate) fn warm(max_tokens: u32) -> Sampling {
 /// The recorded events of one request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RecordedEvents {
+    pub(crate) prompt: Option<Vec<SampledToken>>,
     pub(crate) tokens: BTreeMap<u32, Vec<SampledToken>>,
     pub(crate) finishes: BTreeMap<u32, FinishReason>,
     pub(crate) end: Option<Result<Usage, RequestFailure>>,
@@ -65,6 +69,10 @@ impl RecordedEvents {
     pub(crate) fn record(&mut self, event: RequestEvent, from: impl Fn(u32) -> usize) {
         assert_eq!(self.end, None, "an event after the end: {event:?}");
         match event {
+            RequestEvent::Prompt(tokens) => {
+                assert_eq!(*self, Self::default(), "an event before the prompt's");
+                self.prompt = Some(tokens);
+            }
             RequestEvent::Token { choice, index, token, logprobs } => {
                 assert!(!self.finishes.contains_key(&choice), "a token after the choice's end");
                 let tokens = self.tokens.entry(choice).or_default();

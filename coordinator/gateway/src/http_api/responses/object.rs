@@ -57,10 +57,12 @@ pub(in crate::http_api) struct ResponseObject {
 /// The parameters that a response repeats from its request.
 #[derive(Debug, Default, Serialize, JsonSchema)]
 pub(super) struct ResponseSettings {
+    pub(super) frequency_penalty: f64,
     pub(super) instructions: Option<String>,
     pub(super) max_output_tokens: Option<u32>,
     pub(super) metadata: Map<String, Value>,
     pub(super) parallel_tool_calls: bool,
+    pub(super) presence_penalty: f64,
     pub(super) temperature: f64,
     pub(super) text: Value,
     pub(super) tool_choice: Value,
@@ -74,9 +76,7 @@ pub(super) struct ResponseSettings {
 struct UnusedFields {
     background: bool,
     completed_at: (),
-    frequency_penalty: u8,
     max_tool_calls: (),
-    presence_penalty: u8,
     previous_response_id: (),
     prompt_cache_key: (),
     reasoning: (),
@@ -207,16 +207,21 @@ impl ResponseSettings {
         let top_logprobs = sampling.logprobs.unwrap_or(0);
         let mut settings =
             Self { max_output_tokens, top_logprobs, temperature: 1.0, top_p: 1.0, ..Self::default() };
+        settings.frequency_penalty = widen(Some(sampling.frequency_penalty)).unwrap_or_default();
+        settings.presence_penalty = widen(Some(sampling.presence_penalty)).unwrap_or_default();
         settings.set_sampling(sampling);
         settings
     }
 
     fn set_sampling(&mut self, sampling: &Sampling) {
-        // A plain conversion would repeat 0.7 as 0.699999988.
-        let widen = |value: Option<f32>| value?.to_string().parse().ok();
         self.temperature = widen(sampling.temperature).unwrap_or(self.temperature);
         self.top_p = widen(sampling.top_p).unwrap_or(self.top_p);
     }
+}
+
+/// A plain conversion would repeat 0.7 as 0.699999988.
+fn widen(value: Option<f32>) -> Option<f64> {
+    value?.to_string().parse().ok()
 }
 
 impl ResponseObject {
