@@ -11,7 +11,7 @@ use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, TokenId};
 
 use super::client::Events;
-use super::dialect::{Dialect, EngineEvent};
+use super::dialect::{EngineApi, EngineEvent};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::token_names::TokenNames;
@@ -26,7 +26,7 @@ pub(super) enum Step {
 
 /// How the events of a choice are read.
 pub(super) struct ChoiceOptions {
-    pub(super) dialect: Dialect,
+    pub(super) api: &'static dyn EngineApi,
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
@@ -77,7 +77,7 @@ impl ChoiceReader {
                 continue;
             };
             let options = &self.state.options;
-            let event = options.dialect.read(&data, options.logprobs, &options.names)?;
+            let event = options.api.read(&data, options.logprobs, &options.names)?;
             self.state.add(event)?;
         }
     }
@@ -97,7 +97,7 @@ impl ChoiceState {
             self.push(token, logprobs)?;
         }
         self.finish = self.finish.or(event.finish);
-        let is_cut = self.finish.is_some() && !self.options.dialect.takes_end_tokens();
+        let is_cut = self.finish.is_some() && !self.options.api.takes_end_tokens();
         if event.is_last || is_cut { self.end() } else { Ok(()) }
     }
 
@@ -162,7 +162,7 @@ mod tests {
 
     fn state(generated: &[u32]) -> ChoiceState {
         ChoiceState::new(ChoiceOptions {
-            dialect: Dialect::Completions,
+            api: crate::Dialect::Vllm.api(),
             partial: Arc::new(PartialTokens::default()),
             names: Arc::default(),
             traffic: Arc::new(Traffic::new(1)),

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::choice::{ChoiceOptions, ChoiceReader, Step};
 use super::client::EngineClient;
-use super::dialect::{ChoiceRequest, Dialect, EMBEDDINGS};
+use super::dialect::{ChoiceRequest, EngineApi, embeddings, read_scores};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
@@ -59,7 +59,7 @@ pub(super) struct AttachedEngine {
 #[derive(Clone)]
 pub(super) struct Calls {
     pub(super) client: EngineClient,
-    pub(super) dialect: Dialect,
+    pub(super) api: &'static dyn EngineApi,
     /// The model's name at the engine.
     pub(super) model: String,
     pub(super) partial: Arc<PartialTokens>,
@@ -97,7 +97,7 @@ impl Backend for AttachedEngine {
         let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
         let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
         limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
-        if let Some(field) = self.calls.dialect.unsupported(&request.sampling) {
+        if let Some(field) = self.calls.api.unsupported(&request.sampling) {
             return Err(invalid_argument(
                 field,
                 format!("unsupported parameter for this replica's engine: {field}"),
@@ -211,7 +211,7 @@ impl Calls {
             loop {
                 ticks.tick().await;
                 let metrics = calls.client.get("/metrics").await.unwrap_or_default();
-                calls.traffic.set_kv_usage(calls.dialect.kv_usage(&String::from_utf8_lossy(&metrics)));
+                calls.traffic.set_kv_usage(calls.api.kv_usage(&String::from_utf8_lossy(&metrics)));
             }
         });
         AbortOnDrop(task.abort_handle())
@@ -273,19 +273,20 @@ impl Calls {
         request: &Request,
         alternatives: u32,
     ) -> Result<Vec<SampledToken>, EngineError> {
-        let body = self.dialect.scoring_body(&ChoiceRequest {
+        let body = self.api.body(&ChoiceRequest {
             model: &self.model,
             prompt: &request.prompt,
-            // SGLang takes 0 for no log-probabilities.
-            sampling: &Sampling { logprobs: Some(alternatives.max(1)), ..Sampling::default() },
+            sampling: &Sampling { logprobs: Some(alternatives), ..Sampling::default() },
             max_tokens: 1,
             seed: 0,
             ends: &[],
             salt: request.salt,
+            schema: None,
+            echo: true,
         });
-        let first = self.client.stream(self.dialect.path(), &body).await?.next().await?;
+        let first = self.client.stream(self.api.path(), &body).await?.next().await?;
         self.traffic.count_token();
-        Dialect::read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
+        read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
@@ -351,7 +352,7 @@ impl Calls {
             return Ok(None);
         }
         let ends = sampling.end_tokens(eos);
-        let mut body = self.dialect.body(&ChoiceRequest {
+        let body = self.api.body(&ChoiceRequest {
             model: &self.model,
             prompt: &[prompt, appended].concat(),
             sampling: &Sampling {
@@ -362,13 +363,11 @@ impl Calls {
             seed: choice_seed(*seed, number),
             ends: &ends,
             salt: *salt,
+            schema: self.options.json_schema.as_ref().filter(|_| segments.has_schema()),
+            echo: false,
         });
-        if let Some(schema) = self.options.json_schema.as_ref().filter(|_| segments.has_schema()) {
-            let (field, value) = self.dialect.schema_field(schema);
-            body[field] = value;
-        }
         let options = ChoiceOptions {
-            dialect: self.dialect,
+            api: self.api,
             partial: Arc::clone(&self.partial),
             names: Arc::clone(&self.names),
             traffic: Arc::clone(&self.traffic),
@@ -377,7 +376,7 @@ impl Calls {
             generated: repeated.to_vec(),
             first_index,
         };
-        Ok(Some(ChoiceReader::new(self.client.stream(self.dialect.path(), &body).await?, options)))
+        Ok(Some(ChoiceReader::new(self.client.stream(self.api.path(), &body).await?, options)))
     }
 
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
@@ -401,8 +400,8 @@ impl Calls {
 
     /// Returns the embeddings of a few texts.
     pub(super) async fn embed_some(&self, texts: &[Vec<TokenId>]) -> Result<Vec<Vec<f32>>, EngineError> {
-        let answer = self.client.call(EMBEDDINGS, &Dialect::embedding_body(&self.model, texts)).await?;
-        Dialect::read_embeddings(answer, texts.len())
+        let answer = self.client.call(embeddings::PATH, &embeddings::body(&self.model, texts)).await?;
+        embeddings::read(answer, texts.len())
     }
 
     /// Generates one token.

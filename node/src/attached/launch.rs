@@ -10,12 +10,12 @@ use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
 use helixflow_model::{LayerRange, ModelSpec, Permille};
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::{EngineConfig, Placeholders, served_name};
+use super::dialect::{Dialect, EngineInfo};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
@@ -136,7 +136,7 @@ impl AttachedEngines {
         };
         let mut calls = new_calls(config, shard, client.map_err(start)?).await.map_err(start)?;
         let only_embeds = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
-        let info = engine_info(&calls).await;
+        let info = identify(config.dialect, &mut calls).await;
         Ok(AttachedEngine {
             _metrics: calls.read_metrics(),
             calls,
@@ -265,7 +265,7 @@ async fn new_calls(
         indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
     Ok(Calls {
         client,
-        dialect: config.dialect,
+        api: config.dialect.api(),
         model: String::new(),
         partial: Arc::new(partial),
         names: Arc::new(names),
@@ -274,33 +274,30 @@ async fn new_calls(
     })
 }
 
-/// Returns what the engine says about itself; null if it says nothing.
-async fn engine_info(calls: &Calls) -> Value {
-    let (paths, _) = calls.dialect.info_paths();
-    for path in paths {
-        if let Some(info) = calls.client.ask(path).await {
-            return info;
+/// Returns what the engine reports about itself, and selects its API in `calls`.
+async fn identify(dialect: Dialect, calls: &mut Calls) -> EngineInfo {
+    for &api in dialect.candidates() {
+        if let Some(info) = calls.client.ask(api.info_path()).await {
+            calls.api = api;
+            return api.read_info(&info);
         }
     }
-    Value::Null
+    EngineInfo::default()
 }
 
-/// Returns the tokens that a sequence may have. SGLang starts with a KV cache that is smaller than the context, and refuses
-/// requests that might outgrow it.
-fn usable_context(context: u32, info: &Value) -> usize {
-    let limit = info.get("max_req_len").and_then(Value::as_u64);
-    usize::try_from(limit.unwrap_or(u64::MAX).min(context.into())).unwrap_or(usize::MAX)
+/// Returns the tokens that a sequence may have.
+fn usable_context(context: u32, info: &EngineInfo) -> usize {
+    usize::try_from(info.max_sequence.unwrap_or(u64::MAX).min(context.into())).unwrap_or(usize::MAX)
 }
 
 /// Returns what tells replicas apart that may compute different tokens: engine, version, settings and kind of GPU.
 fn numerics(
     config: &EngineConfig,
     arguments: &[String],
-    info: &Value,
+    info: &EngineInfo,
     gpu: Option<&DeviceAllocation>,
 ) -> String {
-    let (_, field) = config.dialect.info_paths();
-    let version = info.get(field).and_then(Value::as_str).unwrap_or("unknown");
+    let version = info.version.as_deref().unwrap_or("unknown");
     let command = [&config.command, arguments].concat();
     let settings = (command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
     let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}")));

@@ -9,7 +9,7 @@ use helixflow_tests::program::stdout_of;
 use helixflow_tests::{http, model_file, python, workspace_root};
 use serde_json::{Value, json};
 
-pub(crate) const MODEL: &str = "smollm2-135m-instruct";
+const MODEL: &str = "smollm2-135m-instruct";
 pub(crate) const SMALL: [&str; 4] = ["--coordinators", "1", "--threads", "1"];
 
 /// Returns a model's answer that should match the schema.

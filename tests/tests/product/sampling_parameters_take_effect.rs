@@ -6,11 +6,12 @@ use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::{http, model_file};
 use serde_json::{Value, json};
 
-use crate::every_engine_obeys_a_schema::{MODEL, SMALL, with_engine};
+use crate::every_engine_obeys_a_schema::{SMALL, with_engine};
 
 fn post(cluster: &TestCluster, path: &str, mut request: Value) -> Result<(u16, Value)> {
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
-    (request["model"], request["temperature"]) = (json!(MODEL), json!(0));
+    let model = cluster.status()?["models"][0]["id"].take();
+    (request["model"], request["temperature"]) = (model, json!(0));
     let (status, answer) = http::post_json(&address, path, &request.to_string())?;
     Ok((status, serde_json::from_str(&answer)?))
 }
@@ -25,7 +26,7 @@ fn tokens(cluster: &TestCluster, text: &str) -> Result<Value> {
     Ok(post(cluster, "/tokenize", json!({ "prompt": text }))?.1["tokens"].take())
 }
 
-fn check_sampling(cluster: &TestCluster) -> Result<()> {
+pub(crate) fn check_sampling(cluster: &TestCluster) -> Result<()> {
     let text = |prompt: &str, mut request: Value| {
         (request["prompt"], request["max_tokens"]) = (json!(prompt), json!(12));
         anyhow::Ok(choices(cluster, request)?[0]["text"].as_str().context("a text")?.to_owned())
@@ -43,6 +44,25 @@ fn check_sampling(cluster: &TestCluster) -> Result<()> {
     let (status, answer) =
         post(cluster, "/v1/completions", json!({ "prompt": days, "logit_bias": { "99999": 1 } }))?;
     assert_eq!((status, answer["error"]["param"].as_str()), (400, Some("logit_bias")));
+    Ok(())
+}
+
+/// Checks that a scored text has the log-probabilities with which an engine has generated it, up to its rounding.
+pub(crate) fn check_scores_are_close(cluster: &TestCluster) -> Result<()> {
+    let scores = |prompt: &Value, max_tokens: u32| {
+        let request = json!({ "prompt": prompt, "echo": true, "logprobs": 2, "max_tokens": max_tokens });
+        let mut choice = choices(cluster, request)?[0].take();
+        let scores: Vec<Option<f64>> = serde_json::from_value(choice["logprobs"]["token_logprobs"].take())?;
+        anyhow::Ok((choice["text"].take(), scores))
+    };
+    let (text, generated) = scores(&json!("Monday, Tuesday,"), 6)?;
+    let (_, scored) = scores(&text, 0)?;
+    assert_eq!((scored.len(), scored.iter().rposition(Option::is_none)), (generated.len(), Some(0)));
+    let is_close = |(a, b): (&f64, &f64)| (a - b).abs() < 1e-2;
+    assert!(
+        scored.iter().flatten().zip(generated.iter().flatten()).all(is_close),
+        "{scored:?} {generated:?}"
+    );
     Ok(())
 }
 

@@ -18,6 +18,8 @@ use helixflow_tests::stream::survives_the_death_of_its_node;
 use helixflow_tests::{default_model, workspace_root};
 use helixflow_text::{EncodeOptions, Tokenizer};
 
+use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
+
 const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
 fn path(variable: &str) -> Result<PathBuf> {
@@ -64,6 +66,8 @@ async fn vllm_serves_a_repository_and_continues_sampled_answers() -> Result<()> 
     texts_have_the_tokens_of_the_gguf_file(&client, &model).await?;
     let answer = stdout_of(cluster.run(&["chat", "What is the capital of France? Answer in English."])?)?;
     assert!(answer.contains("Paris"), "{answer}");
+    check_sampling(&cluster)?;
+    check_scores_are_close(&cluster)?;
 
     let sampling = Sampling { temperature: Some(0.8), max_tokens: Some(60), ..Default::default() };
     let request = GenerateRequest {

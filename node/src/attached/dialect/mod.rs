@@ -1,0 +1,207 @@
+//! The HTTP APIs of attached engines: one module for each engine builds its requests and parses its responses. Pure.
+
+pub(super) mod embeddings;
+mod llama_server;
+mod openai;
+mod sglang;
+mod vllm;
+
+use helixflow_engine::kv::CacheSalt;
+use helixflow_engine::sampling::{Logprobs, SampledToken};
+use helixflow_model::{FinishReason, Sampling, TokenId};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::error::{EngineError, error_text};
+use super::token_names::TokenNames;
+
+/// How an engine is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Dialect {
+    /// `llama-server` of llama.cpp.
+    LlamaServer,
+    /// vLLM.
+    Vllm,
+    /// SGLang.
+    Sglang,
+    /// vLLM or SGLang, whichever the engine reports at its start. An engine that reports neither is called like vLLM.
+    Completions,
+}
+
+impl Dialect {
+    /// Returns the API that is used unless the engine reports another one of [`Self::candidates`].
+    pub(super) const fn api(self) -> &'static dyn EngineApi {
+        self.candidates()[0]
+    }
+
+    /// Returns the APIs that the engine may have.
+    pub(super) const fn candidates(self) -> &'static [&'static dyn EngineApi] {
+        match self {
+            Self::LlamaServer => &[&llama_server::LlamaServer],
+            Self::Vllm => &[&vllm::Vllm],
+            Self::Sglang => &[&sglang::Sglang],
+            Self::Completions => &[&vllm::Vllm, &sglang::Sglang],
+        }
+    }
+}
+
+/// What an engine reports about itself.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct EngineInfo {
+    pub(super) version: Option<String>,
+    /// The longest sequence, if the engine has a limit besides the model's context.
+    pub(super) max_sequence: Option<u64>,
+}
+
+/// One choice of a request, as an engine computes it.
+pub(super) struct ChoiceRequest<'a> {
+    /// The model's name at the engine.
+    pub(super) model: &'a str,
+    pub(super) prompt: &'a [TokenId],
+    pub(super) sampling: &'a Sampling,
+    /// At most `sampling.max_tokens`, and no more than fit into the context.
+    pub(super) max_tokens: u32,
+    pub(super) seed: u64,
+    /// The tokens that end the answer.
+    pub(super) ends: &'a [TokenId],
+    /// Keeps the tenant's cached prefixes from other tenants.
+    pub(super) salt: CacheSalt,
+    /// What the answer must match.
+    pub(super) schema: Option<&'a Value>,
+    /// Whether the log-probabilities begin with those of the prompt.
+    pub(super) echo: bool,
+}
+
+/// What an engine has sent.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct EngineEvent {
+    pub(super) tokens: Vec<(TokenId, Option<Logprobs>)>,
+    /// The text that these tokens complete, and how many tokens there were so far. llama-server leaves out the tokens of an
+    /// incomplete character.
+    pub(super) completed: Option<(String, usize)>,
+    /// Prompt tokens that came from the prefix cache. Never set for llama-server, which takes no cache salt: its count would
+    /// tell a tenant how another tenant's prompt begins.
+    pub(super) cached: Option<u32>,
+    pub(super) finish: Option<FinishReason>,
+    /// Whether the engine sends nothing more.
+    pub(super) is_last: bool,
+}
+
+/// The requests and responses of one engine.
+pub(super) trait EngineApi: Sync {
+    /// Returns the path at which the engine describes itself.
+    fn info_path(&self) -> &'static str;
+
+    /// Reads that description.
+    fn read_info(&self, info: &Value) -> EngineInfo;
+
+    /// Reads from the engine's metrics which share of the KV cache is in use.
+    fn kv_usage(&self, metrics: &str) -> Option<f64>;
+
+    /// Returns the name of a parameter that the engine cannot obey.
+    fn unsupported(&self, _: &Sampling) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns whether the engine stops at the tokens that a request lists. Otherwise the node closes the stream there.
+    fn takes_end_tokens(&self) -> bool {
+        true
+    }
+
+    /// Returns the path for requests.
+    fn path(&self) -> &'static str;
+
+    /// Returns the body of a request.
+    fn body(&self, request: &ChoiceRequest<'_>) -> Value;
+
+    /// Reads the JSON of an event, with this many alternatives for each token.
+    fn read_event(
+        &self,
+        event: Value,
+        alternatives: usize,
+        names: &TokenNames,
+    ) -> Result<EngineEvent, EngineError>;
+}
+
+impl dyn EngineApi {
+    /// Reads an event. `logprobs` is how many alternatives the client wants.
+    pub(super) fn read(
+        &self,
+        data: &[u8],
+        logprobs: Option<u32>,
+        names: &TokenNames,
+    ) -> Result<EngineEvent, EngineError> {
+        if data == b"[DONE]" {
+            return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
+        }
+        self.read_event(parse_event(data)?, logprobs.unwrap_or(0) as usize, names)
+    }
+}
+
+/// Reads the log-probabilities of a prompt from the first event of a request with `echo`. Only OpenAI's format has them.
+pub(super) fn read_scores(
+    data: &[u8],
+    prompt: &[TokenId],
+    alternatives: u32,
+    names: &TokenNames,
+) -> Result<Vec<SampledToken>, EngineError> {
+    openai::read_scores(parse_event(data)?, prompt, alternatives as usize, names)
+}
+
+/// Parses an event, which may be an error.
+fn parse_event(data: &[u8]) -> Result<Value, EngineError> {
+    let value: Value = serde_json::from_slice(data).map_err(unreadable)?;
+    let Some(error) = value.get("error").filter(|error| !error.is_null()) else { return Ok(value) };
+    // vLLM checks some parameters only after the stream has begun.
+    let is_refusal = error.get("code").and_then(Value::as_u64) == Some(400);
+    let text = error_text(error);
+    Err(if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) })
+}
+
+fn unreadable(error: impl std::fmt::Display) -> EngineError {
+    EngineError::Failed(format!("cannot parse the engine's response: {error}"))
+}
+
+/// Returns the value of the first series with this name in Prometheus' text format.
+fn gauge(metrics: &str, name: &str) -> Option<f64> {
+    metrics.lines().find_map(|line| {
+        let (series, value) = line.rsplit_once(' ')?;
+        value.parse().ok().filter(|_| series.split('{').next() == Some(name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn read(dialect: Dialect, data: &str) -> Result<EngineEvent, String> {
+        dialect
+            .api()
+            .read(data.as_bytes(), Some(1), &TokenNames::default())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn each_engine_reads_its_own_metric_of_the_kv_cache() {
+        let metrics = "# HELP vllm:kv_cache_usage_perc KV-cache usage\nvllm:kv_cache_usage_perc{engine=\"0\"} 0.25\nsglang:token_usage 0.5\n";
+        let usage = [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaServer]
+            .map(|dialect| dialect.api().kv_usage(metrics));
+        assert_eq!(usage, [Some(0.25), Some(0.5), None]);
+    }
+
+    #[test]
+    fn an_error_inside_a_stream_is_a_failure() {
+        for (data, complaint) in [
+            (r#"{"error":{"message":"EngineCore died"}}"#, "EngineCore died"),
+            (r#"{"error":{"message":"bad schema","code":400}}"#, "refuses the request: bad schema"),
+            (r#"{"error":"no memory"}"#, "no memory"),
+            (r#"{"choices":[{"token_ids":[],"finish_reason":"abort"}]}"#, "abort"),
+            (r#"{"choices":[{"text":"a","finish_reason":null}]}"#, "no token ids"),
+            ("<html>", "cannot parse"),
+        ] {
+            let message = read(Dialect::Vllm, data).expect_err(data);
+            assert!(message.contains(complaint), "{message}");
+        }
+    }
+}

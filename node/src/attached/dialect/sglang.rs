@@ -1,0 +1,49 @@
+//! SGLang's OpenAI-compatible server. It names the alternatives of a token by their text.
+
+use serde_json::{Value, json};
+
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, gauge, openai};
+use crate::attached::error::EngineError;
+use crate::attached::token_names::TokenNames;
+
+pub(super) struct Sglang;
+
+impl EngineApi for Sglang {
+    fn info_path(&self) -> &'static str {
+        "/server_info"
+    }
+
+    fn read_info(&self, info: &Value) -> EngineInfo {
+        // SGLang starts with a KV cache that is smaller than the context, and refuses requests that might outgrow it.
+        EngineInfo {
+            version: info["version"].as_str().map(str::to_owned),
+            max_sequence: info["max_req_len"].as_u64(),
+        }
+    }
+
+    fn kv_usage(&self, metrics: &str) -> Option<f64> {
+        gauge(metrics, "sglang:token_usage")
+    }
+
+    fn path(&self) -> &'static str {
+        openai::PATH
+    }
+
+    fn body(&self, request: &ChoiceRequest<'_>) -> Value {
+        let mut body = openai::body(request);
+        // Without an alternative, the prompt would get no log-probabilities.
+        if request.echo && request.sampling.logprobs == Some(0) {
+            body["logprobs"] = json!(1);
+        }
+        body
+    }
+
+    fn read_event(
+        &self,
+        event: Value,
+        alternatives: usize,
+        names: &TokenNames,
+    ) -> Result<EngineEvent, EngineError> {
+        openai::read_event(event, alternatives, names)
+    }
+}
