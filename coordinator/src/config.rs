@@ -10,6 +10,7 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
+use helixflow_gateway::CorsConfig;
 use helixflow_gateway::quotas::RedisConfig;
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
@@ -41,6 +42,9 @@ pub struct CoordinatorConfig {
     /// The port of the OpenAI- and Anthropic-compatible HTTP API and the web page. Without it, the HTTP API is off.
     #[serde(default)]
     pub api: Option<HttpPort>,
+    /// Lets web pages of other origins call the HTTP API from a browser. Without it, none may.
+    #[serde(default)]
+    pub cors: Option<CorsConfig>,
     /// OIDC issuers whose access tokens are accepted in place of an API key.
     #[serde(default)]
     pub issuers: Vec<TokenIssuer>,
@@ -113,6 +117,7 @@ impl CoordinatorConfig {
             return value("join", error.to_string());
         }
         self.consul.iter().try_for_each(ConsulConfig::check)?;
+        self.cors.iter().try_for_each(CorsConfig::check)?;
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;

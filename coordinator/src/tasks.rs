@@ -228,11 +228,12 @@ impl Tasks {
         find_client: &FindClient,
         cluster: &Routes,
     ) {
+        let cors = self.config.cors.clone().unwrap_or_default();
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
             let context = context.with_keys(Arc::clone(find_client));
-            let server = gateway.serve_http(thread, cluster.clone(), context, incoming);
+            let server = gateway.serve_http(thread, cluster.clone(), &cors, context, incoming);
             let serve =
                 async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
             self.running.spawn_on(serve, runtime.handle());

@@ -20,6 +20,7 @@ use anyhow::{Context, bail};
 use clap::ValueHint;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use helixflow_chaos::cluster_file::ClusterFile;
+use helixflow_coordinator::CorsConfig;
 use helixflow_env::Env;
 use helixflow_env::disk::Lock;
 use helixflow_env::net::Tls;
@@ -48,7 +49,7 @@ const BUILT_IN: &str = "built-in";
 /// The cluster to start.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run it again with the same data directory to restart the cluster as it was; no option has to be repeated."
+    after_help = "Run it again with the same data directory to restart the cluster as it was; only --allow-origin, --allow-faults and --no-speculation have to be repeated."
 )]
 pub(crate) struct Args {
     /// Number of coordinators of a new cluster; an odd number tolerates the most failures [default: 3]
@@ -64,6 +65,9 @@ pub(crate) struct Args {
     /// 8000 if it is free]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
+    /// Let web pages of this origin, such as `http://localhost:5173`, call the HTTP API; can be repeated [default: none]
+    #[arg(long, value_name = "ORIGIN", value_delimiter = ',', value_parser = CorsConfig::normalize_origin)]
+    allow_origin: Vec<String>,
     /// Model to serve: OWNER/NAME, OWNER/NAME@REVISION or OWNER/NAME-GGUF:Q4_K_M on Hugging Face, or its URL; an id from `helixflow model
     /// list`; a GGUF file; or a folder with safetensors [default: the cluster's models; for a new cluster the catalogue's default]
     #[arg(long, value_name = "MODEL", value_hint = ValueHint::FilePath)]
@@ -168,7 +172,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let processor = args.processor.or(earlier.map(|config| config.processor)).unwrap_or_default();
     let (speculation, is_secure) = (!args.no_speculation, authority.is_some());
     let options = NodeOptions { processor, threads, speculation, memory, engines, simulated, is_secure };
-    configs::write(&env, &dir, &layout, &options)?;
+    configs::write(&env, &dir, &layout, &options, &args.allow_origin)?;
     let tls = authority.as_ref().map(|authority| authority.issue_all(&env, &dir, &layout)).transpose()?;
     let env = tls.iter().fold(env, |env, tls| env.with_tls(Arc::clone(tls)));
     let _certificate = tls.map(|tls| keep_certificate(&env, tls, &layout));

@@ -44,6 +44,7 @@ mod channels;
 mod chat;
 mod circuit_breaker;
 mod client_request;
+mod cors;
 mod dispatch;
 mod embeddings;
 mod explain;
@@ -124,6 +125,7 @@ use snapshot::{CurrentSnapshot, Snapshot};
 pub use stream::DRAIN_PERIOD;
 use upstream::MAX_STREAMS;
 
+pub use cors::CorsConfig;
 use explain::explain_reply;
 use http_api::translate_refusal;
 pub use server::WINDOW;
@@ -256,6 +258,7 @@ impl Gateway {
         &self,
         thread: usize,
         cluster: Routes,
+        cors: &CorsConfig,
         context: ContextLayer,
         incoming: Connections,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
@@ -264,6 +267,7 @@ impl Gateway {
         let router = HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router();
         let server = grpc::server()
             .accept_http1(true)
+            .layer(cors.layer())
             .layer(MapResponseLayer::new(translate_refusal))
             .layer(context)
             .serve_with_incoming_shutdown(router, incoming, self.setup.stop.clone().cancelled_owned());

@@ -153,6 +153,7 @@ impl Cluster {
             raft: port(&ports.raft),
             http: HttpPort { listen: ports.http },
             api: None,
+            cors: None,
             issuers: Vec::new(),
             redis: self.redis.clone(),
             records: Default::default(),

@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use helixflow_env::Env;
 use helixflow_env::net::ClientTls;
 use helixflow_env::net::grpc::{ChannelOptions, dial};
+use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::http::{exchange, get};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::shared_cluster::READ_ONLY_CLUSTER;
@@ -41,6 +42,42 @@ fn the_page_and_its_files_may_load_and_run_nothing_else() -> Result<()> {
     checked.sort();
     checked.dedup();
     assert_eq!(checked.len(), 9, "{checked:?}");
+    Ok(())
+}
+
+#[test]
+fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
+    const PAGE: &str = "http://localhost:5173";
+    const PREFLIGHT: &str =
+        "Access-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: authorization\r\n";
+    let cluster =
+        TestCluster::start_tiny(&["--coordinators=1", "--nodes=1", "--allow-origin=http://localhost:5173/"])?;
+    let allowing = cluster.process("coordinator-1")?.api.context("no HTTP API")?;
+    let head = |address: &str, method: &str, origin: &str, rest: &str| {
+        let request = format!("{method} /v1/models HTTP/1.0\r\nOrigin: {origin}\r\n{rest}\r\n");
+        anyhow::Ok(exchange(address, &request)?.0)
+    };
+    // The host name `a.example` is refused before any route: a preflight must pass, and a page must be able to read the refusal.
+    for (method, rest, status, header) in [
+        (
+            "OPTIONS",
+            format!("Host: a.example\r\n{PREFLIGHT}"),
+            " 200 ",
+            "access-control-allow-headers: authorization",
+        ),
+        ("GET", "Host: localhost\r\n".to_owned(), " 200 ", "access-control-expose-headers: *"),
+        ("GET", "Host: a.example\r\n".to_owned(), " 403 ", "vary: "),
+    ] {
+        let allowed = head(&allowing, method, PAGE, &rest)?;
+        let expected = [status, header, &format!("access-control-allow-origin: {PAGE}")];
+        assert!(expected.iter().all(|part| allowed.contains(part)), "{allowed}");
+        for refused in [
+            head(&allowing, method, "http://localhost:5174", &rest)?,
+            head(&address()?, method, PAGE, &rest)?,
+        ] {
+            assert!(!refused.contains("access-control-allow-origin"), "{refused}");
+        }
+    }
     Ok(())
 }
 

@@ -69,6 +69,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         raft: port(),
         http: HttpPort { listen: any_port() },
         api: None,
+        cors: None,
         issuers: Vec::new(),
         redis: None,
         records: Default::default(),

@@ -52,6 +52,7 @@ impl Running {
             raft: port(1),
             http: HttpPort { listen: ports[2] },
             api: None,
+            cors: None,
             issuers: Vec::new(),
             redis: None,
             records: Default::default(),

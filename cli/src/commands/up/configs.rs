@@ -23,7 +23,13 @@ pub(crate) struct NodeOptions {
 }
 
 /// Writes a `config.toml` into each process's directory. All nodes get the same simulated GPUs, each with its own seed.
-pub(crate) fn write(env: &Env, dir: &DataDir, layout: &Layout, options: &NodeOptions) -> anyhow::Result<()> {
+pub(crate) fn write(
+    env: &Env,
+    dir: &DataDir,
+    layout: &Layout,
+    options: &NodeOptions,
+    allowed_origins: &[String],
+) -> anyhow::Result<()> {
     if dir.path().to_str().is_none() {
         bail!("{} is not valid UTF-8: name another directory with --data-dir", dir.path().display());
     }
@@ -39,6 +45,9 @@ pub(crate) fn write(env: &Env, dir: &DataDir, layout: &Layout, options: &NodeOpt
             "http": { "listen": process.http },
             "api": { "listen": process.api },
         });
+        if !allowed_origins.is_empty() {
+            file["cors"] = json!({ "allowed_origins": allowed_origins });
+        }
         if options.is_secure {
             let tls = TlsConfig::new(dir.certificate(&process.name()));
             file["tls"] = json!(TlsConfig { local_plaintext: true, ..tls });
@@ -105,7 +114,7 @@ mod tests {
             simulated: hot.clone(),
             is_secure: false,
         };
-        write(&env, &dir, &layout, &options).expect("a disk that works");
+        write(&env, &dir, &layout, &options, &[]).expect("a disk that works");
         for process in &layout.nodes {
             let config =
                 NodeConfig::load(env.disk.as_ref(), &dir.config(&process.name())).expect("a good file");

@@ -63,7 +63,7 @@ impl WantedModel {
         let is_same =
             |known: &&DescribedModel| known.spec.id == own.id.as_str() && known.spec.sha256 == own.sha256;
         let earlier = known.iter().rfind(is_same);
-        // No option has to be repeated, so a shorter context of an earlier start stays.
+        // `--context` need not be repeated, so a shorter context of an earlier start stays.
         let context = context.or(earlier.map(|earlier| earlier.spec.context));
         let request = DescribeModelRequest {
             context,
