@@ -96,7 +96,7 @@ impl<'j> PartialFile<'j> {
         version: &FileVersion,
     ) -> Result<PathBuf, FetchError> {
         let FetchJob { paths, sha256, size, disk_space, reporter, .. } = self.job;
-        let mut copy = || {
+        let copy = move || {
             let file = files::open(source)?;
             while self.written < *size {
                 reporter.check_cancelled()?;
@@ -109,7 +109,9 @@ impl<'j> PartialFile<'j> {
                 reporter.report(FetchStage::Copying, self.written);
             }
             if !self.is_complete() || FileVersion::of(source).as_ref() != Some(version) {
-                return Err(FetchError::file("copy", source, io::Error::other("it has changed meanwhile")));
+                // Another process that uses the source updates its timestamps, so only a checksum can tell.
+                self.digest = files::hash(&files::open(&paths.partial)?, &paths.partial, reporter)?.0;
+                return self.finish();
             }
             self.commit(sha256)
         };
@@ -155,5 +157,46 @@ impl<'j> PartialFile<'j> {
         self.written = written;
         reporter.report(stage, written);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::disallowed_methods, reason = "a test with real files")]
+
+    use std::time::SystemTime;
+
+    use helixflow_model::Bytes;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::weights::progress::{FetchProgress, run_on_thread};
+
+    #[tokio::test]
+    async fn a_source_whose_timestamps_have_changed_is_judged_by_its_checksum() {
+        for (content, is_accepted) in [("right", true), ("wrong", false)] {
+            let (dir, sha256) = (tempfile::tempdir().unwrap(), Sha256::of(b"right"));
+            let (source, paths) = (dir.path().join("source"), WeightPaths::new(dir.path(), &sha256));
+            File::create(&source).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            let version = FileVersion::of(&source).unwrap();
+            std::fs::write(&source, content).unwrap();
+            let copy = move |reporter| async move {
+                let (checksums, size) = (ChecksumCache::default(), 5);
+                let job = FetchJob {
+                    paths,
+                    sha256,
+                    is_range: false,
+                    size,
+                    offset: 0,
+                    model_size: size,
+                    disk_space: size,
+                    checksums,
+                    reporter,
+                };
+                PartialFile::create(&job)?.copy_verified(&source, &version)
+            };
+            let copied = run_on_thread(&watch::channel(FetchProgress::default()).0, Bytes(5), copy).await;
+            assert_eq!(copied.is_ok(), is_accepted, "{copied:?}");
+        }
     }
 }
