@@ -4,6 +4,7 @@
         bench-speculation bench-start bench-placement bench-pipeline bench-telemetry
 
 BENCH := $(CARGO_TARGET_DIR)/bench
+BENCH_WORK := $(BENCH)/work
 
 GGUF        :=
 LLAMA_BENCH := llama-batched-bench
@@ -33,28 +34,28 @@ bench-simulator: model ## Measure the error of the heat study's engine model aga
 bench-engine: $(VENV)/installed ## Compare the engine with llama.cpp at 1B and 8B widths; ARGS=--help lists further peers and shorter runs
 	cargo build --profile $(PROFILE) --locked --package helixflow-engine --example engine_bench --example synthetic_model
 	$(PYTHON) tests/scripts/bench_engine.py --programs $(CARGO_TARGET_DIR)/$(PROFILE)/examples \
-	    --work $(BENCH)/work --output $(BENCH)/engine.json $(ARGS)
+	    --work $(BENCH_WORK) --output $(BENCH)/engine.json $(ARGS)
 
 bench-speculation: release ## Compare decoding with and without speculation, on text that repeats its prompt and on free text
 	python3 -B tests/scripts/bench_speculation.py $(RELEASE) HuggingFaceTB/SmolLM2-360M-Instruct
 
-$(BENCH)/work/%.gguf:
+$(BENCH_WORK)/%.gguf:
 	mkdir -p $(@D)
 	cargo run --profile $(PROFILE) --locked --package helixflow-engine --example synthetic_model -- $(subst -, ,$*) $@.partial
 	mv $@.partial $@
 
-bench-start: release $(VENV)/installed $(BENCH)/work/1b-16-q4_k_m.gguf ## Compare the time to the first token and the peak memory with llama.cpp
-	$(PYTHON) tests/scripts/bench_start.py $(RELEASE) $(BENCH)/work/1b-16-q4_k_m.gguf
+bench-start: release $(VENV)/installed $(BENCH_WORK)/1b-16-q4_k_m.gguf ## Compare the time to the first token and the peak memory with llama.cpp
+	$(PYTHON) tests/scripts/bench_start.py $(RELEASE) $(BENCH_WORK)/1b-16-q4_k_m.gguf
 
 bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/strace $(ETCD) || \
 	echo "NOT COMPARED WITH etcd: Debian's package $(ETCD_PACKAGE) $(ETCD_VERSION) for amd64 cannot be fetched"
-	mkdir -p $(BENCH)/work
-	HELIXFLOW_BARE_WRITERS=1,16,64,256 HELIXFLOW_BARE_MILLISECONDS=4000 HELIXFLOW_BARE_FOLDER=$(BENCH)/work \
+	mkdir -p $(BENCH_WORK)
+	HELIXFLOW_BARE_WRITERS=1,16,64,256 HELIXFLOW_BARE_MILLISECONDS=4000 HELIXFLOW_BARE_FOLDER=$(BENCH_WORK) \
 	    HELIXFLOW_BARE_OUTPUT=$(BENCH)/raft-bare.json \
 	    cargo test --profile $(PROFILE) --locked --package helixflow-raft --lib bare_openraft -- --ignored
 	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench raft -- --helixflow $(RELEASE) --etcd $(ETCD) \
-	    --bare $(BENCH)/raft-bare.json --work $(BENCH)/work --output $(BENCH)/raft.json $(ARGS)
+	    --bare $(BENCH)/raft-bare.json --work $(BENCH_WORK) --output $(BENCH)/raft.json $(ARGS)
 
 bench-router: release model ## Compare the gateway's cost for each request and token with Envoy, HAProxy and LiteLLM
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/envoy $(BIN)/haproxy $(LITELLM)/installed || echo "NOT COMPARED WITH a proxy that cannot be fetched"
@@ -87,6 +88,6 @@ bench-pipeline: release model ## Compare a model on one node with the same one s
 	python3 tests/scripts/bench_pipeline.py $(RELEASE) $(MODEL) --output $(BENCH)/pipeline.json
 
 bench-telemetry: release ## Measure ten thousand nodes reporting to one coordinator; also writes target/bench/telemetry.json
-	mkdir -p $(BENCH)/work
+	mkdir -p $(BENCH_WORK)
 	cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench telemetry -- --helixflow $(RELEASE) \
-	    --work $(BENCH)/work --output $(BENCH)/telemetry.json $(ARGS)
+	    --work $(BENCH_WORK) --output $(BENCH)/telemetry.json $(ARGS)
