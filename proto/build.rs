@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -19,6 +19,7 @@ const FILES: [&str; 14] = [
     "helixflow/v1/quotas.proto",
     "helixflow/v1/records.proto",
     "helixflow/v1/compliance.proto",
+    "helixflow/v1/responses.proto",
     "inference/open_inference.proto",
 ];
 
@@ -47,6 +48,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".helixflow.v1.Deployment")
         // Stream tags and cache keys hash the encoding, which needs a fixed order.
         .btree_map(".helixflow.v1.Sampling")
+        .bytes(".helixflow.v1.ChatImage")
+        .bytes(".helixflow.v1.ShardTranscribeRequest")
+        .bytes(".helixflow.v1.StoredResponse")
         .bytes(".helixflow.v1.RaftFrame")
         .bytes(".helixflow.v1.LayerBatch")
         .bytes(".helixflow.v1.SnapshotChunk")

@@ -10,8 +10,8 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
-use helixflow_gateway::CorsConfig;
 use helixflow_gateway::quotas::RedisConfig;
+use helixflow_gateway::{CorsConfig, ImagesConfig};
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
@@ -45,6 +45,9 @@ pub struct CoordinatorConfig {
     /// Lets web pages of other origins call the HTTP API from a browser. Without it, none may.
     #[serde(default)]
     pub cors: Option<CorsConfig>,
+    /// Lets requests name images by URL. Without it, they must send data URLs.
+    #[serde(default)]
+    pub images: Option<ImagesConfig>,
     /// OIDC issuers whose access tokens are accepted in place of an API key.
     #[serde(default)]
     pub issuers: Vec<TokenIssuer>,
@@ -118,6 +121,7 @@ impl CoordinatorConfig {
         }
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         self.cors.iter().try_for_each(CorsConfig::check)?;
+        self.images.iter().try_for_each(ImagesConfig::check)?;
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;

@@ -367,6 +367,7 @@ impl Tasks {
             quotas,
             recorder: self.recorder.clone(),
             cache,
+            images: self.config.images.clone().unwrap_or_default(),
             stop: self.stop.clone(),
         })
     }

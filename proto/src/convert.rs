@@ -47,13 +47,16 @@ mod inventory;
 mod model_spec;
 mod placement;
 mod reading;
+mod replay;
 mod report;
 mod requirements;
 mod sampling;
 
+pub use chat::{BYTES_PER_TOKEN, ImageInQuestion, ONLY_TEXT, TOKENS_PER_IMAGE, append_part, omission_note};
 pub use deployment::{deployment_from_wire, deployment_to_wire};
 pub use identity::role;
 pub use model_spec::{model_from_wire, model_to_wire, parse_gpu_request, parse_quantization};
+pub use replay::TextChecksum;
 
 /// A message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

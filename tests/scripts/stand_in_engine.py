@@ -9,18 +9,25 @@ good before the byte at position N if there is a file `hold-N`, which becomes `h
 answer to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it
 has a share, and takes a while to exit. With the argument `--crash` it never starts, and with `--fail` it
 fails every request for more tokens than a health probe asks for.
+
+Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
+the tokens of `script`. After each hold, its events have more tokens. A document's score is its length, and a
+transcription repeats the text in its file.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
+import contextlib
 import fcntl
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, NoReturn
@@ -30,6 +37,8 @@ SEQUENCES = sys.argv[3] if sys.argv[3:] else "1"
 IS_SGLANG = sys.argv[4:] == ["sglang"]
 # What SGLang's KV cache holds, which is less than the model's context.
 SGLANG_TOKENS = 64
+# The length of every chat, and the most tokens that its answer may be allowed.
+CHAT_TOKENS, CHAT_ROOM = 77, 500
 # Tokens before a fault in the middle of an answer.
 MIDDLE = 20
 # The token of byte 0 in the test's model, and that of the letter `a`.
@@ -58,6 +67,31 @@ def setting(name: str, default: str) -> str:
 def node_name() -> str:
     """Returns the node that has started this engine, whose folder holds the engine's log."""
     return Path(os.readlink("/proc/self/fd/1")).parent.name
+
+
+def hold(position: int) -> None:
+    if has_fault(f"hold-{position}"):
+        (FOLDER / f"killed-{position}").touch()
+        (FOLDER / f"held-{node_name()}").touch()
+        time.sleep(600)
+
+
+def parsed_steps() -> list[tuple[int, str, str]]:
+    """Returns the id, the kind and the text of each token of the file `parsed`. A tool's name is one token."""
+    pieces = json.loads(setting("parsed", "[]"))
+    return [(ord(one[0]), kind, one) for kind, text in pieces for one in ([text] if kind == "name" else text)]
+
+
+def delta(steps: list[tuple[int, str, str]]) -> dict[str, Any]:
+    texts = {kind: "".join(text for _, other, text in steps if other == kind) for _, kind, _ in steps}
+    function = {key: texts.pop(key) for key in ("name", "arguments") if key in texts}
+    return {**texts, "tool_calls": [{"index": 0, "function": function}] if function else []}
+
+
+def transcription(form: bytes) -> dict[str, Any]:
+    file = re.search(rb'name="file".*?\r\n\r\n([ -~]{0,100})', form, re.DOTALL)
+    text = file[1].decode() if file else ""
+    return {"text": f" {text}", "duration": "1.5", "segments": [{"text": text, "start": 0, "end": 1.5}]}
 
 
 def token(seed: int, position: int) -> int:
@@ -122,9 +156,19 @@ class Handler(BaseHTTPRequestHandler):
         self.answer(200 if self.path in known else 404, known.get(self.path, {}))
 
     def do_POST(self) -> None:
-        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        body = self.rfile.read(int(self.headers["Content-Length"]))
         if not self.is_authorized():
             return self.answer(401, {"error": "Unauthorized"})
+        if self.path == "/v1/audio/transcriptions":
+            return self.answer(200, transcription(body))
+        request = json.loads(body)
+        if self.path == "/v1/rerank":
+            scores = [{"index": i, "relevance_score": len(text)} for i, text in enumerate(request["documents"])]
+            return self.answer(200, {"results": scores[::-1]})
+        if self.path == "/tokenize":
+            return self.answer(200, {"tokens": [0] * CHAT_TOKENS})
+        if self.path == "/v1/chat/completions":
+            return self.chat(request)
         # SGLang answers whatever model a request names.
         has_model = IS_SGLANG or request["model"] == setting("model", "served")
         if self.path != "/v1/completions" or not has_model or has_fault("not-found"):
@@ -141,13 +185,36 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(503, {"error": {"message": "the queue is full"}})
         if "--fail" in sys.argv and request["max_tokens"] > 4:
             return self.answer(500, {"error": {"message": "CUDA error: an illegal memory access was encountered"}})
+        with self.events():
+            self.stream(request)
+
+    @contextlib.contextmanager
+    def events(self) -> Iterator[None]:
         self.send_response(200)
         self.send_header("Content-Type", "text/event-stream")
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
-        self.stream(request)
+        yield
         self.send("[DONE]")
         self.wfile.write(b"0\r\n\r\n")
+
+    def chat(self, request: dict[str, Any]) -> None:
+        (FOLDER / "last-chat").write_text(json.dumps({**request, "arguments": sys.argv[3:]}))
+        messages = json.dumps(request["messages"])
+        if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
+            return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
+        scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
+        steps = parsed_steps() or [(FIRST_BYTE + byte, "content", "?") for byte in "".join(scripted[:1]).encode()]
+        usage = {"prompt_tokens": CHAT_TOKENS}
+        size = 2 + len(list(FOLDER.glob("killed-*")))
+        with self.events():
+            for start in range(0, len(steps), size):
+                for position in range(start, start + size):
+                    hold(position)
+                some = steps[start : start + size]
+                end = "stop" if start + size >= len(steps) else None
+                choice = {"delta": delta(some), "token_ids": [step[0] for step in some], "finish_reason": end}
+                self.send(json.dumps({"choices": [choice], "usage": usage}))
 
     def send(self, data: str) -> None:
         line = f"data: {data}\n\n".encode()
@@ -156,9 +223,7 @@ class Handler(BaseHTTPRequestHandler):
     def say(self, text: str) -> None:
         data = text.encode()
         for position, byte in enumerate(data):
-            if has_fault(f"hold-{position}"):
-                (FOLDER / f"held-{node_name()}").touch()
-                time.sleep(600)
+            hold(position)
             end = "stop" if position + 1 == len(data) else None
             self.send(json.dumps({"choices": [{"text": "?", "token_ids": [FIRST_BYTE + byte], "finish_reason": end}]}))
 

@@ -192,6 +192,25 @@ impl TestCluster {
         Ok(self)
     }
 
+    /// Runs `model add` with these arguments, and waits until one more replica is ready.
+    ///
+    /// # Errors
+    /// When the model is refused, or does not get ready in time.
+    pub fn add_model(&self, arguments: &[&str]) -> Result<()> {
+        let ready = |cluster: &Self| {
+            let status = cluster.status()?;
+            let replicas = status["nodes"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|node| node["replicas"].as_array());
+            anyhow::Ok(replicas.flatten().filter(|replica| replica["phase"] == "ready").count())
+        };
+        let before = ready(self)?;
+        program::stdout_of(self.run(&[&["model", "add", "--replicas", "1"], arguments].concat())?)?;
+        self.wait_for("the new model", |cluster| ready(cluster).is_ok_and(|now| now > before))
+    }
+
     /// Returns the data directory.
     #[must_use]
     pub fn data_dir(&self) -> &Path {

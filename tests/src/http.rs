@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// # Errors
 /// When the server does not respond, or not in HTTP.
 pub fn get(address: &str, path: &str) -> Result<(u16, String)> {
-    send(address, &format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n"))
+    send(address, format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n"))
 }
 
 /// Sends `PUT http://address/path` with this JSON and returns the status code and the body.
@@ -40,14 +40,32 @@ pub fn is_open(address: &str) -> bool {
     TcpStream::connect(address).is_ok()
 }
 
+/// Posts a form with these fields, and returns the status and the body of the response.
+///
+/// # Errors
+/// As [`get`].
+pub fn post_form(address: &str, path: &str, fields: &[(&str, &[u8])]) -> Result<(u16, String)> {
+    let mut body = Vec::new();
+    for (name, value) in fields {
+        write!(body, "--part\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n")?;
+        body.extend([*value, b"\r\n"].concat());
+    }
+    body.extend(b"--part--\r\n");
+    let (kind, length) = ("multipart/form-data; boundary=part", body.len());
+    let head = format!(
+        "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
+    );
+    send(address, [head.into_bytes(), body].concat())
+}
+
 fn send_json(method: &str, address: &str, path: &str, json: &str) -> Result<(u16, String)> {
     let head = "Content-Type: application/json\r\nContent-Length";
     let length = json.len();
-    send(address, &format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n{head}: {length}\r\n\r\n{json}"))
+    send(address, format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n{head}: {length}\r\n\r\n{json}"))
 }
 
-fn send(address: &str, request: &str) -> Result<(u16, String)> {
-    let (head, body) = exchange(address, request)?;
+fn send(address: &str, request: impl AsRef<[u8]>) -> Result<(u16, String)> {
+    let (head, body) = exchange_bytes(address, request.as_ref())?;
     let code = head.split(' ').nth(1).context("no status line")?.parse().context("no status code")?;
     Ok((code, body))
 }
@@ -57,11 +75,15 @@ fn send(address: &str, request: &str) -> Result<(u16, String)> {
 /// # Errors
 /// As [`get`].
 pub fn exchange(address: &str, request: &str) -> Result<(String, String)> {
+    exchange_bytes(address, request.as_bytes())
+}
+
+fn exchange_bytes(address: &str, request: &[u8]) -> Result<(String, String)> {
     let mut stream = TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     // With HTTP/1.0 the body is not chunked and the server closes the connection after it.
     // A server may refuse a request before it has read all of it.
-    let sent = stream.write_all(request.as_bytes());
+    let sent = stream.write_all(request);
     let mut response = String::new();
     let read = stream.read_to_string(&mut response);
     sent.and(read)

@@ -17,7 +17,8 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
     ChoiceEnd, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
-    ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
+    ShardTokenizeRequest, ShardTranscribeRequest, ShardTranscribeResponse, StreamEnd, StreamStart,
+    TokenChunk, TokenizeResponse, Usage,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -196,6 +197,7 @@ struct Service {
 impl ShardService for Service {
     type GenerateStream = BoxStream<'static, Result<GenerateResponse, Status>>;
     type EmbedStream = BoxStream<'static, Result<ShardEmbedResponse, Status>>;
+    type TranscribeStream = BoxStream<'static, Result<ShardTranscribeResponse, Status>>;
 
     async fn generate(
         &self,
@@ -219,6 +221,13 @@ impl ShardService for Service {
     }
 
     async fn tokenize(&self, _: Request<ShardTokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {
+        Err(Status::unimplemented("simulated clients only generate"))
+    }
+
+    async fn transcribe(
+        &self,
+        _: Request<ShardTranscribeRequest>,
+    ) -> Result<Response<Self::TranscribeStream>, Status> {
         Err(Status::unimplemented("simulated clients only generate"))
     }
 

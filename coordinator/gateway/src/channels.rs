@@ -14,7 +14,7 @@ use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::hello::{Handshake, Hello};
 use helixflow_proto::v1::{
     GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
-    TokenizeResponse,
+    ShardTranscribeRequest, ShardTranscribeResponse, TokenizeResponse,
 };
 use http::header::{CONTENT_TYPE, TE};
 use http::uri::PathAndQuery;
@@ -51,6 +51,11 @@ impl NodeRequest for ShardTokenizeRequest {
 impl NodeRequest for ShardEmbedRequest {
     const PATH: &'static str = "/helixflow.v1.ShardService/Embed";
     type Reply = ShardEmbedResponse;
+}
+
+impl NodeRequest for ShardTranscribeRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Transcribe";
+    type Reply = ShardTranscribeResponse;
 }
 
 /// The gateways of each other region.

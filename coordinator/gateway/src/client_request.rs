@@ -10,7 +10,7 @@ use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{
-    ChatInput, GenerateResponse, Sampling, ShardGenerateRequest, StreamStart, TokenIds,
+    ChatInput, GenerateResponse, Sampling, SentText, ShardGenerateRequest, StreamStart, TokenIds,
 };
 use tonic::{Request, Status};
 
@@ -23,6 +23,8 @@ use super::transcript::Transcript;
 
 /// The number of token ids that are hashed together.
 const IDS_AT_ONCE: usize = 64;
+/// The last bytes of an image stand for it. All of them would count as a very long prefix.
+const IMAGE_SAMPLE: usize = 1024;
 
 /// The model that a request is for.
 #[derive(Clone, Debug)]
@@ -77,9 +79,13 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
             let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
             let messages = chat.messages.iter().flat_map(|turn| {
                 let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
-                [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_str)
+                let images = turn
+                    .images
+                    .iter()
+                    .map(|image| &image.data[image.data.len().saturating_sub(IMAGE_SAMPLE)..]);
+                [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes).chain(images)
             });
-            tools.chain(messages).fold(empty, |prefix, text| prefix.with(text.as_bytes()))
+            tools.map(str::as_bytes).chain(messages).fold(empty, PrefixHashes::with)
         }
         // Only `legacy` writes these, after routing.
         Prompt::Chat(_) | Prompt::Conversation(_) => empty,
@@ -95,6 +101,7 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
 #[derive(Clone, Default)]
 pub(super) struct Received {
     generated: Vec<TokenIds>,
+    sent_text: Vec<SentText>,
     extends_prompt: bool,
     /// What the first replica took from the model's defaults.
     default_sampling: Option<Sampling>,
@@ -111,6 +118,7 @@ impl Received {
         let start = transcript.start();
         Self {
             generated: transcript.generated(),
+            sent_text: transcript.sent_text(),
             extends_prompt: transcript.extends_prompt(),
             default_sampling: start.default_sampling.clone(),
             numerics_class: transcript.numerics_class().to_owned(),
@@ -157,6 +165,10 @@ impl ClientRequest {
         if let Some(Prompt::ChatInput(input)) = &self.message.prompt { Some(input) } else { None }
     }
 
+    pub(super) fn has_images(&self) -> bool {
+        self.chat().is_some_and(|chat| chat.images().next().is_some())
+    }
+
     /// Returns the message in the form that the replicas take.
     pub(super) fn wire(&self, is_typed: bool) -> Result<Cow<'_, ShardGenerateRequest>, Status> {
         match self.chat().filter(|_| !is_typed) {
@@ -171,13 +183,14 @@ impl ClientRequest {
         channel: NodeChannel,
         fence: Fence,
         incarnation: u64,
-        Received { generated, extends_prompt, default_sampling, numerics_class, is_typed, .. }: Received,
+        Received { generated, sent_text, extends_prompt, default_sampling, numerics_class, is_typed, .. }: Received,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
             // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
             sampling: default_sampling.filter(|_| self.message.unset_sampling.is_some()),
             generated,
+            sent_text,
             numerics_class,
             extends_prompt,
             heartbeats: true,

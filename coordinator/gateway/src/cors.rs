@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use helixflow_env::config::ConfigError;
-use http::{HeaderValue, Method};
+use http::header::{HOST, ORIGIN};
+use http::{HeaderValue, Method, Request};
 use serde::Deserialize;
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use url::{Position, Url};
@@ -42,6 +43,19 @@ impl CorsConfig {
         self.allowed_origins
             .iter()
             .try_for_each(|origin| Self::normalize_origin(origin).map(drop).map_err(invalid))
+    }
+
+    /// Returns whether a request comes from a page of another origin that is not allowed. Browsers send a form without a preflight request.
+    pub(crate) fn is_foreign<B>(&self, request: &Request<B>) -> bool {
+        let header = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+        let Some(origin) = header(ORIGIN) else { return false };
+        let host = header(HOST).or(request.uri().authority().map(|authority| authority.as_str()));
+        let is_own = origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host);
+        !is_own
+            && !self
+                .allowed_origins
+                .iter()
+                .any(|allowed| Self::normalize_origin(allowed).as_deref() == Ok(origin))
     }
 
     /// Returns the layer that answers preflight requests. It must wrap authentication, because these requests have no key.

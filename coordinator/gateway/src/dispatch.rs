@@ -8,6 +8,7 @@ use futures::TryStreamExt;
 use helixflow_model::{Fence, Region, ReplicaId};
 use helixflow_policy::routing::PrefixMemory;
 use helixflow_proto::context::CallContext;
+use helixflow_proto::convert::BYTES_PER_TOKEN;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{
@@ -21,7 +22,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::client_request::{ClientRequest, Received, Target};
+use super::footprint::Footprint;
 use super::hedging::{Call, HedgedCall};
+use super::images::ImageLoader;
 use super::meter::{Meter, operation};
 use super::refusal::{is_retryable, lost};
 use super::replica_stream::ReplicaStream;
@@ -37,10 +40,11 @@ use super::usage::{RequestUsage, usage_id};
 use crate::quotas::{Admission, Quotas};
 use crate::request_error::RequestError;
 
-/// The largest message from a client: what the gateway adds to a request must still fit.
-pub(super) const MAX_REQUEST: usize = MAX_MESSAGE - (64 << 10);
-/// The usual number of bytes of English text in a token.
-const BYTES_PER_TOKEN: usize = 4;
+/// The largest request with images or audio: what the gateway adds to a request must still fit into a message.
+pub(super) const MAX_MEDIA_REQUEST: usize = MAX_MESSAGE - ADDED_BYTES;
+/// The largest request without them, which nodes of all releases take.
+pub(super) const MAX_REQUEST: usize = (8 << 20) - ADDED_BYTES;
+const ADDED_BYTES: usize = 64 << 10;
 /// How long a stream waits for a replica that can continue it: a node restarts and loads a small model within this time.
 pub(super) const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before the replicas are tried again; it doubles each time up to the longest one.
@@ -67,6 +71,7 @@ pub(super) struct Dispatch {
     quotas: Arc<Quotas>,
     pub(super) recorder: Recorder,
     pub(super) cache: Option<Arc<GatewayCache>>,
+    pub(super) images: Arc<ImageLoader>,
     stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
@@ -104,6 +109,7 @@ impl Dispatch {
             quotas,
             recorder,
             cache: None,
+            images: Arc::default(),
             stop,
             thread: 0,
         }
@@ -157,6 +163,32 @@ impl Dispatch {
                 usage.resume(time, transcript.sent_tokens());
             }
             usage
+        });
+        Meter::begin(operation, snapshot.label(&target.model), usage)
+    }
+
+    /// Begins to measure a request that is not a stream. `salt` tells its record from that of an equal request.
+    pub(super) fn begin_call_meter(
+        &self,
+        operation: &'static str,
+        target: &Target,
+        message: &impl Message,
+        context: &CallContext,
+        salt: u64,
+        footprint: &Footprint,
+    ) -> Meter {
+        let snapshot = self.current.load();
+        let usage = self.recorder.records_usage().then(|| {
+            let id = usage_id(context, target, message, salt);
+            RequestUsage::begin(
+                &self.recorder,
+                id,
+                operation,
+                context,
+                target,
+                &snapshot.state,
+                footprint.clone(),
+            )
         });
         Meter::begin(operation, snapshot.label(&target.model), usage)
     }
@@ -342,7 +374,10 @@ impl Dispatch {
         context: &CallContext,
     ) -> Result<TokenizeResponse, RequestError> {
         let _permit = self.admit()?;
-        let tokens = request.chat_input.as_ref().map_or_else(|| text_tokens(&request.text), chat_tokens);
+        let tokens = request
+            .chat_input
+            .as_ref()
+            .map_or_else(|| text_tokens(&request.text), ChatInput::estimated_tokens);
         // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
         let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
             let (fence, incarnation) = (Some(candidate.fence.into()), snapshot.incarnation());
@@ -405,13 +440,9 @@ fn prompt_tokens(prompt: Option<&Prompt>) -> u32 {
         // The largest request has fewer.
         Some(Prompt::Tokens(tokens)) => u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX),
         Some(Prompt::Text(text)) => text_tokens(text),
-        Some(Prompt::ChatInput(chat)) => chat_tokens(chat),
+        Some(Prompt::ChatInput(chat)) => chat.estimated_tokens(),
         Some(Prompt::Chat(_) | Prompt::Conversation(_)) | None => 0,
     }
-}
-
-fn chat_tokens(chat: &ChatInput) -> u32 {
-    u32::try_from(chat.text_bytes() / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
 }
 
 pub(super) fn text_tokens(text: &str) -> u32 {

@@ -1,35 +1,24 @@
 //! Embedding and rerank requests: sends texts to a replica of the model. If that replica is lost, another one computes the rest.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::Poll;
-
-use futures::{Stream, TryStreamExt};
-use helixflow_model::{NodeId, ReplicaId};
+use futures::TryStreamExt;
+use helixflow_model::ReplicaId;
 use helixflow_proto::context::CallContext;
-use helixflow_proto::error::{Reason, status};
-use helixflow_proto::v1::{
-    EmbedResponse, EmbedStart, Embedding, ShardEmbedRequest, ShardEmbedResponse, Usage,
-};
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::{EmbedResponse, EmbedStart, ShardEmbedRequest, ShardEmbedResponse, Usage};
 use prost::Message;
 use tokio::time::Instant;
-use tonic::{Code, Extensions, Response, Status};
+use tonic::{Extensions, Response};
 
 use super::client_request::Target;
 use super::dispatch::{Dispatch, text_tokens};
 use super::footprint::Footprint;
 use super::hedging::{Call, HedgedCall};
 use super::meter::Meter;
-use super::refusal::{is_retryable, lost, node_error};
-use super::replies::Replies;
-use super::silence_timer::SilenceTimer;
-use super::snapshot::InFlightGuard;
-use super::usage::{RequestUsage, usage_id};
+use super::refusal::{earlier_release, from_older_node, is_retryable, lost};
+use super::working_replica::{MAX_LOSSES, WorkingReplica};
 use crate::quotas::Admission;
 use crate::request_error::RequestError;
 
-/// The most replicas that a request may lose.
-const MAX_LOSSES: usize = 3;
 /// The value of `truncate_prompt_tokens` that stands for the model's context length.
 pub(super) const TRUNCATE_TO_CONTEXT: i32 = -1;
 
@@ -50,19 +39,7 @@ impl Dispatch {
         // The name of the operation in metrics and records.
         let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
         let footprint = Footprint::default();
-        let usage = self.recorder.records_usage().then(|| {
-            let (id, snapshot) = (usage_id(context, &target, &message, salt), self.current.load());
-            RequestUsage::begin(
-                &self.recorder,
-                id,
-                operation,
-                context,
-                &target,
-                &snapshot.state,
-                footprint.clone(),
-            )
-        });
-        let mut meter = Meter::begin(operation, self.current.load().label(&target.model), usage);
+        let mut meter = self.begin_call_meter(operation, &target, &message, context, salt, &footprint);
         let response = self.embed_admitted(target, message, context, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         response
@@ -85,7 +62,7 @@ impl Dispatch {
             begun => begun?,
         };
         loop {
-            if let Some(embedding) = replica.next().await?.pop() {
+            if let Some(embedding) = replica.next().await?.embeddings.pop() {
                 return Ok(Some((start.model_version, embedding.values)));
             }
         }
@@ -136,7 +113,7 @@ impl Dispatch {
                     return Ok(response);
                 }
                 match replica.next().await {
-                    Ok(embeddings) => {
+                    Ok(ShardEmbedResponse { embeddings, .. }) => {
                         missing = missing.saturating_sub(embeddings.len());
                         response.embeddings.extend(embeddings);
                     }
@@ -161,74 +138,28 @@ impl Dispatch {
         context: &CallContext,
         footprint: &Footprint,
         lost_replicas: &[ReplicaId],
-    ) -> Result<(EmbedStart, EmbeddingReplica), RequestError> {
+    ) -> Result<(EmbedStart, WorkingReplica<ShardEmbedResponse>), RequestError> {
         let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
         let query = message.rerank.as_ref().map_or(0, |rerank| text_tokens(&rerank.query));
         let texts = message.texts.iter().map(|text| text_tokens(text).saturating_add(query));
         let tokens = texts.chain(ids).fold(0, u32::saturating_add);
         // A node that ignores the options refuses a text beyond the context, but would return wrong values for these.
         let needs_options = message.rerank.is_some() || message.truncate_prompt_tokens > 0;
-        let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
-            let in_flight = snapshot.count_request(candidate, tokens, footprint);
-            let (fence, incarnation) = (candidate.fence, snapshot.incarnation());
-            let own = ShardEmbedRequest { fence: Some(fence.into()), incarnation, ..Default::default() };
-            let (id, node, timer) = (fence.replica, candidate.node, SilenceTimer::start(node.clone()));
+        let call = |call: Call<'_>| {
+            let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
+            let own = ShardEmbedRequest { fence, incarnation, ..Default::default() };
+            let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
+            let channel = call.channel;
             async move {
-                let mut rest = channel.call([message, &own], context).await.map_err(from_older_node)?;
+                let reply = channel.call([message, &own], context).await;
+                let mut rest = reply.map_err(|error| from_older_node(error, "embeddings"))?;
                 let start = rest.try_next().await?.and_then(|first| first.start).ok_or_else(|| lost(node))?;
                 if needs_options && !start.knows_options {
                     return Err(earlier_release("truncation and reranking"));
                 }
-                let mut replica = EmbeddingReplica { id, node, rest, timer, _in_flight: in_flight };
-                replica.timer.restart(true);
-                Ok((start, replica))
+                Ok((start, begin(rest)))
             }
         };
         HedgedCall::new(self, target, context, None, tokens, call).without(lost_replicas).run().await
-    }
-}
-
-/// A node of the first release answers, but knows no embeddings: another one may.
-fn from_older_node(error: Status) -> Status {
-    if error.code() != Code::Unimplemented || Reason::of(&error).is_some() {
-        return error;
-    }
-    earlier_release("embeddings")
-}
-
-fn earlier_release(feature: &str) -> Status {
-    let text =
-        format!("the node runs an earlier release without {feature}: update it, and send the request again");
-    status(Reason::NoReplica, text)
-}
-
-/// A replica that embeds the texts of a request.
-struct EmbeddingReplica {
-    id: ReplicaId,
-    node: NodeId,
-    rest: Replies<ShardEmbedResponse>,
-    timer: SilenceTimer,
-    _in_flight: Option<InFlightGuard>,
-}
-
-impl EmbeddingReplica {
-    /// Returns the next embeddings; none if they take longer. Fails if the node is silent.
-    async fn next(&mut self) -> Result<Vec<Embedding>, RequestError> {
-        let message = poll_fn(|cx| match Pin::new(&mut self.rest).poll_next(cx) {
-            Poll::Pending => self.timer.poll_expired(cx).map(|()| None),
-            ready => ready,
-        });
-        match message.await {
-            Some(Ok(message)) => {
-                self.timer.restart(message.embeddings.is_empty());
-                Ok(message.embeddings)
-            }
-            // The node itself answers, so its other replicas may be sound.
-            Some(Err(status)) if Reason::of(&status).is_some() => Err(node_error(status, self.node)),
-            Some(Err(_)) | None => {
-                self.timer.record_loss();
-                Err(lost(self.node))
-            }
-        }
     }
 }

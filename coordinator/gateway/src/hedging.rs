@@ -32,8 +32,8 @@ const MAX_ATTEMPTS: usize = 4;
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// The same for each token of this prompt and of those before it: a slow machine tokenizes a hundred thousand a second, and sends nothing meanwhile.
 const HEDGE_DELAY_PER_TOKEN: Duration = Duration::from_micros(10);
-/// The same for a JSON schema, which a node compiles first: a bad one takes seconds.
-const HEDGE_DELAY_FOR_SCHEMA: Duration = Duration::from_secs(3);
+/// The same for a JSON schema, which a node compiles first, and for images, which its engine decodes first. Either can take seconds.
+const HEDGE_DELAY_FOR_PREPARATION: Duration = Duration::from_secs(3);
 /// A node that sends no first message within this time counts as silent, even if the client's deadline has passed.
 const MIN_FAILURE_TIME: Duration = Duration::from_secs(1);
 /// A request is refused if the queue takes this many times as long as its deadline leaves.
@@ -212,9 +212,11 @@ where
         let answer = pin!(self.answer(snapshot, candidate, link));
         let before = snapshot.in_flight(candidate.fence.replica).prompt_tokens;
         let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
-        let has_schema = self.request.is_some_and(|request| !request.message.json_schema.is_empty());
-        let compiling = if has_schema { HEDGE_DELAY_FOR_SCHEMA } else { Duration::ZERO };
-        let silence = pin!(link.breaker.wait_for_silence(HEDGE_DELAY + tokenizing + compiling));
+        let is_slow = self
+            .request
+            .is_some_and(|request| !request.message.json_schema.is_empty() || request.has_images());
+        let preparing = if is_slow { HEDGE_DELAY_FOR_PREPARATION } else { Duration::ZERO };
+        let silence = pin!(link.breaker.wait_for_silence(HEDGE_DELAY + tokenizing + preparing));
         let answer = match select(answer, silence).await {
             Either::Left((outcome, _)) => return outcome,
             Either::Right(((), answer)) => answer,

@@ -14,8 +14,8 @@ use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
     ChatInput, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
     RerankRequest, RerankResponse, ResumeRequest, Sampling as WireSampling, ShardEmbedRequest,
-    ShardGenerateRequest, ShardTokenizeRequest, StreamStart, TokenizeRequest, TokenizeResponse,
-    UnsetSampling,
+    ShardGenerateRequest, ShardTokenizeRequest, ShardTranscribeRequest, StreamStart, TokenizeRequest,
+    TokenizeResponse, Transcription, UnsetSampling,
 };
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
@@ -50,10 +50,10 @@ impl Inference {
     /// Runs a prompt on a replica. What can be checked without the model is checked here.
     pub(super) async fn run(
         &self,
-        prompt: ClientPrompt,
+        mut prompt: ClientPrompt,
         context: &CallContext,
     ) -> Result<Relay, RequestError> {
-        let target = self.dispatch.resolve(&prompt.model, context).await?;
+        let target = self.resolve(&mut prompt, context).await?;
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
             None => (self.env.random.next_u64(), self.env.random.next_u64()),
@@ -67,6 +67,38 @@ impl Inference {
         let request = prompt.into_request(target, &stream, context, &self.dispatch.log)?;
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices)).await
+    }
+
+    /// Returns the model of a prompt, and loads its images.
+    async fn resolve(
+        &self,
+        prompt: &mut ClientPrompt,
+        context: &CallContext,
+    ) -> Result<Target, RequestError> {
+        let target = self.dispatch.resolve(&prompt.model, context).await?;
+        if let ShardPrompt::ChatInput(chat) = &mut prompt.prompt {
+            self.load_images(chat).await?;
+        }
+        Ok(target)
+    }
+
+    async fn load_images(&self, chat: &mut ChatInput) -> Result<(), RequestError> {
+        if chat.images().next().is_none() {
+            return Ok(());
+        }
+        // Boxed, because the future of every request would have room for it.
+        Box::pin(self.dispatch.images.load(chat)).await
+    }
+
+    /// Returns the text of speech, and what is left of the client's quotas.
+    pub(super) async fn run_transcription(
+        &self,
+        model: String,
+        message: ShardTranscribeRequest,
+        context: &CallContext,
+    ) -> Result<Response<Transcription>, RequestError> {
+        let target = self.dispatch.resolve(&ModelName::any_version(model), context).await?;
+        self.dispatch.transcribe(target, message, context).await
     }
 
     /// Returns the embeddings of texts, and what is left of the client's quotas.
@@ -104,6 +136,9 @@ impl Inference {
     ) -> Result<TokenizeResponse, RequestError> {
         request.render_time_unix_ms = self.env.wall_clock.now_unix_ms();
         let target = self.dispatch.resolve(model, context).await?;
+        if let Some(chat) = &mut request.chat_input {
+            self.load_images(chat).await?;
+        }
         self.dispatch.tokenize(&target, &request, context).await
     }
 
@@ -280,7 +315,7 @@ impl InferenceService for Inference {
         let ResumeRequest { request, start, choices } = request.into_inner();
         let missing =
             |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
-        let prompt: ClientPrompt = match request.ok_or_else(|| missing("request"))? {
+        let mut prompt: ClientPrompt = match request.ok_or_else(|| missing("request"))? {
             Begun::Generate(request) => request.try_into()?,
             Begun::Chat(request) => request.try_into()?,
         };
@@ -289,7 +324,7 @@ impl InferenceService for Inference {
             let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text).into());
         }
-        let target = self.dispatch.resolve(&prompt.model, &context).await?;
+        let target = self.resolve(&mut prompt, &context).await?;
         let request = ClientPrompt { after_loss, ..prompt }.into_request(
             target,
             &start,

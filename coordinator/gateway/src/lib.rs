@@ -11,6 +11,9 @@
 //! chat                        prepares a typed chat for a node, also for one of an earlier release
 //! semantic_cache              answers a request with the cached answer to a similar one
 //! embeddings, rerank          have texts embedded, or documents scored, by a replica
+//! transcription               has speech converted to text by a replica
+//! working_replica             a replica that works on one of these three
+//! images                      decodes, downloads and checks the images of a chat
 //! model_name                  resolves an id or an alias to a model
 //! quotas                      admits a request within the rate limits of its tenant
 //! telemetry                   the latest report of each node
@@ -53,6 +56,7 @@ mod forward;
 mod health;
 mod hedging;
 mod http_api;
+mod images;
 mod inference;
 mod meter;
 mod model_name;
@@ -79,9 +83,11 @@ pub mod telemetry;
 #[cfg(test)]
 mod tests;
 mod transcript;
+mod transcription;
 mod upstream;
 mod usage;
 mod when_woken;
+mod working_replica;
 
 use std::io;
 use std::sync::Arc;
@@ -128,6 +134,8 @@ use upstream::MAX_STREAMS;
 pub use cors::CorsConfig;
 use explain::explain_reply;
 use http_api::translate_refusal;
+use images::ImageLoader;
+pub use images::ImagesConfig;
 pub use server::WINDOW;
 pub use snapshot::RoutingView;
 pub use upstream::MAX_THREADS;
@@ -160,6 +168,8 @@ pub struct GatewaySetup {
     pub recorder: Recorder,
     /// The semantic cache, if it is enabled.
     pub cache: Option<Arc<GatewayCache>>,
+    /// The hosts from which images are downloaded.
+    pub images: ImagesConfig,
     /// Cancelled when the process stops.
     pub stop: CancellationToken,
 }
@@ -204,6 +214,7 @@ impl Gateway {
             stop.clone(),
         );
         dispatch.cache.clone_from(&setup.cache);
+        dispatch.images = Arc::new(ImageLoader::new(&setup.images));
         Self { current, streams, dispatch, health, bodies: Bodies::default(), setup }
     }
 
@@ -264,7 +275,8 @@ impl Gateway {
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
         let cluster = ClusterServiceClient::new(cluster);
-        let router = HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router();
+        let router =
+            HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router(cors);
         let server = grpc::server()
             .accept_http1(true)
             .layer(cors.layer())

@@ -2,8 +2,8 @@
 
 use helixflow_model::NodeId;
 use helixflow_policy::routing::NoReplica;
-use helixflow_proto::error::Reason;
-use tonic::Status;
+use helixflow_proto::error::{Reason, status};
+use tonic::{Code, Status};
 
 use crate::request_error::RequestError;
 
@@ -73,6 +73,20 @@ pub(super) fn node_error(status: Status, node: NodeId) -> RequestError {
     if has_reason && !INTERNAL.contains(&error.reason) { error } else { lost(node) }
 }
 
+/// A node of an earlier release answers, but lacks the method: another node may have it.
+pub(super) fn from_older_node(error: Status, feature: &str) -> Status {
+    if error.code() != Code::Unimplemented || Reason::of(&error).is_some() {
+        return error;
+    }
+    earlier_release(feature)
+}
+
+pub(super) fn earlier_release(feature: &str) -> Status {
+    let text =
+        format!("the node runs an earlier release without {feature}: update it, and send the request again");
+    status(Reason::NoReplica, text)
+}
+
 /// Returns the more specific of two replicas' errors.
 pub(super) fn most_specific(one: RequestError, other: RequestError) -> RequestError {
     let rank = |error: &RequestError| {
@@ -84,8 +98,6 @@ pub(super) fn most_specific(one: RequestError, other: RequestError) -> RequestEr
 #[cfg(test)]
 mod tests {
     use helixflow_model::ModelId;
-    use helixflow_proto::error::status;
-    use tonic::Code;
 
     use super::*;
 

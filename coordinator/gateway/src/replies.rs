@@ -15,8 +15,8 @@ use tonic::{Code, Status};
 
 use super::upstream::ReplyBody;
 
-/// The largest message to and from a node: a prompt of four million bytes as token ids, and its framing.
-pub(super) const MAX_MESSAGE: usize = 8 << 20;
+/// The largest message to and from a node: a chat with its images, or an audio file.
+pub(super) const MAX_MESSAGE: usize = 32 << 20;
 /// The bytes before each gRPC message: whether it is compressed, and its length.
 pub(super) const FRAME_HEADER: usize = 5;
 

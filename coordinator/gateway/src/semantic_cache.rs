@@ -200,7 +200,11 @@ fn split_question(request: &ShardGenerateRequest) -> Option<(&[ChatTurn], &str)>
         .then_some(())?;
     let (instructions, text) = match request.prompt.as_ref()? {
         Prompt::Text(text) => (&[][..], text),
-        Prompt::ChatInput(chat) if chat.tools.is_empty() && chat.ending() == PromptEnding::NewTurn => {
+        Prompt::ChatInput(chat)
+            if chat.tools.is_empty()
+                && chat.images().next().is_none()
+                && chat.ending() == PromptEnding::NewTurn =>
+        {
             let (last, earlier) = chat.messages.split_last()?;
             (last.role == "user" && earlier.iter().all(|message| message.role == "system")).then_some(())?;
             (earlier, &last.content)

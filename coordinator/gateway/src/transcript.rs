@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use helixflow_proto::convert::TextChecksum;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{GenerateResponse, ReceivedChoice, StreamStart, TokenChunk, TokenIds};
+use helixflow_proto::v1::{
+    ChatRenderer, GenerateResponse, ReceivedChoice, SentText, StreamStart, TokenChunk, TokenIds,
+};
 
 use crate::request_error::RequestError;
 
@@ -34,9 +37,20 @@ struct SentChoice {
     tokens: Vec<u32>,
     /// The length of the text in bytes.
     text: u64,
+    /// The hash of the text of an engine that parses the answer; `None` if another coordinator has sent a part of it.
+    checksum: Option<TextChecksum>,
 }
 
 impl SentChoice {
+    /// Adds a chunk of an engine that parses the answer, and cuts off what was sent before. Returns whether anything is left.
+    fn add_trimmed(&mut self, chunk: &mut TokenChunk) -> Result<bool, RequestError> {
+        let rest = std::mem::take(chunk).after(self.tokens.len(), self.text);
+        *chunk = rest.ok_or_else(|| differs("its text does not follow the text that was sent"))?;
+        let is_new = self.add(chunk)?;
+        self.checksum = self.checksum.map(|checksum| checksum.with(chunk.text.as_bytes()));
+        Ok(is_new)
+    }
+
     /// Adds a chunk. Returns false if it was sent before.
     fn add(&mut self, chunk: &TokenChunk) -> Result<bool, RequestError> {
         let next = (chunk.index as usize).saturating_add(chunk.token_ids.len());
@@ -58,7 +72,10 @@ impl Transcript {
     pub(super) fn new(choices: u32) -> Self {
         Self {
             start: StreamStart::default(),
-            choices: vec![SentChoice::default(); choices as usize],
+            choices: vec![
+                SentChoice { checksum: Some(TextChecksum::default()), ..SentChoice::default() };
+                choices as usize
+            ],
             ended: BTreeSet::new(),
             scored: 0,
             moves: 0,
@@ -72,7 +89,11 @@ impl Transcript {
 
     /// What a client has received from another coordinator.
     pub(super) fn resumed(start: StreamStart, choices: Vec<ReceivedChoice>) -> Self {
-        let sent = |choice: ReceivedChoice| SentChoice { tokens: choice.token_ids, text: choice.text_bytes };
+        let sent = |choice: ReceivedChoice| SentChoice {
+            tokens: choice.token_ids,
+            text: choice.text_bytes,
+            checksum: None,
+        };
         let choices = choices.into_iter().map(sent).collect();
         let numerics_class = start.numerics_class.clone();
         let mut transcript = Self { start, choices, numerics_class, ..Self::new(0) };
@@ -96,6 +117,7 @@ impl Transcript {
             Some(Event::Start(start)) => self.begin(start)?,
             Some(Event::Chunk(chunk)) if !chunk.prompt_logprobs.is_empty() => self.add_scores(chunk),
             Some(Event::Chunk(chunk)) => match self.choices.get_mut(chunk.choice as usize) {
+                Some(choice) if self.start.renderer() == ChatRenderer::Engine => choice.add_trimmed(chunk)?,
                 Some(choice) => choice.add(chunk)?,
                 None => return Err(differs("it sends a choice that was not requested")),
             },
@@ -126,6 +148,9 @@ impl Transcript {
             self.start = start.clone();
             return Ok(true);
         }
+        if start.renderer != self.start.renderer {
+            return Err(differs("it renders the chat differently"));
+        }
         if start.prompt_hash != self.start.prompt_hash {
             return Err(differs("it tokenizes the prompt differently"));
         }
@@ -150,9 +175,10 @@ impl Transcript {
         !std::mem::replace(&mut self.has_diverged, true) && self.extends_prompt()
     }
 
-    /// Whether attached engines get the tokens as a part of the prompt. They would go on with a choice that has ended.
+    /// Whether attached engines get the tokens as a part of the prompt. They would go on with a choice that has ended, and
+    /// their chat routes take no tokens.
     pub(super) fn extends_prompt(&self) -> bool {
-        self.has_diverged && self.ended.is_empty()
+        self.has_diverged && self.ended.is_empty() && self.start.renderer() == ChatRenderer::Node
     }
 
     /// The number of tokens after which a replica of another numerics class has gone on, if one has.
@@ -173,6 +199,17 @@ impl Transcript {
     /// The tokens of each choice.
     pub(super) fn generated(&self) -> Vec<TokenIds> {
         self.choices.iter().map(|choice| TokenIds { ids: choice.tokens.clone() }).collect()
+    }
+
+    /// The text of each choice, if an engine parses the answer.
+    pub(super) fn sent_text(&self) -> Vec<SentText> {
+        let choices = self.choices.iter().filter(|_| self.start.renderer() == ChatRenderer::Engine);
+        choices
+            .map(|choice| SentText {
+                bytes: choice.text,
+                checksum: choice.checksum.map(|checksum| checksum.0),
+            })
+            .collect()
     }
 
     /// The number of tokens of all choices.
@@ -251,6 +288,26 @@ mod tests {
                 && !is_new(ended())
         );
         assert_eq!(transcript.generated(), [TokenIds { ids: vec![5, 6, 7, 8] }]);
+    }
+
+    #[test]
+    fn a_chunk_of_an_engine_that_overlaps_what_was_sent_is_trimmed() {
+        let mut transcript = Transcript::new(1);
+        let start = message(Event::Start(StreamStart {
+            renderer: ChatRenderer::Engine.into(),
+            ..Default::default()
+        }));
+        for message in [start, chunk(0, &[5, 6], 0, "ab")] {
+            transcript.add(message).unwrap();
+        }
+        transcript.record_move(1);
+        assert_eq!(transcript.add(chunk(1, &[6], 1, "b")).unwrap(), None);
+        assert_eq!(transcript.add(chunk(1, &[6, 7], 1, "bc")).unwrap(), Some(chunk(2, &[7], 2, "c")));
+        assert_eq!(
+            transcript.sent_text(),
+            [SentText { bytes: 3, checksum: Some(TextChecksum::default().with(b"abc").0) }]
+        );
+        assert!(transcript.add(message(Event::Start(StreamStart::default()))).is_err(), "another renderer");
     }
 
     #[test]

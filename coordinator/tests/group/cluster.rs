@@ -154,6 +154,7 @@ impl Cluster {
             http: HttpPort { listen: ports.http },
             api: None,
             cors: None,
+            images: None,
             issuers: Vec::new(),
             redis: self.redis.clone(),
             records: Default::default(),

@@ -11,7 +11,7 @@ use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, TokenId};
 
 use super::client::Events;
-use super::dialect::{EngineApi, EngineEvent};
+use super::dialect::{EngineApi, EngineEvent, chat};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::token_names::TokenNames;
@@ -20,8 +20,17 @@ use super::traffic::Traffic;
 /// What happens next in a choice.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    Token { index: u32, token: TokenId, logprobs: Option<Logprobs> },
-    End { finish: FinishReason, cached: u32 },
+    Token {
+        index: u32,
+        token: TokenId,
+        logprobs: Option<Logprobs>,
+    },
+    /// The length of a prompt that the engine has rendered.
+    Prompt(u32),
+    End {
+        finish: FinishReason,
+        cached: u32,
+    },
 }
 
 /// How the events of a choice are read.
@@ -38,6 +47,8 @@ pub(super) struct ChoiceOptions {
     pub(super) generated: Vec<TokenId>,
     /// The place of the engine's first token in the answer.
     pub(super) first_index: u32,
+    /// Whether the events are those of the chat route.
+    pub(super) is_chat: bool,
 }
 
 /// Reads one choice.
@@ -52,6 +63,7 @@ struct ChoiceState {
     /// Tokens so far.
     count: usize,
     cached: u32,
+    knows_prompt: bool,
     finish: Option<FinishReason>,
     ready: VecDeque<Step>,
     is_over: bool,
@@ -77,7 +89,11 @@ impl ChoiceReader {
                 continue;
             };
             let options = &self.state.options;
-            let event = options.api.read(&data, options.logprobs, &options.names)?;
+            let event = if options.is_chat {
+                chat::read_tokens(&data, &options.names)?
+            } else {
+                options.api.read(&data, options.logprobs, &options.names)?
+            };
             self.state.add(event)?;
         }
     }
@@ -85,11 +101,23 @@ impl ChoiceReader {
 
 impl ChoiceState {
     const fn new(options: ChoiceOptions) -> Self {
-        Self { options, count: 0, cached: 0, finish: None, ready: VecDeque::new(), is_over: false }
+        Self {
+            options,
+            count: 0,
+            cached: 0,
+            knows_prompt: false,
+            finish: None,
+            ready: VecDeque::new(),
+            is_over: false,
+        }
     }
 
     fn add(&mut self, event: EngineEvent) -> Result<(), EngineError> {
         self.cached = event.cached.unwrap_or(self.cached);
+        if let Some(tokens) = event.prompt.filter(|_| !self.knows_prompt) {
+            self.knows_prompt = true;
+            self.ready.push_back(Step::Prompt(tokens));
+        }
         if let (Some((text, total)), Some((last, _))) = (&event.completed, event.tokens.last()) {
             self.add_left_out(text, *total, event.tokens.len(), *last)?;
         }
@@ -140,11 +168,7 @@ impl ChoiceState {
     }
 
     fn end(&mut self) -> Result<(), EngineError> {
-        let Some(finish) = self.finish else {
-            return Err(EngineError::Failed(
-                "the engine's stream ended in the middle of the response".to_owned(),
-            ));
-        };
+        let finish = self.finish.ok_or_else(EngineError::unfinished)?;
         if self.count < self.options.generated.len() {
             return Err(EngineError::Differs { position: self.count });
         }
@@ -169,6 +193,7 @@ mod tests {
             logprobs: None,
             ends: vec![END],
             first_index: 0,
+            is_chat: false,
             generated: generated.iter().copied().map(TokenId).collect(),
         })
     }

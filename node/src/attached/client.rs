@@ -16,6 +16,7 @@ use super::api_key::EngineKey;
 use super::error::{EngineError, error_text};
 use super::served_model::ModelCheck;
 
+const JSON: &str = "application/json";
 /// Limit for a connection, which an engine on this machine accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for a question about the engine itself.
@@ -61,7 +62,7 @@ impl EngineClient {
     /// Returns the names of the engine's models; none if it has no such list. A busy engine may answer late, so the caller's
     /// deadline or the health check limits the wait.
     pub(super) async fn models(&self) -> Result<Vec<String>, EngineError> {
-        let response = self.send(Method::GET, "/v1/models", Bytes::new()).await?;
+        let response = self.send("/v1/models", None).await?;
         let status = response.status();
         if !status.is_success() && !NO_SUCH_ROUTE.contains(&status) {
             return Err(read_error(response).await);
@@ -80,7 +81,7 @@ impl EngineClient {
     /// Returns what is at a path; `None` if there is nothing.
     pub(super) async fn get(&self, path: &str) -> Option<Bytes> {
         let answer = async {
-            let response = self.send(Method::GET, path, Bytes::new()).await.ok()?;
+            let response = self.send(path, None).await.ok()?;
             let is_ok = response.status().is_success();
             let body = read_body(response.into_body(), MAX_ANSWER).await.ok()?;
             is_ok.then_some(body)
@@ -90,37 +91,50 @@ impl EngineClient {
 
     /// Sends a request and returns the events of the answer. Dropping them ends the request at the engine.
     pub(super) async fn stream(&self, path: &str, body: &Value) -> Result<Events, EngineError> {
-        let body = self.post(path, body).await?;
+        let body = self.post(path, JSON, body.to_string().into()).await?;
         Ok(Events { body, buffer: Vec::new(), searched: 0 })
     }
 
     /// Sends a request and returns the JSON of the answer.
     pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
-        let answer = read_body(self.post(path, body).await?, MAX_LINE).await.map_err(interrupted)?;
+        self.upload(path, JSON, body.to_string().into()).await
+    }
+
+    /// Sends a body of any type and returns the JSON of the answer.
+    pub(super) async fn upload(
+        &self,
+        path: &str,
+        content_type: &str,
+        body: Bytes,
+    ) -> Result<Value, EngineError> {
+        let answer =
+            read_body(self.post(path, content_type, body).await?, MAX_LINE).await.map_err(interrupted)?;
         let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
         serde_json::from_slice(&answer).map_err(unreadable)
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Result<HttpBody, EngineError> {
+    async fn post(&self, path: &str, content_type: &str, body: Bytes) -> Result<HttpBody, EngineError> {
         if let Some(check) = &self.model_check {
             check.verify(&self.models().await?)?;
         }
-        let response = self.send(Method::POST, path, body.to_string().into()).await?;
+        let response = self.send(path, Some((content_type, body))).await?;
         if response.status().is_success() {
             return Ok(response.into_body());
         }
         Err(read_error(response).await)
     }
 
-    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Response<HttpBody>, EngineError> {
-        let mut request = Request::builder().method(method).uri(format!("http://{}{path}", self.address));
-        if !body.is_empty() {
-            request = request.header(CONTENT_TYPE, "application/json");
+    /// Sends a POST request with a body of this type, or else a GET request.
+    async fn send(&self, path: &str, body: Option<(&str, Bytes)>) -> Result<Response<HttpBody>, EngineError> {
+        let mut request = Request::builder().uri(format!("http://{}{path}", self.address));
+        let (content_type, body) = body.unzip();
+        if let Some(content_type) = content_type {
+            request = request.method(Method::POST).header(CONTENT_TYPE, content_type);
         }
         if let Some(key) = &self.key {
             request = request.header(AUTHORIZATION, format!("Bearer {}", key.as_str()));
         }
-        let request = request.body(body);
+        let request = request.body(body.unwrap_or_default());
         let request =
             request.map_err(|error| EngineError::Failed(format!("the engine cannot be called: {error}")))?;
         let unanswered = |error: HttpError| {

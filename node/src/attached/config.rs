@@ -46,12 +46,24 @@ pub struct EngineConfig {
     /// Arguments that are appended to the command for an embedding model.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub embedding_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a reranker.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rerank_arguments: Vec<String>,
     /// Arguments that are appended to the command for a model that has only a share of a GPU.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub share_arguments: Vec<String>,
     /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,
+    /// Who renders chats and parses their answers: `auto` for the node wherever it can, or `engine`.
+    #[serde(default, skip_serializing_if = "RendererChoice::is_auto")]
+    pub chat_renderer: RendererChoice,
+    /// The engine's tool call parser for each `model_type`. It is used only for a model whose calls the node does not parse.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tool_call_parsers: BTreeMap<String, String>,
+    /// The engine's reasoning parser for each `model_type`, for the same models.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reasoning_parsers: BTreeMap<String, String>,
     /// Environment variables for the program, in addition to those of the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -82,6 +94,23 @@ pub struct EngineConfig {
     /// The engine is restarted after this many seconds without a token while requests are running.
     #[serde(default = "default_stall_limit")]
     pub stall_limit_s: u32,
+}
+
+/// Who renders chats and parses their answers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RendererChoice {
+    /// The node, unless it cannot.
+    #[default]
+    Auto,
+    /// The engine, always.
+    Engine,
+}
+
+impl RendererChoice {
+    fn is_auto(&self) -> bool {
+        *self == Self::Auto
+    }
 }
 
 /// The engines that a name alone configures.
@@ -234,7 +263,11 @@ impl EngineConfig {
 
     /// Returns the command for a model with its placeholders filled in, or the name of an unknown one.
     pub(super) fn command(&self, task: ModelTask, values: &Placeholders) -> Result<Vec<String>, String> {
-        let appended = if task == ModelTask::Embed { self.embedding_arguments.as_slice() } else { &[] };
+        let appended = match task {
+            ModelTask::Embed => self.embedding_arguments.as_slice(),
+            ModelTask::Rerank => &self.rerank_arguments,
+            ModelTask::Generate | ModelTask::Transcribe => &[],
+        };
         let for_share = values.share.iter().flat_map(|_| &self.share_arguments);
         self.command.iter().chain(appended).chain(for_share).map(|argument| values.fill(argument)).collect()
     }
@@ -275,7 +308,9 @@ impl EngineConfig {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
         }
         let values = Placeholders { share: Some(Permille::WHOLE), ..Placeholders::default() };
-        if let Err(unknown) = self.command(ModelTask::Embed, &values) {
+        if let Err(unknown) =
+            self.command(ModelTask::Embed, &values).and(self.command(ModelTask::Rerank, &values))
+        {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
                  {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}}, {{gpus}}, {{memory_fraction}} and {{api_key}}"

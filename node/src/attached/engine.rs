@@ -7,8 +7,8 @@ use futures::stream::{BoxStream, StreamExt, try_unfold};
 use helixflow_engine::sampling::SampledToken;
 use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal, SinkResponse};
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{FinishReason, LoadReport, Sampling, TokenId, Usage};
-use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_model::{FinishReason, LoadReport, ModelTask, Sampling, TokenId, Usage};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use tokio_stream::StreamMap;
 use tonic::Status;
 
@@ -22,8 +22,8 @@ use super::segments::{Segments, Verdict};
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
 use crate::shard::{
-    AttachedOptions, Backend, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest,
-    generates_nothing, refusal_status, text_status,
+    AttachedOptions, Backend, ChatRoute, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest,
+    refusal_status, text_status, wrong_task,
 };
 
 /// Texts that an engine embeds in one call: an answer of any model stays within its limit.
@@ -41,7 +41,7 @@ const PARAMETERS: [&str; 7] =
 type Steps = BoxStream<'static, Result<Step, EngineError>>;
 
 /// An engine that has generated.
-pub(super) struct AttachedEngine {
+pub(crate) struct AttachedEngine {
     pub(super) calls: Calls,
     /// `None` for an engine that somebody else runs.
     pub(super) process: Option<EngineProcess>,
@@ -49,8 +49,9 @@ pub(super) struct AttachedEngine {
     /// What computes the same tokens, apart from the model.
     pub(super) numerics: String,
     pub(super) stall_limit: Duration,
-    /// Whether its model computes embeddings and generates nothing.
-    pub(super) only_embeds: bool,
+    /// What its model computes.
+    pub(super) task: ModelTask,
+    pub(super) chat_route: ChatRoute,
     /// Reads the engine's metrics.
     pub(super) _metrics: AbortOnDrop,
 }
@@ -88,15 +89,16 @@ impl Backend for AttachedEngine {
         options: AttachedOptions,
         sink: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status> {
-        if self.only_embeds {
-            return Err(generates_nothing());
+        if self.task != ModelTask::Generate {
+            return Err(wrong_task(self.task, ModelTask::Generate));
         }
-        self.check_available()?;
-        // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
-        let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
-        let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
-        let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
-        limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
+        if options.parsed_chat().is_none() {
+            // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
+            let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
+            let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
+            let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
+            limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
+        }
         if let Some(field) = self.calls.api.unsupported(&request.sampling) {
             return Err(invalid_argument(
                 field,
@@ -110,8 +112,12 @@ impl Backend for AttachedEngine {
         Ok(Box::new(AbortOnDrop(task.abort_handle())))
     }
 
-    fn only_embeds(&self) -> bool {
-        self.only_embeds
+    fn task(&self) -> ModelTask {
+        self.task
+    }
+
+    fn as_attached(&self) -> Option<&AttachedEngine> {
+        Some(self)
     }
 
     fn embed(
@@ -120,7 +126,6 @@ impl Backend for AttachedEngine {
         sender: EmbeddingSender,
         is_check: bool,
     ) -> Result<RunningRequest, Status> {
-        self.check_available()?;
         let vocab_size = self.calls.partial.vocab_size as usize;
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
         let (place, calls) = (self.enter(1, is_check)?, self.calls.clone());
@@ -159,12 +164,14 @@ impl Backend for AttachedEngine {
 }
 
 impl AttachedEngine {
-    fn check_available(&self) -> Result<(), Status> {
-        let failed = "the engine has failed; send the request to another replica";
-        if self.failure().is_some() { Err(status(Reason::NoReplica, failed)) } else { Ok(()) }
-    }
-
-    fn enter(&self, count: u32, is_check: bool) -> Result<OpenSequences, Status> {
+    /// Admits this many sequences.
+    pub(super) fn enter(&self, count: u32, is_check: bool) -> Result<OpenSequences, Status> {
+        if self.failure().is_some() {
+            return Err(status(
+                Reason::NoReplica,
+                "the engine has failed; send the request to another replica",
+            ));
+        }
         self.calls.traffic.enter(count, is_check).map_err(|rejection| {
             let is_full = matches!(rejection, Rejection::Full { .. });
             status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())
@@ -173,7 +180,7 @@ impl AttachedEngine {
 }
 
 /// Ends a task when it is dropped.
-pub(super) struct AbortOnDrop(tokio::task::AbortHandle);
+pub(super) struct AbortOnDrop(pub(super) tokio::task::AbortHandle);
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
@@ -190,13 +197,21 @@ async fn serve(
     _place: OpenSequences,
 ) {
     let request = Arc::new(request);
-    match calls.run(context, &request, sink.as_mut()).await {
+    let outcome = match calls.options.parsed_chat() {
+        Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut()).await,
+        None => calls.run(context, &request, sink.as_mut()).await,
+    };
+    match outcome {
         Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
         // The client is gone.
         Ok(None) => {}
         Err(error) => {
             let is_continued = request.generated.iter().any(|tokens| !tokens.is_empty());
-            let field = if calls.options.json_schema.is_some() { "response_format" } else { "prompt" };
+            let field = match &*calls.options {
+                AttachedOptions { chat: Some(_), .. } => "messages",
+                AttachedOptions { json_schema: Some(_), .. } => "response_format",
+                _ => "prompt",
+            };
             sink.fail(error_status(&error, field, is_continued));
         }
     }
@@ -239,6 +254,7 @@ impl Calls {
         let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
         let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
         let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
+        let prompt = self.options.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
         let mut usage = Usage { prompt, generated: earlier, replayed: earlier, ..Usage::default() };
         while let Some((choice, step)) = choices.next().await {
             let (response, end) = match step? {
@@ -246,6 +262,10 @@ impl Calls {
                     usage.generated += 1;
                     let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
                     (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))
+                }
+                Step::Prompt(tokens) => {
+                    usage.prompt = tokens;
+                    continue;
                 }
                 Step::End { finish, cached } => {
                     // Scoring has just put the prompt into the cache.
@@ -352,7 +372,7 @@ impl Calls {
             return Ok(None);
         }
         let ends = sampling.end_tokens(eos);
-        let body = self.api.body(&ChoiceRequest {
+        let parameters = ChoiceRequest {
             model: &self.model,
             prompt: &[prompt, appended].concat(),
             sampling: &Sampling {
@@ -365,7 +385,11 @@ impl Calls {
             salt: *salt,
             schema: self.options.json_schema.as_ref().filter(|_| segments.has_schema()),
             echo: false,
-        });
+        };
+        let events = match &self.options.chat {
+            Some(chat) => self.open_chat(chat, &parameters, context).await?,
+            None => self.client.stream(self.api.path(), &self.api.body(&parameters)).await?,
+        };
         let options = ChoiceOptions {
             api: self.api,
             partial: Arc::clone(&self.partial),
@@ -375,25 +399,38 @@ impl Calls {
             ends,
             generated: repeated.to_vec(),
             first_index,
+            is_chat: self.options.chat.is_some(),
         };
-        Ok(Some(ChoiceReader::new(self.client.stream(self.api.path(), &body).await?, options)))
+        Ok(Some(ChoiceReader::new(events, options)))
     }
 
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
     async fn embed(&self, texts: &[Vec<TokenId>], sender: &EmbeddingSender) {
         for texts in calls(texts) {
-            // If sending fails, nobody waits any more, and this task is about to end.
-            match self.embed_some(texts).await {
-                Ok(embeddings) => {
-                    for embedding in embeddings {
-                        self.traffic.count_token();
-                        let _ = sender.send(Ok(embedding)).await;
-                    }
+            if !self.pass_on(self.embed_some(texts).await, sender).await {
+                return;
+            }
+        }
+    }
+
+    /// Sends the results of one call. Returns whether the call has succeeded.
+    pub(super) async fn pass_on(
+        &self,
+        results: Result<Vec<Vec<f32>>, EngineError>,
+        sender: &EmbeddingSender,
+    ) -> bool {
+        // If sending fails, nobody waits any more, and this task is about to end.
+        match results {
+            Ok(embeddings) => {
+                for embedding in embeddings {
+                    self.traffic.count_token();
+                    let _ = sender.send(Ok(embedding)).await;
                 }
-                Err(error) => {
-                    let _ = sender.send(Err(error_status(&error, "input", false))).await;
-                    return;
-                }
+                true
+            }
+            Err(error) => {
+                let _ = sender.send(Err(error_status(&error, "input", false))).await;
+                false
             }
         }
     }
@@ -420,7 +457,7 @@ impl Calls {
         match self.choice(2, &Arc::new(request), 0).next().await {
             Some(Ok(Step::Token { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
-            Some(Ok(Step::End { .. })) | None => {
+            Some(Ok(Step::Prompt(_) | Step::End { .. })) | None => {
                 Err(EngineError::Failed("the engine has generated nothing".to_owned()))
             }
         }
@@ -428,7 +465,7 @@ impl Calls {
 }
 
 /// Divides texts into the calls that embed them.
-fn calls(mut texts: &[Vec<TokenId>]) -> impl Iterator<Item = &[Vec<TokenId>]> {
+pub(super) fn calls(mut texts: &[Vec<TokenId>]) -> impl Iterator<Item = &[Vec<TokenId>]> {
     std::iter::from_fn(move || {
         let mut tokens = 0;
         let fits = |text: &&Vec<TokenId>| {
@@ -443,14 +480,14 @@ fn calls(mut texts: &[Vec<TokenId>]) -> impl Iterator<Item = &[Vec<TokenId>]> {
 }
 
 /// Returns the seed of one choice: choices of a request differ, and the first one has the request's own seed.
-const fn choice_seed(seed: u64, number: u32) -> u64 {
+pub(super) const fn choice_seed(seed: u64, number: u32) -> u64 {
     // An odd constant spreads the numbers over all bits.
     seed.wrapping_add((number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
 /// Returns the status for the client, or for the gateway, which asks another replica. `field` is blamed for a refusal that
 /// names no parameter.
-fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status {
+pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status {
     let text = error.to_string();
     match error {
         // With tokens, a gateway takes a full queue for that of a client that does not read.
@@ -462,6 +499,7 @@ fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status 
         // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
         EngineError::WrongModel { .. } => status(Reason::ModelLoading, text),
         EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
+        EngineError::Overflow(_) => invalid_argument_because(Reason::PromptTooLong, field, text),
         EngineError::Incomplete => status(Reason::Internal, text),
         EngineError::Differs { .. } => status(Reason::CannotResume, text),
     }

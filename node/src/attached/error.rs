@@ -17,6 +17,9 @@ pub(super) enum EngineError {
     /// The request is at fault.
     #[error("the engine refuses the request: {0}")]
     Refused(String),
+    /// A chat that the engine renders exceeds the context.
+    #[error("{0}")]
+    Overflow(String),
     /// The engine rejects the node's key. The engine's message is left out, because it may quote the key.
     #[error(
         "the engine rejects the node's API key: put the engine's key into the file that `api_key_file` names"
@@ -44,6 +47,25 @@ pub(super) enum EngineError {
         "the engine did not reproduce the response so far: token {position} differs; retry for a new response"
     )]
     Differs { position: usize },
+}
+
+impl EngineError {
+    pub(super) fn unfinished() -> Self {
+        Self::Failed("the engine's stream ended in the middle of the response".to_owned())
+    }
+
+    /// Blames the request if the engine lacks a route that the startup probe has not tried. The replica still serves its other routes.
+    pub(super) fn on_optional_route(self) -> Self {
+        match self {
+            Self::NotFound(text) => {
+                Self::Refused(format!("it has no such route for this model ({text}); use another model"))
+            }
+            Self::Refused(text) if text.contains("tool-call-parser") => Self::Refused(format!(
+                "{text}; an admin must name a parser in `tool_call_parsers` of the engine's configuration"
+            )),
+            other => other,
+        }
+    }
 }
 
 /// Why an engine cannot be attached.

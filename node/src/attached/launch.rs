@@ -9,17 +9,18 @@ use std::sync::Arc;
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{LayerRange, ModelSpec, Permille};
+use helixflow_model::{LayerRange, ModelSpec, ModelTask, Permille};
 use sha2::{Digest, Sha256};
 
 use super::api_key::EngineKey;
 use super::client::EngineClient;
-use super::config::{EngineConfig, Placeholders, served_name};
+use super::config::{EngineConfig, Placeholders, RendererChoice, served_name};
 use super::dialect::{Dialect, EngineInfo};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
 use super::log_names::LogNames;
+use super::parsers;
 use super::partial_tokens::PartialTokens;
 use super::process::{EngineCommand, EngineProcess, Stopping};
 use super::readiness::StartupProbe;
@@ -31,7 +32,7 @@ use super::traffic::Traffic;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
-use crate::shard::{Backend, ModelText};
+use crate::shard::{Backend, ModelInput};
 
 /// Digits of a hash that tells the settings of an engine apart.
 const SETTINGS_DIGITS: usize = 12;
@@ -54,7 +55,7 @@ pub(crate) struct EngineShardFiles<'a> {
     pub(crate) assignment: &'a DesiredShard,
     /// The model's folder, or its GGUF file: the first one, if it has several parts.
     pub(crate) model: PathBuf,
-    pub(crate) text: &'a ModelText,
+    pub(crate) input: &'a ModelInput,
     pub(crate) gpu: Option<&'a DeviceAllocation>,
 }
 
@@ -135,16 +136,18 @@ impl AttachedEngines {
             }
         };
         let mut calls = new_calls(config, shard, client.map_err(start)?).await.map_err(start)?;
-        let only_embeds = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
+        let task = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
         let info = identify(config.dialect, &mut calls).await;
+        let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         Ok(AttachedEngine {
+            chat_route: parsers::chat_route(config, calls.api, &shard.assignment.spec, takes_images),
             _metrics: calls.read_metrics(),
             calls,
             process,
             context: usable_context(shard.assignment.spec.context, &info),
             numerics: numerics(config, &shard.assignment.spec.launch.engine_args, &info, shard.gpu),
             stall_limit: config.stall_limit(),
-            only_embeds,
+            task,
         })
     }
 
@@ -155,7 +158,7 @@ impl AttachedEngines {
         EngineKey::read(self.env.disk.as_ref(), path).map(Some).map_err(unusable)
     }
 
-    /// Waits for the engine, and pins the model of an externally managed one. Returns whether the model only computes embeddings.
+    /// Waits for the engine, and pins the model of an externally managed one. Returns what the model computes.
     async fn wait_until_ready(
         &self,
         config: &EngineConfig,
@@ -163,23 +166,23 @@ impl AttachedEngines {
         calls: &mut Calls,
         process: Option<&EngineProcess>,
         notes: &ShardStatusText,
-    ) -> Result<bool, LaunchError> {
+    ) -> Result<ModelTask, LaunchError> {
         let (spec, disk) = (&shard.assignment.spec, self.env.disk.as_ref());
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
         let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
         let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
-        let (model, prompt) =
-            (ExpectedModel { config, id: &spec.id, pinned }, shard.text.tokenizer.bos().unwrap_or_default());
+        let prompt = shard.input.text().ok().and_then(|text| text.tokenizer.bos()).unwrap_or_default();
+        let model = ExpectedModel { config, id: &spec.id, pinned };
         let ready = StartupProbe { model: &model, task: spec.task(), prompt, process, disk }
             .wait(calls, notes)
             .await?;
-        let Some(file) = file else { return Ok(ready.only_embeds) };
+        let Some(file) = file else { return Ok(ready.task) };
         if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
             file.write(disk, &calls.model).map_err(unusable)?;
             tracing::info!(engine = config.name, model = %spec.id, name = calls.model, "pinned the model's name at the engine");
         }
         calls.client.check_model(ModelCheck::new(spec.id.clone(), calls.model.clone(), ready.lists_models));
-        Ok(ready.only_embeds)
+        Ok(ready.task)
     }
 
     fn start(
@@ -207,6 +210,7 @@ impl AttachedEngines {
         let mut arguments = config
             .command(spec.task(), &values)
             .map_err(|unknown| io::Error::other(format!("unknown placeholder {{{unknown}}}")))?;
+        arguments.extend(parsers::arguments(config, spec, shard.input));
         // A deployment's arguments get no placeholders, which would reveal the engine's key.
         arguments.extend_from_slice(&spec.launch.engine_args);
         let path = config.environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
@@ -259,8 +263,11 @@ async fn new_calls(
     shard: &EngineShardFiles<'_>,
     client: EngineClient,
 ) -> io::Result<Calls> {
-    let tokenizer = Arc::clone(&shard.text.tokenizer);
-    let indexed = background::run(move || (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)));
+    let tokenizer = shard.input.text().ok().map(|text| Arc::clone(&text.tokenizer));
+    let indexed = background::run(move || match tokenizer {
+        Some(tokenizer) => (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)),
+        None => (PartialTokens::for_unknown_vocabulary(), TokenNames::default()),
+    });
     let (partial, names) =
         indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
     Ok(Calls {
@@ -300,7 +307,9 @@ fn numerics(
     let version = info.version.as_deref().unwrap_or("unknown");
     let command = [&config.command, arguments].concat();
     let settings = (command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
-    let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}")));
+    // Only appended, so that the class of other engines is the same as on nodes of earlier releases.
+    let renderer = if config.chat_renderer == RendererChoice::Engine { " engine" } else { "" };
+    let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}{renderer}")));
     format!("{}-{}", config.name, hash.get(..SETTINGS_DIGITS).unwrap_or(&hash))
 }
 

@@ -11,6 +11,10 @@
 //! dialect    the request and response formats of each kind of engine; pure
 //! choice     the tokens of one choice, also if another replica has generated some of them
 //! segments   where the JSON schema of a choice applies; pure
+//! chat       chats that the engine renders
+//! parsed_choice  one choice of a chat whose answer the engine parses; pure
+//! parsers    whether the engine parses a model's answers, and with which parsers; pure
+//! routes     rerank, transcriptions and tokenize
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica
 //! launch     starts an engine for a shard
@@ -19,9 +23,10 @@
 //! served_model  the model's name at an engine, and whether the engine still serves it
 //! ```
 //!
-//! An engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
+//! Wherever the node can render a prompt, an engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
 
 mod api_key;
+mod chat;
 mod choice;
 mod client;
 mod config;
@@ -32,9 +37,12 @@ mod error;
 mod guard;
 mod launch;
 mod log_names;
+mod parsed_choice;
+mod parsers;
 mod partial_tokens;
 mod process;
 mod readiness;
+mod routes;
 mod search_path;
 mod segments;
 mod selection;
@@ -42,9 +50,10 @@ mod served_model;
 mod token_names;
 mod traffic;
 
-pub use config::EngineConfig;
+pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
+pub(crate) use engine::AttachedEngine;
 pub use guard::{GUARD_ARGUMENTS, run_engine_guard};
 pub(crate) use launch::{AttachedEngines, EngineShardFiles};
 pub(crate) use selection::EngineChoice;

@@ -25,6 +25,11 @@ impl PartialTokens {
         tokens
     }
 
+    /// Accepts every token id, which only the engine can check.
+    pub(super) fn for_unknown_vocabulary() -> Self {
+        Self { vocab_size: u32::MAX, ..Self::default() }
+    }
+
     fn add(&mut self, token: TokenId, bytes: &[u8]) {
         if std::str::from_utf8(bytes).is_err() {
             self.bytes.insert(token, bytes.to_vec());

@@ -30,12 +30,12 @@ pub(super) struct StartupProbe<'a> {
 
 /// What the probe has learned about an engine.
 pub(super) struct ReadyEngine {
-    pub(super) only_embeds: bool,
+    pub(super) task: ModelTask,
     pub(super) lists_models: bool,
 }
 
 impl StartupProbe<'_> {
-    /// Tries the engine until it generates or computes an embedding, and sets the model's name in `calls`.
+    /// Tries the engine until it computes, and sets the model's name in `calls`.
     pub(super) async fn wait(
         &self,
         calls: &mut Calls,
@@ -77,21 +77,22 @@ impl StartupProbe<'_> {
     async fn attempt(&self, calls: &mut Calls) -> Result<ReadyEngine, EngineError> {
         let listed = calls.client.models().await?;
         calls.model = self.model.choose(&listed)?;
-        Ok(ReadyEngine { only_embeds: self.compute(calls).await?, lists_models: !listed.is_empty() })
+        Ok(ReadyEngine { task: self.compute(calls).await?, lists_models: !listed.is_empty() })
     }
 
-    /// Lets the engine compute a little. Returns whether its model only computes embeddings.
-    async fn compute(&self, calls: &Calls) -> Result<bool, EngineError> {
-        let text = [vec![self.prompt]];
-        if self.task == ModelTask::Embed {
-            return calls.embed_some(&text).await.map(|_| true);
-        }
-        match calls.try_out(self.prompt).await {
-            // An engine with an embedding model refuses to generate, or lacks the route.
-            Err(refusal @ (EngineError::Refused(_) | EngineError::NotFound(_))) => {
-                calls.embed_some(&text).await.map(|_| true).map_err(|_| refusal)
-            }
-            generated => generated.map(|()| false),
+    /// Lets the engine compute a little. Returns what its model computes.
+    async fn compute(&self, calls: &Calls) -> Result<ModelTask, EngineError> {
+        let embed = async || calls.embed_some(&[vec![self.prompt]]).await.map(|_| ModelTask::Embed);
+        match self.task {
+            ModelTask::Embed => embed().await,
+            ModelTask::Rerank | ModelTask::Transcribe => calls.probe(self.task).await.map(|()| self.task),
+            ModelTask::Generate => match calls.try_out(self.prompt).await {
+                // An engine with an embedding model refuses to generate, or lacks the route.
+                Err(refusal @ (EngineError::Refused(_) | EngineError::NotFound(_))) => {
+                    embed().await.map_err(|_| refusal)
+                }
+                generated => generated.map(|()| self.task),
+            },
         }
     }
 }

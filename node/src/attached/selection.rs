@@ -1,6 +1,6 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, ModelTask, WeightFormat};
+use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, WeightFormat};
 
 use super::config::EngineConfig;
 use super::dialect::Dialect;
@@ -31,8 +31,6 @@ pub(super) enum EngineRefusal {
         "only the built-in engine quantizes while it loads: add the model without --quantize to run it on {0}"
     )]
     Quantization(String),
-    #[error("only the built-in engine runs reranking models: add the model without --engine {0}")]
-    Rerank(String),
     #[error(
         "the engine {engine} does not allow the argument {argument:?}: add its flag to `allowed_flags` in the nodes' configuration, \
          which lists {allowed}"
@@ -105,9 +103,7 @@ pub(super) fn choose(engines: &[EngineConfig], spec: &ModelSpec) -> EngineChoice
 
 /// Checks that an engine can run a model.
 fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
-    if spec.task() == ModelTask::Rerank {
-        Err(EngineRefusal::Rerank(engine.name.clone()))
-    } else if spec.quantization.is_some() {
+    if spec.quantization.is_some() {
         Err(EngineRefusal::Quantization(engine.name.clone()))
     } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
@@ -139,7 +135,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use helixflow_model::{
-        Bytes, FolderFile, ModelProfile, ModelSource, Quantization, Requirements, engine_feature,
+        Bytes, FolderFile, ModelProfile, ModelSource, ModelTask, Quantization, Requirements, engine_feature,
     };
 
     use super::*;
@@ -229,7 +225,8 @@ mod tests {
             let expected = EngineChoice { name: Some(name.to_owned()), refusal: None, gpus: Some(2) };
             assert_eq!(choose(&both(""), &spec("published-today", format)), expected);
         }
-        for spec in [quantized(), reranker(), spec("bert", WeightFormat::Gguf)] {
+        assert_eq!(choose(&both(""), &reranker()).name.as_deref(), Some("vllm"));
+        for spec in [quantized(), spec("bert", WeightFormat::Gguf)] {
             assert_eq!(choose(&both(""), &spec), EngineChoice { name: None, refusal: None, gpus: None });
         }
     }
@@ -254,7 +251,6 @@ mod tests {
             ("sglang", bert(), "has no engine sglang"),
             ("llama", bert(), "cannot read safetensors"),
             ("vllm", quantized(), "without --quantize"),
-            ("vllm", reranker(), "reranking"),
         ] {
             let choice = choose(&both(""), &requiring(name, spec));
             assert_eq!(choice.name.as_deref(), Some(name));

@@ -15,7 +15,7 @@ use helixflow_model::{
 
 use super::DescribeError;
 use super::shape::ModelShape;
-use crate::shard::ModelText;
+use crate::shard::ModelInput;
 use crate::weights::{ModelWeights, SmallFiles, is_weights};
 
 /// The version of a model is this many digits of its hash.
@@ -64,16 +64,17 @@ pub(super) fn gguf(
         BuiltInModel::check(file, size, Bytes(outside.map(|(_, tensor)| tensor.range.len() as u64).sum()));
     let shape = ModelShape::from_gguf(file.metadata());
     let mut shape = shape.map_err(|source| DescribeError::Shape { model: name.to_owned(), source })?;
-    ModelText::read(file.metadata(), &LaunchOptions::default())
+    let input = ModelInput::from_gguf(file.metadata(), &LaunchOptions::default())
         .map_err(|error| DescribeError::Text { model, source: error.into() })?;
+    let built_in = with_tokenizer(built_in.map_err(|error| with_causes(&error)), &input);
     let attached = ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
     let notes = std::mem::take(&mut shape.notes);
     let BuiltInModel { layers, context, profile } = match built_in {
         Ok(built_in) => built_in,
-        Err(error) => {
+        Err(refusal) => {
             return Ok(InspectedModel {
                 spec: spec(weights, &shape, attached),
-                built_in: Err(with_causes(&error)),
+                built_in: Err(refusal),
                 notes,
             });
         }
@@ -93,6 +94,14 @@ pub(super) fn gguf(
     Ok(InspectedModel { spec, built_in: Ok(None), notes })
 }
 
+/// The built-in engine needs the node's tokenizer.
+fn with_tokenizer(
+    built_in: Result<BuiltInModel, String>,
+    input: &ModelInput,
+) -> Result<BuiltInModel, String> {
+    built_in.and_then(|model| input.tokenizer_problem().map_or(Ok(model), |problem| Err(problem.to_owned())))
+}
+
 /// What the small files and the headers of a safetensors model say.
 pub(super) struct FolderContents {
     shape: ModelShape,
@@ -109,13 +118,13 @@ impl FolderContents {
     ) -> Result<Self, DescribeError> {
         let shape = ModelShape::from_folder(small);
         let mut shape = shape.map_err(|source| DescribeError::Shape { model: model.to_string(), source })?;
-        match ModelText::from_folder(small, &LaunchOptions::default()) {
-            Ok(ModelText { template: Err(why), .. }) if shape.task == ModelTask::Generate => {
-                shape.notes.push(why);
-            }
-            Ok(_) => {}
-            Err(error) if error.is_missing_tokenizer() => shape.notes.push(with_causes(&error)),
-            Err(error) => return Err(DescribeError::Text { model: model.clone(), source: error.into() }),
+        let input = ModelInput::from_folder(small, &LaunchOptions::default())
+            .map_err(|error| DescribeError::Text { model: model.clone(), source: error.into() })?;
+        let problem = input
+            .tokenizer_problem()
+            .or_else(|| input.text().ok()?.template.as_ref().err().map(String::as_str));
+        if let Some(problem) = problem.filter(|_| shape.task == ModelTask::Generate) {
+            shape.notes.push(format!("only an attached engine can render its chats: {problem}"));
         }
         let tensors = SafetensorsModel::new(small, headers, quantization.unwrap_or_default());
         let built_in = tensors.map_err(|error| with_causes(&error)).and_then(|tensors| {
@@ -123,7 +132,7 @@ impl FolderContents {
                 BuiltInModel::check(&tensors, tensors.weight_bytes(), tensors.outside_layers_bytes());
             built_in.map_err(|error| with_causes(&error))
         });
-        Ok(Self { shape, built_in, quantization })
+        Ok(Self { shape, built_in: with_tokenizer(built_in, &input), quantization })
     }
 
     pub(super) fn into_model(self, weights: ModelWeights) -> InspectedModel {

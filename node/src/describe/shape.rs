@@ -8,6 +8,7 @@ mod context;
 mod gguf;
 mod kv;
 mod layers;
+mod speech;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -78,7 +79,9 @@ pub enum ShapeError {
     #[error("it is an adapter, such as LoRA, without its base model; merge the two and add the result")]
     Adapter,
     /// The model is of another kind, which the value names.
-    #[error("it is {0}; choose a decoder-only language model, an embedding model or a reranker")]
+    #[error(
+        "it is {0}; choose a decoder-only language model, an embedding model, a reranker or a speech recognition model"
+    )]
     Unsupported(&'static str),
 }
 
@@ -91,6 +94,9 @@ impl ModelShape {
     pub(crate) fn from_folder(files: &BTreeMap<String, Vec<u8>>) -> Result<Self, ShapeError> {
         let config = Config::read(files)?;
         let task = task::read(&config, files)?;
+        if task == ModelTask::Transcribe {
+            return speech::shape(&config);
+        }
         let layers = layers::count(&config)?;
         let is_encoder = task != ModelTask::Generate && task::is_encoder(&config);
         let mut notes = Vec::new();

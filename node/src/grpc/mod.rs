@@ -30,8 +30,8 @@ use pipeline::PipelineGrpcService;
 use service::ShardGrpcService;
 use weights::WeightGrpcService;
 
-/// Maximum size of a message in bytes: the longest text that is tokenized, with its framing.
-const MAX_MESSAGE_BYTES: usize = 8 << 20;
+/// Maximum size of a message in bytes: the largest request that a gateway sends.
+const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// Maximum concurrent calls on one connection: all that one gateway serves.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
 

@@ -15,7 +15,8 @@ use tonic::{Request, Response, Status};
 
 use super::counted::Counted;
 use crate::shard::{
-    EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, ValidatedRequest, read_schema,
+    EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
+    ValidatedRequest, read_schema,
 };
 
 /// The gRPC service that gateways call.
@@ -43,6 +44,7 @@ impl ShardGrpcService {
 impl ShardService for ShardGrpcService {
     type GenerateStream = Counted<ResponseStream>;
     type EmbedStream = Counted<EmbeddingStream>;
+    type TranscribeStream = Counted<TranscriptionStream>;
 
     async fn generate(
         &self,
@@ -57,11 +59,11 @@ impl ShardService for ShardGrpcService {
         let stream_id = StreamId::new(request.stream_id)
             .map_err(|error| invalid_argument("stream_id", error.to_string()))?;
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
-        let prompt = with_deadline(context.deadline, prompt.tokenize(shard.text(), shard.context())).await?;
+        let prompt = with_deadline(context.deadline, shard.encode(prompt, shard.context())).await?;
         let stream = shard.submit(ValidatedRequest {
-            prompt: prompt.tokens,
-            answer: prompt.answer,
+            prompt,
             generated,
+            sent_text: request.sent_text,
             extends_prompt: request.extends_prompt,
             sampling,
             unset_sampling: request.unset_sampling.unwrap_or_default(),
@@ -87,11 +89,10 @@ impl ShardService for ShardGrpcService {
         let request = request.into_inner();
         let (shard, with_pieces) = (self.shard(request.fence, request.incarnation)?, request.with_pieces);
         let shard = shard.engine()?;
-        let prompt = Prompt::from(request).tokenize(shard.text(), usize::MAX);
-        let ids = with_deadline(context.deadline, prompt).await?.tokens;
+        let ids = with_deadline(context.deadline, shard.tokenize(request.into())).await?;
         let (model, model_version) = shard.model();
         Ok(Response::new(v1::TokenizeResponse {
-            pieces: if with_pieces { pieces(&shard.text().tokenizer, &ids)? } else { Vec::new() },
+            pieces: if with_pieces { pieces(&shard.text()?.tokenizer, &ids)? } else { Vec::new() },
             ids: ids.into_iter().map(|id| id.0).collect(),
             model,
             model_version,
@@ -109,6 +110,16 @@ impl ShardService for ShardGrpcService {
         let (counter, input) = (self.counter(request.fence), EmbeddingInput::from_proto(request)?);
         Counted::new(with_deadline(deadline, shard.engine()?.embed(input, deadline)).await, counter)
             .map(Response::new)
+    }
+
+    async fn transcribe(
+        &self,
+        request: Request<v1::ShardTranscribeRequest>,
+    ) -> Result<Response<Self::TranscribeStream>, Status> {
+        let deadline = CallContext::of(&request)?.deadline;
+        let request = request.into_inner();
+        let (shard, counter) = (self.shard(request.fence, request.incarnation)?, self.counter(request.fence));
+        Counted::new(shard.engine()?.transcribe(request, deadline), counter).map(Response::new)
     }
 }
 

@@ -3,14 +3,20 @@
 use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_engine::schedule::{Request, RequestRefusal};
+use helixflow_engine::schedule::{Request, RequestRefusal, SinkResponse};
 use helixflow_engine::{Engine, EngineProgress, Sink, SubmitError, TextRefusal};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{ChatRenderer, SentText};
 use helixflow_text::SchemaGuide;
 use serde_json::Value;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
+
+use super::engine_chat::EngineChat;
+use crate::attached::AttachedEngine;
 
 /// On a busy machine, the built-in engine computes a full batch of long prompts before the health check's token.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(30);
@@ -25,6 +31,11 @@ pub(crate) type EmbeddingSender = mpsc::Sender<Result<Vec<f32>, Status>>;
 pub(crate) trait RequestSink: Sink {
     /// Ends the request with an error that the built-in engine does not have.
     fn fail(&mut self, status: Status);
+
+    /// Sends a chunk or the end of a choice from an engine that parses the answer itself.
+    fn forward(&mut self, _: Event) -> SinkResponse {
+        SinkResponse::Continue
+    }
 }
 
 /// What only attached engines need to know of a request.
@@ -36,6 +47,19 @@ pub(crate) struct AttachedOptions {
     pub(crate) guide: Option<SchemaGuide>,
     /// Whether the tokens of a continuation become a part of the prompt, instead of being generated again and compared.
     pub(crate) extends_prompt: bool,
+    /// The chat that the engine renders, in place of the request's prompt.
+    pub(crate) chat: Option<EngineChat>,
+    /// For a continuation of an answer that the engine parses: the text that each choice has sent.
+    pub(crate) sent_text: Vec<SentText>,
+    /// Cancelled when the engine has accepted the chat.
+    pub(crate) accepted: CancellationToken,
+}
+
+impl AttachedOptions {
+    /// Returns the chat if the engine also parses its answer.
+    pub(crate) fn parsed_chat(&self) -> Option<&EngineChat> {
+        self.chat.as_ref().filter(|chat| chat.renderer == ChatRenderer::Engine)
+    }
 }
 
 /// Computes the tokens of one replica.
@@ -57,14 +81,14 @@ pub(crate) trait Backend: Send + Sync {
         sink: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status>;
 
-    /// Returns whether it computes embeddings and generates nothing.
-    fn only_embeds(&self) -> bool {
-        false
+    /// Returns what it computes. For a reranker, [`Self::embed`] gives the logit as an embedding with one value.
+    fn task(&self) -> ModelTask {
+        ModelTask::Generate
     }
 
-    /// Returns whether [`Self::embed`] gives the logit of a reranker, as an embedding with one value.
-    fn can_rerank(&self) -> bool {
-        false
+    /// Returns itself if it is an attached engine, which has further routes.
+    fn as_attached(&self) -> Option<&AttachedEngine> {
+        None
     }
 
     /// Starts to compute the embeddings of texts. A health check is let in while the engine is full.
@@ -168,22 +192,19 @@ pub(crate) fn text_status(refusal: &TextRefusal) -> Status {
     }
 }
 
-/// Returns the gRPC status for a request to generate, sent to a model that only computes embeddings.
-pub(crate) fn generates_nothing() -> Status {
-    wrong_task(ModelTask::Embed, ModelTask::Generate)
-}
-
 /// Returns the gRPC status for a request that needs a model with another task.
-pub(super) fn wrong_task(model: ModelTask, request: ModelTask) -> Status {
+pub(crate) fn wrong_task(model: ModelTask, request: ModelTask) -> Status {
     let (does, calls) = match model {
         ModelTask::Generate => ("generates text", "Chat or POST /v1/chat/completions"),
         ModelTask::Embed => ("computes embeddings", "Embed or POST /v1/embeddings"),
         ModelTask::Rerank => ("reranks documents", "Rerank or POST /v1/rerank"),
+        ModelTask::Transcribe => ("transcribes speech", "POST /v1/audio/transcriptions"),
     };
     let needed = match request {
         ModelTask::Generate => "a generative model",
         ModelTask::Embed => "an embedding model",
         ModelTask::Rerank => "a reranker",
+        ModelTask::Transcribe => "a speech recognition model",
     };
     invalid_argument("model", format!("the model only {does}: call {calls}, or use {needed}"))
 }

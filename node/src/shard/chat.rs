@@ -1,16 +1,20 @@
-//! Renders a chat with the model's template, and prepares the parser of its answer.
+//! Renders a chat with the model's template or prepares it for the engine, and prepares the parser of its answer.
 
 use std::sync::Arc;
 
+use helixflow_proto::convert::TOKENS_PER_IMAGE;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
-use helixflow_proto::v1;
+use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
-    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, RenderOptions,
-    RenderTime, SchemaScope,
+    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
+    RenderOptions, RenderTime, SchemaScope,
 };
 use tonic::Status;
 
-use super::text::ModelText;
+use super::engine_chat::{MarkedChat, MarkedImages};
+use super::model_input::ModelInput;
+use super::prompt::{EncodedPrompt, Tokenize};
+use super::renderer::{self, ChatRoute};
 
 const MILLIS_PER_SECOND: i64 = 1000;
 
@@ -31,20 +35,32 @@ pub(crate) struct Chat {
 impl Chat {
     pub(super) fn bytes(&self) -> usize {
         match &self.form {
-            ChatForm::Input(input) => input.text_bytes(),
+            ChatForm::Input(input) => {
+                input.text_bytes() + input.images().map(|image| image.data.len()).sum::<usize>()
+            }
             ChatForm::Messages(messages) => messages.iter().map(|message| message.content.len()).sum(),
             ChatForm::Json(json) => json.len(),
         }
     }
 
-    /// Returns the prompt, and the options of the parser if the node is to parse the answer.
-    pub(super) fn render(self, text: &ModelText) -> Result<(ChatPrompt, Option<Arc<AnswerOptions>>), Status> {
-        let template =
-            text.template.as_ref().map_err(|reason| invalid_argument("messages", reason.as_str()))?;
+    pub(super) fn encode(
+        self,
+        model: &ModelInput,
+        route: Option<ChatRoute>,
+        tokenize: Tokenize<'_>,
+    ) -> Result<EncodedPrompt, Status> {
         let (time, schema) =
             (RenderTime(self.render_time_unix_ms.div_euclid(MILLIS_PER_SECOND)), self.schema);
         let conversation = match self.form {
-            ChatForm::Input(input) => return render_input(template, &input, time, schema),
+            ChatForm::Input(mut input) => {
+                let renderer = renderer::choose(route, model.support(), &mut input)?;
+                let chat = TypedChat { options: options(&input, time)?, input: *input, schema };
+                return match renderer {
+                    ChatRenderer::Node => chat.render(template(model)?, tokenize),
+                    ChatRenderer::EnginePrompt => chat.for_engine_prompt(template(model)?, tokenize),
+                    ChatRenderer::Engine => chat.for_engine(),
+                };
+            }
             ChatForm::Messages(messages) => {
                 let messages =
                     messages.into_iter().map(|message| Message::new(message.role, message.content));
@@ -52,22 +68,88 @@ impl Chat {
             }
             ChatForm::Json(json) => serde_json::from_str(&json).map_err(|error| unreadable(&error))?,
         };
-        Ok((render(template, conversation, time.into(), schema)?, None))
+        let template = template(model)?;
+        let Conversation { messages, tools } = template.adapt(conversation, schema == SchemaScope::Answer);
+        Ok(tokenize(&template.render(&messages, &tools, time).map_err(|error| chat_status(&error))?)?.into())
     }
 }
 
-fn render_input(
-    template: &ChatTemplate,
-    input: &v1::ChatInput,
-    time: RenderTime,
+struct TypedChat {
+    input: v1::ChatInput,
+    options: RenderOptions,
     schema: SchemaScope,
-) -> Result<(ChatPrompt, Option<Arc<AnswerOptions>>), Status> {
-    let conversation: Conversation =
-        serde_json::from_value(input.template_input()?).map_err(|error| unreadable(&error))?;
-    let schemas = conversation.tools.iter().map(|tool| tool["function"]["parameters"].clone());
-    let tools = input.tools.iter().map(|tool| tool.name.clone()).zip(schemas).collect();
+}
+
+impl TypedChat {
+    fn render(self, template: &ChatTemplate, tokenize: Tokenize<'_>) -> Result<EncodedPrompt, Status> {
+        let Conversation { messages, tools } =
+            template.adapt(self.conversation()?, self.schema == SchemaScope::Answer);
+        let prompt =
+            template.render(&messages, &tools, self.options.clone()).map_err(|error| chat_status(&error))?;
+        Ok(EncodedPrompt { answer: Some(self.answer(template, &prompt)?), ..tokenize(&prompt)?.into() })
+    }
+
+    /// The node renders the texts too, to learn their length and where the answer begins.
+    fn for_engine_prompt(
+        mut self,
+        template: &ChatTemplate,
+        tokenize: Tokenize<'_>,
+    ) -> Result<EncodedPrompt, Status> {
+        // A schema can begin after the reasoning or inside a call only with a second request, whose prompt would be token ids.
+        if self.schema == SchemaScope::Answer {
+            self.options.thinking = Some(false);
+        } else {
+            self.schema = SchemaScope::Nothing;
+        }
+        let image_tokens = self.input.images().count() * TOKENS_PER_IMAGE;
+        let images = MarkedImages::take(&mut self.input);
+        let conversation = template.adapt(self.conversation()?, self.schema == SchemaScope::Answer);
+        let rendered =
+            template.render_like_engine(&conversation.messages, &conversation.tools, &self.options);
+        let (prompt, variables) = rendered.map_err(|error| chat_status(&error))?;
+        let (tokens, mut answer) = (tokenize(&prompt)?, self.answer(template, &prompt)?);
+        if let Some(answer) = Arc::get_mut(&mut answer).filter(|answer| answer.schema == SchemaScope::Answer)
+        {
+            answer.opening = Opening::AfterReasoning;
+        }
+        let estimate = u32::try_from(tokens.len() + image_tokens).unwrap_or(u32::MAX);
+        let chat = MarkedChat { input: &self.input, conversation, images, variables };
+        let chat = chat.into_request(ChatRenderer::EnginePrompt, self.schema, estimate)?;
+        Ok(EncodedPrompt { tokens, answer: Some(answer), engine_chat: Some(chat) })
+    }
+
+    fn for_engine(mut self) -> Result<EncodedPrompt, Status> {
+        let estimate = self.input.estimated_tokens();
+        let images = MarkedImages::take(&mut self.input);
+        let (conversation, variables) = (self.conversation()?, self.options.variables_for(""));
+        let chat = MarkedChat { input: &self.input, conversation, images, variables };
+        let chat = chat.into_request(ChatRenderer::Engine, self.schema, estimate)?;
+        Ok(EncodedPrompt { engine_chat: Some(chat), ..Vec::new().into() })
+    }
+
+    fn conversation(&self) -> Result<Conversation, Status> {
+        serde_json::from_value(self.input.template_input()?).map_err(|error| unreadable(&error))
+    }
+
+    fn answer(&self, template: &ChatTemplate, prompt: &ChatPrompt) -> Result<Arc<AnswerOptions>, Status> {
+        let tool = |tool: &v1::ToolDefinition| Ok::<_, Status>((tool.name.clone(), tool.schema()?));
+        Ok(Arc::new(AnswerOptions {
+            format: Arc::clone(template.answer_format()),
+            opening: prompt.opening(),
+            tools: self.input.tools.iter().map(tool).collect::<Result<_, _>>()?,
+            parallel_calls: self.input.parallel_tool_calls.unwrap_or(true),
+            schema: self.schema,
+        }))
+    }
+}
+
+fn template(model: &ModelInput) -> Result<&ChatTemplate, Status> {
+    model.text()?.template.as_ref().map_err(|reason| invalid_argument("messages", reason.as_str()))
+}
+
+fn options(input: &v1::ChatInput, time: RenderTime) -> Result<RenderOptions, Status> {
     let effort = Some(input.reasoning_effort.clone()).filter(|effort| !effort.is_empty());
-    let options = RenderOptions {
+    Ok(RenderOptions {
         time,
         ending: match input.ending() {
             v1::PromptEnding::NewTurn => Ending::NewTurn,
@@ -77,32 +159,17 @@ fn render_input(
         thinking: input.thinking.or(effort.as_ref().map(|effort| effort != "none")),
         effort,
         variables: input.variables()?,
-    };
-    let prompt = render(template, conversation, options, schema)?;
-    let answer = AnswerOptions {
-        format: Arc::clone(template.answer_format()),
-        opening: prompt.opening(),
-        tools,
-        parallel_calls: input.parallel_tool_calls.unwrap_or(true),
-        schema,
-    };
-    Ok((prompt, Some(Arc::new(answer))))
+    })
 }
 
-fn render(
-    template: &ChatTemplate,
-    conversation: Conversation,
-    options: RenderOptions,
-    schema: SchemaScope,
-) -> Result<ChatPrompt, Status> {
-    let Conversation { messages, tools } = template.adapt(conversation, schema == SchemaScope::Answer);
-    template.render(&messages, &tools, options).map_err(|error| match error {
+fn chat_status(error: &ChatError) -> Status {
+    match error {
         ChatError::TooLong(_) => {
             invalid_argument_because(Reason::PromptTooLong, "messages", error.to_string())
         }
         ChatError::NoTools => invalid_argument("tools", error.to_string()),
         _ => invalid_argument("messages", error.to_string()),
-    })
+    }
 }
 
 fn unreadable(error: &serde_json::Error) -> Status {

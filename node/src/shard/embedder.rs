@@ -5,13 +5,13 @@ use std::time::Duration;
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_engine::schedule::Request;
 use helixflow_engine::{Embedder, EngineProgress};
-use helixflow_model::{LoadReport, TokenId};
+use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
 
 use super::backend::{
-    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, generates_nothing,
-    submit_status,
+    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, submit_status,
+    wrong_task,
 };
 
 impl Backend for Embedder {
@@ -33,15 +33,11 @@ impl Backend for Embedder {
         _: AttachedOptions,
         _: Box<dyn RequestSink>,
     ) -> Result<RunningRequest, Status> {
-        Err(generates_nothing())
+        Err(wrong_task(ModelTask::Embed, ModelTask::Generate))
     }
 
-    fn only_embeds(&self) -> bool {
-        true
-    }
-
-    fn can_rerank(&self) -> bool {
-        true
+    fn task(&self) -> ModelTask {
+        ModelTask::Embed
     }
 
     fn embed(

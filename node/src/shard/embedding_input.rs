@@ -30,7 +30,25 @@ pub(crate) struct EmbeddingInput {
     truncate_to: Option<usize>,
 }
 
+/// A rerank request for an attached engine, which tokenizes the texts itself.
+#[derive(Default)]
+pub(crate) struct RerankTexts {
+    pub(crate) query: v1::RerankQuery,
+    pub(crate) documents: Vec<String>,
+    /// As in [`EmbeddingInput`].
+    pub(crate) truncate_to: Option<usize>,
+}
+
 impl EmbeddingInput {
+    /// Returns the texts, if the request is for a reranker.
+    pub(super) fn rerank_texts(&self) -> Option<RerankTexts> {
+        Some(RerankTexts {
+            query: self.rerank.clone()?,
+            documents: self.texts.clone(),
+            truncate_to: self.truncate_to,
+        })
+    }
+
     /// Reads the input of a request.
     pub(crate) fn from_proto(request: v1::ShardEmbedRequest) -> Result<Self, Status> {
         let v1::ShardEmbedRequest { texts, tokens, truncate_prompt_tokens, rerank, .. } = request;

@@ -13,27 +13,35 @@ use helixflow_model::{GpuId, LoadReport, ModelTask, NumericsClass, Sampling, Ten
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
-use helixflow_text::{AnswerOptions, SchemaGuide, SchemaScope};
+use helixflow_text::{SchemaGuide, SchemaScope};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::backend::{AttachedOptions, Backend, wrong_task};
 use super::choice::Choice;
 use super::embedding::{self, EmbeddingStream};
 use super::embedding_input::EmbeddingInput;
+use super::engine_chat::EngineChat;
 use super::health_check::HealthCheck;
+use super::model_input::ModelInput;
+use super::prompt::{EncodedPrompt, Prompt};
 use super::replica_metrics::ReplicaMetrics;
 use super::schema;
 use super::sink::ChunkSink;
 use super::stream::ResponseStream;
 use super::text::ModelText;
+use super::transcription::{self, TranscriptionStream};
+use crate::attached::AttachedEngine;
 use crate::device::DeviceAllocation;
 
 /// Digits of the model file's hash in a numerics class.
 const FILE_DIGITS: usize = 16;
+/// The engine gets a copy of a chat for each choice. This bounds all copies together.
+const MAX_CHAT_COPIES_BYTES: usize = 64 << 20;
 /// Interval at which a drain checks whether all requests have ended.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -41,7 +49,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct EngineShard {
     assignment: DesiredShard,
     engine: Arc<dyn Backend>,
-    text: Arc<ModelText>,
+    input: Arc<ModelInput>,
     health_check: HealthCheck,
     metrics: ReplicaMetrics,
     /// The GPUs that the shard runs on; `None` on a machine without any.
@@ -52,10 +60,9 @@ pub(crate) struct EngineShard {
 
 /// A validated generate request.
 pub(crate) struct ValidatedRequest {
-    pub(crate) prompt: Vec<TokenId>,
-    /// How the answer is parsed, if it is that of a chat.
-    pub(crate) answer: Option<Arc<AnswerOptions>>,
+    pub(crate) prompt: EncodedPrompt,
     pub(crate) generated: Vec<Vec<TokenId>>,
+    pub(crate) sent_text: Vec<v1::SentText>,
     pub(crate) extends_prompt: bool,
     pub(crate) sampling: Sampling,
     /// The parameters that the client has left to the model.
@@ -76,17 +83,16 @@ impl EngineShard {
     pub(super) async fn start(
         assignment: DesiredShard,
         engine: Arc<dyn Backend>,
-        text: ModelText,
+        input: ModelInput,
         gpu: Option<DeviceAllocation>,
     ) -> Result<Self, ShardError> {
         let health_check =
-            HealthCheck::start(engine.as_ref(), probe_prompt(&text, assignment.spec.task())).await?;
+            HealthCheck::start(engine.as_ref(), probe_prompt(&input, assignment.spec.task())).await?;
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
-        let text = Arc::new(text);
         Ok(Self {
             assignment,
             engine,
-            text,
+            input: Arc::new(input),
             health_check,
             metrics,
             gpu,
@@ -94,9 +100,23 @@ impl EngineShard {
         })
     }
 
-    /// Returns the model's tokenizer and chat template.
-    pub(crate) fn text(&self) -> &Arc<ModelText> {
-        &self.text
+    /// Returns the model's tokenizer and chat template, unless only its engine has them.
+    pub(crate) fn text(&self) -> Result<&Arc<ModelText>, Status> {
+        self.input.text()
+    }
+
+    /// Renders and tokenizes a prompt as far as the node does that. Refuses one that has `limit` tokens or more.
+    pub(crate) async fn encode(&self, prompt: Prompt, limit: usize) -> Result<EncodedPrompt, Status> {
+        prompt.tokenize(&self.input, self.engine.as_attached().map(AttachedEngine::chat_route), limit).await
+    }
+
+    /// Returns the token ids of a prompt, from the engine if that would render it.
+    pub(crate) async fn tokenize(&self, prompt: Prompt) -> Result<Vec<TokenId>, Status> {
+        let encoded = self.encode(prompt, usize::MAX).await?;
+        match encoded.engine_chat.zip(self.engine.as_attached()) {
+            Some((chat, engine)) => engine.tokenize(chat).await,
+            None => Ok(encoded.tokens),
+        }
     }
 
     /// Returns the model's context length in tokens.
@@ -113,14 +133,9 @@ impl EngineShard {
     /// Returns this shard, unless its model has another task.
     pub(crate) fn for_task(&self, wanted: ModelTask) -> Result<&Self, Status> {
         let task = match self.assignment.spec.task() {
-            ModelTask::Rerank if !self.engine.can_rerank() => {
-                let text = "the model is a reranker, and attached engines do not rerank: serve it with the built-in engine";
-                return Err(invalid_argument("model", text));
-            }
-            ModelTask::Rerank => ModelTask::Rerank,
             // An attached engine may embed with an architecture that usually generates.
-            _ if self.engine.only_embeds() => ModelTask::Embed,
-            _ => ModelTask::Generate,
+            ModelTask::Generate => self.engine.task(),
+            task => task,
         };
         if task == wanted { Ok(self) } else { Err(wrong_task(task, wanted)) }
     }
@@ -132,12 +147,17 @@ impl EngineShard {
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
         self.for_task(input.task())?;
-        let texts = input.tokenize(&self.text, self.context()).await?;
+        let (text, attached) = (self.text()?, self.engine.as_attached());
+        let rerank = attached.and_then(|engine| Some((engine, input.rerank_texts()?)));
+        let texts = input.tokenize(text, self.context()).await?;
         let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
-        let unknown = self.text.tokenizer.unknown();
+        let unknown = text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
-        let request = self.engine.embed(texts, sender, false)?;
+        let request = match rerank {
+            Some((engine, rerank)) => engine.rerank(rerank, texts, sender)?,
+            None => self.engine.embed(texts, sender, false)?,
+        };
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         self.metrics.record_usage(&Usage { prompt: prompt_tokens, ..Usage::default() });
@@ -147,21 +167,32 @@ impl EngineShard {
         Ok(embedding::messages(start, count, receiver, deadline, request))
     }
 
+    /// Starts to convert speech to text. Some generative models can do that too, which only their engine knows.
+    pub(crate) fn transcribe(
+        &self,
+        request: v1::ShardTranscribeRequest,
+        deadline: Option<Instant>,
+    ) -> Result<TranscriptionStream, Status> {
+        let task = self.assignment.spec.task();
+        let engine =
+            self.engine.as_attached().filter(|_| matches!(task, ModelTask::Generate | ModelTask::Transcribe));
+        let work = engine.ok_or_else(|| wrong_task(task, ModelTask::Transcribe))?.transcribe(request)?;
+        self.request_notifier.send_replace(());
+        Ok(transcription::messages(self.model().1, work, deadline))
+    }
+
     /// Submits a request to the engine and returns the stream of its responses.
     pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
         let start = self.begin_stream(&mut request);
-        let guided = request.answer.as_ref().filter(|answer| answer.schema != SchemaScope::Nothing);
-        let guide = guided.map(|answer| SchemaGuide::new(&self.text.tokenizer, Arc::clone(answer)));
+        let guide = self.guide(&mut request)?;
         let constraints = self.constraints(&request, guide.clone()).await?;
         let choices = self.choices(&request)?;
         let ValidatedRequest {
             prompt,
             generated,
+            sent_text,
             sampling,
             seed,
-            tenant,
-            priority,
-            deadline,
             json_schema,
             extends_prompt,
             ..
@@ -170,22 +201,52 @@ impl EngineShard {
         let overflowed = Arc::new(AtomicBool::new(false));
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
         let engine_request = Request {
-            prompt,
+            prompt: prompt.tokens,
             generated,
             sampling,
             constraints,
             seed,
-            eos: self.text.tokenizer.ends().iter().copied().collect(),
-            salt: cache_salt(&tenant),
-            priority: engine_priority(priority),
+            eos: self.text().iter().flat_map(|text| text.tokenizer.ends()).copied().collect(),
+            salt: cache_salt(&request.tenant),
+            priority: engine_priority(request.priority),
         };
-        let handle = self.engine.submit(
-            engine_request,
-            AttachedOptions { json_schema, guide, extends_prompt },
-            Box::new(sink),
-        )?;
+        let (chat, accepted) = (prompt.engine_chat, CancellationToken::new());
+        let verdict_timeout = chat.as_ref().map(EngineChat::verdict_timeout);
+        let extends_prompt = extends_prompt && chat.is_none();
+        let options = AttachedOptions {
+            json_schema,
+            guide,
+            extends_prompt,
+            chat,
+            sent_text,
+            accepted: accepted.clone(),
+        };
+        let handle = self.engine.submit(engine_request, options, Box::new(sink))?;
         self.request_notifier.send_replace(());
-        Ok(ResponseStream::new(start, receiver, overflowed, deadline, handle))
+        let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);
+        match verdict_timeout {
+            Some(limit) => stream.wait_until_accepted(&accepted, limit).await,
+            None => Ok(stream),
+        }
+    }
+
+    /// Returns where the request's schema applies. An engine that renders the chat applies it to the whole answer, or not at all.
+    fn guide(&self, request: &mut ValidatedRequest) -> Result<Option<SchemaGuide>, Status> {
+        let guided = request.prompt.answer.as_ref().filter(|answer| answer.schema != SchemaScope::Nothing);
+        let Some(chat) = &request.prompt.engine_chat else {
+            let guide = |answer| Ok(SchemaGuide::new(&self.text()?.tokenizer, Arc::clone(answer)));
+            return guided.map(guide).transpose();
+        };
+        if chat.bytes.saturating_mul(request.sampling.choices as usize) > MAX_CHAT_COPIES_BYTES {
+            return Err(invalid_argument("n", "the chat is too large for so many choices: lower n"));
+        }
+        let is_enforced = match chat.renderer {
+            // With tools, the schema is that of their calls, which the engine enforces in the model's own format.
+            v1::ChatRenderer::Engine => !chat.members.contains_key("tools"),
+            _ => guided.is_some(),
+        };
+        request.json_schema.take_if(|_| !is_enforced);
+        Ok(None)
     }
 
     /// Returns what keeps the built-in engine to the request's schema.
@@ -209,14 +270,18 @@ impl EngineShard {
         if self.engine.takes_schemas() {
             return Ok(Vec::new());
         }
-        schema::constraints(&self.text, json_schema, guide, generated, sampling.choices).await
+        schema::constraints(self.text()?, json_schema, guide, generated, sampling.choices).await
     }
 
     fn choices(&self, request: &ValidatedRequest) -> Result<Vec<Choice>, Status> {
-        let ValidatedRequest { sampling, answer, generated, .. } = request;
+        let ValidatedRequest { sampling, prompt, generated, .. } = request;
+        if prompt.engine_chat.as_ref().is_some_and(|chat| chat.renderer == v1::ChatRenderer::Engine) {
+            return Ok(Vec::new());
+        }
+        let tokenizer = &self.text()?.tokenizer;
         let choice = |number: u32| {
             let generated = generated.get(number as usize).map_or(&[][..], Vec::as_slice);
-            Choice::new(number, &self.text.tokenizer, sampling, answer.as_ref(), generated)
+            Choice::new(number, tokenizer, sampling, prompt.answer.as_ref(), generated)
         };
         let choices: Result<_, _> = (0..sampling.choices).map(choice).collect();
         choices.map_err(|error| invalid_argument("generated", error.to_string()))
@@ -226,9 +291,11 @@ impl EngineShard {
     fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
         // A continuation has the parameters with which its stream began, also if that was on a node that knows no defaults.
         let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
-        let default_sampling = self.text.sampling.apply(unset, &mut request.sampling);
+        let default_sampling = self.input.sampling.apply(unset, &mut request.sampling);
         let fence = self.assignment.fence();
         let (model, model_version) = self.model();
+        let EncodedPrompt { tokens, answer, engine_chat: chat } = &request.prompt;
+        let count = || u32::try_from(tokens.len()).unwrap_or(u32::MAX);
         v1::StreamStart {
             stream_id: request.stream_id.clone(),
             request_id: request.request_id.clone(),
@@ -236,14 +303,15 @@ impl EngineShard {
             model,
             model_version,
             numerics_class: self.numerics().0,
-            prompt_hash: prompt_hash(&request.prompt),
+            prompt_hash: chat.as_ref().map_or_else(|| prompt_hash(tokens), |chat| chat.hash.clone()),
             render_time_unix_ms: request.render_time_unix_ms,
-            prompt_tokens: u32::try_from(request.prompt.len()).unwrap_or(u32::MAX),
+            prompt_tokens: chat.as_ref().map_or_else(count, |chat| chat.estimated_tokens),
             replica: fence.replica.0,
             generation: fence.generation.0,
             cached: false,
             default_sampling,
-            is_parsed_by_node: request.answer.is_some(),
+            is_parsed_by_node: answer.is_some() || chat.is_some(),
+            renderer: chat.as_ref().map(|chat| chat.renderer).unwrap_or_default().into(),
             knows_penalties: true,
         }
     }
@@ -304,7 +372,8 @@ impl Drop for EngineShard {
 }
 
 /// Returns the shortest input that the model takes: a token, or a query and a document for a reranker.
-fn probe_prompt(text: &ModelText, task: ModelTask) -> Vec<TokenId> {
+fn probe_prompt(input: &ModelInput, task: ModelTask) -> Vec<TokenId> {
+    let Ok(text) = input.text() else { return vec![TokenId::default()] };
     let pair = (task == ModelTask::Rerank).then(|| text.tokenizer.encode_input("a", Some("a"), None));
     pair.and_then(Result::ok).unwrap_or_else(|| vec![text.tokenizer.bos().unwrap_or_default()])
 }

@@ -7,13 +7,14 @@ use futures::FutureExt;
 use helixflow_actors::ShardError;
 use helixflow_engine::schedule::{Request, RequestEvent, SinkResponse};
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{Sampling, TokenId};
+use helixflow_model::{ModelTask, Sampling, TokenId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::{AttachedOptions, Backend, RequestSink};
+use super::backend::{AttachedOptions, Backend, RequestSink, RunningRequest};
+use crate::attached::AttachedEngine;
 
 /// An engine without progress for this long gets a probe request. It costs one step, some hundredths of a second of
 /// one core.
@@ -86,7 +87,10 @@ impl HealthCheck {
 /// Lets the engine compute a little, and discards the result.
 async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<(), ProbeError> {
     let refused = |status: Status| ProbeError::Refused(status.message().to_owned());
-    let (handle, end) = if engine.only_embeds() {
+    let own_probe = engine.as_attached().and_then(AttachedEngine::probe);
+    let (handle, end): (RunningRequest, _) = if let Some(probe) = own_probe {
+        (Box::new(()), probe.map(Some).boxed())
+    } else if engine.task() == ModelTask::Embed {
         let (sender, mut embeddings) = mpsc::channel(1);
         let handle = engine.embed(vec![prompt.to_vec()], sender, true).map_err(refused)?;
         (handle, async move { embeddings.recv().await.map(|embedding| embedding.map(drop)) }.boxed())

@@ -12,8 +12,10 @@ use crate::weights::FetchError;
 pub(super) enum ModelLoadError {
     #[error("the model's file cannot be used")]
     File(#[from] FetchError),
-    #[error("the model has no tokenizer.json, so it cannot be served; choose a copy of it that has one")]
-    NoTokenizer,
+    #[error(
+        "the node needs a tokenizer for this model, but {0}; choose a copy of the model that has a tokenizer.json"
+    )]
+    NoTokenizer(String),
     #[error("the model cannot be loaded")]
     Load(#[from] LoadError),
     #[error("the model's tokenizer cannot be used")]

@@ -15,6 +15,7 @@ use super::engine_shard::EngineShard;
 use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
 use super::load_error::ModelLoadError;
+use super::model_input::ModelInput;
 use super::node_shard::NodeShard;
 use super::text::ModelText;
 use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
@@ -51,10 +52,6 @@ impl ShardHost for ShardLoader {
         assignment: &DesiredShard,
         notes: &ShardStatusText,
     ) -> Result<ShardFiles, ShardError> {
-        let spec = &assignment.spec;
-        if spec.has_safetensors() && !spec.files.iter().any(|file| file.path == "tokenizer.json") {
-            return Err(ModelLoadError::NoTokenizer.into());
-        }
         let (progress, latest) = watch::channel(FetchProgress::default());
         let mut assignment = assignment.clone();
         if self.engines.find(&assignment)?.is_some() {
@@ -86,7 +83,7 @@ impl ShardHost for ShardLoader {
             let (encoder, text) = verified.and(loaded.map_err(ShardError::from))?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
-            let shard = EngineShard::start(assignment.clone(), engine, text, gpu).await?;
+            let shard = EngineShard::start(assignment.clone(), engine, text.into(), gpu).await?;
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
         let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
@@ -110,7 +107,9 @@ impl ShardHost for ShardLoader {
             None => Engine::start(model, &options),
         };
         let engine = Arc::new(engine.map_err(ModelLoadError::from)?);
-        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, gpu).await?)))
+        Ok(NodeShard::Engine(Box::new(
+            EngineShard::start(assignment.clone(), engine, text.into(), gpu).await?,
+        )))
     }
 }
 
@@ -150,14 +149,16 @@ impl ShardLoader {
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let (model, options) = (weights.path().to_owned(), assignment.spec.launch.clone());
-        let text = background::run(move || match &weights {
-            ShardFiles::Folder(folder) => Ok(ModelText::from_folder(&folder.small_files()?, &options)?),
-            gguf => read_text(&gguf.open()?, &options),
-        });
-        let text = text.await.ok_or(ModelLoadError::Panicked)??;
-        let files = EngineShardFiles { assignment, model, text: &text, gpu: gpu.as_ref() };
+        let input = background::run(move || read_input(&weights, &options));
+        let input = input.await.ok_or(ModelLoadError::Panicked)??;
+        if let (Some(problem), ModelTask::Embed | ModelTask::Rerank) =
+            (input.tokenizer_problem(), assignment.spec.task())
+        {
+            return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
+        }
+        let files = EngineShardFiles { assignment, model, input: &input, gpu: gpu.as_ref() };
         let engine = self.engines.launch(config, files, notes).await?;
-        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, text, gpu).await?)))
+        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, input, gpu).await?)))
     }
 
     /// Reads a model that computes embeddings or scores into memory, and its tokenizer.
@@ -291,6 +292,17 @@ fn read_text(model: &OpenModel, options: &LaunchOptions) -> Result<ModelText, Mo
     Ok(match model {
         OpenModel::Gguf(file) => ModelText::read(file.metadata(), options)?,
         OpenModel::Safetensors(_, small) => ModelText::from_folder(small, options)?,
+    })
+}
+
+/// Reads what the node needs for a model on an attached engine.
+fn read_input(files: &ShardFiles, options: &LaunchOptions) -> Result<ModelInput, ModelLoadError> {
+    if let ShardFiles::Folder(folder) = files {
+        return Ok(ModelInput::from_folder(&folder.small_files()?, options)?);
+    }
+    Ok(match files.open()? {
+        OpenModel::Gguf(file) => ModelInput::from_gguf(file.metadata(), options)?,
+        OpenModel::Safetensors(_, small) => ModelInput::from_folder(&small, options)?,
     })
 }
 

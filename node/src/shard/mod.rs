@@ -12,6 +12,10 @@
 //! default_sampling   the sampling parameters that a model recommends
 //! prompt             turns a request's prompt into token ids
 //! chat               renders a chat, and prepares the parser of its answer
+//! renderer           decides whether the node or an attached engine renders a chat
+//! engine_chat        writes a chat for the engine's own route
+//! model_input        the tokenizer, if the node has one, and whether the model takes images
+//! transcription      a request to convert speech to text
 //! guided_constraint  applies the schema after the reasoning, or to each tool call
 //! schema             structured output: allows only tokens that match a JSON schema
 //! slow_work          threads for CPU-heavy work that would delay other requests
@@ -28,6 +32,7 @@ mod default_sampling;
 mod embedder;
 mod embedding;
 mod embedding_input;
+mod engine_chat;
 mod engine_shard;
 mod gpu;
 mod guided_constraint;
@@ -36,32 +41,38 @@ mod layer_batch;
 mod layer_shard;
 mod load_error;
 mod loader;
+mod model_input;
 mod node_shard;
 mod pipeline_parallel;
 mod prompt;
+mod renderer;
 mod replica_metrics;
 mod schema;
 mod sink;
 mod slow_work;
 mod stream;
 mod text;
+mod transcription;
 
 pub(crate) use backend::{
-    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, generates_nothing,
-    refusal_status, text_status,
+    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, refusal_status, text_status,
+    wrong_task,
 };
 pub(crate) use embedding::EmbeddingStream;
-pub(crate) use embedding_input::EmbeddingInput;
+pub(crate) use embedding_input::{EmbeddingInput, RerankTexts};
+pub(crate) use engine_chat::EngineChat;
 pub(crate) use engine_shard::ValidatedRequest;
 pub(crate) use gpu::ShardDevices;
 pub(crate) use health_check::PROBE_PRIORITY;
 pub(crate) use layer_shard::LayerStream;
 pub(crate) use loader::ShardLoader;
+pub(crate) use model_input::ModelInput;
 pub(crate) use node_shard::NodeShard;
 pub(crate) use pipeline_parallel::MAX_BATCH_BYTES;
 pub(crate) use prompt::Prompt;
+pub(crate) use renderer::ChatRoute;
 #[cfg(test)]
 pub(crate) use replica_metrics::record_everything;
 pub(crate) use schema::read_schema;
 pub(crate) use stream::ResponseStream;
-pub(crate) use text::ModelText;
+pub(crate) use transcription::TranscriptionStream;

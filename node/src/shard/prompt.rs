@@ -9,13 +9,15 @@ use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_generate_request::Prompt as Wire;
-use helixflow_text::{AnswerOptions, EncodeError, EncodeOptions, SchemaScope};
+use helixflow_text::{AnswerOptions, ChatPrompt, EncodeError, EncodeOptions, SchemaScope};
 use tonic::Status;
 
 use super::backend::context_overflow;
 use super::chat::{Chat, ChatForm};
+use super::engine_chat::EngineChat;
+use super::model_input::ModelInput;
+use super::renderer::ChatRoute;
 use super::slow_work::SlowWork;
-use super::text::ModelText;
 
 /// Text up to this length in bytes is tokenized on the calling thread: about a millisecond, less than a thread switch
 /// costs.
@@ -37,7 +39,18 @@ pub(crate) struct EncodedPrompt {
     pub(crate) tokens: Vec<TokenId>,
     /// How the answer is parsed, if it is that of a chat.
     pub(crate) answer: Option<Arc<AnswerOptions>>,
+    /// The chat, if the engine renders it. `tokens` then lacks the images, or is empty.
+    pub(crate) engine_chat: Option<EngineChat>,
 }
+
+impl From<Vec<TokenId>> for EncodedPrompt {
+    fn from(tokens: Vec<TokenId>) -> Self {
+        Self { tokens, answer: None, engine_chat: None }
+    }
+}
+
+/// Turns a rendered chat into token ids.
+pub(super) type Tokenize<'a> = &'a dyn Fn(&ChatPrompt) -> Result<Vec<TokenId>, Status>;
 
 impl Prompt {
     /// Takes the prompt out of a request.
@@ -64,12 +77,17 @@ impl Prompt {
     }
 
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
-    pub(crate) async fn tokenize(self, text: &Arc<ModelText>, limit: usize) -> Result<EncodedPrompt, Status> {
+    pub(super) async fn tokenize(
+        self,
+        model: &Arc<ModelInput>,
+        route: Option<ChatRoute>,
+        limit: usize,
+    ) -> Result<EncodedPrompt, Status> {
         if self.len() <= SHORT_TEXT {
-            return self.encode(text, limit, &|| true);
+            return self.encode(model, route, limit, &|| true);
         }
-        let (bytes, text) = (self.len(), Arc::clone(text));
-        LONG_TEXTS.run(bytes, move |is_wanted| self.encode(&text, limit, is_wanted)).await?
+        let (bytes, model) = (self.len(), Arc::clone(model));
+        LONG_TEXTS.run(bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
     }
 
     fn len(&self) -> usize {
@@ -82,26 +100,27 @@ impl Prompt {
 
     fn encode(
         self,
-        model_text: &ModelText,
+        model: &ModelInput,
+        route: Option<ChatRoute>,
         limit: usize,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<EncodedPrompt, Status> {
-        let (tokenizer, proceed) = (&model_text.tokenizer, &|tokens| tokens < limit && is_wanted());
-        let (encoded, answer) = match self {
-            Self::Tokens(ids) => (Ok(ids), None),
-            // Empty text stays an empty prompt, even if the vocabulary adds a start token: the engine then refuses it.
-            Self::Text(text, _) if text.is_empty() => (Ok(Vec::new()), None),
-            Self::Text(text, options) => (tokenizer.encode(&text, options, proceed), None),
-            Self::Chat(chat) => {
-                let (prompt, answer) = chat.render(model_text)?;
-                (tokenizer.encode_chat(&prompt, proceed), answer)
-            }
-        };
-        let tokens = encoded.map_err(|error| match error {
+        let proceed = &|tokens| tokens < limit && is_wanted();
+        let refusal = |error| match error {
             EncodeError::Stopped(tokens) => context_overflow(tokens, limit),
             _ => encode_status(&error),
-        })?;
-        Ok(EncodedPrompt { tokens, answer })
+        };
+        match self {
+            Self::Tokens(ids) => model.text().map(|_| ids.into()),
+            // Empty text stays an empty prompt, even if the vocabulary adds a start token: the engine then refuses it.
+            Self::Text(text, _) if text.is_empty() => Ok(Vec::new().into()),
+            Self::Text(text, options) => {
+                Ok(model.text()?.tokenizer.encode(&text, options, proceed).map_err(refusal)?.into())
+            }
+            Self::Chat(chat) => chat.encode(model, route, &|prompt| {
+                model.text()?.tokenizer.encode_chat(prompt, proceed).map_err(refusal)
+            }),
+        }
     }
 }
 

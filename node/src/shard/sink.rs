@@ -115,6 +115,14 @@ impl RequestSink for ChunkSink {
         // The receiver is gone if the client is.
         let _ = self.send(Err(status));
     }
+
+    fn forward(&mut self, event: Event) -> SinkResponse {
+        if let Event::Chunk(chunk) = &event {
+            self.last_token_at.resize(self.last_token_at.len().max(chunk.choice as usize + 1), None);
+            chunk.token_ids.iter().for_each(|_| self.record_latency(chunk.choice));
+        }
+        self.send(Ok(response(event)))
+    }
 }
 
 impl Sink for ChunkSink {

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::Stream;
 use helixflow_model::HEARTBEAT_INTERVAL;
@@ -15,7 +16,8 @@ use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::generate_response::Event;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Sleep};
+use tokio::time::{Instant, Sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::backend::RunningRequest;
@@ -49,6 +51,19 @@ impl ResponseStream {
         let opening = [response(Event::Start(start))].into();
         let (heartbeat, sent) = (None, Instant::now());
         Self { opening, receiver, overflowed, deadline, heartbeat, sent, request: Some(request) }
+    }
+
+    /// Waits until the engine has accepted the request, so that a refusal precedes the start message and gets its own HTTP status.
+    pub(super) async fn wait_until_accepted(
+        mut self,
+        accepted: &CancellationToken,
+        limit: Duration,
+    ) -> Result<Self, Status> {
+        if let Ok(Some(first)) = timeout(limit, accepted.run_until_cancelled(self.receiver.recv())).await {
+            let first = first.unwrap_or_else(|| Err(self.dropped_status()))?;
+            self.opening.push_back(first);
+        }
+        Ok(self)
     }
 
     /// Sends an empty message at the start, and whenever there was none for [`HEARTBEAT_INTERVAL`].

@@ -40,9 +40,15 @@ pub(crate) enum TextError {
 }
 
 impl TextError {
-    /// Returns whether a folder has no `tokenizer.json`, as opposed to a damaged one.
-    pub(crate) const fn is_missing_tokenizer(&self) -> bool {
-        matches!(self, Self::HuggingFace(error) if error.is_missing_tokenizer())
+    /// Returns whether the tokenizer has a format that only an engine may know, as opposed to being damaged.
+    pub(super) const fn is_unknown_tokenizer(&self) -> bool {
+        match self {
+            Self::HuggingFace(error) => error.is_missing_tokenizer(),
+            Self::Vocabulary(VocabularyError::UnsupportedModel(_) | VocabularyError::UnsupportedPre(_)) => {
+                true
+            }
+            _ => false,
+        }
     }
 }
 

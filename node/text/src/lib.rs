@@ -31,7 +31,7 @@ pub use answer::{
 };
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
-    RenderOptions, RenderTime,
+    RenderOptions, RenderTime, TemplateSupport,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

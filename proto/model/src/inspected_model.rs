@@ -18,7 +18,8 @@ impl From<ModelSpec> for InspectedModel {
     fn from(spec: ModelSpec) -> Self {
         let profile = spec.effective_profile();
         // The built-in engine can split every generative model that it runs.
-        let built_in = if profile.can_be_split || profile.task != ModelTask::Generate {
+        let built_in = if profile.can_be_split || matches!(profile.task, ModelTask::Embed | ModelTask::Rerank)
+        {
             Ok(None)
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
@@ -47,9 +48,6 @@ impl InspectedModel {
     fn needs_engine(&self, refusal: &str) -> String {
         let id = &self.spec.id;
         let start = format!("the built-in engine cannot run {id}: {refusal}");
-        if self.spec.task() == ModelTask::Rerank {
-            return format!("{start}\nAttached engines do not rerank; choose a BERT cross-encoder");
-        }
         let (names, option) = if self.spec.has_safetensors() {
             ("vLLM or SGLang", "vllm")
         } else {

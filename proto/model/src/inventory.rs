@@ -162,7 +162,7 @@ impl EngineProfile {
         } else {
             self.models.contains(&spec.id)
         };
-        let needs_built_in = spec.task() == ModelTask::Rerank || spec.quantization.is_some();
+        let needs_built_in = spec.quantization.is_some();
         is_claimed && !needs_built_in && (self.accepts_safetensors || format == WeightFormat::Gguf)
     }
 }

@@ -19,6 +19,8 @@ pub enum ModelTask {
     Embed,
     /// The relevance of a document to a query: the model is a cross-encoder.
     Rerank,
+    /// The text of speech. Only attached engines run such a model.
+    Transcribe,
 }
 
 /// The task and the memory of a model on one engine.

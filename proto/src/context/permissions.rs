@@ -37,14 +37,15 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 29] = [
+const TABLE: [Row; 30] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
     row("grpc.health.v1.Health", ANYBODY, &["Check", "Watch", "List"]),
     row("grpc.reflection.v1.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("grpc.reflection.v1alpha.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
-    row("helixflow.v1.ShardService", &[Coordinator], &["Generate", "Tokenize", "Embed"]),
+    row("helixflow.v1.ShardService", &[Coordinator], &["Generate", "Tokenize", "Embed", "Transcribe"]),
+    row("helixflow.v1.ResponseService", &[Coordinator], &["FindResponse"]),
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
     row("helixflow.v1.WeightService", &[Node], &["Read"]),

@@ -6,6 +6,31 @@ use super::InvalidMessage;
 use crate::v1;
 use crate::v1::chat_delta::Kind;
 
+/// The usual number of bytes of English text in a token.
+pub const BYTES_PER_TOKEN: usize = 4;
+/// The usual number of tokens of an image. Models use between a few hundred and a few thousand.
+pub const TOKENS_PER_IMAGE: usize = 1000;
+/// The reason in the note for a part that no model here can read.
+pub const ONLY_TEXT: &str = "only text is supported";
+
+/// The user's new message has an image.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ImageInQuestion;
+
+/// Returns the text that stands for a part of a message, so that the model can tell its user what is missing.
+pub fn omission_note(kind: &str, reason: &str) -> String {
+    format!("[{kind} omitted: {reason}]")
+}
+
+/// Appends a part of a message. A newline separates it from the text before, unless white space does.
+pub fn append_part(text: &mut String, part: &str) {
+    let is_word = |character: char| !character.is_whitespace();
+    if text.ends_with(is_word) && part.starts_with(is_word) {
+        text.push('\n');
+    }
+    text.push_str(part);
+}
+
 impl From<Kind> for v1::ChatDelta {
     fn from(kind: Kind) -> Self {
         Self { kind: Some(kind) }
@@ -21,7 +46,39 @@ impl From<v1::ChatMessage> for v1::ChatTurn {
 impl v1::ChatInput {
     /// Returns the length of all its texts in bytes.
     pub fn text_bytes(&self) -> usize {
-        prost::Message::encoded_len(self)
+        let images: usize = self.images().map(|image| image.data.len() + image.url.len()).sum();
+        prost::Message::encoded_len(self) - images
+    }
+
+    /// Estimates the length of the prompt without a tokenizer.
+    pub fn estimated_tokens(&self) -> u32 {
+        let tokens = self.text_bytes() / BYTES_PER_TOKEN + self.images().count() * TOKENS_PER_IMAGE;
+        u32::try_from(tokens).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the images of all messages.
+    pub fn images(&self) -> impl Iterator<Item = &v1::ChatImage> {
+        self.messages.iter().flat_map(|turn| &turn.images)
+    }
+
+    /// Returns the index of the user's new message. A message that follows a tool result comes from the tool.
+    pub fn question(&self) -> Option<usize> {
+        let mut latest = self.messages.iter().enumerate().rev().filter(|(_, turn)| turn.role != "system");
+        let (index, _) = latest.next().filter(|(_, turn)| turn.role == "user")?;
+        latest.next().is_none_or(|(_, before)| before.role != "tool").then_some(index)
+    }
+
+    /// Replaces each image by a note, for a model that takes only text. Fails if the user's new message has an image, since the answer
+    /// would be wrong. Clients repeat older messages with each request, so refusing those would block the conversation for good.
+    pub fn omit_images(&mut self) -> Result<(), ImageInQuestion> {
+        let question = self.question().and_then(|index| self.messages.get(index));
+        if question.is_some_and(|turn| !turn.images.is_empty()) {
+            return Err(ImageInQuestion);
+        }
+        for turn in &mut self.messages {
+            turn.replace_images(|_| Some(omission_note("image", ONLY_TEXT)));
+        }
+        Ok(())
     }
 
     /// Returns `tools` and `messages` as the chat templates of Hugging Face read them.
@@ -59,6 +116,23 @@ impl v1::ChatTurn {
         self.reasoning.is_empty() && self.tool_calls.is_empty() && self.tool_call_id.is_none()
     }
 
+    /// Puts a text in the place of each image for which `replacement` returns one, and keeps the other images.
+    pub fn replace_images(&mut self, mut replacement: impl FnMut(&mut v1::ChatImage) -> Option<String>) {
+        if self.images.is_empty() {
+            return;
+        }
+        let (text, mut copied) = (std::mem::take(&mut self.content), 0);
+        for mut image in std::mem::take(&mut self.images) {
+            let offset = text.floor_char_boundary(image.offset as usize).max(copied);
+            append_part(&mut self.content, &text[std::mem::replace(&mut copied, offset)..offset]);
+            match replacement(&mut image) {
+                Some(note) => append_part(&mut self.content, &note),
+                None => self.images.push(v1::ChatImage { offset: self.content.len() as u32, ..image }),
+            }
+        }
+        append_part(&mut self.content, &text[copied..]);
+    }
+
     fn template_input(&self) -> Value {
         let call = |v1::ToolCall { id, name, arguments }: &v1::ToolCall| {
             // A bad call in the history would block its conversation for good.
@@ -84,4 +158,40 @@ fn object(field: &'static str, json: &str) -> Result<Map<String, Value>, Invalid
     }
     serde_json::from_str(json)
         .map_err(|error| InvalidMessage::new(field, format!("expected a JSON object: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn turn(role: &str, content: &str, offsets: &[u32]) -> v1::ChatTurn {
+        let image = |offset: &u32| v1::ChatImage { offset: *offset, ..Default::default() };
+        let images = offsets.iter().map(image).collect();
+        v1::ChatTurn { role: role.to_owned(), content: content.to_owned(), images, ..Default::default() }
+    }
+
+    #[test]
+    fn a_replaced_image_moves_the_later_ones_and_any_offset_is_safe() {
+        let (mut message, mut notes) =
+            (turn("user", "a \u{e9} b", &[0, 3, 1, 99]), [Some("1"), None, Some("3"), None].into_iter());
+        message.replace_images(|_| notes.next().flatten().map(str::to_owned));
+        assert_eq!(message, turn("user", "1\na 3\n\u{e9} b", &[4, 10]));
+    }
+
+    #[test]
+    fn only_an_image_in_the_new_question_cannot_be_omitted() {
+        let (image, text) = (|role| turn(role, "", &[0]), |role| turn(role, "a", &[]));
+        let omit = |messages| {
+            let mut input = v1::ChatInput { messages, ..Default::default() };
+            input
+                .omit_images()
+                .map(|()| input.messages.iter().any(|turn| turn.content.starts_with("[image omitted")))
+        };
+        assert_eq!(omit(vec![image("user"), text("system")]), Err(ImageInQuestion));
+        for messages in
+            [vec![image("user"), text("user")], vec![image("tool")], vec![text("tool"), image("user")]]
+        {
+            assert_eq!(omit(messages), Ok(true));
+        }
+    }
 }

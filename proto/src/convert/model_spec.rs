@@ -137,6 +137,7 @@ impl From<ModelProfile> for v1::ModelProfile {
             ModelTask::Generate => v1::ModelTask::Generate,
             ModelTask::Embed => v1::ModelTask::Embed,
             ModelTask::Rerank => v1::ModelTask::Rerank,
+            ModelTask::Transcribe => v1::ModelTask::Transcribe,
         };
         Self {
             task: task.into(),
@@ -158,6 +159,7 @@ impl From<v1::ModelProfile> for ModelProfile {
                 v1::ModelTask::Generate => ModelTask::Generate,
                 v1::ModelTask::Embed => ModelTask::Embed,
                 v1::ModelTask::Rerank => ModelTask::Rerank,
+                v1::ModelTask::Transcribe => ModelTask::Transcribe,
             },
             can_be_split: wire.can_be_split,
             weights: Bytes(wire.weight_bytes),

@@ -18,7 +18,8 @@ use helixflow_proto::v1::telemetry_service_client::TelemetryServiceClient;
 use helixflow_proto::v1::{
     AddModelRequest, ChoiceEnd, Fence, GenerateResponse, JoinNodeRequest, ModelSpec, NodeReport,
     ReplicaPhase, ReplicaReport, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
-    ShardTokenizeRequest, StatusRequest, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Usage,
+    ShardTokenizeRequest, ShardTranscribeRequest, ShardTranscribeResponse, StatusRequest, StreamEnd,
+    StreamStart, TokenChunk, TokenizeResponse, Usage,
 };
 use tokio::time::{Instant, interval, interval_at, sleep};
 use tokio_stream::wrappers::IntervalStream;
@@ -164,6 +165,7 @@ struct Service;
 impl ShardService for Service {
     type GenerateStream = BoxStream<'static, Result<GenerateResponse, Status>>;
     type EmbedStream = BoxStream<'static, Result<ShardEmbedResponse, Status>>;
+    type TranscribeStream = BoxStream<'static, Result<ShardTranscribeResponse, Status>>;
 
     async fn generate(
         &self,
@@ -210,6 +212,13 @@ impl ShardService for Service {
             model_version: "1".to_owned(),
             ..Default::default()
         }))
+    }
+
+    async fn transcribe(
+        &self,
+        _: Request<ShardTranscribeRequest>,
+    ) -> Result<Response<Self::TranscribeStream>, Status> {
+        Err(Status::unimplemented("the benchmark only generates"))
     }
 
     async fn embed(&self, _: Request<ShardEmbedRequest>) -> Result<Response<Self::EmbedStream>, Status> {

@@ -70,6 +70,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         http: HttpPort { listen: any_port() },
         api: None,
         cors: None,
+        images: None,
         issuers: Vec::new(),
         redis: None,
         records: Default::default(),

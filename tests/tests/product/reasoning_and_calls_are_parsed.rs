@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const MODEL: &str = "bytes";
-const TEMPLATE: &str = "{# <think> <function= <parameter= #}{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}";
-const ANSWER: &str = "<think>\nThe tide is low.\n</think>\n\nLet me look.\n\n<tool_call>\n<function=depth>\n<parameter=port>\nVík\n\
+pub(crate) const TEMPLATE: &str = "{# <think> <function= <parameter= #}{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}";
+pub(crate) const ANSWER: &str = "<think>\nThe tide is low.\n</think>\n\nLet me look.\n\n<tool_call>\n<function=depth>\n<parameter=port>\nVík\n\
                       </parameter>\n<parameter=berth>\n3\n</parameter>\n</function>\n</tool_call>";
 const STRICT_CALL: &str = r#"{"name":"depth","arguments":{"berth":7}}"#;
 
@@ -45,7 +45,7 @@ fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
     Ok((TestCluster::start_in(data_dir, &options, &[])?, folder))
 }
 
-fn are_both_ready(cluster: &TestCluster) -> bool {
+pub(crate) fn are_both_ready(cluster: &TestCluster) -> bool {
     let is_ready = |node: &Value| node["health"] == "live" && node["replicas"][0]["phase"] == "ready";
     cluster.status().is_ok_and(|status| is_ready(&status["nodes"][0]) && is_ready(&status["nodes"][1]))
 }

@@ -53,6 +53,7 @@ impl Running {
             http: HttpPort { listen: ports[2] },
             api: None,
             cors: None,
+            images: None,
             issuers: Vec::new(),
             redis: None,
             records: Default::default(),

@@ -11,6 +11,7 @@ pub(crate) mod legacy;
 mod schema;
 
 use helixflow_proto::convert::InvalidMessage;
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{
@@ -18,6 +19,7 @@ use helixflow_proto::v1::{
 };
 use serde_json::{Value, json};
 
+use crate::dispatch::MAX_REQUEST;
 use crate::http_api::IgnoredFields;
 use crate::request_error::RequestError;
 pub(crate) use history::{ASSISTANT, SYSTEM, TOOL, USER};
@@ -47,6 +49,16 @@ pub(crate) fn prepare(
     ignored: &IgnoredFields,
 ) -> Result<EnforcedSchema, RequestError> {
     check_messages(input.messages.len())?;
+    if input.text_bytes() > MAX_REQUEST {
+        let text = format!(
+            "the chat has more than {} MiB of text: omit the oldest messages",
+            MAX_REQUEST.div_ceil(1 << 20)
+        );
+        return Err(RequestError {
+            reason: Reason::PromptTooLong,
+            ..RequestError::invalid("messages", text)
+        });
+    }
     if input.tools.iter().any(|tool| tool.name.is_empty()) {
         return Err(RequestError::invalid("tools", "a tool has no name: give each tool one"));
     }

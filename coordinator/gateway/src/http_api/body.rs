@@ -1,4 +1,4 @@
-//! Reads the JSON body of a request, with limits on its size, its read time and the total memory of all bodies.
+//! Reads the body of a request, with limits on its size, its read time and the total memory of all bodies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,15 @@ use tokio::time::timeout;
 use super::encoding::{self, ContentCoding};
 use super::error::ApiError;
 use super::surrogates::parse_json;
-use crate::dispatch::MAX_REQUEST;
+use crate::dispatch::{MAX_MEDIA_REQUEST, MAX_REQUEST};
 use crate::request_error::RequestError;
 
-/// How long a body may take: the largest one needs a megabit a second.
+/// How long a body may take: the largest text needs a megabit a second, and the largest audio file four.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The total size of all bodies that are being read, in KiB.
 const MAX_BODIES_KIB: usize = 512 << 10;
+/// The most bytes of a data URL before its data.
+const DATA_URL_HEADER: usize = 256;
 /// Windows programs write it at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -39,6 +41,15 @@ impl Default for Bodies {
 impl Bodies {
     /// Returns the JSON object that a request has as its body.
     pub(super) async fn read(&self, request: Request) -> Result<Map<String, Value>, ApiError> {
+        self.read_json(request, MAX_REQUEST).await
+    }
+
+    /// The same for a chat, which may be larger by its images.
+    pub(super) async fn read_chat(&self, request: Request) -> Result<Map<String, Value>, ApiError> {
+        self.read_json(request, MAX_MEDIA_REQUEST).await
+    }
+
+    async fn read_json(&self, request: Request, limit: usize) -> Result<Map<String, Value>, ApiError> {
         // A web page can send other types to a server that it has no right to call.
         let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         if !kind.is_some_and(is_json) {
@@ -46,38 +57,47 @@ impl Bodies {
                 RequestError::invalid("", "send JSON, with the header `Content-Type: application/json`");
             return Err(ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal));
         }
+        let body = self.read_bytes(request, limit).await?;
+        if !has_bounded_text(&body) {
+            return Err(too_large(MAX_REQUEST));
+        }
+        Ok(parse(&body)?)
+    }
+
+    /// Returns the decompressed body of a request.
+    pub(super) async fn read_bytes(&self, request: Request, limit: usize) -> Result<Vec<u8>, ApiError> {
         let coding = content_coding(&request)?;
         let length =
             request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        if length.is_some_and(|length: usize| length > MAX_REQUEST) {
-            return Err(too_large());
+        if length.is_some_and(|length: usize| length > limit) {
+            return Err(too_large(limit));
         }
-        let body = timeout(BODY_TIMEOUT, self.receive(request.into_body())).await.map_err(|_| {
+        let body = timeout(BODY_TIMEOUT, self.receive(request.into_body(), limit)).await.map_err(|_| {
             let refusal = RequestError::new(
                 Reason::DeadlineExceeded,
                 format!("the request did not arrive within {BODY_TIMEOUT:?}"),
             );
             ApiError::with_code(StatusCode::REQUEST_TIMEOUT, refusal)
         })?;
-        let body = coding.decode(body?, MAX_REQUEST).map_err(|error| {
+        let body = coding.decode(body?, limit).map_err(|error| {
             RequestError::invalid(
                 "",
                 format!("the request body does not match its Content-Encoding: {error}"),
             )
         })?;
-        Ok(parse(&body.ok_or_else(too_large)?)?)
+        body.ok_or_else(|| too_large(limit))
     }
 
     /// Receives a body. It takes memory as it arrives, so that slow clients do not hold that of others.
-    async fn receive(&self, body: Body) -> Result<Vec<u8>, ApiError> {
+    async fn receive(&self, body: Body, limit: usize) -> Result<Vec<u8>, ApiError> {
         let (mut received, mut memory) = (Vec::new(), self.0.try_acquire_many(0).ok());
         let mut pieces = body.into_data_stream();
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(|error| {
                 RequestError::invalid("", format!("the request body is incomplete: {error}"))
             })?;
-            if received.len() + piece.len() > MAX_REQUEST {
-                return Err(too_large());
+            if received.len() + piece.len() > limit {
+                return Err(too_large(limit));
             }
             let kib = u32::try_from(piece.len().div_ceil(1 << 10)).unwrap_or(u32::MAX);
             let more = self.0.try_acquire_many(kib).map_err(|_| {
@@ -117,8 +137,25 @@ fn is_json(kind: &str) -> bool {
     kind == "application/json" || kind.ends_with("+json")
 }
 
-fn too_large() -> ApiError {
-    let text = format!("the request is too large: send at most {} MiB", MAX_REQUEST >> 20);
+/// Whether JSON is within the limit of a text request, apart from its images. Parsed, its other parts take many times their size.
+pub(super) fn has_bounded_text(json: &[u8]) -> bool {
+    if json.len() <= MAX_REQUEST {
+        return true;
+    }
+    // Each quote ends a piece, so no piece that looks like base64 holds more than one JSON value.
+    let ends = memchr::memchr_iter(b'"', json).chain([json.len()]);
+    let pieces = ends.scan(0, |start, end| json.get(std::mem::replace(start, end + 1)..end));
+    let is_encoded = |piece: &&[u8]| {
+        let rest = piece.get(DATA_URL_HEADER..);
+        rest.is_some_and(|rest| memchr::memchr3(b',', b'[', b' ', rest).is_none())
+    };
+    let encoded: usize = pieces.filter(is_encoded).map(|piece| piece.len() - DATA_URL_HEADER).sum();
+    memchr::memmem::find(json, b"base64").is_some() && json.len() - encoded <= MAX_REQUEST
+}
+
+fn too_large(limit: usize) -> ApiError {
+    let media = if limit == MAX_REQUEST { " besides the images of a chat" } else { "" };
+    let text = format!("the request is too large: send at most {} MiB{media}", limit >> 20);
     ApiError::with_code(StatusCode::PAYLOAD_TOO_LARGE, RequestError::invalid("", text))
 }
 
@@ -157,6 +194,20 @@ mod tests {
             request.headers_mut().insert(CONTENT_ENCODING, coding.parse().unwrap());
             let read = Bodies::default().read(request).await.map(drop);
             assert_eq!(axum::response::IntoResponse::into_response(read).status(), expected, "{coding}");
+        }
+    }
+
+    #[test]
+    fn only_base64_may_exceed_the_limit_of_a_text() {
+        let json = |filler: &str| {
+            format!(
+                r#"{{"type": "base64", "a": {}}}"#,
+                filler.replace('*', &filler[1..3].repeat(MAX_REQUEST / 2))
+            )
+        };
+        assert!(has_bounded_text(json("\"Ab*\"").as_bytes()));
+        for other in ["[0,*0]", "\"a *\"", "[\"\"*]"] {
+            assert!(!has_bounded_text(json(other).as_bytes()), "{other}");
         }
     }
 

@@ -224,7 +224,7 @@ impl ChatRequest {
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
+    let body = api.bodies.read_chat(request).await?;
     let (request, options, template) =
         parameters::read_chat::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);

@@ -25,6 +25,17 @@ pub(super) struct ContentPart {
     /// The text of a part of the type `refusal`.
     #[serde(default)]
     refusal: Option<String>,
+    /// The image of a part of the type `image_url` or `input_image`.
+    #[serde(default)]
+    image_url: Option<ImageUrl>,
+}
+
+/// A data URL, or a URL on a host that the configuration allows.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum ImageUrl {
+    Plain(String),
+    Object { url: String },
 }
 
 impl Content {
@@ -42,7 +53,10 @@ impl ContentPart {
         match self.kind.as_str() {
             "reasoning" | "reasoning_text" | "summary_text" => turn.push_reasoning(&text),
             kind if kind.ends_with("text") || kind == "refusal" => turn.push_text(&text),
-            kind => turn.push_media(kind),
+            kind => turn.push_image(
+                kind,
+                self.image_url.map(|(ImageUrl::Plain(url) | ImageUrl::Object { url })| url),
+            ),
         }
     }
 }

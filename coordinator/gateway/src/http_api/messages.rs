@@ -112,7 +112,10 @@ enum Block {
     Thinking {
         thinking: String,
     },
-    /// An image, a document or a block of a hosted tool.
+    Image {
+        source: ImageSource,
+    },
+    /// A document or a block of a hosted tool.
     #[serde(untagged)]
     #[schemars(skip)]
     Other {
@@ -121,8 +124,30 @@ enum Block {
     },
 }
 
+/// The file of an image, or its URL.
 #[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected a string or a list of text blocks")]
+struct ImageSource {
+    /// `base64` or `url`.
+    #[serde(default, rename = "type")]
+    _kind: Option<String>,
+    /// The file itself decides its type.
+    #[serde(default, rename = "media_type")]
+    _media_type: Option<String>,
+    /// The file in base64.
+    #[serde(default)]
+    data: Option<String>,
+    #[serde(default)]
+    url: Option<String>,
+}
+
+impl ImageSource {
+    fn into_url(self) -> Option<String> {
+        self.data.map(|data| format!("data:;base64,{data}")).or(self.url)
+    }
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected a string or a list of text and image blocks")]
 enum ResultContent {
     Text(String),
     List(Vec<TextBlock>),
@@ -130,7 +155,7 @@ enum ResultContent {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 struct TextBlock {
-    /// A block of another type than `text` is left out.
+    /// A block of another type than `text` or `image` is left out.
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
@@ -139,6 +164,10 @@ struct TextBlock {
     /// The tool that a `tool_reference` names. The model sees all tools from the start, the deferred ones too.
     #[serde(default)]
     tool_name: Option<String>,
+    /// The image of a block of the type `image`. Other blocks have other things here.
+    #[serde(default)]
+    #[schemars(with = "Option<ImageSource>")]
+    source: Value,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -187,13 +216,21 @@ impl From<MessageTool> for Tool {
 fn tool_result(call_id: String, content: Option<ResultContent>) -> Turn {
     let mut turn = Turn::tool_result(call_id);
     let blocks = match content {
-        Some(ResultContent::Text(text)) => vec![TextBlock { kind: None, text, tool_name: None }],
+        Some(ResultContent::Text(text)) => {
+            vec![TextBlock { kind: None, text, tool_name: None, source: Value::Null }]
+        }
         Some(ResultContent::List(blocks)) => blocks,
         None => Vec::new(),
     };
     for block in blocks {
         match (block.kind.filter(|kind| kind != "text"), block.tool_name) {
             (_, Some(tool)) => turn.push_text(&format!("The tool {tool} is available.")),
+            (Some(kind), None) if kind == "image" => {
+                turn.push_image(
+                    &kind,
+                    serde_json::from_value(block.source).ok().and_then(ImageSource::into_url),
+                );
+            }
             (Some(kind), None) => turn.push_media(&kind),
             (None, None) => turn.push_text(&block.text),
         }
@@ -211,6 +248,7 @@ fn turns(role: &str, content: Blocks) -> Result<Vec<Turn>, RequestError> {
     for block in blocks {
         match block {
             Block::Text { text } => turn.push_text(&text),
+            Block::Image { source } => turn.push_image("image", source.into_url()),
             Block::Thinking { thinking } => turn.push_reasoning(&thinking),
             Block::ToolUse { id, name, input } => turn.push_call(id, name, input),
             Block::ToolResult { tool_use_id, content } => turns.push(tool_result(tool_use_id, content)),
@@ -282,7 +320,7 @@ fn is_prefill(input: &ChatInput) -> bool {
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
+    let body = api.bodies.read_chat(request).await?;
     let (mut request, options, template) =
         parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     if !options.has_max_tokens() {
@@ -303,7 +341,7 @@ pub(super) async fn count_tokens(
     request: Request,
 ) -> Result<Json<TokenCount>, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
+    let body = api.bodies.read_chat(request).await?;
     let (mut request, _, template) =
         parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let chat = tokenize::chat_request(request.take_input(template, &ignored)?, &ignored)?;

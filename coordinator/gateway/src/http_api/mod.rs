@@ -5,6 +5,7 @@
 //! chat, messages, responses     the three chat APIs
 //! adapter, deltas               run a chat for any of them, as one stream of text, reasoning and tool calls
 //! embeddings, rerank            vectors of texts, and documents by their relevance
+//! transcriptions                speech to text
 //! truncation                    what these two do with a text that is too long
 //! models                        what is served
 //! status                        the cluster, for operators
@@ -50,6 +51,7 @@ mod surrogates;
 mod template_options;
 mod tokenize;
 mod tools;
+mod transcriptions;
 mod truncation;
 mod turns;
 mod unsupported;
@@ -57,9 +59,9 @@ mod unsupported;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, Response as HttpResponse};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -69,6 +71,7 @@ use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use tonic::Status;
 use tonic::service::Routes;
 
+use super::cors::CorsConfig;
 use super::inference::Inference;
 use super::snapshot::CurrentSnapshot;
 use crate::request_error::RequestError;
@@ -98,7 +101,8 @@ impl HttpApi {
         Self { inference, current, bodies, cluster }
     }
 
-    pub(super) fn router(self) -> Router {
+    pub(super) fn router(self, cors: &CorsConfig) -> Router {
+        let forms = from_fn_with_state(cors.clone(), refuse_foreign_forms);
         Router::new()
             .route("/v1/chat/completions", post(chat::create))
             .route("/v1/completions", post(completions::create))
@@ -108,6 +112,7 @@ impl HttpApi {
             .route("/detokenize", post(tokenize::decode))
             .route("/v1/responses", post(responses::create))
             .route("/v1/embeddings", post(embeddings::create))
+            .route("/v1/audio/transcriptions", post(transcriptions::create).layer(forms))
             .route("/v1/rerank", post(rerank::create))
             .route("/v2/rerank", post(rerank::create))
             .route("/rerank", post(rerank::create))
@@ -143,6 +148,16 @@ fn unknown_path(path: &str) -> ApiError {
 
 fn not_served(what: &str) -> ApiError {
     RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists the endpoints")).into()
+}
+
+/// Keeps web pages from posting a form to a server that needs no key on this machine.
+async fn refuse_foreign_forms(State(cors): State<CorsConfig>, request: Request, next: Next) -> Response {
+    if cors.is_foreign(&request) {
+        let text =
+            "pages of this origin may not call the API: ask an admin to add it to cors.allowed_origins";
+        return ApiError::from(RequestError::new(Reason::NotAllowed, text)).into_response();
+    }
+    next.run(request).await
 }
 
 /// Returns the context of a call.

@@ -21,6 +21,7 @@ use super::rerank::{RerankList, RerankRequest};
 use super::responses::{ResponseObject, ResponsesRequest};
 use super::template_options::TemplateOptions;
 use super::tokenize::{DetokenizeRequest, TokenList, TokenText, TokenizeRequest};
+use super::transcriptions::{TranscriptionObject, TranscriptionRequest};
 
 /// Where schemas are in the document.
 const SCHEMAS: &str = "/components/schemas";
@@ -137,6 +138,15 @@ fn read(id: &str, summary: &str, answer: &Value) -> Value {
     }})
 }
 
+fn transcriptions(schemas: &mut Schemas) -> Value {
+    let mut answers = content("application/json", &schemas.answer::<TranscriptionObject>());
+    answers["text/plain"] = json!({ "schema": { "type": "string" } });
+    let mut path = create("createTranscription", "Convert speech to text", &Value::Null, &answers);
+    path["post"]["requestBody"]["content"] =
+        content("multipart/form-data", &schemas.of::<TranscriptionRequest>());
+    path
+}
+
 /// Returns the document.
 pub(super) fn document() -> Value {
     let mut schemas = Schemas::new();
@@ -171,6 +181,7 @@ pub(super) fn document() -> Value {
         "/v1/messages/count_tokens": create("countMessageTokens", "Count the tokens of a prompt", &schemas.chat::<MessagesRequest>(), &count),
         "/v1/responses": generate("createResponse", "Create a model response", responses),
         "/v1/embeddings": create("createEmbedding", "Create embeddings", &schemas.of::<EmbeddingsRequest>(), &embeddings),
+        "/v1/audio/transcriptions": transcriptions(&mut schemas),
         "/v1/rerank": create("createRerank", "Rerank documents", &schemas.of::<RerankRequest>(), &ranking),
         "/tokenize": create("tokenize", "Convert a text or a chat to tokens", &tokenize, &tokens),
         "/detokenize": create("detokenize", "Convert tokens to text", &schemas.of::<DetokenizeRequest>(), &text),

@@ -87,7 +87,7 @@ pub(super) async fn encode(
     request: Request,
 ) -> Result<Json<TokenList>, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
+    let body = api.bodies.read_chat(request).await?;
     let (request, _, template) =
         parameters::read_chat::<TokenizeRequest>(body, unsupported::FOR_TOKENIZE, &ignored)?;
     let mut message = match (request.prompt, request.messages) {

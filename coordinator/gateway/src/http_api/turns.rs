@@ -2,7 +2,8 @@
 
 use std::ops::{Deref, DerefMut};
 
-use helixflow_proto::v1::{ChatTurn, ToolCall};
+use helixflow_proto::convert::{ONLY_TEXT, append_part, omission_note};
+use helixflow_proto::v1::{ChatImage, ChatTurn, ToolCall};
 use serde_json::Value;
 
 use super::surrogates::parse_json;
@@ -18,7 +19,7 @@ const MAX_TYPE_LENGTH: usize = 40;
 #[derive(Debug)]
 pub(super) struct Turn {
     message: ChatTurn,
-    /// The type of a part that is not text.
+    /// The type of a part that is neither text nor an image.
     media_type: Option<String>,
 }
 
@@ -54,19 +55,29 @@ impl Turn {
         if self.role == SYSTEM && text.starts_with(BILLING_HEADER) {
             text = text.split_once('\n').map_or("", |(_, rest)| rest);
         }
-        append(&mut self.content, text);
+        append_part(&mut self.content, text);
     }
 
     pub(super) fn push_reasoning(&mut self, text: &str) {
-        append(&mut self.reasoning, text);
+        append_part(&mut self.reasoning, text);
     }
 
-    /// Appends a note in place of a part that is not text, so that the model can tell its user. The model would imitate a note
-    /// in its own messages, so those get none.
+    /// Appends a part of the type `kind`, which is an image if it has a URL.
+    pub(super) fn push_image(&mut self, kind: &str, url: Option<String>) {
+        match url.filter(|_| [USER, TOOL].contains(&self.role.as_str())) {
+            Some(url) => {
+                let offset = u32::try_from(self.content.len()).unwrap_or(u32::MAX);
+                self.images.push(ChatImage { offset, url, ..ChatImage::default() });
+            }
+            None => self.push_media(kind),
+        }
+    }
+
+    /// Appends a note in place of a part that no model can read. The model would imitate a note in its own messages, so those get none.
     pub(super) fn push_media(&mut self, kind: &str) {
         if self.role != ASSISTANT {
             let kind: String = kind.chars().take(MAX_TYPE_LENGTH).collect();
-            append(&mut self.content, &format!("[{kind} omitted: only text is supported]"));
+            append_part(&mut self.content, &omission_note(&kind, ONLY_TEXT));
             self.media_type = Some(kind);
         }
     }
@@ -82,17 +93,8 @@ impl Turn {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.content.is_empty() && self.tool_calls.is_empty()
+        self.content.is_empty() && self.tool_calls.is_empty() && self.images.is_empty()
     }
-}
-
-/// Joins parts with a newline, unless white space separates them already.
-fn append(text: &mut String, part: &str) {
-    let is_word = |character: char| !character.is_whitespace();
-    if text.ends_with(is_word) && part.starts_with(is_word) {
-        text.push('\n');
-    }
-    text.push_str(part);
 }
 
 /// Returns the finished messages.
@@ -101,15 +103,16 @@ pub(super) fn finish(turns: Vec<Turn>) -> Result<Vec<ChatTurn>, RequestError> {
     Ok(turns.into_iter().map(|turn| turn.message).collect())
 }
 
-/// Rejects media in the user's new message: an answer that has not seen them would be wrong. Media that follow a tool result
+/// Rejects other media than images in the user's new message: an answer that has not seen them would be wrong. Media that follow a tool result
 /// come from the tool.
 fn check_question(turns: &[Turn]) -> Result<(), RequestError> {
     let mut latest = turns.iter().rev().filter(|turn| turn.role != SYSTEM);
     let kind = latest.next().filter(|turn| turn.role == USER).and_then(|turn| turn.media_type.as_ref());
     match kind.filter(|_| latest.next().is_none_or(|before| before.role != TOOL)) {
-        Some(kind) => {
-            Err(RequestError::invalid("messages", format!("unsupported content type {kind:?}: send text")))
-        }
+        Some(kind) => Err(RequestError::invalid(
+            "messages",
+            format!("unsupported content type {kind:?}: send text, or an image with its data"),
+        )),
         None => Ok(()),
     }
 }
@@ -126,9 +129,9 @@ mod tests {
         turn
     }
 
-    fn image(role: &str) -> Turn {
+    fn audio(role: &str) -> Turn {
         let mut turn = Turn::new(role);
-        turn.push_media("image");
+        turn.push_media("audio");
         turn
     }
 
@@ -160,12 +163,12 @@ mod tests {
     }
 
     #[test]
-    fn only_an_image_in_the_new_question_is_rejected() {
-        assert!(finish(vec![image(USER), text(SYSTEM, &["a"])]).unwrap_err().message.contains("image"));
+    fn only_audio_in_the_new_question_is_rejected() {
+        assert!(finish(vec![audio(USER), text(SYSTEM, &["a"])]).unwrap_err().message.contains("audio"));
         for turns in
-            [vec![image(USER), text(USER, &["a"])], vec![image(TOOL)], vec![text(TOOL, &["a"]), image(USER)]]
+            [vec![audio(USER), text(USER, &["a"])], vec![audio(TOOL)], vec![text(TOOL, &["a"]), audio(USER)]]
         {
-            assert!(finish(turns).unwrap().iter().any(|turn| turn.content.starts_with("[image omitted")));
+            assert!(finish(turns).unwrap().iter().any(|turn| turn.content.starts_with("[audio omitted")));
         }
     }
 }

@@ -19,6 +19,7 @@ mod rerank;
 mod responses;
 mod resume;
 mod slow_clients;
+mod transcriptions;
 mod usage;
 
 use std::sync::Arc;
@@ -134,6 +135,7 @@ impl TestGateway {
         let gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
+            images: Default::default(),
             env: env.clone(),
             hello: hello(),
             id: US,
@@ -231,8 +233,12 @@ impl TestGateway {
                 .body(Body::from(body.to_string())),
             None => http::Request::get(path).body(Body::empty()),
         };
+        self.send(request.expect("a request")).await
+    }
+
+    async fn send(&self, request: http::Request<Body>) -> (http::response::Parts, String) {
         let service = context_layer(Trust::Clients).layer(self.http.clone());
-        let (head, body) = service.oneshot(request.expect("a request")).await.expect("a reply").into_parts();
+        let (head, body) = service.oneshot(request).await.expect("a reply").into_parts();
         let body = to_bytes(Body::new(body), usize::MAX).await.expect("a body");
         (head, String::from_utf8(body.into()).expect("UTF-8"))
     }
@@ -246,7 +252,8 @@ impl TestGateway {
 fn http_router(gateway: &Gateway, env: &Env) -> Router {
     let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
     let cluster = ClusterServiceClient::new(Routes::default());
-    HttpApi::new(native, Arc::clone(&gateway.current), gateway.bodies.clone(), cluster).router()
+    HttpApi::new(native, Arc::clone(&gateway.current), gateway.bodies.clone(), cluster)
+        .router(&Default::default())
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {

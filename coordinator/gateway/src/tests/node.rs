@@ -20,8 +20,8 @@ use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
     ChoiceEnd, EmbedStart, Embedding, FinishReason, GenerateResponse, Sampling, ShardEmbedRequest,
-    ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest, StreamEnd, StreamStart, TokenChunk,
-    TokenizeResponse, Usage,
+    ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest, ShardTranscribeRequest,
+    ShardTranscribeResponse, StreamEnd, StreamStart, TokenChunk, TokenizeResponse, Transcription, Usage,
 };
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -229,6 +229,7 @@ type Messages = BoxStream<'static, Result<GenerateResponse, Status>>;
 impl ShardService for Service {
     type GenerateStream = Messages;
     type EmbedStream = Embeddings;
+    type TranscribeStream = BoxStream<'static, Result<ShardTranscribeResponse, Status>>;
 
     async fn generate(&self, request: Request<ShardGenerateRequest>) -> Result<Response<Messages>, Status> {
         let running = RunningRequest::begin(&self.0);
@@ -305,6 +306,19 @@ impl ShardService for Service {
             model_version: "1".to_owned(),
             ..Default::default()
         }))
+    }
+
+    /// Hears the audio's bytes as text, one each second. With [`Behavior::BreakOffAfter`], the stream ends before the text.
+    async fn transcribe(
+        &self,
+        request: Request<ShardTranscribeRequest>,
+    ) -> Result<Response<Self::TranscribeStream>, Status> {
+        let text = String::from_utf8_lossy(&request.get_ref().audio).into_owned();
+        let transcription = Some(Transcription { seconds: text.len() as f64, text, ..Default::default() });
+        let count = if matches!(*self.0.behavior.lock(), Behavior::BreakOffAfter(_)) { 2 } else { 3 };
+        let messages = [None, None, transcription]
+            .map(|transcription| ShardTranscribeResponse { transcription, ..Default::default() });
+        Ok(Response::new(stream::iter(messages).take(count).map(Ok).boxed()))
     }
 
     /// Gives each text its length as the embedding. With [`Behavior::BreakOffAfter`], the stream ends after the first.

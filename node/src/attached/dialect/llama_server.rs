@@ -17,7 +17,11 @@ impl EngineApi for LlamaServer {
     }
 
     fn read_info(&self, info: &Value) -> EngineInfo {
-        EngineInfo { version: info["build_info"].as_str().map(str::to_owned), max_sequence: None }
+        EngineInfo {
+            version: info["build_info"].as_str().map(str::to_owned),
+            max_sequence: None,
+            takes_images: info["modalities"]["vision"].as_bool(),
+        }
     }
 
     fn kv_usage(&self, _: &str) -> Option<f64> {
@@ -31,6 +35,10 @@ impl EngineApi for LlamaServer {
     }
 
     fn takes_end_tokens(&self) -> bool {
+        false
+    }
+
+    fn takes_cache_salt(&self) -> bool {
         false
     }
 

@@ -1,9 +1,12 @@
 //! The HTTP APIs of attached engines: one module for each engine builds its requests and parses its responses. Pure.
 
+pub(super) mod chat;
 pub(super) mod embeddings;
 mod llama_server;
 mod openai;
+pub(super) mod rerank;
 mod sglang;
+pub(super) mod transcription;
 mod vllm;
 
 use helixflow_engine::kv::CacheSalt;
@@ -52,6 +55,8 @@ pub(super) struct EngineInfo {
     pub(super) version: Option<String>,
     /// The longest sequence, if the engine has a limit besides the model's context.
     pub(super) max_sequence: Option<u64>,
+    /// Whether it takes images; `None` leaves that to the model's files.
+    pub(super) takes_images: Option<bool>,
 }
 
 /// One choice of a request, as an engine computes it.
@@ -73,6 +78,25 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) echo: bool,
 }
 
+/// The flags by which vLLM and SGLang are told their parsers.
+pub(super) const PARSER_FLAGS: [&str; 2] = ["--tool-call-parser", "--reasoning-parser"];
+
+/// The parsers for a model, by the engine's own names.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Parsers<'a> {
+    pub(super) tool_calls: Option<&'a str>,
+    pub(super) reasoning: Option<&'a str>,
+    /// Whether the model's files describe the format of its answers.
+    pub(super) has_response_template: bool,
+}
+
+impl Parsers<'_> {
+    fn flags(self) -> Vec<String> {
+        let named = PARSER_FLAGS.into_iter().zip([self.tool_calls, self.reasoning]);
+        named.filter_map(|(flag, name)| Some([flag, name?])).flatten().map(str::to_owned).collect()
+    }
+}
+
 /// What an engine has sent.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct EngineEvent {
@@ -83,6 +107,8 @@ pub(super) struct EngineEvent {
     /// Prompt tokens that came from the prefix cache. Never set for llama-server, which takes no cache salt: its count would
     /// tell a tenant how another tenant's prompt begins.
     pub(super) cached: Option<u32>,
+    /// The tokens of a prompt that the engine has rendered.
+    pub(super) prompt: Option<u32>,
     pub(super) finish: Option<FinishReason>,
     /// Whether the engine sends nothing more.
     pub(super) is_last: bool,
@@ -107,6 +133,31 @@ pub(super) trait EngineApi: Sync {
     /// Returns whether the engine stops at the tokens that a request lists. Otherwise the node closes the stream there.
     fn takes_end_tokens(&self) -> bool {
         true
+    }
+
+    /// Returns whether the engine keeps the cached prefixes of tenants apart. Otherwise its count of cached tokens stays hidden.
+    fn takes_cache_salt(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the events of its chat route have token ids.
+    fn returns_chat_token_ids(&self) -> bool {
+        false
+    }
+
+    /// Returns the route that turns a chat into token ids, if there is one.
+    fn tokenize_path(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns whether its rerank route takes limits for the query and the documents.
+    fn truncates_pairs(&self) -> bool {
+        false
+    }
+
+    /// Returns the arguments that select the engine's parsers.
+    fn parser_arguments(&self, _: Parsers<'_>) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns the path for requests.

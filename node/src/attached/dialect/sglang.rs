@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, gauge, openai};
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, Parsers, gauge, openai};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
 
@@ -18,11 +18,16 @@ impl EngineApi for Sglang {
         EngineInfo {
             version: info["version"].as_str().map(str::to_owned),
             max_sequence: info["max_req_len"].as_u64(),
+            takes_images: None,
         }
     }
 
     fn kv_usage(&self, metrics: &str) -> Option<f64> {
         gauge(metrics, "sglang:token_usage")
+    }
+
+    fn parser_arguments(&self, parsers: Parsers<'_>) -> Vec<String> {
+        parsers.flags()
     }
 
     fn path(&self) -> &'static str {

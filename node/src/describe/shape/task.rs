@@ -1,4 +1,4 @@
-//! Tells what a model computes from its configuration, and refuses models that are not for text.
+//! Tells what a model computes from its configuration, and refuses models of other kinds.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,9 @@ use super::config::{Config, read_json};
 
 /// Returns the task as vLLM chooses it.
 pub(super) fn read(config: &Config, files: &BTreeMap<String, Vec<u8>>) -> Result<ModelTask, ShapeError> {
+    if config.has_any(&["num_mel_bins"]) && config.class.ends_with("ForConditionalGeneration") {
+        return Ok(ModelTask::Transcribe);
+    }
     if let Some(kind) = unsupported_kind(config) {
         return Err(ShapeError::Unsupported(kind));
     }
@@ -51,7 +54,7 @@ fn unsupported_kind(config: &Config) -> Option<&'static str> {
     } else if config.has_any(&["_diffusers_version"]) {
         Some("a diffusion model")
     } else if config.has_any(&["num_mel_bins", "conv_stride", "sampling_rate"]) {
-        Some("a speech or audio model")
+        Some("an audio model without a text decoder")
     } else if config.model_type().ends_with("_text_model") {
         Some("a model that matches texts with images or sounds, such as CLIP")
     } else if config.has_any(&["image_size", "patch_size", "num_channels"])

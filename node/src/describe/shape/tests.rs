@@ -221,7 +221,7 @@ fn what_is_not_a_language_model_is_refused_with_the_reason() {
             "`num_attention_heads`",
         ),
         ("config.json", r#"{"num_hidden_layers": 2, "patch_size": 16}"#, "vision"),
-        ("config.json", r#"{"num_mel_bins": 80, "is_encoder_decoder": true}"#, "speech"),
+        ("config.json", r#"{"num_mel_bins": 80, "is_encoder_decoder": true}"#, "audio"),
         ("config.json", r#"{"text_config": {"model_type": "clip_text_model"}}"#, "CLIP"),
         ("config.json", r#"{"num_layers": 6, "is_encoder_decoder": true}"#, "encoder-decoder"),
     ] {

@@ -78,6 +78,11 @@ impl AnswerFormat {
         self.calls.name
     }
 
+    /// Whether no other format than the default one matches the template.
+    pub(crate) fn is_fallback(&self) -> bool {
+        self.calls.name == JSON.name
+    }
+
     /// Whether an answer consists of messages with headers.
     pub(crate) fn is_harmony(&self) -> bool {
         self.calls.name == HARMONY

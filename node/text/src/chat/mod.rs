@@ -13,9 +13,11 @@ mod options;
 mod polyfills;
 mod prompt;
 mod sorting;
+mod support;
 mod template;
 mod values;
 
 pub use options::{Ending, RenderOptions};
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
+pub use support::TemplateSupport;
 pub use template::{ChatError, ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};

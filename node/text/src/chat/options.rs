@@ -48,8 +48,8 @@ impl RenderOptions {
         SWITCHES.iter().find_map(|name| self.variables.get(*name)?.as_bool()).or(self.thinking)
     }
 
-    /// Returns the variables for the template with this source.
-    pub(super) fn variables_for(&self, source: &str) -> Map<String, Value> {
+    /// Returns the variables for the template with this source, which is empty if it is unknown.
+    pub fn variables_for(&self, source: &str) -> Map<String, Value> {
         let knows =
             |word: &str| ['"', '\''].iter().any(|quote| source.contains(&format!("{quote}{word}{quote}")));
         let mut variables = Map::new();

@@ -17,8 +17,9 @@ use super::options::{Ending, RenderOptions};
 use super::polyfills;
 use super::prompt::{CONTENT, ChatPrompt, Conversation, Message, RenderTime, visit_texts};
 use super::sorting::MARK_VARIABLE;
+use super::support::TemplateSupport;
 use super::values::{ChatValues, value};
-use crate::answer::AnswerFormat;
+use crate::answer::{AnswerFormat, Opening};
 use crate::encoding::MAX_TEXT_BYTES;
 use crate::tokenizer::Tokenizer;
 
@@ -90,12 +91,21 @@ pub struct ChatTemplate {
     source: String,
     control: Vec<ControlText>,
     format: Arc<AnswerFormat>,
+    support: TemplateSupport,
     capabilities: OnceLock<(BTreeSet<Capability>, ReasoningField)>,
 }
 
 struct Jinja {
     environment: Environment<'static>,
     named_tokens: BTreeMap<String, String>,
+}
+
+/// The output of a template, and the variables that it has accepted.
+struct Rendering {
+    text: String,
+    /// Breaks control tokens in the text.
+    mark: char,
+    variables: Map<String, Json>,
 }
 
 /// The variables of a rendering, apart from messages and tools.
@@ -126,11 +136,17 @@ impl ChatTemplate {
         let jinja = Jinja { environment, named_tokens: tokenizer.named_tokens.clone() };
         // Some templates assemble their markers from parts, and others name them only in their instructions.
         let written = jinja.render_probe(&history::probe()).unwrap_or_default() + source;
+        let format = AnswerFormat::detect(&written, tokenizer, options);
+        let is_format_known = options.tool_call_parser.is_some() || !format.is_fallback();
+        let render = |Conversation { messages, tools }: &Conversation| {
+            jinja.render(&ChatValues::new(messages, tools, '\u{e000}', &str::to_owned), &Globals::default())
+        };
         Ok(Self {
+            support: TemplateSupport::detect(render, is_format_known),
             jinja,
             source: source.to_owned(),
             control: marks::control_texts(&tokenizer.control_texts(), source),
-            format: Arc::new(AnswerFormat::detect(&written, tokenizer, options)),
+            format: Arc::new(format),
             capabilities: OnceLock::new(),
         })
     }
@@ -138,6 +154,11 @@ impl ChatTemplate {
     /// Returns how the model writes reasoning and tool calls.
     pub const fn answer_format(&self) -> &Arc<AnswerFormat> {
         &self.format
+    }
+
+    /// Returns which chats this crate can render and parse with the template.
+    pub const fn support(&self) -> TemplateSupport {
+        self.support
     }
 
     /// Rewrites what the template would reject or leave out, such as a system message in the middle of a chat. If a JSON schema
@@ -168,15 +189,7 @@ impl ChatTemplate {
         options: impl Into<RenderOptions>,
     ) -> Result<ChatPrompt, ChatError> {
         let options = options.into();
-        let (mut text, mark, opening) = if options.ending == Ending::ContinueLast {
-            let (messages, prefill) = with_cut(messages)?;
-            let (mut text, mark) = self.render_any_effort(&messages, tools, &options)?;
-            text.truncate(text.rfind(CUT).ok_or(ChatError::CannotContinue)?);
-            (text, mark, Some(self.format.opening_after(&prefill)))
-        } else {
-            let (text, mark) = self.render_any_effort(messages, tools, &options)?;
-            (text, mark, None)
-        };
+        let (Rendering { mut text, mark, .. }, opening) = self.render_to_ending(messages, tools, &options)?;
         // Some templates open the reasoning whatever their variables say.
         if opening.is_none() && options.wants_thinking() == Some(false) {
             text.extend(self.format.missing_close(&text));
@@ -185,21 +198,52 @@ impl ChatTemplate {
         Ok(ChatPrompt::new(text, mark, opening))
     }
 
+    /// Renders a chat as an engine with this template does. Also returns the variables that the engine needs for it.
+    pub fn render_like_engine(
+        &self,
+        messages: &[Message],
+        tools: &[Json],
+        options: &RenderOptions,
+    ) -> Result<(ChatPrompt, Map<String, Json>), ChatError> {
+        let (Rendering { text, mark, variables }, opening) =
+            self.render_to_ending(messages, tools, options)?;
+        let opening = opening.unwrap_or_else(|| self.format.opening(&text));
+        Ok((ChatPrompt::new(text, mark, opening), variables))
+    }
+
+    /// Also returns where the answer begins, if it continues the last message.
+    fn render_to_ending(
+        &self,
+        messages: &[Message],
+        tools: &[Json],
+        options: &RenderOptions,
+    ) -> Result<(Rendering, Option<Opening>), ChatError> {
+        if options.ending != Ending::ContinueLast {
+            return Ok((self.render_any_effort(messages, tools, options)?, None));
+        }
+        let (messages, prefill) = with_cut(messages)?;
+        let mut rendering = self.render_any_effort(&messages, tools, options)?;
+        rendering.text.truncate(rendering.text.rfind(CUT).ok_or(ChatError::CannotContinue)?);
+        Ok((rendering, Some(self.format.opening_after(&prefill))))
+    }
+
     /// Each template knows other levels of effort, and some refuse the rest. Those render with their default.
     fn render_any_effort(
         &self,
         messages: &[Message],
         tools: &[Json],
         options: &RenderOptions,
-    ) -> Result<(String, char), ChatError> {
-        let mut variables = options.variables_for(&self.source);
-        let rendered = self.render_marked(messages, tools, options, &variables);
-        let count = variables.len();
-        variables.retain(|name, _| !name.ends_with("_effort") || options.variables.contains_key(name));
-        match rendered {
-            Err(ChatError::Refused(_)) if variables.len() < count => {
-                self.render_marked(messages, tools, options, &variables)
-            }
+    ) -> Result<Rendering, ChatError> {
+        let all = options.variables_for(&self.source);
+        let mut fewer = all.clone();
+        fewer.retain(|name, _| !name.ends_with("_effort") || options.variables.contains_key(name));
+        let render = |variables| {
+            let (text, mark) = self.render_marked(messages, tools, options, &variables)?;
+            Ok(Rendering { text, mark, variables })
+        };
+        let has_effort = fewer.len() < all.len();
+        match render(all) {
+            Err(ChatError::Refused(_)) if has_effort => render(fewer),
             rendered => rendered,
         }
     }

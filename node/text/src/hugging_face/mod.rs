@@ -38,10 +38,7 @@ const MAX_STEPS: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum HuggingFaceError {
     /// There is no `tokenizer.json`.
-    #[error(
-        "the model has no tokenizer.json, and a model whose tokenizer exists only as code or in another format \
-         cannot be served yet; use a repository of the model that has this file, or its GGUF file"
-    )]
+    #[error("the model has no tokenizer.json")]
     MissingTokenizer,
     /// A file is not JSON of the known form.
     #[error("{file} cannot be read; check that the file is complete and that transformers loads it")]

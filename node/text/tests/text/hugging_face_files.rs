@@ -81,7 +81,7 @@ fn a_minimal_tokenizer_with_a_byte_order_mark_and_pythons_numbers_is_read() {
 fn a_missing_tokenizer_is_told_apart_from_a_damaged_one() {
     let error = |name| Tokenizer::from_hugging_face(&folder(&[(name, &json!({}))])).err().expect("a refusal");
     assert!(error("tekken.json").is_missing_tokenizer());
-    assert!(error("tekken.json").to_string().contains("cannot be served yet"));
+    assert!(error("tekken.json").to_string().contains("no tokenizer.json"));
     assert!(!error("tokenizer.json").is_missing_tokenizer());
 }
 

@@ -5,6 +5,7 @@ mod call_reader;
 
 use std::collections::BTreeMap;
 
+use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -25,6 +26,9 @@ pub(crate) fn downgrade(
     request: &ShardGenerateRequest,
     input: &ChatInput,
 ) -> Result<ShardGenerateRequest, Status> {
+    let mut input = input.clone();
+    let text = "a node of this model runs an earlier release, which takes no images: upgrade the nodes";
+    input.omit_images().map_err(|_| invalid_argument("messages", text))?;
     let prompt = if input.tools.is_empty() && input.messages.iter().all(ChatTurn::is_plain) {
         let message =
             |turn: &ChatTurn| ChatMessage { role: turn.role.clone(), content: turn.content.clone() };

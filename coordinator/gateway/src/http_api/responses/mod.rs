@@ -160,7 +160,7 @@ impl ResponsesRequest {
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
+    let body = api.bodies.read_chat(request).await?;
     let (request, options, template) =
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
     let (chat, adapter) = request.into_chat(options, template, &ignored).map_err(translate)?;

@@ -1,0 +1,173 @@
+//! OpenAI's chat completions, which all engines serve.
+
+use helixflow_engine::sampling::Logprobs;
+use helixflow_model::{FinishReason, Sampling, TokenId};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use super::{ChoiceRequest, EngineApi, EngineEvent, parse_event, unreadable};
+use crate::attached::error::EngineError;
+use crate::attached::token_names::TokenNames;
+
+pub(in crate::attached) const PATH: &str = "/v1/chat/completions";
+
+/// How the engines say that a prompt and its answer exceed the context.
+const OVERFLOW_PHRASES: [&str; 4] =
+    ["context length", "context size", "maximum model length", "max_model_len"];
+
+/// Returns the body for one choice of a chat. With `is_parsed`, the engine also finds the stop strings and writes out tokens.
+pub(in crate::attached) fn body(
+    api: &dyn EngineApi,
+    request: &ChoiceRequest<'_>,
+    chat: &Map<String, Value>,
+    is_parsed: bool,
+) -> Value {
+    let sampling = Sampling { logprobs: None, ..request.sampling.clone() };
+    let mut body = api.body(&ChoiceRequest { prompt: &[], sampling: &sampling, ..*request });
+    if let Some(members) = body.as_object_mut() {
+        members.retain(|name, _| {
+            !["prompt", "n_predict", "n_probs", "return_token_ids"].contains(&name.as_str())
+        });
+        members.extend(chat.clone());
+    }
+    (body["model"], body["max_tokens"]) = (json!(request.model), json!(request.max_tokens));
+    body["stream_options"] = json!({ "include_usage": true });
+    if api.returns_chat_token_ids() {
+        body["return_token_ids"] = json!(true);
+        // The node may end a choice before the engine's last event, and still needs the length of the prompt.
+        body["stream_options"]["continuous_usage_stats"] = json!(true);
+    }
+    if let Some(count) = request.sampling.logprobs {
+        (body["logprobs"], body["top_logprobs"]) = (json!(true), json!(count));
+        body["return_tokens_as_token_ids"] = json!(!is_parsed);
+    }
+    if is_parsed && !sampling.stop.is_empty() {
+        body["stop"] = json!(sampling.stop);
+    }
+    body
+}
+
+/// Returns whether an engine's refusal is about the length of the prompt and the answer.
+pub(in crate::attached) fn is_overflow(message: &str) -> bool {
+    OVERFLOW_PHRASES.iter().any(|phrase| message.contains(phrase))
+}
+
+/// An event of a chat's stream.
+#[derive(Default, Deserialize)]
+pub(in crate::attached) struct ChatEvent {
+    #[serde(default)]
+    pub(in crate::attached) choices: Vec<ChatChoice>,
+    pub(in crate::attached) usage: Option<ChatUsage>,
+}
+
+#[derive(Deserialize)]
+pub(in crate::attached) struct ChatChoice {
+    #[serde(default)]
+    pub(in crate::attached) delta: Delta,
+    pub(in crate::attached) token_ids: Option<Vec<u32>>,
+    finish_reason: Option<String>,
+    /// The stop string or the stop token.
+    #[serde(default, alias = "matched_stop")]
+    pub(in crate::attached) stop_reason: Value,
+    logprobs: Option<ChatLogprobs>,
+}
+
+#[derive(Default, Deserialize)]
+pub(in crate::attached) struct Delta {
+    pub(in crate::attached) content: Option<String>,
+    pub(in crate::attached) reasoning: Option<String>,
+    pub(in crate::attached) reasoning_content: Option<String>,
+    pub(in crate::attached) tool_calls: Option<Vec<CallDelta>>,
+}
+
+#[derive(Deserialize)]
+pub(in crate::attached) struct CallDelta {
+    pub(in crate::attached) index: Option<i64>,
+    pub(in crate::attached) function: Option<FunctionDelta>,
+}
+
+#[derive(Default, Deserialize)]
+pub(in crate::attached) struct FunctionDelta {
+    pub(in crate::attached) name: Option<String>,
+    pub(in crate::attached) arguments: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ChatLogprobs {
+    content: Option<Vec<TokenLogprob>>,
+}
+
+#[derive(Deserialize)]
+pub(in crate::attached) struct TokenLogprob {
+    pub(in crate::attached) token: String,
+    pub(in crate::attached) logprob: f32,
+    pub(in crate::attached) bytes: Option<Vec<u8>>,
+    #[serde(default)]
+    pub(in crate::attached) top_logprobs: Vec<Self>,
+}
+
+#[derive(Clone, Copy, Default, Deserialize)]
+pub(in crate::attached) struct ChatUsage {
+    pub(in crate::attached) prompt_tokens: Option<u32>,
+    pub(in crate::attached) completion_tokens: Option<u32>,
+    prompt_tokens_details: Option<PromptDetails>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+struct PromptDetails {
+    cached_tokens: Option<u32>,
+}
+
+impl ChatUsage {
+    pub(in crate::attached) fn cached_tokens(self) -> Option<u32> {
+        self.prompt_tokens_details?.cached_tokens
+    }
+}
+
+impl ChatChoice {
+    pub(in crate::attached) fn finish(&self) -> Result<Option<FinishReason>, EngineError> {
+        Ok(Some(match self.finish_reason.as_deref() {
+            None => return Ok(None),
+            Some("stop") if self.stop_reason.is_string() => FinishReason::Stop,
+            Some("stop" | "tool_calls") => FinishReason::EndOfSequence,
+            Some("length") => FinishReason::Length,
+            Some(other) => {
+                return Err(EngineError::Failed(format!("the engine ended the response: {other}")));
+            }
+        }))
+    }
+
+    pub(in crate::attached) fn logprobs(&self) -> &[TokenLogprob] {
+        self.logprobs.as_ref().and_then(|all| all.content.as_deref()).unwrap_or_default()
+    }
+}
+
+impl ChatEvent {
+    /// Returns `None` for the event that ends the stream.
+    pub(in crate::attached) fn read(data: &[u8]) -> Result<Option<Self>, EngineError> {
+        (data != b"[DONE]").then(|| Self::deserialize(parse_event(data)?).map_err(unreadable)).transpose()
+    }
+}
+
+/// Reads only the tokens of an event, for the node to parse them.
+pub(in crate::attached) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent, EngineError> {
+    let Some(ChatEvent { choices, usage }) = ChatEvent::read(data)? else {
+        return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
+    };
+    let usage = usage.unwrap_or_default();
+    let event =
+        EngineEvent { prompt: usage.prompt_tokens, cached: usage.cached_tokens(), ..EngineEvent::default() };
+    let Some(choice) = choices.first() else { return Ok(event) };
+    if choice.token_ids.is_none() && choice.delta.content.as_ref().is_some_and(|text| !text.is_empty()) {
+        let text =
+            "the engine returns no token ids in chats: set chat_renderer = \"engine\" in its configuration";
+        return Err(EngineError::Refused(text.to_owned()));
+    }
+    let logprobs = |all: &TokenLogprob| Logprobs {
+        chosen: all.logprob,
+        top: all.top_logprobs.iter().filter_map(|one| Some((names.find(&one.token)?, one.logprob))).collect(),
+    };
+    let token = |(index, id): (usize, &u32)| (TokenId(*id), choice.logprobs().get(index).map(logprobs));
+    let tokens = choice.token_ids.iter().flatten().enumerate().map(token).collect();
+    Ok(EngineEvent { tokens, finish: choice.finish()?, ..event })
+}

@@ -1,0 +1,113 @@
+//! The routes of an attached engine that answer with one response: rerank, transcriptions and tokenize. A node calls only the
+//! routes that its dialects list, so no client reaches an engine's administration.
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use helixflow_model::{ModelTask, TokenId};
+use helixflow_proto::error::{Reason, invalid_argument, status};
+use helixflow_proto::v1::{RerankQuery, ShardTranscribeRequest, Transcription};
+use serde_json::json;
+use tonic::Status;
+
+use super::dialect::rerank;
+use super::dialect::transcription::{self, Form};
+use super::engine::{AbortOnDrop, AttachedEngine, Calls, calls, error_status};
+use super::error::EngineError;
+use crate::shard::{ChatRoute, EmbeddingSender, EngineChat, RerankTexts, RunningRequest};
+
+impl AttachedEngine {
+    pub(crate) const fn chat_route(&self) -> ChatRoute {
+        self.chat_route
+    }
+
+    /// Starts to score documents. `pairs` has the node's tokens of each, by which the documents are divided into calls.
+    pub(crate) fn rerank(
+        &self,
+        texts: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+    ) -> Result<RunningRequest, Status> {
+        if let Some(field) = rerank::unsupported(self.calls.api, &texts) {
+            return Err(invalid_argument(
+                field,
+                format!("unsupported parameter for this replica's engine: {field}"),
+            ));
+        }
+        let (place, engine, context) = (self.enter(1, false)?, self.calls.clone(), self.context);
+        let task = tokio::spawn(async move {
+            let (_place, mut rest) = (place, texts.documents.as_slice());
+            for call in calls(&pairs) {
+                let documents = rest.split_off(..call.len()).unwrap_or_default();
+                if !engine.pass_on(engine.score(&texts, documents, context).await, &sender).await {
+                    return;
+                }
+            }
+        });
+        Ok(Box::new(AbortOnDrop(task.abort_handle())))
+    }
+
+    /// Admits a transcription, and returns the work.
+    pub(crate) fn transcribe(
+        &self,
+        request: ShardTranscribeRequest,
+    ) -> Result<BoxFuture<'static, Result<Transcription, Status>>, Status> {
+        let (place, engine) = (self.enter(1, false)?, self.calls.clone());
+        Ok(Box::pin(async move {
+            let _place = place;
+            let transcription = engine.transcribe(&Form::new(request)).await;
+            transcription.map_err(|error| error_status(&error.on_optional_route(), "file", false))
+        }))
+    }
+
+    /// Returns the token ids of a chat as the engine renders it.
+    pub(crate) async fn tokenize(
+        &self,
+        EngineChat { mut members, .. }: EngineChat,
+    ) -> Result<Vec<TokenId>, Status> {
+        let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
+        let path = self.calls.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
+        let _place = self.enter(1, false)?;
+        members.insert("model".to_owned(), json!(self.calls.model));
+        let answer = self.calls.client.call(path, &members.into()).await;
+        let mut answer =
+            answer.map_err(|error| error_status(&error.on_optional_route(), "messages", false))?;
+        let tokens = answer.get_mut("tokens").and_then(|tokens| serde_json::from_value(tokens.take()).ok());
+        tokens.ok_or_else(|| status(Reason::Internal, "the engine's response has no token ids"))
+    }
+
+    /// Returns the health probe of a model that neither generates nor embeds.
+    pub(crate) fn probe(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
+        let (engine, task) = (self.calls.clone(), self.task);
+        let probe = async move { engine.probe(task).await.map_err(|error| error_status(&error, "", false)) };
+        matches!(task, ModelTask::Rerank | ModelTask::Transcribe).then(|| probe.boxed())
+    }
+}
+
+impl Calls {
+    /// Lets a reranker or a speech recognition model compute a little.
+    pub(super) async fn probe(&self, task: ModelTask) -> Result<(), EngineError> {
+        if task == ModelTask::Transcribe {
+            return self.transcribe(&Form::probe()).await.map(drop);
+        }
+        let query = RerankQuery { query: "a".to_owned(), ..RerankQuery::default() };
+        self.score(&RerankTexts { query, ..RerankTexts::default() }, &["a".to_owned()], 0).await.map(drop)
+    }
+
+    async fn score(
+        &self,
+        texts: &RerankTexts,
+        documents: &[String],
+        context: usize,
+    ) -> Result<Vec<Vec<f32>>, EngineError> {
+        let answer =
+            self.client.call(rerank::PATH, &rerank::body(&self.model, texts, documents, context)).await?;
+        rerank::read(&answer, documents.len())
+    }
+
+    async fn transcribe(&self, form: &Form) -> Result<Transcription, EngineError> {
+        let (content_type, body) = form.encode(&self.model);
+        let answer = self.client.upload(transcription::PATH, &content_type, body).await?;
+        self.traffic.count_token();
+        transcription::read(&answer)
+    }
+}

@@ -1,0 +1,303 @@
+//! An attached engine serves chats that the node cannot render, images, transcriptions and reranking. The engine is a stand-in;
+//! `make verify-vllm` runs the real one.
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test starts real processes with real files and ports"
+)]
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::cluster::{TestCluster, new_data_dir};
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::tiny_repository::tiny_repository;
+use helixflow_tests::{http, python, workspace_root};
+use serde_json::{Map, Value, json};
+use tempfile::TempDir;
+
+use crate::reasoning_and_calls_are_parsed::{ANSWER, TEMPLATE, are_both_ready};
+
+/// The header of a GIF file of one pixel, and the same in base64.
+const GIF: &[u8] = b"GIF89a\x01\0\x01\0\0\0";
+const GIF_BASE64: &str = "R0lGODlhAQABAAAA";
+/// The length of every chat at the stand-in.
+const CHAT_TOKENS: u64 = 77;
+
+/// Writes a model whose name says what it is.
+fn write_model(parent: &Path, name: &str) -> Result<String> {
+    let mut files = tiny_repository();
+    let mut config: Value = serde_json::from_slice(&files["config.json"])?;
+    let names = ["<unk>", "<s>", "</s>"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain((0..=u8::MAX).map(|byte| format!("<0x{byte:02X}>")));
+    let vocab: Map<String, Value> = names.zip(0..).map(|(name, id)| (name, json!(id))).collect();
+    let decoder = json!({ "type": "Sequence", "decoders": [{ "type": "ByteFallback" }, { "type": "Fuse" }] });
+    let tokenizer = json!({ "decoder": decoder, "model": { "type": "BPE", "vocab": vocab, "merges": [], "byte_fallback": true } });
+    files.insert("tokenizer.json".to_owned(), tokenizer.to_string().into_bytes());
+    files.insert("chat_template.jinja".to_owned(), TEMPLATE.into());
+    files.remove("tokenizer_config.json");
+    match name {
+        "unknown" => drop(files.remove("tokenizer.json")),
+        "vision" => config["vision_config"] = json!({}),
+        "reranker" => config["architectures"] = json!(["LlamaForSequenceClassification"]),
+        "speech" => {
+            (config["architectures"], config["num_mel_bins"]) =
+                (json!(["WhisperForConditionalGeneration"]), json!(80));
+        }
+        _ => {}
+    }
+    files.insert("config.json".to_owned(), config.to_string().into_bytes());
+    fs::create_dir(parent.join(name))?;
+    files.iter().try_for_each(|(path, content)| fs::write(parent.join(name).join(path), content))?;
+    Ok(parent.join(name).display().to_string())
+}
+
+/// A cluster, and the folder of its models and engines.
+struct Fleet(TestCluster, TempDir);
+
+impl Fleet {
+    fn start(nodes: &str, models: &[&str]) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        fs::write(folder.path().join("script"), json!({ "harbour": ANSWER }).to_string())?;
+        let command = json!([
+            python()?,
+            workspace_root().join("tests/scripts/stand_in_engine.py"),
+            "{port}",
+            folder.path(),
+            "1",
+            "vllm"
+        ]);
+        let engine = json!({ "name": "scripted", "dialect": "vllm", "command": command, "tool_call_parsers": { "llama": "own" } });
+        let file = folder.path().join("engine.toml");
+        fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+        let models: Vec<String> =
+            models.iter().map(|name| write_model(folder.path(), name)).collect::<Result<_>>()?;
+        let file = file.display().to_string();
+        let options =
+            ["--coordinators=1", "--gpus=4", "--nodes", nodes, "--engine", &file, "--model", &models[0]];
+        let cluster = TestCluster::start_in(new_data_dir()?, &options, &[])?;
+        models[1..].iter().try_for_each(|model| cluster.add_model(&[model]))?;
+        Ok(Self(cluster, folder))
+    }
+
+    fn address(&self) -> Result<String> {
+        self.0.process("coordinator-1")?.api.context("an HTTP interface")
+    }
+
+    fn post(&self, path: &str, request: &Value) -> Result<(u16, Value)> {
+        let (status, body) = http::post_json(&self.address()?, path, &request.to_string())?;
+        Ok((status, serde_json::from_str(&body).context(body)?))
+    }
+
+    fn check_refusal(&self, path: &str, request: &Value, complaint: &str) -> Result<()> {
+        let (status, body) = self.post(path, request)?;
+        ensure!(status == 400 && body.to_string().contains(complaint), "{status} {body} lacks {complaint:?}");
+        Ok(())
+    }
+
+    /// Returns the latest request on an engine's chat route.
+    fn last_chat(&self) -> Result<Value> {
+        Ok(serde_json::from_slice(&fs::read(self.1.path().join("last-chat"))?)?)
+    }
+}
+
+#[test]
+fn a_model_without_a_tokenizer_answers_through_kills_in_its_reasoning_and_in_its_call() -> Result<()> {
+    let fleet = Fleet::start("2", &["unknown"])?;
+    let (Fleet(cluster, folder), arguments) = (&fleet, r#"{"port":"Vík","berth":3}"#);
+    let parsed = json!([
+        ["reasoning", "The tide is low."],
+        ["content", "Let me look."],
+        ["name", "depth"],
+        ["arguments", arguments]
+    ]);
+    fs::write(folder.path().join("parsed"), parsed.to_string())?;
+    let positions = [11, 41];
+    positions
+        .iter()
+        .try_for_each(|position| fs::write(folder.path().join(format!("hold-{position}")), ""))?;
+    let held = |node: &&str| folder.path().join(format!("held-{node}"));
+    let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
+    let mut client = Command::new(python()?);
+    client.arg(workspace_root().join("tests/scripts/reasoning_stream.py")).args([
+        &fleet.address()?,
+        "unknown",
+        "messages",
+    ]);
+    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    for _ in positions {
+        cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
+        cluster.wait_for("both replicas", are_both_ready)?;
+        let node = holder().context("a node")?;
+        fs::remove_file(held(&node))?;
+        cluster.restart(node)?;
+    }
+    let answer: Value = serde_json::from_str(&stdout_of(client.wait_with_output()?)?)?;
+    assert_eq!(
+        answer,
+        json!(["The tide is low.", "Let me look.", [["depth", { "port": "Vík", "berth": 3 }]]])
+    );
+
+    let sent = fleet.last_chat()?;
+    assert_eq!(
+        sent["arguments"],
+        json!(["1", "vllm", "--tool-call-parser", "own", "--enable-auto-tool-choice"])
+    );
+    assert!(
+        sent["tool_choice"] == "auto" && sent["cache_salt"].is_string() && sent["max_tokens"].is_null(),
+        "{sent}"
+    );
+    let chat = |text: &str| json!({ "model": "unknown", "messages": [{ "role": "user", "content": text }], "max_tokens": 99 });
+    assert_eq!(fleet.post("/v1/messages/count_tokens", &chat("a"))?.1["input_tokens"], CHAT_TOKENS);
+    assert_eq!(fleet.post("/v1/chat/completions", &chat("a"))?.1["usage"]["prompt_tokens"], CHAT_TOKENS);
+    fleet.check_refusal("/v1/messages", &chat("overflow"), "prompt is too long")?;
+    fleet.check_refusal(
+        "/v1/completions",
+        &json!({ "model": "unknown", "prompt": "a" }),
+        "only answers chats",
+    )
+}
+
+/// Returns the path and the request of each API for a question with an image.
+pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str, Value); 3] {
+    let url = format!("data:image/png;base64,{base64}");
+    let user = |image: Value, kind: &str| json!([{ "role": "user", "content": [image, { "type": kind, "text": text }] }]);
+    let chat = user(json!({ "type": "image_url", "image_url": { "url": url } }), "text");
+    let messages = user(
+        json!({ "type": "image", "source": { "type": "base64", "media_type": "image/png", "data": base64 } }),
+        "text",
+    );
+    let input = user(json!({ "type": "input_image", "image_url": url }), "input_text");
+    [
+        ("/v1/chat/completions", json!({ "model": model, "messages": chat, "max_tokens": 400 })),
+        ("/v1/messages", json!({ "model": model, "messages": messages, "max_tokens": 400 })),
+        ("/v1/responses", json!({ "model": model, "input": input, "max_output_tokens": 400 })),
+    ]
+}
+
+fn check_images(fleet: &Fleet) -> Result<()> {
+    let image =
+        json!({ "type": "image_url", "image_url": { "url": format!("data:image/gif;base64,{GIF_BASE64}") } });
+    for (path, mut request) in questions("vision", "harbour", GIF_BASE64) {
+        fs::write(fleet.1.path().join("last-chat"), "")?;
+        let (status, answer) = fleet.post(path, &request)?;
+        assert!(status == 200 && answer.to_string().contains("Let me look."), "{answer}");
+        assert_eq!(
+            fleet.last_chat()?["messages"][0]["content"],
+            json!([image, { "type": "text", "text": "harbour" }])
+        );
+        request["model"] = json!("text");
+        fleet.check_refusal(path, &request, "does not take images")?;
+    }
+    // The node parses the answer, so the engine needs no parser.
+    let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
+    request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
+    let (answer, sent) = (fleet.post(path, &request)?.1, fleet.last_chat()?);
+    let message = &answer["choices"][0]["message"];
+    assert_eq!(
+        [&message["reasoning_content"], &message["tool_calls"][0]["function"]["name"]],
+        ["The tide is low.", "depth"]
+    );
+    assert_eq!(
+        (&answer["usage"]["prompt_tokens"], &sent["arguments"]),
+        (&json!(CHAT_TOKENS), &json!(["1", "vllm"]))
+    );
+    // An image in the history blocks no model.
+    request["messages"]
+        .as_array_mut()
+        .context("messages")?
+        .push(json!({ "role": "user", "content": "And now?" }));
+    request["model"] = json!("text");
+    assert_eq!(fleet.post(path, &request)?.0, 200);
+    Ok(())
+}
+
+fn check_downloads(fleet: &Fleet) -> Result<()> {
+    let server = TcpListener::bind("127.0.0.1:0")?;
+    let (host, [(path, mut request), ..]) = (server.local_addr()?, questions("vision", "harbour", ""));
+    request["messages"][0]["content"][0]["image_url"] = json!(format!("http://{host}/a.gif"));
+    fleet.check_refusal(path, &request, "images.allowed_hosts")?;
+    fleet.0.configure_coordinators(&format!("images = {{ allowed_hosts = [\"{host}\"] }}"))?;
+    let serving = std::thread::spawn(move || -> Result<()> {
+        for response in [
+            &[b"HTTP/1.0 200 OK\r\n\r\n", GIF].concat()[..],
+            b"HTTP/1.0 302 Found\r\nLocation: /b.gif\r\n\r\n",
+        ] {
+            let (mut stream, _) = server.accept()?;
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            stream.write_all(response)?;
+        }
+        Ok(())
+    });
+    assert_eq!(fleet.post(path, &request)?.0, 200);
+    assert!(fleet.last_chat()?["messages"].to_string().contains(GIF_BASE64));
+    fleet.check_refusal(path, &request, "302 Found")?;
+    serving.join().ok().context("the server has panicked")?
+}
+
+fn check_audio_and_scores(fleet: &Fleet) -> Result<()> {
+    let transcribe = |model: &str, format: &str| {
+        let fields =
+            [("model", model.as_bytes()), ("file", b"Good morning"), ("response_format", format.as_bytes())];
+        http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)
+    };
+    assert_eq!(transcribe("speech", "text")?, (200, "Good morning\n".to_owned()));
+    assert_eq!(transcribe("speech", "srt")?.1, "1\n00:00:00,000 --> 00:00:01,500\nGood morning\n\n");
+    assert!(transcribe("reranker", "json")?.1.contains("use a speech recognition model"));
+    fleet.check_refusal(
+        "/v1/completions",
+        &json!({ "model": "speech", "prompt": "a" }),
+        "/v1/audio/transcriptions",
+    )?;
+    // More documents than one call takes.
+    let documents: Vec<String> = (0..70).map(|index| "a".repeat(if index == 66 { 9 } else { 1 })).collect();
+    let (_, ranked) =
+        fleet.post("/v1/rerank", &json!({ "model": "reranker", "query": "q", "documents": documents }))?;
+    assert_eq!(
+        (&ranked["results"][0]["index"], ranked["results"].as_array().map(Vec::len)),
+        (&json!(66), Some(70)),
+        "{ranked}"
+    );
+    Ok(())
+}
+
+/// Each request is beyond a limit. Parsed, the second one would take a gigabyte.
+fn check_limits(fleet: &Fleet) -> Result<()> {
+    const MEMORY_CAP_KIB: u64 = 400 << 10;
+    let [(path, too_large), ..] = questions("vision", "a", &"A".repeat(33 << 20));
+    let numbers = format!(r#"{{"model": "vision", "base64": [{}0]}}"#, "0,".repeat(15 << 20));
+    for body in [too_large.to_string(), numbers] {
+        assert_eq!(http::post_json(&fleet.address()?, path, &body)?.0, 413);
+    }
+    let fields = [("model", &b"speech"[..]), ("file", &vec![0; (25 << 20) + 1])];
+    assert_eq!(http::post_form(&fleet.address()?, "/v1/audio/transcriptions", &fields)?.0, 413);
+    let [(_, bomb), ..] = questions("vision", "a", "R0lGODlh/////wAA");
+    fleet.check_refusal(path, &bomb, "65535 x 65535 pixels")?;
+    let status = fs::read_to_string(format!("/proc/{}/status", fleet.0.process("coordinator-1")?.pid))?;
+    let peak: u64 = status
+        .split("VmHWM:")
+        .nth(1)
+        .and_then(|rest| rest.split_whitespace().next())
+        .context("VmHWM")?
+        .parse()?;
+    ensure!(peak < MEMORY_CAP_KIB, "the coordinator took {peak} KiB");
+    // Within the limits, an image may be larger than any text.
+    let [(_, large), ..] = questions("vision", "harbour", &format!("{GIF_BASE64}{}", "A".repeat(12 << 20)));
+    assert_eq!(fleet.post(path, &large)?.0, 200);
+    Ok(())
+}
+
+#[test]
+fn images_audio_and_documents_reach_their_engines_within_limits() -> Result<()> {
+    let fleet = Fleet::start("1", &["vision", "text", "speech", "reranker"])?;
+    check_images(&fleet)?;
+    check_audio_and_scores(&fleet)?;
+    check_limits(&fleet)?;
+    check_downloads(&fleet)
+}
