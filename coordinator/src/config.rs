@@ -11,7 +11,7 @@ use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
 use helixflow_gateway::quotas::RedisConfig;
-use helixflow_gateway::{CorsConfig, ImagesConfig};
+use helixflow_gateway::{CorsConfig, ImagesConfig, ResponsesConfig};
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
@@ -48,6 +48,9 @@ pub struct CoordinatorConfig {
     /// Lets requests name images by URL. Without it, they must send data URLs.
     #[serde(default)]
     pub images: Option<ImagesConfig>,
+    /// The stored responses of the Responses API.
+    #[serde(default)]
+    pub responses: ResponsesConfig,
     /// OIDC issuers whose access tokens are accepted in place of an API key.
     #[serde(default)]
     pub issuers: Vec<TokenIssuer>,
@@ -122,6 +125,7 @@ impl CoordinatorConfig {
         self.consul.iter().try_for_each(ConsulConfig::check)?;
         self.cors.iter().try_for_each(CorsConfig::check)?;
         self.images.iter().try_for_each(ImagesConfig::check)?;
+        self.responses.check()?;
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;

@@ -11,7 +11,7 @@ use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
-use helixflow_gateway::{ActiveRequests, DRAIN_PERIOD, Gateway, GatewayCache, GatewaySetup};
+use helixflow_gateway::{ActiveRequests, DRAIN_PERIOD, Gateway, GatewayCache, GatewaySetup, ResponseStore};
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state;
@@ -129,7 +129,10 @@ impl Tasks {
         if let Some(cache) = cache.clone() {
             self.run_until_stopped(Box::pin(cache.expire()));
         }
+        let responses = ResponseStore::new(&config.responses, config.id);
+        self.run_until_stopped(Box::pin(Arc::clone(&responses).expire()));
         Ok(Stores {
+            responses,
             config,
             env,
             raft,
@@ -266,7 +269,7 @@ impl Tasks {
         self.run_until_stopped(reconciler.run());
         let stores = self.open_stores()?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
-        let gateway = self.gateway(&telemetry, quotas, stores.cache.clone());
+        let gateway = self.gateway(&telemetry, quotas, &stores);
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let routes = self.add_record_routes(members, &auditor, stores, threads);
@@ -348,12 +351,7 @@ impl Tasks {
         (quotas, ledger)
     }
 
-    fn gateway(
-        &self,
-        telemetry: &Telemetry,
-        quotas: Arc<Quotas>,
-        cache: Option<Arc<GatewayCache>>,
-    ) -> Gateway {
+    fn gateway(&self, telemetry: &Telemetry, quotas: Arc<Quotas>, stores: &Stores) -> Gateway {
         let raft = self.raft.clone();
         Gateway::new(GatewaySetup {
             env: self.env.clone(),
@@ -366,7 +364,8 @@ impl Tasks {
             reports: telemetry.watch(),
             quotas,
             recorder: self.recorder.clone(),
-            cache,
+            cache: stores.cache.clone(),
+            responses: Arc::clone(&stores.responses),
             images: self.config.images.clone().unwrap_or_default(),
             stop: self.stop.clone(),
         })

@@ -153,7 +153,7 @@ def literal(expression: str, source: str) -> str:
             [one for text in sources() for one in pattern.finditer(text)], found[1]
         )
         return literal(constant[1], constant.string)
-    if not re.fullmatch(r'[\d.]+|true|false|"[^"]*"', expression):
+    if not re.fullmatch(r'[\d._]+|true|false|"[^"]*"', expression):
         raise ValueError(f"cannot evaluate {expression}")
     return expression
 

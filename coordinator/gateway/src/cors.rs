@@ -63,7 +63,7 @@ impl CorsConfig {
         let header = |origin: &String| HeaderValue::try_from(Self::normalize_origin(origin).ok()?).ok();
         CorsLayer::new()
             .allow_origin(AllowOrigin::list(self.allowed_origins.iter().filter_map(header)))
-            .allow_methods([Method::GET, Method::POST])
+            .allow_methods([Method::GET, Method::POST, Method::DELETE])
             // Client libraries add headers of their own, and the wildcard does not cover `Authorization`.
             .allow_headers(AllowHeaders::mirror_request())
             .expose_headers(Any)

@@ -14,6 +14,7 @@
 //! transcription               has speech converted to text by a replica
 //! working_replica             a replica that works on one of these three
 //! images                      decodes, downloads and checks the images of a chat
+//! stored_responses            the responses that `previous_response_id` refers to
 //! model_name                  resolves an id or an alias to a model
 //! quotas                      admits a request within the rate limits of its tenant
 //! telemetry                   the latest report of each node
@@ -75,6 +76,7 @@ mod semantic_cache;
 mod server;
 mod silence_timer;
 mod snapshot;
+mod stored_responses;
 mod stream;
 mod successor;
 mod table;
@@ -104,6 +106,7 @@ use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
+use helixflow_proto::v1::response_service_server::ResponseServiceServer;
 use helixflow_records::Recorder;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -128,6 +131,8 @@ use open_inference::OpenInference;
 use routes::GatewayRoutes;
 pub use semantic_cache::GatewayCache;
 use snapshot::{CurrentSnapshot, Snapshot};
+use stored_responses::{ResponseFinder, ResponseGrpcService};
+pub use stored_responses::{ResponseStore, ResponsesConfig};
 pub use stream::DRAIN_PERIOD;
 use upstream::MAX_STREAMS;
 
@@ -168,6 +173,8 @@ pub struct GatewaySetup {
     pub recorder: Recorder,
     /// The semantic cache, if it is enabled.
     pub cache: Option<Arc<GatewayCache>>,
+    /// This coordinator's stored responses.
+    pub responses: Arc<ResponseStore>,
     /// The hosts from which images are downloaded.
     pub images: ImagesConfig,
     /// Cancelled when the process stops.
@@ -194,6 +201,7 @@ pub struct Gateway {
     dispatch: Dispatch,
     health: watch::Sender<health::Statuses>,
     bodies: Bodies,
+    responses: Arc<ResponseFinder>,
     setup: GatewaySetup,
 }
 
@@ -215,7 +223,18 @@ impl Gateway {
         );
         dispatch.cache.clone_from(&setup.cache);
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
-        Self { current, streams, dispatch, health, bodies: Bodies::default(), setup }
+        let (store, hello) = (Arc::clone(&setup.responses), setup.hello.clone());
+        let responses =
+            ResponseFinder::new(store, Arc::clone(&current), setup.region.clone(), env.clone(), hello);
+        Self {
+            current,
+            streams,
+            dispatch,
+            health,
+            bodies: Bodies::default(),
+            responses: Arc::new(responses),
+            setup,
+        }
     }
 
     /// Returns a view of the routing table.
@@ -228,7 +247,7 @@ impl Gateway {
         ActiveRequests(Arc::clone(&self.streams))
     }
 
-    /// Adds the services of one thread: native, Open Inference Protocol, calls from other regions, health, and reflection unless it is off.
+    /// Adds the services of one thread: native, Open Inference Protocol, calls from other coordinators, health, and reflection unless it is off.
     fn add_to(&self, routes: Routes, thread: usize) -> Result<GatewayRoutes, ReflectionError> {
         let GatewaySetup { env, stop, .. } = &self.setup;
         let dispatch = Arc::new(self.dispatch.on_thread(thread));
@@ -241,6 +260,7 @@ impl Gateway {
         let routes = routes
             .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
             .add_service(Forwarder(dispatch))
+            .add_service(ResponseServiceServer::new(ResponseGrpcService(Arc::clone(&self.setup.responses))))
             .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
         let others = if self.setup.reflection { reflection::add_to(routes)? } else { routes };
         let native = native.accept_compressed(Gzip).accept_compressed(Deflate);
@@ -275,8 +295,14 @@ impl Gateway {
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
         let cluster = ClusterServiceClient::new(cluster);
-        let router =
-            HttpApi::new(native, Arc::clone(&self.current), self.bodies.clone(), cluster).router(cors);
+        let router = HttpApi::new(
+            native,
+            Arc::clone(&self.current),
+            self.bodies.clone(),
+            Arc::clone(&self.responses),
+            cluster,
+        )
+        .router(cors);
         let server = grpc::server()
             .accept_http1(true)
             .layer(cors.layer())

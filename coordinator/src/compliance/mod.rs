@@ -14,8 +14,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use helixflow_env::Env;
-use helixflow_gateway::GatewayCache;
 use helixflow_gateway::quotas::RedisCounters;
+use helixflow_gateway::{GatewayCache, ResponseStore};
 use helixflow_proto::v1::Finding;
 use helixflow_raft::Handle;
 use helixflow_records::Recorder;
@@ -38,6 +38,7 @@ pub(crate) struct Stores {
     pub(crate) raft: Handle,
     pub(crate) recorder: Recorder,
     pub(crate) cache: Option<Arc<GatewayCache>>,
+    pub(crate) responses: Arc<ResponseStore>,
     pub(crate) redis: Option<Arc<RedisCounters>>,
     pub(crate) backups: Option<Arc<BackupStore>>,
 }

@@ -29,6 +29,8 @@ use super::{Stores, evidence, problem};
 use crate::cluster::check_outcome;
 use crate::digests::CHANNEL_OPTIONS;
 
+/// An export has each stored response in one message, with its images.
+const MAX_FINDING_BYTES: usize = 96 << 20;
 /// The calls that run at the same time at one coordinator.
 const MAX_CALLS: usize = 8;
 /// For one step at one coordinator, which may decrypt a year of records.
@@ -114,7 +116,8 @@ impl Round {
         let channel = grpc::dial(&env.network, address, &CHANNEL_OPTIONS)
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client =
-            ComplianceServiceClient::new(HelloClient::new(channel, Hello::new(config.cluster.clone())));
+            ComplianceServiceClient::new(HelloClient::new(channel, Hello::new(config.cluster.clone())))
+                .max_decoding_message_size(MAX_FINDING_BYTES);
         let mut request = Request::new(message);
         attach(&self.context, request.metadata_mut());
         client.inspect(request).await?.into_inner().try_collect().await

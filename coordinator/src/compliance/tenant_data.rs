@@ -11,7 +11,7 @@ use helixflow_proto::v1::Finding;
 use helixflow_raft::Backup;
 use helixflow_records::postgres;
 use memchr::memmem;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::evidence::is_local;
 use super::{IsLeft, Stores, database_place, documents, problem};
@@ -20,6 +20,7 @@ use super::{IsLeft, Stores, database_place, documents, problem};
 const MIN_SEARCHED_BYTES: usize = 4;
 const RAFT: &str = "Raft log and snapshot";
 const RECORDS: &str = "records";
+const RESPONSES: &str = "stored responses";
 
 fn counted(place: String, count: Result<u64, impl Display>, is_erased: bool) -> Finding {
     match count {
@@ -45,6 +46,8 @@ impl Stores {
             let answers = cache.answers.answers_of(tenant).await.map(|answers| answers.len() as u64);
             findings.push(counted(self.cache_place(), answers, false));
         }
+        let found = self.responses.responses_of(tenant).len() as u64;
+        findings.push(Finding { place: self.own(RESPONSES), found, ..Finding::default() });
         findings.extend(self.find_in_shared(tenant, false, is_left).await);
         for issuer in &self.config.issuers {
             let note = "its access tokens for the tenant stay valid: revoke them at the issuer".to_owned();
@@ -61,6 +64,11 @@ impl Stores {
         if let Some(cache) = &self.cache {
             findings.push(counted(self.cache_place(), cache.erase(tenant).await, true));
         }
+        findings.push(Finding {
+            place: self.own(RESPONSES),
+            erased: self.responses.erase(tenant),
+            ..Finding::default()
+        });
         findings
     }
 
@@ -96,6 +104,16 @@ impl Stores {
     }
 
     pub(super) async fn export_answers(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
+        let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
+        let responses = self.responses.responses_of(tenant).into_iter();
+        let responses =
+            responses.map(|one| json!({ "input": parse(&one.input), "response": parse(&one.object) }));
+        let mut findings = documents(&self.own(RESPONSES), "stored_responses", responses);
+        findings.extend(self.export_cached(tenant, is_left).await);
+        findings
+    }
+
+    async fn export_cached(&self, tenant: &TenantId, is_left: IsLeft<'_>) -> Vec<Finding> {
         let place = self.cache_place();
         let Some(cache) = self.cache.as_ref().filter(|_| is_left(&place)) else { return Vec::new() };
         match cache.answers.answers_of(tenant).await {

@@ -7,10 +7,18 @@ use tonic::Streaming;
 use crate::retry::CallKind;
 use crate::{Client, ClientError};
 
+/// An export has each stored response in one message, with its images.
+const MAX_FINDING_BYTES: usize = 96 << 20;
+
 impl Client {
     /// Searches every place of the cluster for the data of a tenant.
     pub async fn find_tenant(&self, request: FindTenantRequest) -> Result<Findings, ClientError> {
-        let call = async |channel, request| ComplianceServiceClient::new(channel).find_tenant(request).await;
+        let call = async |channel, request| {
+            ComplianceServiceClient::new(channel)
+                .max_decoding_message_size(MAX_FINDING_BYTES)
+                .find_tenant(request)
+                .await
+        };
         self.call(request, CallKind::ReadOnly, call).await.map(Findings)
     }
 

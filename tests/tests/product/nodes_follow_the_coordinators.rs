@@ -71,6 +71,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         api: None,
         cors: None,
         images: None,
+        responses: Default::default(),
         issuers: Vec::new(),
         redis: None,
         records: Default::default(),

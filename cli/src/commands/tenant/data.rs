@@ -63,17 +63,20 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     let mut findings = session.wait(session.client.find_tenant(request))?;
     let (settings, keys) = (json!(known.map(super::to_json)), json!(keys));
     terminal::write(format_args!("{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"cached_answers\":["))?;
-    let (mut separator, mut is_complete) = ("", true);
-    while let Some(Finding { place, problem, documents, .. }) = session.wait(findings.next())? {
+    let (mut separator, mut is_complete, mut responses) = ("", true, Vec::new());
+    while let Some(Finding { place, problem, section, mut documents, .. }) = session.wait(findings.next())? {
         if !problem.is_empty() {
             terminal::message(format_args!("helixflow: answers may be missing: {place}: {problem}"));
             is_complete = false;
+        }
+        if section == "stored_responses" {
+            responses.append(&mut documents);
         }
         for document in documents {
             terminal::write(format_args!("{}\n{document}", std::mem::replace(&mut separator, ",")))?;
         }
     }
-    terminal::write("]")?;
+    terminal::write(format_args!("],\n\"stored_responses\":[{}]", responses.join(",\n")))?;
     for (name, kind) in [("usage", RecordKind::Usage), ("audit", RecordKind::Audit)] {
         terminal::write(format_args!(",\"{name}\":"))?;
         is_complete &= records::print_all_of(tenant, kind, target)? == ExitCode::SUCCESS;

@@ -91,6 +91,7 @@ spec:
               - /helixflow.v1.ShardService/*
               - /helixflow.v1.DigestService/*
               - /helixflow.v1.QuotaService/*
+              - /helixflow.v1.ResponseService/*
               - /helixflow.v1.PlacementService/*
               - /helixflow.v1.RecordService/ReadEntries
               - /helixflow.v1.ComplianceService/Inspect
@@ -124,7 +125,7 @@ spec:
               - /grpc.reflection.v1alpha.ServerReflection/*
         - operation:
             ports: ["8000"]
-            paths: [/, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank]
+            paths: [/, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
             notPaths: [/v1/status*]
     {{- end }}
     {{- with $istio.operators }}

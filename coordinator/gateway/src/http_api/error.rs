@@ -65,6 +65,12 @@ impl ApiError {
         self
     }
 
+    /// Gives it a code that OpenAI's clients know.
+    pub(super) const fn named(mut self, name: &'static str) -> Self {
+        self.name = name;
+        self
+    }
+
     pub(super) const fn name(&self) -> &'static str {
         self.name
     }

@@ -75,6 +75,7 @@ use super::cors::CorsConfig;
 use super::inference::Inference;
 use super::snapshot::CurrentSnapshot;
 use crate::request_error::RequestError;
+use crate::stored_responses::ResponseFinder;
 pub(super) use body::Bodies;
 use error::ApiError;
 pub(crate) use ignored::IgnoredFields;
@@ -88,6 +89,7 @@ pub(super) struct HttpApi {
     inference: Inference,
     current: Arc<CurrentSnapshot>,
     bodies: Bodies,
+    responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
 }
 
@@ -96,9 +98,10 @@ impl HttpApi {
         inference: Inference,
         current: Arc<CurrentSnapshot>,
         bodies: Bodies,
+        responses: Arc<ResponseFinder>,
         cluster: ClusterServiceClient<Routes>,
     ) -> Self {
-        Self { inference, current, bodies, cluster }
+        Self { inference, current, bodies, responses, cluster }
     }
 
     pub(super) fn router(self, cors: &CorsConfig) -> Router {
@@ -111,6 +114,7 @@ impl HttpApi {
             .route("/tokenize", post(tokenize::encode))
             .route("/detokenize", post(tokenize::decode))
             .route("/v1/responses", post(responses::create))
+            .route("/v1/responses/{id}", get(responses::stored::retrieve).delete(responses::stored::delete))
             .route("/v1/embeddings", post(embeddings::create))
             .route("/v1/audio/transcriptions", post(transcriptions::create).layer(forms))
             .route("/v1/rerank", post(rerank::create))
@@ -136,14 +140,11 @@ impl HttpApi {
 }
 
 fn unknown_path(path: &str) -> ApiError {
-    let advice = if path.starts_with("/v1/v1/") {
-        "remove /v1 from the base URL, because this client adds it"
-    } else if path.starts_with("/v1/responses/") {
-        "responses are not stored, so keep what POST /v1/responses returns"
-    } else {
+    if !path.starts_with("/v1/v1/") {
         return not_served(&format!("unknown path {path}"));
-    };
-    RequestError::new(Reason::NotServed, format!("unknown path {path}: {advice}")).into()
+    }
+    let text = format!("unknown path {path}: remove /v1 from the base URL, because this client adds it");
+    RequestError::new(Reason::NotServed, text).into()
 }
 
 fn not_served(what: &str) -> ApiError {

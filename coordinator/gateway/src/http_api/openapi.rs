@@ -18,6 +18,7 @@ use super::messages_reply::MessageObject;
 use super::models::{ModelList, ModelObject};
 use super::parameters::SamplingOptions;
 use super::rerank::{RerankList, RerankRequest};
+use super::responses::stored::DeletedResponse;
 use super::responses::{ResponseObject, ResponsesRequest};
 use super::template_options::TemplateOptions;
 use super::tokenize::{DetokenizeRequest, TokenList, TokenText, TokenizeRequest};
@@ -171,8 +172,14 @@ pub(super) fn document() -> Value {
             .map(|schema| content("application/json", &schema));
     let tokenize = json!({ "allOf": [schemas.of::<TokenizeRequest>(), schemas.of::<TemplateOptions>()] });
     let mut model = read("retrieveModel", "A served model", &schemas.answer::<ModelObject>());
-    model["parameters"] =
-        json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
+    let mut stored = read("retrieveResponse", "A stored response", &schemas.answer::<ResponseObject>());
+    stored["delete"] =
+        read("deleteResponse", "Delete a stored response", &schemas.answer::<DeletedResponse>())["get"]
+            .take();
+    for path in [&mut model, &mut stored] {
+        path["parameters"] =
+            json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
+    }
     let error = schemas.answer::<ErrorBody>();
     let paths = json!({
         "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
@@ -180,6 +187,7 @@ pub(super) fn document() -> Value {
         "/v1/messages": generate("createMessage", "Create a message (Anthropic-compatible)", messages),
         "/v1/messages/count_tokens": create("countMessageTokens", "Count the tokens of a prompt", &schemas.chat::<MessagesRequest>(), &count),
         "/v1/responses": generate("createResponse", "Create a model response", responses),
+        "/v1/responses/{id}": stored,
         "/v1/embeddings": create("createEmbedding", "Create embeddings", &schemas.of::<EmbeddingsRequest>(), &embeddings),
         "/v1/audio/transcriptions": transcriptions(&mut schemas),
         "/v1/rerank": create("createRerank", "Rerank documents", &schemas.of::<RerankRequest>(), &ranking),

@@ -23,7 +23,6 @@ const USE_PENALTY: &str = "leave it out, or use repetition_penalty";
 const USE_SCHEMA: &str = "send a JSON schema in this endpoint's own field, which docs/api.md names";
 const USE_TOOLS: &str = "use tools and tool_choice, in a chat";
 const USE_SYSTEM_MESSAGE: &str = "send the text as a system message";
-const SEND_HISTORY: &str = "responses are not stored, so send the whole conversation as input";
 
 const GENERATION: &[Parameter] = &[
     ("allowed_token_ids", "null", OMIT),
@@ -75,9 +74,8 @@ const CHAT: &[Parameter] = &[
 ];
 
 const STORED_STATE: &[Parameter] = &[
-    ("background", "false", "responses are not stored, so stream the response instead"),
-    ("conversation", "null", SEND_HISTORY),
-    ("previous_response_id", "null", SEND_HISTORY),
+    ("background", "false", "stream the response instead"),
+    ("conversation", "null", "use previous_response_id, or send the whole conversation as input"),
     ("prompt", "null", "prompts are not stored, so send instructions and input"),
 ];
 

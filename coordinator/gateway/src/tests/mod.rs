@@ -135,6 +135,7 @@ impl TestGateway {
         let gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
+            responses: crate::ResponseStore::new(&Default::default(), US),
             images: Default::default(),
             env: env.clone(),
             hello: hello(),
@@ -252,8 +253,14 @@ impl TestGateway {
 fn http_router(gateway: &Gateway, env: &Env) -> Router {
     let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
     let cluster = ClusterServiceClient::new(Routes::default());
-    HttpApi::new(native, Arc::clone(&gateway.current), gateway.bodies.clone(), cluster)
-        .router(&Default::default())
+    HttpApi::new(
+        native,
+        Arc::clone(&gateway.current),
+        gateway.bodies.clone(),
+        Arc::clone(&gateway.responses),
+        cluster,
+    )
+    .router(&Default::default())
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {

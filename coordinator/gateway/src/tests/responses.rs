@@ -56,7 +56,7 @@ async fn a_response_has_the_text_the_usage_and_the_settings_and_is_recorded() {
     );
     assert_eq!(
         (&response["temperature"], &response["store"], &response["text"]["format"]),
-        (&json!(0.7), &json!(false), &format)
+        (&json!(0.7), &json!(true), &format)
     );
     assert_eq!(gateway.nodes[0].requests()[0].0.json_schema, r#"{"const":1}"#);
     let [record] = &records([&gateway]).await[..] else { panic!("not one record") };
@@ -158,6 +158,49 @@ async fn what_needs_stored_state_or_a_hosted_tool_is_rejected_with_the_next_step
         assert!(body["error"]["message"].as_str().unwrap().contains(advice), "{body}");
     }
     assert_eq!(gateway.request_count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_response_is_continued_by_its_id_or_its_items_until_it_expires() {
+    let gateway =
+        TestGateway::start([Behavior::Deltas([vec![text("Wait.")], call(0, "look", &["{}"])].concat())])
+            .await;
+    let first =
+        events(&gateway, request(json!({"instructions": "Be brief."}))).await.pop().unwrap()["response"]
+            .take();
+    let (id, output) = (&first["id"], &first["output"]);
+    assert_eq!(gateway.call_http(&format!("{PATH}/{}", id.as_str().unwrap()), None).await.1, first);
+    let result = json!({"type": "function_call_output", "call_id": output[1]["call_id"], "output": "Seen"});
+    let reference = |item: &Value| json!({"type": "item_reference", "id": item["id"]});
+    let by_id = request(json!({"previous_response_id": id, "input": [result]}));
+    let by_items = request(
+        json!({"input": [{"role": "user", "content": "x"}, reference(&output[0]), reference(&output[1]), result]}),
+    );
+    let call = json!({"id": output[1]["call_id"], "type": "function", "function": {"name": "look", "arguments": {}}});
+    let expected = json!([
+        {"role": "user", "content": "x"},
+        {"role": "assistant", "content": "Wait.", "tool_calls": [call]},
+        {"role": "tool", "content": "Seen", "tool_call_id": call["id"], "name": "look"},
+    ]);
+    for sent in [&by_id, &by_items] {
+        let (_, second) = gateway.call_http(PATH, Some(sent.clone())).await;
+        assert_eq!(
+            (&conversation(&gateway)["messages"], &second["previous_response_id"]),
+            (&expected, &sent["previous_response_id"])
+        );
+    }
+    let (_, unstored) = gateway.call_http(PATH, Some(request(json!({"store": false})))).await;
+    let (status, _) = gateway.call_http(&format!("{PATH}/{}", unstored["id"].as_str().unwrap()), None).await;
+    assert_eq!((status, &unstored["store"]), (StatusCode::NOT_FOUND, &json!(false)));
+
+    tokio::time::advance(std::time::Duration::from_secs(86_400)).await;
+    assert_eq!(gateway.call_http(PATH, Some(by_id)).await.1["error"]["code"], "previous_response_not_found");
+    assert!(
+        gateway.call_http(PATH, Some(by_items)).await.1["error"]["message"]
+            .as_str()
+            .unwrap()
+            .contains("expired")
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::stored::GONE;
 use super::tools::{CUSTOM_INPUT, ResponseTool, qualified_name};
 use crate::chat::{ASSISTANT, SYSTEM, USER};
 use crate::http_api::content::Content;
@@ -28,7 +29,7 @@ pub(super) enum ResponseInput {
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct InputItem {
     /// `message` (the default), `reasoning`, `function_call`, `function_call_output`, `custom_tool_call`,
-    /// `custom_tool_call_output` or `additional_tools`.
+    /// `custom_tool_call_output`, `additional_tools` or `item_reference`.
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
@@ -138,8 +139,9 @@ pub(super) fn read(
             "additional_tools" => tools.extend(item.tools),
             // Before a call, the reference stands only for the sentence that announces the call.
             "item_reference" if !items.peek().is_some_and(InputItem::is_call) => {
-                let text = "an item_reference needs stored responses, which this server does not keep: set store to false \
-                            in the client, so that it sends the items themselves";
+                let text = format!(
+                    "the response of an item_reference was not found: {GONE}; set store to false in the client, so that it sends the items themselves"
+                );
                 return Err(RequestError::invalid("input", text));
             }
             other => ignored.add(&format!("input.{other}")),

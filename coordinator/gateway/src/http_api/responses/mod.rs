@@ -1,8 +1,9 @@
-//! OpenAI-compatible `POST /v1/responses`. No response is stored, so each request has the whole conversation.
+//! OpenAI-compatible `POST /v1/responses`.
 
 mod custom_input;
 mod input;
 mod object;
+pub(super) mod stored;
 mod stream;
 mod tools;
 
@@ -22,6 +23,7 @@ use super::template_options::TemplateOptions;
 use super::{HttpApi, context, turns, unsupported};
 use crate::chat::NO_TOKEN_LIMIT;
 use crate::request_error::RequestError;
+use crate::stored_responses::PendingResponse;
 use input::ResponseInput;
 pub(super) use object::ResponseObject;
 use object::ResponseSettings;
@@ -44,6 +46,12 @@ pub(super) struct ResponsesRequest {
     /// The id or an alias of a served model.
     model: String,
     input: ResponseInput,
+    /// A stored response whose input and output precede this input. Its instructions and tools do not apply.
+    #[serde(default)]
+    previous_response_id: Option<String>,
+    /// `false` keeps the coordinator from storing the response.
+    #[serde(default, rename = "store")]
+    _store: Option<bool>,
     /// A system message before the input.
     #[serde(default)]
     instructions: Option<String>,
@@ -118,6 +126,7 @@ impl ResponsesRequest {
         self,
         options: SamplingOptions,
         template: TemplateOptions,
+        pending: Option<PendingResponse>,
         ignored: &IgnoredFields,
     ) -> Result<(Chat, ResponsesAdapter), RequestError> {
         let (messages, more_tools) = input::read(self.instructions.as_deref(), self.input, ignored)?;
@@ -146,6 +155,8 @@ impl ResponsesRequest {
             instructions: self.instructions,
             metadata: self.metadata,
             parallel_tool_calls: parallel_calls,
+            previous_response_id: self.previous_response_id,
+            store: pending.is_some(),
             text: json!({ "format": format }),
             tool_choice: self.tool_choice.map_or_else(|| json!("auto"), |choice| json!(choice)),
             tools: tools.definitions(),
@@ -154,16 +165,17 @@ impl ResponsesRequest {
         (input.answer_schema, input.parallel_tool_calls) = (format.into_schema(), Some(parallel_calls));
         let chat =
             Chat { model: self.model, input, sampling, seed, is_stream: self.stream.unwrap_or_default() };
-        Ok((chat, ResponsesAdapter::new(settings, tools)))
+        Ok((chat, ResponsesAdapter::new(settings, tools, pending)))
     }
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read_chat(request).await?;
+    let mut body = api.bodies.read_chat(request).await?;
+    let pending = stored::expand(&api.responses, &mut body, &context).await?;
     let (request, options, template) =
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
-    let (chat, adapter) = request.into_chat(options, template, &ignored).map_err(translate)?;
+    let (chat, adapter) = request.into_chat(options, template, pending, &ignored).map_err(translate)?;
     chat.serve(&api.inference, &context, &ignored, adapter).await.map_err(translate)
 }
 

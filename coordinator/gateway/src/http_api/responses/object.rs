@@ -63,6 +63,9 @@ pub(super) struct ResponseSettings {
     pub(super) metadata: Map<String, Value>,
     pub(super) parallel_tool_calls: bool,
     pub(super) presence_penalty: f64,
+    pub(super) previous_response_id: Option<String>,
+    /// Whether the response is stored.
+    pub(super) store: bool,
     pub(super) temperature: f64,
     pub(super) text: Value,
     pub(super) tool_choice: Value,
@@ -77,12 +80,10 @@ struct UnusedFields {
     background: bool,
     completed_at: (),
     max_tool_calls: (),
-    previous_response_id: (),
     prompt_cache_key: (),
     reasoning: (),
     safety_identifier: (),
     service_tier: &'static str,
-    store: bool,
     truncation: &'static str,
 }
 
@@ -231,8 +232,9 @@ impl ResponseObject {
         Self { object: "response", settings, unused, ..Self::default() }
     }
 
-    pub(super) fn begin(&mut self, start: StreamStart) {
-        self.id = format!("resp_{}", start.stream_id);
+    /// `id` is that of a stored response.
+    pub(super) fn begin(&mut self, start: StreamStart, id: Option<String>) {
+        self.id = id.unwrap_or_else(|| format!("resp_{}", start.stream_id));
         (self.created_at, self.model) = (start.render_time_unix_ms / 1000, start.model);
         self.cached = start.cached.then_some(true);
         self.settings.set_sampling(&start.default_sampling.unwrap_or_default());

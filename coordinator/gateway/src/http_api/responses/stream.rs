@@ -2,7 +2,7 @@
 
 use axum::response::sse::Event;
 use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::{TokenLogprobs, ToolCallStart};
+use helixflow_proto::v1::{StreamStart, TokenLogprobs, ToolCallStart};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -18,6 +18,7 @@ use crate::http_api::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
 use crate::http_api::error::ApiError;
 use crate::http_api::events::{Convert, named};
 use crate::request_error::RequestError;
+use crate::stored_responses::PendingResponse;
 
 /// The item that is being generated.
 enum OpenItem {
@@ -59,6 +60,8 @@ impl OpenCall {
 pub(super) struct ResponsesAdapter {
     response: ResponseObject,
     tools: ToolSet,
+    /// `None` unless the response is stored.
+    pending: Option<PendingResponse>,
     open: Option<OpenItem>,
     /// The events that have not been taken yet.
     events: Vec<Event>,
@@ -66,10 +69,11 @@ pub(super) struct ResponsesAdapter {
 }
 
 impl ResponsesAdapter {
-    pub(super) fn new(settings: ResponseSettings, tools: ToolSet) -> Self {
+    pub(super) fn new(settings: ResponseSettings, tools: ToolSet, pending: Option<PendingResponse>) -> Self {
         Self {
             response: ResponseObject::new(settings),
             tools,
+            pending,
             open: None,
             events: Vec::new(),
             sequence_number: 0,
@@ -212,8 +216,22 @@ impl ResponsesAdapter {
         self.response.finish(finish);
     }
 
-    fn complete(&mut self, usage: ChatUsage) {
+    fn begin(&mut self, start: StreamStart) {
+        self.response.begin(start, self.pending.as_ref().map(|pending| pending.id.clone()));
+    }
+
+    /// Stores the response before the client learns of its end, and can refer to it.
+    fn conclude(&mut self, usage: ChatUsage) {
         self.response.usage = Some(usage.into());
+        if let Some(pending) = self.pending.take()
+            && let Ok(object) = serde_json::to_vec(&self.response)
+        {
+            pending.finish(object.into_boxed_slice().into());
+        }
+    }
+
+    fn complete(&mut self, usage: ChatUsage) {
+        self.conclude(usage);
         let is_complete = self.response.status == ResponseStatus::Completed;
         self.emit_response(if is_complete { "response.completed" } else { "response.incomplete" });
     }
@@ -223,7 +241,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
     fn next(&mut self, event: ChatEvent) -> Vec<Event> {
         match event {
             ChatEvent::Start(start) => {
-                self.response.begin(*start);
+                self.begin(*start);
                 self.emit_response("response.created");
                 self.emit_response("response.in_progress");
             }
@@ -254,7 +272,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
 impl Adapter for ResponsesAdapter {
     fn whole(mut self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
         let choice = choices.into_values().next().unwrap_or_default();
-        self.response.begin(start);
+        self.begin(start);
         if !choice.reasoning.is_empty() {
             self.add_reasoning(&choice.reasoning);
         }
@@ -266,7 +284,7 @@ impl Adapter for ResponsesAdapter {
             self.add_arguments(arguments);
         }
         self.finish(&choice.finish);
-        self.response.usage = Some(usage.into());
+        self.conclude(usage);
         self.response
     }
 }
