@@ -148,8 +148,8 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(VLLM)/installed ## Serve a model with the real vLLM on the CPU, of which six gigabytes are installed
-	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture
+verify-vllm: build model $(VLLM)/installed ## Serve text, images, speech and a reranker with the real vLLM on the CPU, of which six gigabytes are installed
+	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture --test-threads 1
 
 # The binary that the next two verify, and that of an earlier release. Neither name may come from the environment.
 BINARY := $(DEBUG)

@@ -1,26 +1,41 @@
-//! Real vLLM runs on the CPU as the attached engine of two nodes, with a model that HelixFlow downloads from the Hugging
-//! Face Hub.
+//! Real vLLM runs on the CPU as an attached engine, with models that HelixFlow downloads from the Hugging Face Hub.
 //!
 //! `make verify-vllm` installs vLLM and names it in the environment.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_env::Env;
 use helixflow_model::TokenId;
 use helixflow_proto::v1::generate_request::Prompt;
-use helixflow_proto::v1::{GenerateRequest, Sampling, TokenizeRequest};
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{
+    ChatDelta, ChatMessage, ChatRenderer, ChatRequest, GenerateRequest, Sampling, TokenizeRequest,
+};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::survives_the_death_of_its_node;
-use helixflow_tests::{default_model, workspace_root};
+use helixflow_tests::{default_model, http, workspace_root};
 use helixflow_text::{EncodeOptions, Tokenizer};
+use serde_json::{Value, json};
 
+use crate::engines_serve_what_nodes_cannot::questions;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
+use crate::stored_responses_belong_to_their_tenant::call;
 
 const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const SPEECH_MODEL: &str = "openai/whisper-tiny";
+const RERANKER: &str = "cross-encoder/ms-marco-MiniLM-L6-v2";
+/// Repeated, it fills several blocks of the prefix cache.
+const LONG_TEXT: &str = "The tide is low. ";
+/// PNG files of 4 x 4 pixels in one colour.
+const RED: &str =
+    "iVBORw0KGgoAAAANSUhEUgAAAAQAAAAECAIAAAAmkwkpAAAAEElEQVR4nGP4z8AARwzEcQCukw/x0F8jngAAAABJRU5ErkJggg==";
+const BLUE: &str =
+    "iVBORw0KGgoAAAANSUhEUgAAAAQAAAAECAIAAAAmkwkpAAAAEElEQVR4nGNgYPiPhIjiAACOsw/xs6MvMwAAAABJRU5ErkJggg==";
 
 fn path(variable: &str) -> Result<PathBuf> {
     Ok(std::env::var_os(variable)
@@ -28,19 +43,63 @@ fn path(variable: &str) -> Result<PathBuf> {
         .into())
 }
 
-fn start() -> Result<TestCluster> {
+/// Starts a cluster whose engine has these further keys.
+fn start(nodes: &str, models: &[&str], keys: &str) -> Result<TestCluster> {
     let python = path("HELIXFLOW_TEST_VLLM")?;
     let data_dir = tempfile::tempdir()?;
     let file = data_dir.path().join("engine.toml");
     let example = std::fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm-cpu.toml"))?;
-    std::fs::write(&file, example.replace("/opt/vllm/bin/python", &python.to_string_lossy()))?;
+    std::fs::write(&file, example.replace("/opt/vllm/bin/python", &python.to_string_lossy()) + keys)?;
     let file = file.to_string_lossy().into_owned();
-    let options = ["--coordinators", "1", "--nodes", "2", "--threads", "1", "--context", "1024"];
-    TestCluster::start_in(
-        data_dir,
-        &[&options[..], &["--model", REPOSITORY, "--engine", &file]].concat(),
-        &[],
-    )
+    let options = [
+        "--coordinators=1",
+        "--gpus=4",
+        "--threads=1",
+        "--context=1024",
+        "--nodes",
+        nodes,
+        "--engine",
+        &file,
+        "--model",
+        models[0],
+    ];
+    let cluster = TestCluster::start_in(data_dir, &options, &[])?;
+    models[1..].iter().try_for_each(|model| cluster.add_model(&[model]))?;
+    Ok(cluster)
+}
+
+fn run_script(name: &str, arguments: &[&str]) -> Result<String> {
+    let script = workspace_root().join("tests/scripts").join(name);
+    stdout_of(Command::new(path("HELIXFLOW_TEST_VLLM")?).arg(script).args(arguments).output()?)
+}
+
+fn post(cluster: &TestCluster, path: &str, request: &Value) -> Result<Value> {
+    let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    Ok(serde_json::from_str(&http::post_json(&address, path, &request.to_string())?.1)?)
+}
+
+/// Only a tenant's own earlier request fills the cache for it. With two replicas, the tenant's third request may be the first hit.
+fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> Result<()> {
+    request["max_tokens"] = json!(1);
+    let cached = |key: &str| {
+        let answer = call(cluster, "coordinator-1", key, "POST /v1/chat/completions", &request)?;
+        answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().with_context(|| answer.to_string())
+    };
+    let key = |tenant: &str| stdout_of(cluster.run(&["key", "create", tenant])?);
+    let first = key("first")?;
+    let own = [cached(&first)?, cached(&first)?, cached(&first)?];
+    // Each has a chance to reach the replica that has the prompt.
+    let others =
+        ["a", "b", "c", "d"].map(|tenant| cached(&key(tenant)?)).into_iter().collect::<Result<Vec<_>>>()?;
+    ensure!(
+        own[0] == 0 && own[2] > 0 && others == [0; 4],
+        "cached tokens: {own:?} of the first tenant, {others:?} of the others"
+    );
+    Ok(())
+}
+
+fn question(text: &str) -> Value {
+    json!({ "model": REPOSITORY, "messages": [{ "role": "user", "content": text }], "temperature": 0 })
 }
 
 /// Compares the tokens with those of the same model's GGUF file.
@@ -60,7 +119,7 @@ async fn texts_have_the_tokens_of_the_gguf_file(client: &Client, model: &str) ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
 async fn vllm_serves_a_repository_and_continues_sampled_answers() -> Result<()> {
-    let cluster = start()?;
+    let cluster = start("2", &[REPOSITORY], "")?;
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let model = client.models().await?.pop_first().context("a model")?;
     texts_have_the_tokens_of_the_gguf_file(&client, &model).await?;
@@ -68,6 +127,7 @@ async fn vllm_serves_a_repository_and_continues_sampled_answers() -> Result<()> 
     assert!(answer.contains("Paris"), "{answer}");
     check_sampling(&cluster)?;
     check_scores_are_close(&cluster)?;
+    tenants_share_no_cached_tokens(&cluster, question(&LONG_TEXT.repeat(60)))?;
 
     let sampling = Sampling { temperature: Some(0.8), max_tokens: Some(60), ..Default::default() };
     let request = GenerateRequest {
@@ -78,4 +138,120 @@ async fn vllm_serves_a_repository_and_continues_sampled_answers() -> Result<()> 
         ..Default::default()
     };
     survives_the_death_of_its_node(&cluster, &client, request).await
+}
+
+/// Returns the text and the replayed tokens of a sampled chat. With `kills`, its node is killed after ten tokens.
+async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(String, u32)> {
+    let request = ChatRequest {
+        model: REPOSITORY.to_owned(),
+        messages: vec![ChatMessage { role: "user".to_owned(), content: "Tell me a long story.".to_owned() }],
+        sampling: Some(Sampling {
+            temperature: Some(0.8),
+            min_tokens: Some(60),
+            max_tokens: Some(60),
+            ..Default::default()
+        }),
+        seed: Some(1),
+        ..Default::default()
+    };
+    let (mut stream, mut text, mut node) = (client.chat(request).await?, String::new(), None);
+    while let Some(event) = stream.next().await? {
+        match event {
+            Event::Start(start) => {
+                ensure!(start.renderer() == ChatRenderer::Engine);
+                node = kills.then(|| format!("node-{}", start.replica));
+            }
+            Event::Chunk(chunk) => {
+                text.extend(chunk.deltas.iter().map(ChatDelta::text));
+                node.take_if(|_| chunk.index >= 10).map(|node| cluster.kill(&node)).transpose()?;
+            }
+            Event::ChoiceEnd(_) => {}
+            Event::End(end) => return Ok((text, end.usage.unwrap_or_default().replayed_tokens)),
+        }
+    }
+    anyhow::bail!("the stream has no end")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
+async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() -> Result<()> {
+    let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
+    let mut request = question("What is the capital of France? Answer in English.");
+    (request["max_tokens"], request["logprobs"], request["stop"]) = (json!(1020), json!(true), json!("."));
+    let answer = post(&cluster, "/v1/chat/completions", &request)?;
+    let choice = &answer["choices"][0];
+    assert!(choice["message"]["content"].as_str().is_some_and(|text| text.ends_with("Paris")), "{answer}");
+    assert_eq!(choice["logprobs"]["content"][0]["token"], "The", "{answer}");
+    assert_eq!(
+        post(&cluster, "/v1/messages/count_tokens", &request)?["input_tokens"],
+        answer["usage"]["prompt_tokens"]
+    );
+    let overflow = post(&cluster, "/v1/chat/completions", &question(&LONG_TEXT.repeat(300)))?;
+    assert_eq!(overflow["error"]["code"], "PROMPT_TOO_LONG", "{overflow}");
+    tenants_share_no_cached_tokens(&cluster, question(&LONG_TEXT.repeat(60)))?;
+
+    let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
+    let ((expected, _), (text, replayed)) =
+        (story(&cluster, &client, false).await?, story(&cluster, &client, true).await?);
+    assert!(text == expected && replayed > 10, "{replayed} tokens were replayed: {text:?} and {expected:?}");
+    Ok(())
+}
+
+/// The weights are random, so the answers mean nothing. They still depend on the image, and on nothing else.
+fn check_vision(cluster: &TestCluster) -> Result<()> {
+    let mut answers = Vec::new();
+    for image in [RED, BLUE] {
+        let texts = ["/choices/0/message/content", "/content/0/text", "/output/0/content/0/text"];
+        for ((path, mut request), text) in questions("vision", "What is this?", image).into_iter().zip(texts)
+        {
+            let limit = if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" };
+            (request[limit], request["temperature"]) = (json!(8), json!(0));
+            let answer = post(cluster, path, &request)?;
+            answers.push(answer.pointer(text).with_context(|| answer.to_string())?.clone());
+        }
+    }
+    answers.dedup();
+    ensure!(answers.len() == 2, "{answers:?}");
+    let [(_, request), ..] = questions("vision", &LONG_TEXT.repeat(60), RED);
+    tenants_share_no_cached_tokens(cluster, request)
+}
+
+#[test]
+#[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
+fn vllm_sees_images_hears_speech_and_reranks() -> Result<()> {
+    const SENTENCE: &str = "The weather is very nice today.";
+    let folder = tempfile::tempdir()?;
+    let [vision, speech] =
+        ["vision", "speech.wav"].map(|name| folder.path().join(name).to_string_lossy().into_owned());
+    run_script("tiny_vision_model.py", &[&vision])?;
+    run_script("speak.py", &[SENTENCE, &speech])?;
+    let keys = format!("models = {}\n", json!(["vision", SPEECH_MODEL, RERANKER]));
+    let cluster = start("1", &[&vision, SPEECH_MODEL, RERANKER], &keys)?;
+    check_vision(&cluster)?;
+
+    let (address, audio) =
+        (cluster.process("coordinator-1")?.api.context("an HTTP interface")?, std::fs::read(speech)?);
+    let fields = [("model", SPEECH_MODEL.as_bytes()), ("file", &audio), ("response_format", b"text")];
+    assert_eq!(http::post_form(&address, "/v1/audio/transcriptions", &fields)?.1.trim(), SENTENCE);
+    let (status, _) =
+        http::post_form(&address, "/v1/audio/transcriptions", &[fields[0], ("file", b"no audio")])?;
+    assert_eq!(status, 400);
+
+    let documents = ["Berlin is in Germany.", "Paris is the capital of France.", &LONG_TEXT.repeat(300)];
+    let ranked = post(
+        &cluster,
+        "/v1/rerank",
+        &json!({ "model": RERANKER, "query": "What is the capital of France?", "documents": documents }),
+    )?;
+    let score = |place: usize| {
+        ranked["results"][place]["relevance_score"].as_f64().with_context(|| ranked.to_string())
+    };
+    assert!(ranked["results"][0]["index"] == 1 && score(0)? > 0.99 && score(1)? < 0.1, "{ranked}");
+    let logs = std::fs::read_dir(cluster.data_dir().join("node-1"))?.flatten();
+    assert_eq!(
+        logs.filter(|file| file.file_name().to_string_lossy().starts_with("vllm-cpu-")).count(),
+        3,
+        "vLLM runs each model"
+    );
+    Ok(())
 }
