@@ -177,15 +177,13 @@ async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(S
 async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() -> Result<()> {
     let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
     let mut request = question("What is the capital of France? Answer in English.");
+    let counted = post(&cluster, "/v1/messages/count_tokens", &request)?;
     (request["max_tokens"], request["logprobs"], request["stop"]) = (json!(1020), json!(true), json!("."));
     let answer = post(&cluster, "/v1/chat/completions", &request)?;
     let choice = &answer["choices"][0];
     assert!(choice["message"]["content"].as_str().is_some_and(|text| text.ends_with("Paris")), "{answer}");
     assert_eq!(choice["logprobs"]["content"][0]["token"], "The", "{answer}");
-    assert_eq!(
-        post(&cluster, "/v1/messages/count_tokens", &request)?["input_tokens"],
-        answer["usage"]["prompt_tokens"]
-    );
+    assert_eq!(counted["input_tokens"], answer["usage"]["prompt_tokens"], "{counted}");
     let overflow = post(&cluster, "/v1/chat/completions", &question(&LONG_TEXT.repeat(300)))?;
     assert_eq!(overflow["error"]["code"], "PROMPT_TOO_LONG", "{overflow}");
     tenants_share_no_cached_tokens(&cluster, question(&LONG_TEXT.repeat(60)))?;
