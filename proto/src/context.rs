@@ -15,6 +15,7 @@ use std::time::Duration;
 use helixflow_model::{KeyId, Peer, RequestId, TenantId};
 use tokio::time::Instant;
 
+pub use helixflow_model::Priority;
 pub use layer::{ClientIdentity, ContextLayer, ContextService, Credential, FindClient, OnRefusal, Trust};
 pub use metadata::{ANY_NUMERICS, IDEMPOTENCY_KEY, OTHER_NUMERICS_FROM, RESUMES, attach, read};
 pub use span::{BodyNamesSpan, InSpan};
@@ -22,21 +23,6 @@ pub use trace::set_parent;
 
 /// The longest deadline of a call; longer ones are shortened to it.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60 * 60);
-
-/// The priority of a request.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString,
-)]
-#[strum(serialize_all = "lowercase")]
-pub enum Priority {
-    /// Batch work, which waits first.
-    Low,
-    /// The default.
-    #[default]
-    Normal,
-    /// A user is waiting.
-    High,
-}
 
 /// The context of a call.
 #[derive(Clone, Debug)]
@@ -51,6 +37,8 @@ pub struct CallContext {
     pub key: Option<KeyId>,
     /// The priority.
     pub priority: Priority,
+    /// The highest priority that the caller may ask for.
+    pub max_priority: Priority,
     /// The time at which the caller stops waiting.
     pub deadline: Option<Instant>,
     /// Whether the request bypasses the semantic cache, for both lookup and insertion.
@@ -72,6 +60,7 @@ impl CallContext {
             user: None,
             key: None,
             priority: Priority::default(),
+            max_priority: Priority::High,
             deadline: None,
             no_cache: false,
             traceparent: None,
@@ -83,6 +72,13 @@ impl CallContext {
     /// Returns the time until the deadline: zero once it has passed, `None` without a deadline.
     pub fn remaining(&self) -> Option<Duration> {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Whether the caller is an admin or a coordinator, and does not act for a tenant.
+    pub fn sees_all_tenants(&self) -> bool {
+        let is_trusted =
+            matches!(self.peer, Peer::Certified { .. } | Peer::Local { same_user: true } | Peer::Unchecked);
+        is_trusted && self.tenant == TenantId::default()
     }
 
     /// Returns the context that [`ContextLayer`] attached to a request.

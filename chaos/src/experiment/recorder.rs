@@ -127,7 +127,7 @@ impl<'a> Recorder<'a> {
             .restrict_tenant(RestrictTenantRequest {
                 tenant: TENANT.to_owned(),
                 regions,
-                max_staleness_s: None,
+                ..Default::default()
             })
             .await?;
         // After a confirmed read, each coordinator knows the key.

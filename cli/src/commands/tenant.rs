@@ -22,7 +22,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Restrict where a tenant's requests are served; without options, remove all restrictions
+    /// Restrict the regions and the priority of a tenant's requests; without options, restore the defaults
     Restrict {
         /// Tenant name, as given to `helixflow key create`
         tenant: TenantId,
@@ -32,6 +32,9 @@ pub(crate) enum Command {
         /// Staleness limit: a coordinator without a quorum for this long rejects the tenant's requests
         #[arg(long, value_name = "SECONDS")]
         max_staleness: Option<u32>,
+        /// Highest priority of the tenant's requests; a higher one is lowered to it [default: normal]
+        #[arg(long, value_name = "PRIORITY", value_parser = ["low", "normal", "high"])]
+        max_priority: Option<String>,
         #[command(flatten)]
         target: Target,
     },
@@ -126,14 +129,19 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let session = target.open()?;
             list(session.wait(session.client.tenants())?, json)?;
         }
-        Command::Restrict { tenant, regions, max_staleness: max_staleness_s, target } => {
+        Command::Restrict { tenant, regions, max_staleness: max_staleness_s, max_priority, target } => {
             let session = target.open()?;
             let regions = regions.iter().map(ToString::to_string).collect();
-            let mut request = RestrictTenantRequest { tenant: tenant.to_string(), regions, max_staleness_s };
-            if !request.regions.is_empty() || max_staleness_s.is_some() {
+            let max_priority = max_priority.unwrap_or_default();
+            let mut request =
+                RestrictTenantRequest { tenant: tenant.to_string(), regions, max_staleness_s, max_priority };
+            if !request.regions.is_empty() || max_staleness_s.is_some() || !request.max_priority.is_empty() {
                 keep_others(&mut request, session.wait(session.client.tenants())?);
             }
-            let place = places(&request.regions);
+            let mut place = places(&request.regions);
+            if !request.max_priority.is_empty() {
+                place = format!("{place}, with priority {} at most", request.max_priority);
+            }
             session.wait(session.client.restrict_tenant(request))?;
             terminal::line(format_args!("requests of {tenant} are served in {place}"))?;
         }
@@ -164,6 +172,9 @@ fn keep_others(request: &mut RestrictTenantRequest, tenants: Vec<TenantSummary>)
     let Some(known) = tenants.into_iter().find(|known| known.tenant == request.tenant) else { return };
     if request.regions.is_empty() {
         request.regions = known.regions;
+    }
+    if request.max_priority.is_empty() && known.max_priority != "normal" {
+        request.max_priority = known.max_priority;
     }
     request.max_staleness_s = request.max_staleness_s.or(known.max_staleness_s);
 }
@@ -201,12 +212,20 @@ fn quota_to_json(quota: Option<Quota>) -> Value {
 }
 
 fn to_json(tenant: TenantSummary) -> Value {
-    let TenantSummary { tenant, display_name, regions, max_staleness_s, tokens_this_month, quotas } = tenant;
+    let TenantSummary {
+        tenant,
+        display_name,
+        regions,
+        max_staleness_s,
+        tokens_this_month,
+        quotas,
+        max_priority,
+    } = tenant;
     let TenantQuotas { tenant: whole, each_user, each_key } = quotas.unwrap_or_default();
     let [whole, each_user, each_key] = [whole, each_user, each_key].map(quota_to_json);
     json!({
         "tenant": tenant, "display_name": display_name, "regions": regions,
-        "max_staleness_s": max_staleness_s, "tokens_this_month": tokens_this_month,
+        "max_staleness_s": max_staleness_s, "max_priority": max_priority, "tokens_this_month": tokens_this_month,
         "quotas": { "tenant": whole, "each_user": each_user, "each_key": each_key },
     })
 }
@@ -220,12 +239,13 @@ fn list(tenants: Vec<TenantSummary>, as_json: bool) -> anyhow::Result<()> {
         let rows: Vec<_> = tenants.into_iter().map(to_json).collect();
         return terminal::line(serde_json::to_string_pretty(&rows)?);
     }
-    let mut table = terminal::table(&["tenant", "name", "served in", "max. staleness", "quotas"]);
+    let mut table =
+        terminal::table(&["tenant", "name", "served in", "max. staleness", "max. priority", "quotas"]);
     for summary in tenants {
         let quotas = describe(summary.quotas.as_ref(), summary.tokens_this_month);
-        let TenantSummary { tenant, display_name, regions, max_staleness_s, .. } = summary;
+        let TenantSummary { tenant, display_name, regions, max_staleness_s, max_priority, .. } = summary;
         let staleness = max_staleness_s.map_or_else(|| "any".to_owned(), |limit| format!("{limit} s"));
-        table.add_row([tenant, display_name, places(&regions), staleness, quotas]);
+        table.add_row([tenant, display_name, places(&regions), staleness, max_priority, quotas]);
     }
     terminal::line(table)
 }

@@ -37,7 +37,7 @@ use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use super::upstream::MAX_STREAMS;
 use super::usage::{RequestUsage, usage_id};
-use crate::quotas::{Admission, Quotas};
+use crate::quotas::{Admission, Arrival, Quotas};
 use crate::request_error::RequestError;
 
 /// The largest request with images or audio: what the gateway adds to a request must still fit into a message.
@@ -125,10 +125,11 @@ impl Dispatch {
         self: &Arc<Self>,
         mut request: ClientRequest,
         transcript: Transcript,
+        arrival: Arrival,
     ) -> Result<Relay, RequestError> {
         let mut meter = self.begin_meter(&mut request, &transcript);
         let request = Arc::new(request);
-        let (permits, source) = match self.start_first(&request, &transcript).await {
+        let (permits, source) = match self.start_first(&request, &transcript, arrival).await {
             Ok(started) => started,
             Err(error) => {
                 meter.end(Some(&error)).wait().await;
@@ -197,10 +198,9 @@ impl Dispatch {
         self: &Arc<Self>,
         request: &Arc<ClientRequest>,
         transcript: &Transcript,
+        arrival: Arrival,
     ) -> Result<(Permits, Source), RequestError> {
-        // Only tags prove that an answer was admitted before.
-        let is_new = transcript.sent_tokens() == 0;
-        let mut permits = self.permit(&request.context, is_new, request.message.encoded_len()).await?;
+        let mut permits = self.permit(&request.context, arrival, request.message.encoded_len()).await?;
         let source = if transcript.is_begun() {
             let received = Received::resumed(transcript);
             Source::Replica(
@@ -212,9 +212,7 @@ impl Dispatch {
         } else {
             self.start_new(request).await?
         };
-        if is_new {
-            permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
-        }
+        permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
         Ok((permits, source))
     }
 
@@ -372,8 +370,9 @@ impl Dispatch {
         target: &Target,
         request: &ShardTokenizeRequest,
         context: &CallContext,
+        arrival: Arrival,
     ) -> Result<TokenizeResponse, RequestError> {
-        let _permit = self.admit()?;
+        let _permits = self.permit(context, arrival, request.encoded_len()).await?;
         let tokens = request
             .chat_input
             .as_ref()
@@ -393,11 +392,11 @@ impl Dispatch {
         HedgedCall::new(self, target, context, None, tokens, call).run().await
     }
 
-    /// Admits a request, which is kept while it runs. `is_new` is false for an answer that goes on.
+    /// Admits a request, which is kept while it runs.
     pub(super) async fn permit(
         &self,
         context: &CallContext,
-        is_new: bool,
+        arrival: Arrival,
         bytes: usize,
     ) -> Result<Permits, RequestError> {
         let place = self.admit()?;
@@ -407,7 +406,7 @@ impl Dispatch {
                 "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
             RequestError::new(Reason::QueueFull, message)
         })?;
-        let admission = self.quotas.admit(context, is_new).await?;
+        let admission = self.quotas.admit(context, arrival).await?;
         Ok(Permits { admission, _place: place, _prompt: prompt })
     }
 

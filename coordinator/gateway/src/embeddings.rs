@@ -16,7 +16,7 @@ use super::hedging::{Call, HedgedCall};
 use super::meter::Meter;
 use super::refusal::{earlier_release, from_older_node, is_retryable, lost};
 use super::working_replica::{MAX_LOSSES, WorkingReplica};
-use crate::quotas::Admission;
+use crate::quotas::{Admission, Arrival};
 use crate::request_error::RequestError;
 
 /// The value of `truncate_prompt_tokens` that stands for the model's context length.
@@ -77,7 +77,7 @@ impl Dispatch {
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
-        let mut permits = self.permit(context, true, message.encoded_len()).await?;
+        let mut permits = self.permit(context, Arrival::New, message.encoded_len()).await?;
         let response =
             self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))

@@ -22,7 +22,7 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::chat::{self, EnforcedSchema, NO_TOKEN_LIMIT};
 use super::client_request::{AfterLoss, ClientRequest, Target, prefix_hashes};
-use super::dispatch::Dispatch;
+use super::dispatch::{Dispatch, Permits};
 use super::footprint::Footprint;
 use super::http_api::IgnoredFields;
 use super::model_name::ModelName;
@@ -30,6 +30,7 @@ use super::request_log::RequestLog;
 use super::rerank;
 use super::stream::{NativeStream, Relay};
 use super::transcript::Transcript;
+use crate::quotas::Arrival;
 use crate::request_error::RequestError;
 
 /// The temperature of an HTTP request for which neither the client nor the model has one, as OpenAI defines it.
@@ -53,7 +54,7 @@ impl Inference {
         mut prompt: ClientPrompt,
         context: &CallContext,
     ) -> Result<Relay, RequestError> {
-        let target = self.resolve(&mut prompt, context).await?;
+        let (target, arrival) = self.resolve(&mut prompt, context).await?;
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
             None => (self.env.random.next_u64(), self.env.random.next_u64()),
@@ -66,7 +67,7 @@ impl Inference {
         };
         let request = prompt.into_request(target, &stream, context, &self.dispatch.log)?;
         let choices = request.choices();
-        self.dispatch.generate(request, Transcript::new(choices)).await
+        self.dispatch.generate(request, Transcript::new(choices), arrival).await
     }
 
     /// Returns the model of a prompt, and loads its images.
@@ -74,20 +75,34 @@ impl Inference {
         &self,
         prompt: &mut ClientPrompt,
         context: &CallContext,
-    ) -> Result<Target, RequestError> {
+    ) -> Result<(Target, Arrival), RequestError> {
         let target = self.dispatch.resolve(&prompt.model, context).await?;
-        if let ShardPrompt::ChatInput(chat) = &mut prompt.prompt {
-            self.load_images(chat).await?;
-        }
-        Ok(target)
+        let ShardPrompt::ChatInput(chat) = &mut prompt.prompt else { return Ok((target, Arrival::New)) };
+        Ok((target, self.load_images(chat, context).await?))
     }
 
-    async fn load_images(&self, chat: &mut ChatInput) -> Result<(), RequestError> {
+    /// A request that needs downloads is admitted first, so that a client above its quota causes none.
+    async fn load_images(
+        &self,
+        chat: &mut ChatInput,
+        context: &CallContext,
+    ) -> Result<Arrival, RequestError> {
         if chat.images().next().is_none() {
-            return Ok(());
+            return Ok(Arrival::New);
         }
+        let load = async {
+            let downloads = self.dispatch.images.needs_download(chat);
+            let permits = if downloads { Some(self.admit(context).await?) } else { None };
+            self.dispatch.images.load(chat).await?;
+            Ok(permits.map_or(Arrival::New, |permits| Arrival::Admitted(permits.admission)))
+        };
         // Boxed, because the future of every request would have room for it.
-        Box::pin(self.dispatch.images.load(chat)).await
+        Box::pin(load).await
+    }
+
+    /// Counts a request that reaches no replica yet towards the limits of its client.
+    pub(super) async fn admit(&self, context: &CallContext) -> Result<Permits, RequestError> {
+        self.dispatch.permit(context, Arrival::New, 0).await
     }
 
     /// Returns the text of speech, and what is left of the client's quotas.
@@ -136,10 +151,11 @@ impl Inference {
     ) -> Result<TokenizeResponse, RequestError> {
         request.render_time_unix_ms = self.env.wall_clock.now_unix_ms();
         let target = self.dispatch.resolve(model, context).await?;
-        if let Some(chat) = &mut request.chat_input {
-            self.load_images(chat).await?;
-        }
-        self.dispatch.tokenize(&target, &request, context).await
+        let arrival = match &mut request.chat_input {
+            Some(chat) => self.load_images(chat, context).await?,
+            None => Arrival::New,
+        };
+        self.dispatch.tokenize(&target, &request, context, arrival).await
     }
 
     async fn embed_texts(
@@ -225,7 +241,7 @@ impl ClientPrompt {
             schema_is_for_calls: self.schema.is_for_calls,
             ..Default::default()
         };
-        let record = log.begin(&context.request_id, target.model.as_str());
+        let record = log.begin(context, target.model.as_str());
         Ok(ClientRequest {
             record,
             target,
@@ -324,7 +340,7 @@ impl InferenceService for Inference {
             let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text).into());
         }
-        let target = self.resolve(&mut prompt, &context).await?;
+        let (target, arrival) = self.resolve(&mut prompt, &context).await?;
         let request = ClientPrompt { after_loss, ..prompt }.into_request(
             target,
             &start,
@@ -339,7 +355,15 @@ impl InferenceService for Inference {
             .into());
         }
         self.dispatch.check_received(&request, &start, &choices).await?;
-        Ok(answer(self.dispatch.generate(request, Transcript::resumed(start, choices)).await?))
+        let arrival = match arrival {
+            // Only tokens have tags.
+            Arrival::New if choices.iter().any(|choice| !choice.token_ids.is_empty()) => Arrival::Resumed {
+                stream: digest(&[context.tenant.as_str().as_bytes(), start.stream_id.as_bytes()]),
+                began_unix_ms: start.render_time_unix_ms,
+            },
+            other => other,
+        };
+        Ok(answer(self.dispatch.generate(request, Transcript::resumed(start, choices), arrival).await?))
     }
 
     async fn tokenize(
@@ -353,12 +377,12 @@ impl InferenceService for Inference {
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
-        let id = request.into_inner().request_id;
+        let (context, id) = (CallContext::of(&request)?, &request.get_ref().request_id);
         let unknown = || {
             let message = "this coordinator has no record of the request: ask the coordinator that served it";
             RequestError::new(Reason::UnknownRequest, message)
         };
-        Ok(Response::new(self.dispatch.log.explain(&id).ok_or_else(unknown)?))
+        Ok(Response::new(self.dispatch.log.explain(id, context).ok_or_else(unknown)?))
     }
 
     async fn embed(&self, request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {

@@ -5,8 +5,9 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_model::{Fence, NodeId, RequestId};
+use helixflow_model::{Fence, NodeId, RequestId, TenantId};
 use helixflow_policy::routing::{Candidate, Compared, Pick};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ExplainResponse, RequestStep};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ pub(super) struct RequestLog(Mutex<VecDeque<Arc<RequestRecord>>>);
 /// What was decided for one request.
 pub(super) struct RequestRecord {
     id: RequestId,
+    tenant: TenantId,
     model: String,
     began: Instant,
     steps: Mutex<Vec<(Duration, Step)>>,
@@ -50,13 +52,17 @@ impl Step {
 
 impl RequestLog {
     /// Begins the record of a request.
-    pub(super) fn begin(&self, id: &RequestId, model: &str) -> Arc<RequestRecord> {
+    pub(super) fn begin(&self, context: &CallContext, model: &str) -> Arc<RequestRecord> {
         let record = Arc::new(RequestRecord {
-            id: id.clone(),
+            id: context.request_id.clone(),
+            tenant: context.tenant.clone(),
             model: model.to_owned(),
             began: Instant::now(),
             steps: Mutex::default(),
         });
+        if !context.priority.is_normal() {
+            record.add(Step::Told(format!("the priority is {}", <&str>::from(context.priority))));
+        }
         let mut requests = self.0.lock();
         if requests.len() == MAX_REQUESTS {
             requests.pop_front();
@@ -65,10 +71,13 @@ impl RequestLog {
         record
     }
 
-    /// Returns the steps of the latest request with this id.
-    pub(super) fn explain(&self, id: &str) -> Option<ExplainResponse> {
+    /// Returns the steps of the latest request with this id that the caller may see.
+    pub(super) fn explain(&self, id: &str, caller: &CallContext) -> Option<ExplainResponse> {
+        let is_visible =
+            |request: &RequestRecord| caller.sees_all_tenants() || request.tenant == caller.tenant;
         let requests = self.0.lock();
-        requests.iter().rev().find(|request| request.id.as_str() == id).map(|request| request.explain())
+        let found = requests.iter().rev().find(|request| request.id.as_str() == id && is_visible(request));
+        found.map(|request| request.explain())
     }
 }
 

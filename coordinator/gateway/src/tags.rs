@@ -89,7 +89,7 @@ mod tests {
         let id = RequestId::new("r").expect("a valid name");
         let context =
             CallContext { tenant: TenantId::new(tenant).expect("a valid name"), ..CallContext::new(id) };
-        let record = RequestLog::default().begin(&context.request_id, "m");
+        let record = RequestLog::default().begin(&context, "m");
         let request = ClientRequest {
             may_be_cached: false,
             prefix: PrefixHashes::new(&target.model, ""),

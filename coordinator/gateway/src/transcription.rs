@@ -15,6 +15,7 @@ use super::hedging::{Call, HedgedCall};
 use super::meter::Meter;
 use super::refusal::{from_older_node, is_retryable, lost};
 use super::working_replica::{MAX_LOSSES, WorkingReplica};
+use crate::quotas::Arrival;
 use crate::request_error::RequestError;
 
 /// The prompt tokens that a second of audio counts for in rate limits and usage records: the positions of Whisper's encoder.
@@ -52,7 +53,7 @@ impl Dispatch {
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<Transcription>, RequestError> {
-        let mut permits = self.permit(context, true, message.encoded_len()).await?;
+        let mut permits = self.permit(context, Arrival::New, message.encoded_len()).await?;
         let mut lost_replicas = Vec::new();
         let transcription = loop {
             let (version, mut replica) =

@@ -160,7 +160,8 @@ impl Access {
         let state = self.state.borrow();
         let (id, key) = state.key_by_digest(digest_of(secret))?;
         let is_valid = key.expires.is_none_or(|end| now < end);
-        is_valid.then(|| ClientIdentity { tenant: key.tenant.clone(), user: None, key: Some(id.clone()) })
+        let (tenant, max_priority) = (key.tenant.clone(), state.max_priority(&key.tenant));
+        is_valid.then(|| ClientIdentity { tenant, user: None, key: Some(id.clone()), max_priority })
     }
 
     fn check(&self, issuer: &KnownIssuer, token: &str, header: &Header) -> Option<ClientIdentity> {
@@ -172,7 +173,7 @@ impl Access {
             tracing::info!(issuer = config.issuer, "access token lacks the scope");
             return None;
         }
-        holder(&claims, &config.tenant_claim)
+        holder(&claims, &config.tenant_claim, &self.state.borrow())
     }
 
     fn check_own(&self, token: &str, header: &Header) -> Option<ClientIdentity> {
@@ -191,7 +192,7 @@ impl Access {
         };
         let claims = self.decode(token, &key, &validation(self.cluster.as_str(), AUDIENCE, 0))?;
         // Its tokens end with a tenant, like its keys.
-        holder(&claims, TENANT_CLAIM).filter(|client| state.tenants().contains_key(&client.tenant))
+        holder(&claims, TENANT_CLAIM, &state).filter(|client| state.tenants().contains_key(&client.tenant))
     }
 
     fn decode(&self, token: &str, key: &DecodingKey, validation: &Validation) -> Option<Claims> {
@@ -218,7 +219,7 @@ fn validation(issuer: &str, audience: &str, leeway_s: u64) -> Validation {
 }
 
 /// Returns whom a token names.
-fn holder(claims: &Claims, tenant_claim: &str) -> Option<ClientIdentity> {
+fn holder(claims: &Claims, tenant_claim: &str, state: &ClusterState) -> Option<ClientIdentity> {
     let text = |claim| claims.others.get(claim).and_then(Value::as_str);
     let Some(tenant) = text(tenant_claim).and_then(|name| TenantId::new(name).ok()) else {
         tracing::info!(tenant_claim, "access token names no tenant");
@@ -229,7 +230,7 @@ fn holder(claims: &Claims, tenant_claim: &str) -> Option<ClientIdentity> {
         // Too long to be stored; only quotas need it.
         _ => format!("{:?}", digest_of(name)),
     });
-    Some(ClientIdentity { tenant, user, key: None })
+    Some(ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None })
 }
 
 fn public_half(key: &SigningKey) -> Option<DecodingKey> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Epoch, KeyId, Region, TenantId, UnixMillis};
+use helixflow_model::{Epoch, KeyId, Priority, Region, TenantId, UnixMillis};
 use helixflow_policy::state::{
     ClusterState, Command, Consumer, Key, KeyDigest, Month, Quota, Tenant, TenantQuotas, TenantSettings,
 };
@@ -43,7 +43,11 @@ pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
 }
 
 pub(super) fn restrict(request: RestrictTenantRequest, state: &ClusterState) -> Result<Command, Status> {
-    let RestrictTenantRequest { tenant: name, regions, max_staleness_s } = request;
+    let RestrictTenantRequest { tenant: name, regions, max_staleness_s, max_priority } = request;
+    let max_priority =
+        if max_priority.is_empty() { Ok(Priority::default()) } else { max_priority.parse::<Priority>() };
+    let max_priority =
+        max_priority.map_err(|error| invalid_argument("max_priority", format!("max_priority: {error}")))?;
     let regions = regions.into_iter().map(Region::new).collect::<Result<BTreeSet<_>, _>>();
     let regions = regions.map_err(|error| invalid_argument("regions", error.to_string()))?;
     let known: BTreeSet<_> = state.coordinators().values().map(|coordinator| &coordinator.region).collect();
@@ -54,7 +58,7 @@ pub(super) fn restrict(request: RestrictTenantRequest, state: &ClusterState) -> 
     }
     Ok(Command::RestrictTenant {
         tenant: tenant(name)?,
-        settings: TenantSettings { regions, max_staleness_s },
+        settings: TenantSettings { regions, max_staleness_s, max_priority },
     })
 }
 
@@ -95,6 +99,7 @@ pub(super) fn summaries(state: &ClusterState, now_unix_ms: i64) -> Vec<TenantSum
             display_name: tenant.display_name.clone(),
             regions: settings.regions.iter().map(ToString::to_string).collect(),
             max_staleness_s: settings.max_staleness_s,
+            max_priority: <&str>::from(settings.max_priority).to_owned(),
             quotas: state.quotas().get(id).map(|quotas| v1::TenantQuotas {
                 tenant: quota_to_wire(quotas.tenant),
                 each_user: quota_to_wire(quotas.each_user),

@@ -16,6 +16,7 @@ mod launch_options;
 mod model_profile;
 mod model_spec;
 mod placement;
+mod priority;
 mod reading;
 mod region_status;
 mod report;
@@ -48,6 +49,7 @@ pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile, ModelTask};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, Quantization, WeightChunk};
 pub use placement::{Fence, LayerRange, ShardAssignment, ShardPhase};
+pub use priority::{InvalidPriority, Priority};
 pub use reading::{
     DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either};
-use helixflow_model::{KeyId, Peer, RequestId, TenantId};
+use helixflow_model::{KeyId, Peer, Priority, RequestId, TenantId};
 use http::header::{AUTHORIZATION, HOST};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Request, Response};
@@ -41,6 +41,8 @@ pub struct ClientIdentity {
     pub user: Option<String>,
     /// The id of its API key.
     pub key: Option<KeyId>,
+    /// The highest priority of its tenant.
+    pub max_priority: Priority,
 }
 
 /// Whose credential a client has shown.
@@ -170,6 +172,8 @@ impl<S> ContextService<S> {
             let has_key = client.is_some();
             if let Some(client) = client {
                 (context.tenant, context.user, context.key) = (client.tenant, client.user, client.key);
+                context.max_priority = client.max_priority;
+                context.priority = context.priority.min(client.max_priority);
             }
             permissions::check(path, &context.peer, has_key)
         });

@@ -70,6 +70,7 @@ mod stored_responses_belong_to_their_tenant;
 mod streams_survive_lost_processes;
 mod streams_survive_many_deaths;
 mod telemetry_of_many_nodes_reaches_routing;
+mod tenants_are_isolated;
 mod tenants_keep_to_their_quotas;
 mod the_page_works_in_a_browser;
 mod the_semantic_cache_answers;

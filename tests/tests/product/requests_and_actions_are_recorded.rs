@@ -118,7 +118,7 @@ fn check_audit(cluster: &TestCluster) -> Result<()> {
             .position(|found| *found == row)
             .and_then(|index| actions[index]["operator"].as_str())
     };
-    let details = json!({ "regions": [], "max_staleness_s": 7 });
+    let details = json!({ "regions": [], "max_staleness_s": 7, "max_priority": "" });
     for (row, caller) in [
         (json!(["RestrictTenant", "other", details, "ok", "127.0.0.1"]), "operator "),
         (json!(["RestrictTenant", "missing", details, "refused", "127.0.0.1"]), "operator "),

@@ -71,6 +71,10 @@ impl Downloader {
         Self { config: config.clone(), client: OnceLock::new(), places: Semaphore::new(MAX_DOWNLOADS) }
     }
 
+    pub(super) fn allows(&self, url: &str) -> bool {
+        self.config.allow(url).is_some()
+    }
+
     pub(super) fn begin(&self) -> Downloads<'_> {
         Downloads { downloader: self, deadline: Instant::now() + TIME_LIMIT, place: None }
     }

@@ -31,6 +31,11 @@ impl ImageLoader {
         Self(Downloader::new(config))
     }
 
+    /// Whether loading the images of a chat would call another host.
+    pub(crate) fn needs_download(&self, chat: &ChatInput) -> bool {
+        chat.images().any(|image| !file::is_data_url(image.url.trim()) && self.0.allows(image.url.trim()))
+    }
+
     /// Leaves only images that have their data and their media type.
     pub(crate) async fn load(&self, chat: &mut ChatInput) -> Result<(), RequestError> {
         let question = chat.question();

@@ -32,7 +32,8 @@ impl Parameters {
     pub(super) fn context(&self, call: &CallContext) -> CallContext {
         let until = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let deadline = call.deadline.into_iter().chain(until).min();
-        CallContext { priority: self.priority.unwrap_or(call.priority), deadline, ..call.clone() }
+        let priority = self.priority.unwrap_or(call.priority).min(call.max_priority);
+        CallContext { priority, deadline, ..call.clone() }
     }
 
     /// Sets a typed request parameter.
@@ -251,5 +252,15 @@ mod tests {
         }
         let nan = with("temperature", ParameterChoice::DoubleParam(f64::NAN)).map_err(|error| error.message);
         assert!(nan.is_err_and(|message| message.contains("temperature")));
+    }
+
+    #[test]
+    fn a_parameter_cannot_raise_the_priority_above_that_of_the_tenant() {
+        let parameters = Parameters { priority: Some(Priority::High), ..Parameters::default() };
+        for max_priority in [Priority::Low, Priority::Normal, Priority::High] {
+            let call =
+                CallContext { max_priority, ..CallContext::new(helixflow_model::RequestId::from_random(1)) };
+            assert_eq!(parameters.context(&call).priority, max_priority);
+        }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use helixflow_env::WallClock;
 use helixflow_model::UnixMillis;
-use helixflow_policy::quotas::{Level, QuotaExceeded, QuotaKind, Shares};
+use helixflow_policy::quotas::{ExemptResumes, Level, QuotaExceeded, QuotaKind, Shares};
 use helixflow_policy::state::{ClusterState, Consumer, Month, Quota};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
@@ -53,12 +53,28 @@ pub struct Waiting {
     pub answer: oneshot::Sender<Result<Admission, QuotaExceeded>>,
 }
 
+/// Why a request asks for admission.
+pub(crate) enum Arrival {
+    /// It is new.
+    New,
+    /// It resumes a stream, as its tags prove.
+    Resumed {
+        /// A hash of the stream's tenant and id.
+        stream: u128,
+        /// When the stream began.
+        began_unix_ms: i64,
+    },
+    /// It was admitted before its images were downloaded.
+    Admitted(Admission),
+}
+
 /// Admits requests. Shared by the threads of the gateway.
 pub struct Quotas {
     state: watch::Receiver<Arc<ClusterState>>,
     clock: Arc<dyn WallClock>,
     origin: Instant,
     shares: Mutex<Shares>,
+    resumes: Mutex<ExemptResumes>,
     waiting: mpsc::Sender<Waiting>,
     redis: Option<Arc<RedisCounters>>,
 }
@@ -72,7 +88,18 @@ impl Quotas {
     ) -> (Arc<Self>, mpsc::Receiver<Waiting>) {
         let (waiting, asked) = mpsc::channel(MAX_WAITING);
         let origin = Instant::now();
-        (Arc::new(Self { state, clock, origin, shares: Mutex::default(), waiting, redis }), asked)
+        (
+            Arc::new(Self {
+                state,
+                clock,
+                origin,
+                shares: Mutex::default(),
+                resumes: Mutex::default(),
+                waiting,
+                redis,
+            }),
+            asked,
+        )
     }
 
     /// Locks the shares that this coordinator holds.
@@ -85,22 +112,27 @@ impl Quotas {
         self.origin.elapsed()
     }
 
-    /// Admits a request, or says which quota it exceeds. One without quotas never waits. `is_new` is false for an answer that goes on: it
-    /// was admitted before, so only its further tokens count.
+    /// Admits a request, or says which quota it exceeds. One without quotas never waits.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         context: &CallContext,
-        is_new: bool,
+        arrival: Arrival,
     ) -> Result<Admission, RequestError> {
+        let resumed = match arrival {
+            Arrival::New => None,
+            Arrival::Resumed { stream, began_unix_ms } => Some((stream, began_unix_ms)),
+            Arrival::Admitted(admission) => return Ok(admission),
+        };
         let state = Arc::clone(&self.state.borrow());
         let quotas = state.quotas_of(&context.tenant, context.user.as_deref(), context.key.as_ref());
         if quotas.is_empty() {
             return Ok(Admission::default());
         }
         let quotas: AppliedQuotas = quotas.into();
-        if !is_new {
-            self.shares.lock().begin(&quotas, 0);
-            return Ok(self.admission(quotas));
+        if resumed.is_some_and(|(stream, began_unix_ms)| self.begin_exempt(&quotas, stream, began_unix_ms)) {
+            let mut admission = self.admission(quotas);
+            admission.0.iter_mut().for_each(|admitted| admitted.is_exempt = true);
+            return Ok(admission);
         }
         let admitted = match (self.check_month(&quotas, &state), &self.redis) {
             (Err(exceeded), _) => Err(exceeded),
@@ -112,6 +144,18 @@ impl Quotas {
             metrics::counter!("helixflow_quota_refusals_total", "quota" => kind).increment(1);
             refusal(&exceeded)
         })
+    }
+
+    /// Counts a resumed stream as running if it needs no new admission.
+    fn begin_exempt(&self, quotas: &AppliedQuotas, stream: u128, began_unix_ms: i64) -> bool {
+        let age = u64::try_from(self.clock.now_unix_ms().saturating_sub(began_unix_ms)).unwrap_or(0);
+        let mut shares = self.shares.lock();
+        let is_exempt = shares.is_below_concurrency(quotas)
+            && self.resumes.lock().take(stream, Duration::from_millis(age));
+        if is_exempt {
+            shares.begin(quotas, 0);
+        }
+        is_exempt
     }
 
     async fn count_in_redis(
@@ -196,7 +240,15 @@ impl Quotas {
 
     fn admission_with(self: &Arc<Self>, quotas: AppliedQuotas, place: Option<Place>) -> Admission {
         let (by, now) = (Arc::clone(self), Instant::now());
-        Admission(Some(Admitted { by, quotas, place, prompt_tokens: 0, unspent: 0, spent_at: now }))
+        Admission(Some(Admitted {
+            by,
+            quotas,
+            place,
+            is_exempt: false,
+            prompt_tokens: 0,
+            unspent: 0,
+            spent_at: now,
+        }))
     }
 }
 
@@ -209,6 +261,8 @@ struct Admitted {
     quotas: AppliedQuotas,
     /// Its place in Redis, if that has admitted it.
     place: Option<Place>,
+    /// Whether it resumes a stream whose prompt was counted before.
+    is_exempt: bool,
     /// An estimate, until they are counted.
     prompt_tokens: u64,
     /// Tokens that were not told yet.
@@ -219,7 +273,7 @@ struct Admitted {
 impl Admission {
     /// Counts a prompt by this estimate, unless its tokens become known.
     pub(crate) fn begin(&mut self, prompt_tokens: u32) {
-        if let Some(admitted) = &mut self.0 {
+        if let Some(admitted) = self.0.as_mut().filter(|admitted| !admitted.is_exempt) {
             admitted.prompt_tokens = prompt_tokens.into();
         }
     }

@@ -46,7 +46,7 @@ async fn a_coordinator_that_replays_the_log_serves_no_tenant_before_it_knows_its
             display_name: String::new(),
             expected: None,
         });
-        let settings = TenantSettings { regions: [elsewhere].into(), max_staleness_s: None };
+        let settings = TenantSettings { regions: [elsewhere].into(), ..Default::default() };
         gateway.apply(Command::RestrictTenant { tenant, settings });
         gateway.apply(registration(region()));
     };

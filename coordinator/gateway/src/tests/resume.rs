@@ -153,7 +153,7 @@ async fn a_coordinator_that_may_not_or_cannot_continue_a_stream_sends_its_client
     let first = TestGateway::start([ANSWER]).await;
     let request = begin(&first, 1).await;
     let (mut restricted, tenant) = (state(&first.nodes), TenantId::default());
-    let settings = TenantSettings { regions: [region()].into(), max_staleness_s: None };
+    let settings = TenantSettings { regions: [region()].into(), ..Default::default() };
     for command in [
         Command::PutTenant { tenant: tenant.clone(), display_name: "Anybody".to_owned(), expected: None },
         Command::RestrictTenant { tenant, settings },

@@ -6,8 +6,10 @@
 //! Times are durations since an origin that each process chooses.
 
 mod accounts;
+mod resumes;
 mod shares;
 mod window;
 
 pub use accounts::{Accounts, Grant, QuotaReport, SHARE_LIFE};
+pub use resumes::ExemptResumes;
 pub use shares::{Level, QuotaExceeded, QuotaKind, Shares, Source};

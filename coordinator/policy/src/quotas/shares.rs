@@ -188,6 +188,14 @@ impl Shares {
         Ok(())
     }
 
+    /// Whether the requests at this coordinator alone are below every concurrency limit.
+    pub fn is_below_concurrency(&self, quotas: &[(Consumer, Quota)]) -> bool {
+        let running = |consumer| self.shares.get(consumer).map_or(0, |share| share.usage.running);
+        quotas
+            .iter()
+            .all(|(consumer, quota)| quota.concurrent_requests.is_none_or(|limit| running(consumer) < limit))
+    }
+
     /// Counts a running request that was admitted elsewhere, as this many new ones.
     pub fn begin(&mut self, quotas: &[(Consumer, Quota)], requests: u32) {
         for (consumer, _) in quotas {

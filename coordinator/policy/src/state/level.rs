@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = DEPLOYMENTS;
+pub const FEATURE_LEVEL: FeatureLevel = ACCESS_LIMITS;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -24,11 +24,14 @@ pub const NAMED_FIELDS: FeatureLevel = FeatureLevel(5);
 const GPU_OWNERSHIP: FeatureLevel = FeatureLevel(6);
 /// The state has deployments, versions have launch options, and nodes have labels.
 const DEPLOYMENTS: FeatureLevel = FeatureLevel(7);
+/// Tenants have a highest priority.
+const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
             Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
             Self::AddVersion { settings: Some(settings), .. } if !settings.node_selector.is_empty() => {
                 DEPLOYMENTS

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{
-    NodeId, NodeLabels, Region, ReplicaTemplate, SchedulingState, TenantId, WeightChunk, check_labels,
+    NodeId, NodeLabels, Priority, Region, ReplicaTemplate, SchedulingState, TenantId, WeightChunk,
+    check_labels,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +31,9 @@ pub struct TenantSettings {
     pub regions: BTreeSet<Region>,
     /// For how many seconds a coordinator that is cut off from the majority serves them; without end by default.
     pub max_staleness_s: Option<u32>,
+    /// The highest priority of its requests.
+    #[serde(default, skip_serializing_if = "Priority::is_normal")]
+    pub max_priority: Priority,
 }
 
 impl TenantSettings {
@@ -172,6 +176,11 @@ impl ClusterState {
     /// The settings of tenants; those without any are absent.
     pub fn tenant_settings(&self) -> &SharedMap<TenantId, TenantSettings> {
         &self.settings.tenants
+    }
+
+    /// The highest priority of a tenant's requests.
+    pub fn max_priority(&self, tenant: &TenantId) -> Priority {
+        self.settings.tenants.get(tenant).map(|settings| settings.max_priority).unwrap_or_default()
     }
 
     pub(super) fn restrict_tenant(

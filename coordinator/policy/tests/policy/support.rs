@@ -296,7 +296,10 @@ fn any_rule_for_tenants() -> impl Strategy<Value = Command> {
     let regions = prop::collection::btree_set(any_region(), 0..3);
     let places =
         (any_tenant(), regions, prop::option::of(0..3_u32)).prop_map(|(tenant, regions, max_staleness_s)| {
-            Command::RestrictTenant { tenant, settings: TenantSettings { regions, max_staleness_s } }
+            Command::RestrictTenant {
+                tenant,
+                settings: TenantSettings { regions, max_staleness_s, ..Default::default() },
+            }
         });
     prop_oneof![quotas, usage, places]
 }

@@ -118,7 +118,7 @@ fn a_tenants_regions_are_those_set_last_and_end_with_it() {
     let acme = tenant("acme");
     let set = |state: &mut ClusterState, names: &[&str]| {
         let regions = names.iter().map(|name| region(name)).collect();
-        let settings = TenantSettings { regions, max_staleness_s: None };
+        let settings = TenantSettings { regions, ..Default::default() };
         apply(state, Command::RestrictTenant { tenant: tenant("acme"), settings })
     };
     let unknown = CommandRefusal::UnknownTenant { tenant: acme.clone() };
@@ -163,7 +163,8 @@ fn a_gateway_serves_a_tenant_in_its_regions_and_while_it_is_fresh_enough() {
     ] {
         assert_eq!(is_served(&state, &anybody, model, "a", age), expected, "{model} {age:?}");
     }
-    let settings = TenantSettings { regions: [region("a")].into(), max_staleness_s: Some(5) };
+    let settings =
+        TenantSettings { regions: [region("a")].into(), max_staleness_s: Some(5), ..Default::default() };
     apply(&mut state, Command::RestrictTenant { tenant: acme.clone(), settings });
     for (place, age, expected) in [("a", Some(5), true), ("a", Some(6), false), ("b", Some(0), false)] {
         assert_eq!(is_served(&state, &acme, "n", place, age), expected, "{place} {age:?}");

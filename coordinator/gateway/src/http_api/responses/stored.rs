@@ -145,6 +145,7 @@ pub(in crate::http_api) async fn retrieve(
     request: Request,
 ) -> Result<Response, ApiError> {
     let context = context(&request)?;
+    let _permits = api.inference.admit(&context).await?;
     let found = find(&api, &id, Purpose::Read, &context).await?;
     Ok(([(CONTENT_TYPE, "application/json")], found.object).into_response())
 }

@@ -91,7 +91,7 @@ freeze_structs! {
 freeze_structs! {
     Tenant { display_name: String, revision: Epoch };
     Key { tenant: TenantId, digest: KeyDigest, expires: Option<UnixMillis> };
-    TenantSettings { regions: BTreeSet<Region>, max_staleness_s: Option<u32> };
+    TenantSettings { regions: BTreeSet<Region>, max_staleness_s: Option<u32> } newer { max_priority };
     Quotas { tenants: SharedMap<TenantId, TenantQuotas>, month: Month, used: SharedMap<Consumer, u64> };
     TenantQuotas { tenant: Quota, each_user: Quota, each_key: Quota };
     Quota {
