@@ -1,7 +1,12 @@
 //! `helixflow certificate`: revokes mTLS certificates, and prints or rotates the CA.
 
+mod emergency;
+
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::ValueHint;
+use helixflow_env::config::expand_path;
 use helixflow_model::Role;
 use helixflow_proto::convert::role;
 
@@ -34,9 +39,19 @@ pub(crate) enum Command {
     #[command(
         after_help = "The new CA starts issuing once every machine has renewed its certificate; the old CA is removed when \
             no certificate depends on it.\nClients with API keys need the new output of `helixflow certificate \
-            authorities` within one certificate lifetime."
+            authorities` within one certificate lifetime.\nThe old CA stays trusted for three certificate lifetimes: if its key \
+            was stolen, use --emergency."
     )]
     Rotate {
+        /// Distrust the old CA and the token-signing keys at once. All coordinators must be stopped, and everybody joins again
+        #[arg(long, requires = "config")]
+        emergency: bool,
+        /// Configuration of the coordinator that continues the cluster after --emergency
+        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path, requires = "emergency")]
+        config: Option<PathBuf>,
+        /// Do not ask for confirmation
+        #[arg(long, requires = "emergency")]
+        yes: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -59,7 +74,8 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let session = target.open()?;
             terminal::write(session.wait(session.client.authorities())?)?;
         }
-        Command::Rotate { target } => {
+        Command::Rotate { config: Some(config), yes, .. } => return emergency::run(&config, yes),
+        Command::Rotate { target, .. } => {
             let session = target.open()?;
             session.wait(session.client.add_authority(String::new(), String::new(), 0))?;
             terminal::line(

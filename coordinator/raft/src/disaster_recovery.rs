@@ -131,6 +131,15 @@ pub struct Survivor {
     pub uncommitted_entries: u64,
 }
 
+impl Survivor {
+    /// Replaces every secret of the state, with this CA in place of the built-in ones.
+    #[must_use]
+    pub fn with_new_secrets(mut self, AuthorityFiles { key, certificate }: AuthorityFiles) -> Self {
+        self.backup.state = self.backup.state.replace_secrets(certificate, PrivateKey(key));
+        self
+    }
+}
+
 impl OfflineDataDir {
     /// Whether a data directory has the log of a coordinator, other than one that an interrupted attempt left.
     pub fn is_used(env: &Env, data_dir: &Path) -> bool {

@@ -10,10 +10,12 @@ use bytes::Bytes;
 use helixflow_env::Disk;
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::{HttpClient, read_body};
+use helixflow_model::TenantId;
 use http::{Request, Uri};
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::JwkSet;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -45,6 +47,9 @@ pub struct TokenIssuer {
     /// The claim that names the tenant.
     #[serde(default = "default_tenant_claim")]
     pub tenant_claim: String,
+    /// The only tenants that its tokens may name; any tenant if empty. With one tenant, tokens need not name it.
+    #[serde(default)]
+    pub tenants: Vec<TenantId>,
     /// A scope that tokens must have in their `scope` or `scp` claim.
     #[serde(default)]
     pub scope: Option<String>,
@@ -82,6 +87,15 @@ impl TokenIssuer {
             return Err(ConfigError::Value { key: "issuers.leeway_s", problem });
         }
         Ok(())
+    }
+
+    /// Returns the tenant of a token with this value in its tenant claim; `None` if the issuer may not name it.
+    pub(super) fn tenant(&self, claimed: Option<&Value>) -> Option<TenantId> {
+        if let (None, [only]) = (claimed, self.tenants.as_slice()) {
+            return Some(only.clone());
+        }
+        let tenant = TenantId::new(claimed?.as_str()?).ok()?;
+        (self.tenants.is_empty() || self.tenants.contains(&tenant)).then_some(tenant)
     }
 
     /// Returns the address of its keys if they are no file. Without encryption, only this machine is trusted.

@@ -173,7 +173,15 @@ impl Access {
             tracing::info!(issuer = config.issuer, "access token lacks the scope");
             return None;
         }
-        holder(&claims, &config.tenant_claim, &self.state.borrow())
+        let Some(tenant) = config.tenant(claims.others.get(&config.tenant_claim)) else {
+            tracing::info!(
+                issuer = config.issuer,
+                claim = config.tenant_claim,
+                "access token names no tenant of its issuer"
+            );
+            return None;
+        };
+        Some(holder(&claims, tenant, &self.state.borrow()))
     }
 
     fn check_own(&self, token: &str, header: &Header) -> Option<ClientIdentity> {
@@ -192,7 +200,8 @@ impl Access {
         };
         let claims = self.decode(token, &key, &validation(self.cluster.as_str(), AUDIENCE, 0))?;
         // Its tokens end with a tenant, like its keys.
-        holder(&claims, TENANT_CLAIM, &state).filter(|client| state.tenants().contains_key(&client.tenant))
+        let tenant = TenantId::new(claims.others.get(TENANT_CLAIM)?.as_str()?).ok()?;
+        state.tenants().contains_key(&tenant).then(|| holder(&claims, tenant, &state))
     }
 
     fn decode(&self, token: &str, key: &DecodingKey, validation: &Validation) -> Option<Claims> {
@@ -219,18 +228,16 @@ fn validation(issuer: &str, audience: &str, leeway_s: u64) -> Validation {
 }
 
 /// Returns whom a token names.
-fn holder(claims: &Claims, tenant_claim: &str, state: &ClusterState) -> Option<ClientIdentity> {
-    let text = |claim| claims.others.get(claim).and_then(Value::as_str);
-    let Some(tenant) = text(tenant_claim).and_then(|name| TenantId::new(name).ok()) else {
-        tracing::info!(tenant_claim, "access token names no tenant");
-        return None;
-    };
-    let user = text("sub").filter(|name| !name.is_empty()).map(|name| match name.len() {
-        ..=Consumer::MAX_USER_BYTES => name.to_owned(),
-        // Too long to be stored; only quotas need it.
-        _ => format!("{:?}", digest_of(name)),
-    });
-    Some(ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None })
+fn holder(claims: &Claims, tenant: TenantId, state: &ClusterState) -> ClientIdentity {
+    let user =
+        claims.others.get("sub").and_then(Value::as_str).filter(|name| !name.is_empty()).map(
+            |name| match name.len() {
+                ..=Consumer::MAX_USER_BYTES => name.to_owned(),
+                // Too long to be stored; only quotas need it.
+                _ => format!("{:?}", digest_of(name)),
+            },
+        );
+    ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None }
 }
 
 fn public_half(key: &SigningKey) -> Option<DecodingKey> {

@@ -110,9 +110,13 @@ impl TestAccess {
 
     /// Starts it with the first entry of the log.
     fn joining(keys: &[(&str, usize)]) -> Self {
+        Self::for_tenants(keys, &[])
+    }
+
+    fn for_tenants(keys: &[(&str, usize)], tenants: &[&str]) -> Self {
         let env = Env::simulated(1);
         publish(&env, keys);
-        let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate" });
+        let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate", "tenants": tenants });
         let issuer = serde_json::from_value(issuer).expect("a configuration");
         let cluster = ClusterId::new("alpha").expect("a valid name");
         let mut state = ClusterState::default();
@@ -257,4 +261,21 @@ async fn tokens_of_the_cluster_are_valid_until_their_end() {
     assert_eq!(test.tenant(&token).await, None, "revoked");
     assert_eq!(id_and_end("t-3".to_owned()).expect("an id"), ("t-3".to_owned(), None));
     assert!(id_and_end(signed(&header("a"), &claims(json!({ "jti": null })), by(0))).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_issuer_names_only_its_own_tenants() {
+    for (tenants, claimed, expected) in [
+        (&["acme", "beta"][..], json!("beta"), Some("beta")),
+        (&["acme", "beta"], json!("other"), None),
+        (&["acme", "beta"], Value::Null, None),
+        (&["acme"], Value::Null, Some("acme")),
+        (&["acme"], json!("other"), None),
+        (&["acme"], json!(["other"]), None),
+    ] {
+        let test = TestAccess::for_tenants(&[("a", 0)], tenants);
+        test.join();
+        let token = signed(&header("a"), &claims(json!({ "tenant": claimed })), by(0));
+        assert_eq!(test.tenant(&token).await.as_deref(), expected, "{tenants:?}, {claimed}");
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Both ends present a certificate that names its holder, and addresses do not matter. The certificates can change while the
 //! process runs: open connections continue, new ones use the new certificate. A connection ends once the certificate of its
-//! other end is revoked.
+//! other end is revoked, or all trusted CAs are replaced at once.
 
 mod certificate;
 mod client;
@@ -86,6 +86,8 @@ pub struct Tls {
     disk: Arc<dyn Disk>,
     current: ArcSwap<Credentials>,
     revoked: watch::Sender<Arc<Revocations>>,
+    /// Changes when all trusted CAs are replaced at once.
+    distrusted: watch::Sender<()>,
     /// Whether mTLS is required. While a cluster migrates to mTLS, its processes still accept and call peers without a
     /// certificate.
     closed: watch::Sender<bool>,
@@ -134,7 +136,8 @@ impl Tls {
     ) -> Result<Arc<Self>, TlsError> {
         let current = ArcSwap::from_pointee(Credentials::read(&config, disk.as_ref())?);
         let closed = watch::Sender::new(marker.as_ref().is_none_or(|marker| disk.exists(marker)));
-        Ok(Arc::new(Self { config, disk, current, revoked: watch::Sender::default(), closed, marker }))
+        let (revoked, distrusted) = Default::default();
+        Ok(Arc::new(Self { config, disk, current, revoked, distrusted, closed, marker }))
     }
 
     /// Refuses everybody without a certificate from now on, also after a restart.
@@ -218,8 +221,20 @@ impl Tls {
             let path = self.config.certificate.display();
             tracing::warn!(%error, %path, "certificate is in use but cannot be stored; free the disk before a restart");
         }
-        self.current.store(Arc::new(new));
+        self.switch_to(Arc::new(new));
         Ok(())
+    }
+
+    /// Uses other credentials. A gradual rotation always keeps one CA, and so the open connections.
+    fn switch_to(&self, new: Arc<Credentials>) {
+        let trusted = fingerprints(&new.authorities);
+        let old = self.current.swap(new);
+        if !fingerprints(&old.authorities).iter().any(|authority| trusted.contains(authority)) {
+            tracing::warn!(
+                "all trusted CAs are replaced; closing the connections that the old CAs authenticated"
+            );
+            self.distrusted.send_replace(());
+        }
     }
 
     /// Uses a newer certificate of the same holder, in PEM with its private key, unless it is valid only later.
@@ -267,7 +282,7 @@ impl Tls {
                 Ok(new) => {
                     if new != *self.current.load() {
                         tracing::info!(identity = %new.certificate.identity, "certificate replaced");
-                        self.current.store(Arc::clone(&new));
+                        self.switch_to(Arc::clone(&new));
                     }
                     read = new;
                 }

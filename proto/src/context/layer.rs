@@ -32,6 +32,10 @@ pub enum Trust {
 /// The header in which clients of Anthropic's interface send their key.
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
+/// The headers by which reverse proxies and tunnels name the client that they act for.
+const FORWARDING: [&str; 6] =
+    ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"];
+
 /// Who a client is, as its API key or access token tells.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
@@ -121,6 +125,13 @@ fn secret(headers: &HeaderMap) -> Option<&str> {
     let bearer = value.to_str().ok().and_then(|text| text.split_once(' '));
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     Some(bearer.map_or("", |(_, secret)| secret.trim()))
+}
+
+/// Returns who makes a call. A proxy on this machine does not lend its own permissions to the clients that it forwards.
+fn caller(peer: Peer, headers: &HeaderMap) -> Peer {
+    let is_forwarded =
+        matches!(peer, Peer::Local { .. }) && FORWARDING.iter().any(|name| headers.contains_key(*name));
+    if is_forwarded { Peer::Anonymous } else { peer }
 }
 
 /// Refuses a local call that names this machine otherwise than by a loopback address or `localhost`. A web page can let its own name
@@ -220,7 +231,8 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let mut context = read(request.headers(), || (self.layer.new_id)());
-        context.peer = request.extensions().get().cloned().unwrap_or(Peer::Unchecked);
+        context.peer =
+            caller(request.extensions().get().cloned().unwrap_or(Peer::Unchecked), request.headers());
         context.address = request.extensions().get().copied();
         let credential = check_host(request.headers(), &context.peer)
             .and_then(|()| self.layer.credential(request.headers(), &context.peer));

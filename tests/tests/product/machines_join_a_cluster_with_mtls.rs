@@ -2,6 +2,8 @@
 //! too.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
+mod emergency_rotation;
+
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::Write;

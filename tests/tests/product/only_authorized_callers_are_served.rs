@@ -13,6 +13,8 @@ use helixflow_model::{ClusterId, Identity, Region};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::{JoinNodeRequest, StatusRequest, WatchNodeRequest};
 use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::http::exchange;
+use helixflow_tests::program::stdout_of;
 use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -108,6 +110,32 @@ async fn nodes_accept_only_members() -> Result<()> {
         let refused = client.read(helixflow_proto::v1::ReadWeightsRequest::default()).await.map(drop);
         let code = refused.map_err(|status| status.code());
         ensure!(matches!(code, Err(Code::Unauthenticated | Code::PermissionDenied)), "{code:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_clients_of_a_local_reverse_proxy_need_keys() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
+    let api = cluster.process("coordinator-1")?.api.context("the HTTP API")?;
+    let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;
+    let get = |path: &str, header: &str, key: &str| {
+        let request = format!(
+            "GET {path} HTTP/1.0\r\nHost: {api}\r\n{header}\r\nAuthorization: Bearer {}\r\n\r\n",
+            key.trim()
+        );
+        anyhow::Ok(exchange(&api, &request)?.0.split(' ').nth(1).context("a status")?.parse::<u16>()?)
+    };
+    assert_eq!(get("/v1/status", "Accept: */*", "any")?, 200);
+    for header in
+        ["X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.1", "X-Real-IP: 192.0.2.1", "Via: 1.1 Caddy"]
+    {
+        let statuses = [
+            get("/v1/models", header, "any")?,
+            get("/v1/models", header, &key)?,
+            get("/v1/status", header, &key)?,
+        ];
+        assert_eq!(statuses, [401, 200, 403], "{header}");
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::members::{check_limit, next_number};
 use super::outcome::{Field, Resource};
-use super::{ClusterState, CommandOutcome, CommandRefusal, KeyDigest, MAX_COORDINATORS};
+use super::{ClusterState, CommandOutcome, CommandRefusal, KeyDigest, MAX_COORDINATORS, NodeHealth};
 
 /// Maximum number of certificate authorities: the one that issues, a newer one, and two that certificates may still need.
 const MAX_AUTHORITIES: usize = 4;
@@ -146,6 +146,29 @@ impl ClusterState {
     /// The time at which something ends that begins now and takes this long, for the clock of the state.
     pub fn time_after(&self, now: UnixMillis, millis: u64) -> UnixMillis {
         UnixMillis(self.clock.max(now).0.saturating_add(millis))
+    }
+
+    /// Returns the state without any secret that a stolen copy contains: the CAs, the join tokens, and the keys that sign access
+    /// tokens and resume tags. A cluster with a built-in CA gets this one instead.
+    ///
+    /// It is not a command, because whoever has the old CA's key could pass for a member during any change of a running cluster.
+    #[must_use]
+    pub fn replace_secrets(mut self, certificate: String, key: PrivateKey) -> Self {
+        self.access_tokens.keys.clear();
+        self.stream_keys.clear();
+        let Some(newest) = self.trust.authorities.first() else { return self };
+        let (certificate_life_ms, added) = (newest.certificate_life_ms, self.certificate_number(self.epoch));
+        let authority = Authority { certificate, key, certificate_life_ms, added, since: self.clock };
+        self.trust = ClusterTrust {
+            authorities: vec![authority],
+            closed: self.trust.closed,
+            ..ClusterTrust::default()
+        };
+        // No node can connect any more, and only a lost node may join again under its uuid.
+        for node in self.nodes.values_mut().filter(|node| node.health == NodeHealth::Live) {
+            (node.health, node.health_since) = (NodeHealth::Lost, self.epoch);
+        }
+        self
     }
 
     pub(super) fn add_authority(

@@ -106,3 +106,29 @@ fn revoked_certificates_are_those_issued_until_then() {
     apply(&mut restored, 2, Command::RevokeCertificates { identity: identity.clone() });
     assert!(restored.trust().revoked()[&identity] > before);
 }
+
+#[test]
+fn no_secret_survives_an_emergency_rotation() {
+    let mut state = ClusterState::default();
+    let cluster = helixflow_model::ClusterId::new("alpha").unwrap();
+    apply(&mut state, 0, Command::Bootstrap { cluster, incarnation: Incarnation(1) });
+    let replace = |state: ClusterState| state.replace_secrets("new".to_owned(), PrivateKey("new".to_owned()));
+    assert_eq!(replace(state.clone()), state, "a cluster without a built-in CA gets none");
+    for name in ["a", "b"] {
+        add_authority(&mut state, name, 1);
+    }
+    let token = JoinToken { role: Role::Node, region: None, uses: 1, expires: UnixMillis(100) };
+    let secret = helixflow_policy::state::StreamSecret([1; 32]);
+    for command in [
+        Command::CloseCluster,
+        Command::AddJoinToken { digest: DIGEST, token },
+        Command::AddSigningKey { key: PrivateKey("old".to_owned()), after: Epoch(0) },
+        Command::AddStreamKey { secret, after: Epoch(0) },
+    ] {
+        assert_eq!(apply(&mut state, 1, command), CommandOutcome::Applied);
+    }
+    let state = replace(state);
+    assert_eq!((state.trust().authorities().len(), issuer(&state, 1)), (1, Some("new")));
+    assert!(state.trust().is_closed() && state.trust().tokens().is_empty());
+    assert!(state.access_tokens().keys().is_empty() && state.stream_keys().is_empty());
+}

@@ -10,6 +10,7 @@ use std::time::Duration;
 use helixflow_model::Peer;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -36,9 +37,10 @@ impl Tls {
                 self.admit_unencrypted(&mut connection).await;
                 return Ok(connection);
             }
+            let distrusted = self.distrusted.subscribe();
             let stream = TlsAcceptor::from(Arc::clone(&self.current.load().server)).accept(io).await?;
             if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
-                self.identify(&mut connection, certificate, &ExpectedServer::Member)?;
+                self.identify(&mut connection, certificate, &ExpectedServer::Member, distrusted)?;
             } else {
                 connection.peer = Peer::Anonymous;
             }
@@ -57,10 +59,11 @@ impl Tls {
     ) -> io::Result<Connection> {
         // The name has no effect: the server is known by its certificate.
         let name = server_name(address)?;
+        let distrusted = self.distrusted.subscribe();
         let connector = TlsConnector::from(Arc::clone(&self.current.load().client));
         let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, connection.take_io())).await??;
         match stream.get_ref().1.peer_certificates() {
-            Some([certificate, ..]) => self.identify(&mut connection, certificate, server)?,
+            Some([certificate, ..]) => self.identify(&mut connection, certificate, server, distrusted)?,
             _ => return Err(refused("the server has no certificate")),
         }
         connection.io = Box::new(stream);
@@ -68,11 +71,14 @@ impl Tls {
     }
 
     /// Records who holds the other end's certificate, which a CA has signed. The connection ends once it is revoked.
+    ///
+    /// `distrusted` must be older than the handshake, during which the CAs may be replaced.
     fn identify(
         &self,
         connection: &mut Connection,
         certificate: &CertificateDer<'_>,
         expected: &ExpectedServer,
+        mut distrusted: watch::Receiver<()>,
     ) -> io::Result<()> {
         let certificate = Certificate::read(certificate).filter(|(of, _)| *of == self.current.load().cluster);
         let (_, certificate) =
@@ -89,8 +95,12 @@ impl Tls {
         }
         connection.peer = Peer::Certified { identity, issued_at };
         connection.revoked = Some(Box::pin(async move {
-            if revoked.wait_for(is_revoked).await.is_err() {
-                std::future::pending::<()>().await;
+            let is_revoked = async { revoked.wait_for(is_revoked).await.is_ok() };
+            tokio::select! {
+                biased;
+                true = is_revoked => {}
+                Ok(()) = distrusted.changed() => {}
+                else => std::future::pending().await,
             }
         }));
         Ok(())

@@ -162,6 +162,24 @@ async fn a_revoked_certificate_ends_its_connections_and_a_newer_one_is_accepted(
 }
 
 #[tokio::test]
+async fn connections_survive_a_gradual_rotation_and_end_when_all_authorities_are_replaced() {
+    let env = Env::simulated(1);
+    let [first, second, third] = [(); 3].map(|()| Authority::new("alpha"));
+    let (server, tls) = first.issue(&env, &coordinator(), 1);
+    let (client, _) = first.issue(&env, &node(), 1);
+    let (mut opened, mut accepted) =
+        connect(&server, &client, &ExpectedServer::Member).await.expect("a connection");
+    for trusted in [format!("{}{}", first.1.certificate, second.1.certificate), second.1.certificate] {
+        tls.replace(None, &trusted).expect("good authorities");
+    }
+    opened.write_all(b"ab").await.expect("a write");
+    opened.flush().await.expect("a write");
+    assert_eq!(accepted.read_u8().await.ok(), Some(b'a'));
+    tls.replace(None, &third.1.certificate).expect("a good authority");
+    assert_eq!(accepted.read_u8().await.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionAborted));
+}
+
+#[tokio::test]
 async fn a_certificate_is_replaced_on_disk_and_in_use() {
     let (env, alpha) = (Env::simulated(1), Authority::new("alpha"));
     let (server, _) = alpha.issue(&env, &coordinator(), 1);
