@@ -23,13 +23,14 @@ import yaml
 
 from processes import PATIENCE_SECONDS, binary, program, running, wait_until
 
-ROLES = ("coordinator", "node", "operator")
+ACCOUNTS = ("coordinator", "node", "node2", "node3", "node4")
+ROLES = (*ACCOUNTS, "operator")
 SECRETS = {
     "aws": {role: f"arn:aws:secretsmanager:west:123456789012:secret:{role}" for role in ROLES},
     "azure": {role: f"https://{role}.vault.azure.net/secrets/join-token" for role in ROLES},
     "gcp": {role: f"projects/example/secrets/{role}" for role in ROLES},
 }
-IDENTITIES = {"coordinator": "coordinator", "node": "node"}
+IDENTITIES = {account: account for account in ACCOUNTS}
 PACKAGE = b"the package"
 PACKAGE_URL = "https://downloads.example/helixflow.deb"
 PACKAGE_SHA256 = hashlib.sha256(PACKAGE).hexdigest()

@@ -143,6 +143,23 @@ def test_nodes_run_where_the_gpu_operators_label_and_are_privileged_only_to_set_
         assert not re.search("privileged|hostPath|NVIDIA_VISIBLE_DEVICES", json.dumps(reading))
 
 
+@pytest.mark.parametrize(("component", "workload"), [("coordinator", "StatefulSet"), ("node", "DaemonSet")])
+def test_the_secrets_and_the_cloud_identity_of_a_component_reach_no_other(component: str, workload: str) -> None:
+    own = {
+        "env": [{"name": "PRIVATE_VARIABLE", "value": "1"}],
+        "volumes": [{"name": "private-volume", "secret": {"secretName": "private-secret"}}],
+        "volumeMounts": [{"name": "private-volume", "mountPath": "/private-mount"}],
+        "serviceAccountAnnotations": {"eks.amazonaws.com/role-arn": "private-role"},
+    }
+    resources = render(*CONFIGURATIONS["everything"], json.dumps({f"{component}s": own}))
+    assert problems(resources) == []
+    account = named(resources, "ServiceAccount", f"helixflow-{component}")
+    holders = [one for one in resources if re.search("PRIVATE_VARIABLE|private-(volume|role)", json.dumps(one))]
+    assert sorted(map(id, holders)) == sorted(map(id, [account, *of_kind(resources, workload)]))
+    for text in map(json.dumps, of_kind(resources, workload)):
+        assert all(word in text for word in ["PRIVATE_VARIABLE", "private-secret", "/private-mount", "HTTPS_PROXY"])
+
+
 def test_the_replacement_of_a_coordinator_restarts_no_other_one_and_a_new_configuration_does() -> None:
     def pods(values: str) -> list[Any]:
         return [one["spec"]["template"] for one in render(values) if one["kind"] in ["StatefulSet", "DaemonSet"]]

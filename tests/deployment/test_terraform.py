@@ -259,7 +259,9 @@ def test_nodes_and_operators_join_with_tokens_that_only_the_store_sees(cloud: Cl
     assert [secret for secret in cloud.secrets_given() if secret in seen] == []
     assert cloud.refused == []
     if cloud.name == "gcp":
-        assert all(len(versions) == len(cloud.destroyed[role]) + 1 for role, versions in cloud.versions.items())
+        assert all(
+            len(versions) == len(cloud.destroyed[role]) + 1 for role, versions in cloud.versions.items() if versions
+        )
 
 
 @pytest.mark.parametrize("cloud", ["aws"], indirect=True)
@@ -282,8 +284,21 @@ def test_a_cluster_forms_and_a_replaced_founder_joins_it(cloud: Cloud) -> None:
 
     # The timers of all coordinators fire. An election meanwhile changes the count, hence the wait.
     timers = [replacement.renew, second.renew, third.renew]
-    wait_until("only the leader renews", lambda: sorted(map(cloud.count_writes, timers)) == [0, 0, 3])
+    wait_until("only the leader renews shared tokens", lambda: sorted(map(cloud.count_writes, timers)) == [1, 1, 3])
     cloud.boot(cloud.machine(NODE))
+
+
+@pytest.mark.parametrize("cloud", ["aws"], indirect=True)
+def test_a_node_can_join_no_other_region_than_its_own(cloud: Cloud) -> None:
+    cloud.boot(cloud.machine(FOUNDER))
+    node = cloud.machine(NODE)
+    # A node that has joined then does not wait for its service.
+    (node.folder / "started").touch()
+    facts = Path(node.moved("/etc/helixflow/machine.env"))
+    facts.write_text(facts.read_text().replace("REGION='east'", "REGION='west'"))
+    assert "east" in node.give_up()
+    facts.write_text(facts.read_text().replace("ACCOUNT='node2'", "ACCOUNT='node'"))
+    assert "the secret store cannot be read" in node.give_up()
 
 
 def test_nobody_founds_a_cluster_where_there_may_be_one(cloud: Cloud) -> None:

@@ -33,6 +33,12 @@ coordinators:
   priorityClassName: ""
   # Further keys of cluster-configs/coordinator.toml, as TOML.
   config: ""
+  # Added to coordinators only: record keys, database passwords, credentials for backups, a public certificate.
+  env: []
+  volumes: []
+  volumeMounts: []
+  # For a cloud identity, such as eks.amazonaws.com/role-arn.
+  serviceAccountAnnotations: {}
   # With a domain, each coordinator gets a load balancer and the name POD.DOMAIN, at which other regions reach it.
   expose:
     domain: ""
@@ -53,6 +59,12 @@ nodes:
   # How many nodes restart at the same time. Keep it below the number of replicas of each model.
   maxUnavailable: 1
   priorityClassName: ""
+  # Added to nodes only. Their pods are privileged, and engines inherit the variables.
+  env: []
+  volumes: []
+  volumeMounts: []
+  # For a cloud identity, such as eks.amazonaws.com/role-arn.
+  serviceAccountAnnotations: {}
   # One DaemonSet each; no machine may be in two. A pool may also have:
   #   enabled       false leaves it out
   #   nodeSelector  labels besides that of the vendor's GPU Operator
@@ -120,7 +132,7 @@ sentry:
   # A Secret with this region's DSN under the key `dsn`.
   secretName: ""
 
-# Added to all pods: HF_TOKEN, HTTPS_PROXY, a file system with models, a public certificate.
+# Added to all pods: HF_TOKEN, HTTPS_PROXY, a file system with models. The coordinators' secrets belong in `coordinators`.
 env: []
 volumes: []
 volumeMounts: []

@@ -196,7 +196,7 @@ resource "aws_route" "out" {
 # Join tokens: Terraform makes empty secrets, and coordinators fill them
 
 resource "aws_secretsmanager_secret" "token" {
-  for_each = toset(["coordinator", "node", "operator"])
+  for_each = toset(concat(keys(module.fleet.accounts), ["operator"]))
   # The deletion of replicas takes a while, during which their name is taken.
   name_prefix             = "${local.cluster}-${each.key}-"
   recovery_window_in_days = 0
@@ -210,7 +210,7 @@ resource "aws_secretsmanager_secret" "token" {
 }
 
 resource "aws_iam_role" "machine" {
-  for_each = local.roles
+  for_each = module.fleet.accounts
   name     = "${local.cluster}-${each.key}"
   assume_role_policy = jsonencode({
     Version   = "2012-10-17"
@@ -219,7 +219,7 @@ resource "aws_iam_role" "machine" {
 }
 
 resource "aws_iam_role_policy" "machine" {
-  for_each = local.roles
+  for_each = module.fleet.accounts
   role     = aws_iam_role.machine[each.key].id
   policy = jsonencode({
     Version = "2012-10-17"
@@ -238,7 +238,7 @@ resource "aws_iam_role_policy" "machine" {
         ]
         Resource = ["*"]
       }],
-      each.key == "node" ? [] : [{
+      each.value == "node" ? [] : [{
         Effect   = "Allow"
         Action   = ["secretsmanager:PutSecretValue"]
         Resource = [for secret in aws_secretsmanager_secret.token : secret.arn]
@@ -248,7 +248,7 @@ resource "aws_iam_role_policy" "machine" {
 }
 
 resource "aws_iam_instance_profile" "machine" {
-  for_each = local.roles
+  for_each = module.fleet.accounts
   name     = "${local.cluster}-${each.key}"
   role     = aws_iam_role.machine[each.key].name
 }
@@ -275,7 +275,7 @@ resource "aws_instance" "machine" {
   subnet_id              = aws_subnet.zone["${each.value.region}/${each.value.zone}"].id
   private_ip             = each.value.address
   vpc_security_group_ids = [aws_security_group.role["${each.value.region}/${each.value.role}"].id]
-  iam_instance_profile   = aws_iam_instance_profile.machine[each.value.role].name
+  iam_instance_profile   = aws_iam_instance_profile.machine[each.value.account].name
   tags                   = { Name = "${local.cluster}-${each.key}" }
   # User data may have 16 KB.
   user_data_base64 = base64gzip(module.fleet.cloud_init[each.key])
@@ -294,7 +294,7 @@ resource "aws_instance" "machine" {
   depends_on = [aws_route.out, aws_route.peer, aws_route_table_association.private, aws_iam_role_policy.machine]
   # These would stop or replace all coordinators at once. They reach a machine when it is replaced with -replace.
   lifecycle {
-    ignore_changes = [ami, instance_type, user_data_base64, root_block_device]
+    ignore_changes = [ami, iam_instance_profile, instance_type, user_data_base64, root_block_device]
   }
 }
 

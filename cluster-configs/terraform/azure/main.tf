@@ -47,7 +47,7 @@ locals {
   group         = azurerm_resource_group.cluster.name
   default_types = { coordinator = "Standard_D2s_v5", node = "Standard_NC24ads_A100_v4" }
   roles         = toset(keys(local.default_types))
-  tokens        = toset(["coordinator", "node", "operator"])
+  tokens        = toset(concat(keys(module.fleet.accounts), ["operator"]))
 
   # A rule for each network, since Azure refuses overlapping ones in the same rule. Its own rules admit all peered networks,
   # unless one before them denies that.
@@ -154,7 +154,7 @@ resource "azurerm_subnet_nat_gateway_association" "region" {
 resource "azurerm_key_vault" "token" {
   for_each = local.tokens
   # The name has at most 24 characters, and is unique in all of Azure.
-  name                       = "hf-${substr(each.key, 0, 4)}-${substr(sha256("${data.azurerm_client_config.current.subscription_id}/${local.cluster}"), 0, 16)}"
+  name                       = "hf-${substr(replace(each.key, "/^node([0-9])/", "nod$1"), 0, 4)}-${substr(sha256("${data.azurerm_client_config.current.subscription_id}/${local.cluster}"), 0, 16)}"
   resource_group_name        = local.group
   location                   = local.home
   tenant_id                  = data.azurerm_client_config.current.tenant_id
@@ -164,16 +164,22 @@ resource "azurerm_key_vault" "token" {
 }
 
 resource "azurerm_user_assigned_identity" "machine" {
-  for_each            = local.roles
+  for_each            = module.fleet.accounts
   name                = "${local.cluster}-${each.key}"
   resource_group_name = local.group
   location            = local.home
 }
 
+moved {
+  from = azurerm_role_assignment.read
+  to   = azurerm_role_assignment.read["node"]
+}
+
 resource "azurerm_role_assignment" "read" {
-  scope                = azurerm_key_vault.token["node"].id
+  for_each             = { for account, role in module.fleet.accounts : account => role if role == "node" }
+  scope                = azurerm_key_vault.token[each.key].id
   role_definition_name = "Key Vault Secrets User"
-  principal_id         = azurerm_user_assigned_identity.machine["node"].principal_id
+  principal_id         = azurerm_user_assigned_identity.machine[each.key].principal_id
   principal_type       = "ServicePrincipal"
 }
 
@@ -227,7 +233,7 @@ resource "azurerm_linux_virtual_machine" "machine" {
   }
   identity {
     type         = "UserAssigned"
-    identity_ids = [azurerm_user_assigned_identity.machine[each.value.role].id]
+    identity_ids = [azurerm_user_assigned_identity.machine[each.value.account].id]
   }
   os_disk {
     caching              = "ReadOnly"
@@ -247,7 +253,7 @@ resource "azurerm_linux_virtual_machine" "machine" {
   ]
   # These would stop or replace all coordinators at once. They reach a machine when it is replaced with -replace.
   lifecycle {
-    ignore_changes = [source_image_reference, size, custom_data, admin_ssh_key, os_disk]
+    ignore_changes = [source_image_reference, size, custom_data, admin_ssh_key, os_disk, identity]
   }
 }
 

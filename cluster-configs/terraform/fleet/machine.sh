@@ -6,7 +6,7 @@ shopt -s inherit_errexit
 umask 077
 
 source /etc/helixflow/machine.env
-# Defines get_secret ROLE, put_secret ROLE, and two filters of get_secret's answer: TOKEN_OF_ANSWER and IS_NEVER_WRITTEN.
+# Defines get_secret NAME, put_secret NAME, and two filters of get_secret's answer: TOKEN_OF_ANSWER and IS_NEVER_WRITTEN.
 source /etc/helixflow/store.sh
 
 # Half an hour of pauses for each step: time for the founder to boot, and for new permissions to reach the store.
@@ -118,7 +118,7 @@ is_member() {
 # Only a store that says that it never had a token permits founding. Any other error might hide a cluster.
 join_or_found() {
   local answer token
-  if answer=$(get_secret "$ROLE"); then
+  if answer=$(get_secret "$ACCOUNT"); then
     token=$(jq --raw-output "$TOKEN_OF_ANSWER" <<<"$answer")
     join_cluster "$token" --region "$REGION" --advertise "$ADDRESS"
   elif [[ $(jq "$IS_NEVER_WRITTEN" <<<"$answer") != true ]]; then
@@ -164,21 +164,39 @@ check_vote() {
   [[ $role == leader || $role == voter ]] || fail "this coordinator does not vote yet: see 'journalctl -u helixflow-coordinator'"
 }
 
-# The coordinators' token is first: it records that the cluster exists, before anybody can join.
-store_tokens() {
-  local role token
-  for role in coordinator node operator; do
-    token=$(as_coordinator token create --role "$role" --uses "${TOKEN_USES[$role]}" --minutes "$TOKEN_MINUTES")
-    put_secret "$role" <<<"$token"
+# Takes the name of a secret, a role, and further options.
+store_token() {
+  local token
+  token=$(as_coordinator token create --role "$2" --uses "${TOKEN_USES[$2]}" --minutes "$TOKEN_MINUTES" "${@:3}")
+  put_secret "$1" <<<"$token"
+}
+
+# A node's token is valid in one region, so that no node can claim another region to get its prompts and weights.
+store_node_tokens() {
+  local pair
+  for pair in $NODE_ACCOUNTS; do
+    if [[ -z $1 || ${pair%=*} == "$1" ]]; then store_token "${pair#*=}" node --region "${pair%=*}"; fi
   done
 }
 
-# Stores limit or bill the versions of a secret, so one coordinator writes for all.
-store_tokens_if_leader() {
+# The coordinators' token is first: it records that the cluster exists, before anybody can join.
+store_tokens() {
+  store_token coordinator coordinator
+  store_token operator operator
+  store_node_tokens ""
+}
+
+# Stores limit or bill the versions of a secret, so only the leader writes the shared tokens. It may not know a region that was
+# added after its creation, so the coordinators of each region write the token of its nodes.
+renew_tokens() {
   local leader
   leader=$(as_coordinator coordinator list --json | jq .leader)
   [[ $leader != null ]] || fail "the cluster has no leader: see 'helixflow coordinator list'"
-  if [[ $leader == "$(own_id)" ]]; then store_tokens; fi
+  if [[ $leader == "$(own_id)" ]]; then
+    store_token coordinator coordinator
+    store_token operator operator
+  fi
+  store_node_tokens "$REGION"
 }
 
 boot() {
@@ -198,7 +216,7 @@ boot() {
 COMMAND=${1:-}
 case $ROLE:$COMMAND in
   *:boot) boot ;;
-  coordinator:renew) retry store_tokens_if_leader ;;
+  coordinator:renew) retry renew_tokens ;;
   coordinator:operate) attempt as_operator "${@:2}" ;;
   *) fail "give the command boot; on a coordinator also renew, or operate with a command of helixflow, such as 'operate status'" ;;
 esac

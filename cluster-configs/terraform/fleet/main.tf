@@ -10,13 +10,13 @@ variable "store_script" {
 }
 
 variable "secrets" {
-  description = "Where store.sh finds the join token of a coordinator, a node and an operator."
-  type        = object({ coordinator = string, node = string, operator = string })
+  description = "Where store.sh finds the join token of each account, and of `operator`."
+  type        = map(string)
 }
 
 variable "identities" {
-  description = "The identity whose credentials store.sh asks the metadata service for, by role."
-  type        = object({ coordinator = string, node = string })
+  description = "The identity whose credentials store.sh asks the metadata service for, by account."
+  type        = map(string)
 }
 
 locals {
@@ -29,6 +29,10 @@ locals {
     spare_cidr = cidrsubnet(var.network_cidr, 6, 8 * index + 7)
   } }
 
+  # The nodes of each region have their own cloud identity and join token. The first region's has no number, so that a cluster
+  # with one identity for all nodes is upgraded in place.
+  node_accounts = { for index, region in var.regions : region.name => index == 0 ? "node" : "node${index + 1}" }
+
   # Clouds reserve the first addresses of a subnet. Each role has its own range, so that a new machine moves no other.
   first_host          = { coordinator = 10, node = 100 }
   coordinator_disk_gb = 50
@@ -37,6 +41,7 @@ locals {
     for role, count in { coordinator = region.coordinators, node = region.nodes } : {
       for index in range(count) : "${region.name}-${role}-${index + 1}" => {
         role    = role
+        account = role == "node" ? local.node_accounts[region.name] : role
         region  = region.name
         zone    = element(region.zones, index)
         address = cidrhost(local.regions[region.name].zones[element(region.zones, index)], local.first_host[role] + index + 1)
@@ -65,22 +70,21 @@ locals {
   })
 
   # What machine.sh knows. None of it is secret.
-  facts = { for name, machine in local.machines : name => {
-    CLUSTER            = local.cluster
-    ROLE               = machine.role
-    REGION             = machine.region
-    ADDRESS            = machine.address
-    IS_FOUNDER         = name == local.founder
-    COORDINATORS       = join(",", formatlist("%s:7100", local.coordinators))
-    PACKAGE_URL        = var.package_url
-    PACKAGE_SHA256     = var.package_sha256
-    DRIVER_PACKAGES    = machine.role == "node" ? join(" ", var.driver_packages) : ""
-    VLLM_RELEASE       = machine.role == "node" ? var.vllm_version : ""
-    IDENTITY           = var.identities[machine.role]
-    SECRET_coordinator = var.secrets.coordinator
-    SECRET_node        = var.secrets.node
-    SECRET_operator    = var.secrets.operator
-  } }
+  facts = { for name, machine in local.machines : name => merge({ for token, secret in var.secrets : "SECRET_${token}" => secret }, {
+    CLUSTER         = local.cluster
+    ROLE            = machine.role
+    REGION          = machine.region
+    ADDRESS         = machine.address
+    IS_FOUNDER      = name == local.founder
+    COORDINATORS    = join(",", formatlist("%s:7100", local.coordinators))
+    PACKAGE_URL     = var.package_url
+    PACKAGE_SHA256  = var.package_sha256
+    DRIVER_PACKAGES = machine.role == "node" ? join(" ", var.driver_packages) : ""
+    VLLM_RELEASE    = machine.role == "node" ? var.vllm_version : ""
+    IDENTITY        = var.identities[machine.account]
+    ACCOUNT         = machine.account
+    NODE_ACCOUNTS   = join(" ", [for region, account in local.node_accounts : "${region}=${account}"])
+  }) }
 
   engines = { for key in ["engines"] : key => jsonencode(["vllm"]) if var.vllm_version != "" }
 
@@ -142,8 +146,13 @@ output "regions" {
   value       = local.regions
 }
 
+output "accounts" {
+  description = "The role of each cloud identity. An account may read the join token of its own name."
+  value       = merge({ coordinator = "coordinator" }, { for account in values(local.node_accounts) : account => "node" })
+}
+
 output "machines" {
-  description = "Each machine's role, region, zone, address, disk and type, which is null for the cloud's default."
+  description = "Each machine's role, account, region, zone, address, disk and type, which is null for the cloud's default."
   value       = local.machines
 }
 

@@ -37,7 +37,7 @@ locals {
   regions       = module.fleet.regions
   default_types = { coordinator = "n2-standard-2", node = "g2-standard-8" }
   roles         = toset(keys(local.default_types))
-  tokens        = toset(["coordinator", "node", "operator"])
+  tokens        = toset(concat(keys(module.fleet.accounts), ["operator"]))
   founder       = google_compute_instance.machine[module.fleet.founder]
 
   # Identity-Aware Proxy passes on SSH from these addresses, for those whom IAM permits it.
@@ -76,7 +76,7 @@ resource "google_compute_firewall" "ingress" {
   name                    = "${local.cluster}-in-${each.key}"
   network                 = google_compute_network.cluster.id
   source_ranges           = each.value.sources
-  target_service_accounts = [google_service_account.machine[each.value.role].email]
+  target_service_accounts = [for account, role in module.fleet.accounts : google_service_account.machine[account].email if role == each.value.role]
 
   allow {
     protocol = "tcp"
@@ -141,13 +141,13 @@ resource "google_secret_manager_secret" "token" {
 }
 
 resource "google_service_account" "machine" {
-  for_each   = local.roles
+  for_each   = module.fleet.accounts
   account_id = "${local.cluster}-${substr(each.key, 0, 5)}"
   depends_on = [google_project_service.api]
 }
 
 resource "google_secret_manager_secret_iam_member" "read" {
-  for_each  = local.roles
+  for_each  = module.fleet.accounts
   secret_id = google_secret_manager_secret.token[each.key].id
   role      = "roles/secretmanager.secretAccessor"
   member    = "serviceAccount:${google_service_account.machine[each.key].email}"
@@ -183,7 +183,7 @@ resource "google_compute_instance" "machine" {
     nic_type   = "GVNIC"
   }
   service_account {
-    email  = google_service_account.machine[each.value.role].email
+    email  = google_service_account.machine[each.value.account].email
     scopes = ["cloud-platform"]
   }
   # A machine with GPUs cannot move while it runs.
@@ -198,7 +198,7 @@ resource "google_compute_instance" "machine" {
   # These would stop or replace all coordinators at once. They reach a machine when it is replaced with -replace.
   # gcloud adds its keys for SSH to the metadata.
   lifecycle {
-    ignore_changes = [boot_disk, machine_type, metadata]
+    ignore_changes = [boot_disk, machine_type, metadata, service_account]
   }
 }
 

@@ -11,6 +11,14 @@ override_resource {
   values = { arn = "arn:aws:secretsmanager:eu-central-1:123456789012:secret:node" }
 }
 override_resource {
+  target = aws_secretsmanager_secret.token["node2"]
+  values = { arn = "arn:aws:secretsmanager:eu-central-1:123456789012:secret:node2" }
+}
+override_resource {
+  target = aws_secretsmanager_secret.token["node3"]
+  values = { arn = "arn:aws:secretsmanager:eu-central-1:123456789012:secret:node3" }
+}
+override_resource {
   target = aws_secretsmanager_secret.token["operator"]
   values = { arn = "arn:aws:secretsmanager:eu-central-1:123456789012:secret:operator" }
 }
@@ -52,11 +60,15 @@ run "networks_are_private_and_rights_are_least" {
       for statement in jsondecode(permissions.policy).Statement : [for arn in statement.Resource : "${join(",", statement.Action)} ${arn}"]
       if strcontains(join(",", statement.Action), "secretsmanager")
       ]) } == {
-      node = ["secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:node"]
+      node  = ["secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:node"]
+      node2 = ["secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:node2"]
+      node3 = ["secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:node3"]
       coordinator = [
         "secretsmanager:GetSecretValue arn:aws:secretsmanager:*:123456789012:secret:coordinator",
         "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:coordinator",
         "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:node",
+        "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:node2",
+        "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:node3",
         "secretsmanager:PutSecretValue arn:aws:secretsmanager:eu-central-1:123456789012:secret:operator",
       ]
     }
@@ -64,7 +76,7 @@ run "networks_are_private_and_rights_are_least" {
   }
   assert {
     condition = alltrue([for name, machine in aws_instance.machine :
-      machine.iam_instance_profile == "helixflow-default-${output.machines[name].role}" && machine.private_ip == output.machines[name].address &&
+      machine.iam_instance_profile == "helixflow-default-${module.fleet.machines[name].account}" && machine.private_ip == output.machines[name].address &&
       machine.metadata_options[0].http_tokens == "required" && length(machine.user_data_base64) < 16384 &&
       strcontains(module.fleet.cloud_init[name], "IDENTITY='${machine.iam_instance_profile}'")
     ])

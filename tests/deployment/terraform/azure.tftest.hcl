@@ -35,6 +35,14 @@ override_resource {
   values = { id = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.KeyVault/vaults/node", vault_uri = "https://node.vault.azure.net/" }
 }
 override_resource {
+  target = azurerm_key_vault.token["node2"]
+  values = { id = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.KeyVault/vaults/node2", vault_uri = "https://node2.vault.azure.net/" }
+}
+override_resource {
+  target = azurerm_key_vault.token["node3"]
+  values = { id = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.KeyVault/vaults/node3", vault_uri = "https://node3.vault.azure.net/" }
+}
+override_resource {
   target = azurerm_key_vault.token["operator"]
   values = { id = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.KeyVault/vaults/operator", vault_uri = "https://operator.vault.azure.net/" }
 }
@@ -52,6 +60,22 @@ override_resource {
     id           = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.ManagedIdentity/userAssignedIdentities/node"
     principal_id = "00000000-0000-0000-0000-000000000002"
     client_id    = "client-node"
+  }
+}
+override_resource {
+  target = azurerm_user_assigned_identity.machine["node2"]
+  values = {
+    id           = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.ManagedIdentity/userAssignedIdentities/node2"
+    principal_id = "00000000-0000-0000-0000-000000000012"
+    client_id    = "client-node2"
+  }
+}
+override_resource {
+  target = azurerm_user_assigned_identity.machine["node3"]
+  values = {
+    id           = "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/g/providers/Microsoft.ManagedIdentity/userAssignedIdentities/node3"
+    principal_id = "00000000-0000-0000-0000-000000000013"
+    client_id    = "client-node3"
   }
 }
 
@@ -79,17 +103,17 @@ run "networks_are_private_and_rights_are_least" {
     error_message = "A security group admits too much or too little."
   }
   assert {
-    condition = [for right in concat([azurerm_role_assignment.read], values(azurerm_role_assignment.write)) :
-      "${right.role_definition_name}: ${basename(right.scope)}" if right.principal_id == azurerm_user_assigned_identity.machine["node"].principal_id
-    ] == ["Key Vault Secrets User: node"]
+    condition = alltrue([for account in ["node", "node2", "node3"] : [for right in concat(values(azurerm_role_assignment.read), values(azurerm_role_assignment.write)) :
+      "${right.role_definition_name}: ${basename(right.scope)}" if right.principal_id == azurerm_user_assigned_identity.machine[account].principal_id
+    ] == ["Key Vault Secrets User: ${account}"]]) && length(distinct(values(azurerm_key_vault.token)[*].name)) == 5
     error_message = "A node may do more than read its own token."
   }
   assert {
     condition = alltrue([for name, machine in azurerm_linux_virtual_machine.machine :
-      basename(one(machine.identity[0].identity_ids)) == output.machines[name].role &&
+      basename(one(machine.identity[0].identity_ids)) == module.fleet.machines[name].account &&
       azurerm_network_interface.machine[name].ip_configuration[0].private_ip_address == output.machines[name].address &&
       azurerm_network_interface.machine[name].ip_configuration[0].public_ip_address_id == null &&
-      strcontains(base64decode(machine.custom_data), "IDENTITY='client-${output.machines[name].role}'") &&
+      strcontains(base64decode(machine.custom_data), "IDENTITY='client-${module.fleet.machines[name].account}'") &&
       strcontains(base64decode(machine.custom_data), "SECRET_node='https://node.vault.azure.net/secrets/join-token'")
     ])
     error_message = "A machine has a wrong identity, address or user data."

@@ -10,6 +10,14 @@ override_resource {
   target = google_service_account.machine["node"]
   values = { email = "node@example.iam.gserviceaccount.com" }
 }
+override_resource {
+  target = google_service_account.machine["node2"]
+  values = { email = "node2@example.iam.gserviceaccount.com" }
+}
+override_resource {
+  target = google_service_account.machine["node3"]
+  values = { email = "node3@example.iam.gserviceaccount.com" }
+}
 
 run "the_example_is_planned_from_nothing" {
   command = plan
@@ -39,7 +47,7 @@ run "networks_are_private_and_rights_are_least" {
   }
   assert {
     condition = alltrue([for role, ports in { coordinator = ["22", "7100", "7200", "8000"], node = ["22", "7400"] } : toset(ports) == toset(flatten([
-      for rule in google_compute_firewall.ingress : one(rule.allow).ports if startswith(one(rule.target_service_accounts), role)
+      for rule in google_compute_firewall.ingress : one(rule.allow).ports if toset([for email in rule.target_service_accounts : split("@", email)[0]]) == toset(role == "node" ? ["node", "node2", "node3"] : [role])
     ]))])
     error_message = "A role has other ports open than it needs."
   }
@@ -50,15 +58,15 @@ run "networks_are_private_and_rights_are_least" {
     error_message = "A port is open to the internet."
   }
   assert {
-    condition = [
+    condition = alltrue([for account in ["node", "node2", "node3"] : [
       for right in concat(values(google_secret_manager_secret_iam_member.read), values(google_secret_manager_secret_iam_member.write)) :
-      "${right.role} ${right.secret_id}" if startswith(right.member, "serviceAccount:node@")
-    ] == ["roles/secretmanager.secretAccessor ${google_secret_manager_secret.token["node"].id}"]
+      "${right.role} ${right.secret_id}" if startswith(right.member, "serviceAccount:${account}@")
+    ] == ["roles/secretmanager.secretAccessor ${google_secret_manager_secret.token[account].id}"]])
     error_message = "A node may do more than read its own token."
   }
   assert {
     condition = alltrue([for name, machine in google_compute_instance.machine :
-      startswith(machine.service_account[0].email, output.machines[name].role) &&
+      startswith(machine.service_account[0].email, "${module.fleet.machines[name].account}@") &&
       machine.network_interface[0].network_ip == output.machines[name].address && length(machine.network_interface[0].access_config) == 0 &&
       (machine.scheduling[0].on_host_maintenance == "TERMINATE") == (output.machines[name].role == "node") &&
       strcontains(machine.metadata.user-data, "IDENTITY='${machine.service_account[0].email}'")

@@ -91,12 +91,25 @@ capabilities: {drop: [ALL]}
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* The variables that all containers have. */}}
+{{/* A service account. Takes (list $ COMPONENT COMPONENT_VALUES). */}}
+{{- define "helixflow.serviceAccount" -}}
+{{- $ := first . -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "helixflow.metadata" (list $ (printf "%s-%s" $.Release.Name (index . 1))) | nindent 2 }}
+  {{- with (last .).serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{/* The variables of a container. Takes (list $ COMPONENT_VALUES). */}}
 {{- define "helixflow.env" -}}
+{{- $ := first . -}}
 - {name: HOME, value: /tmp}
 {{- /* The user 65532 has no name in the image, and PyTorch asks for one. */}}
 - {name: USER, value: helixflow}
-{{- with .Values.sentry.secretName }}
+{{- with $.Values.sentry.secretName }}
 - name: REGION_DSN
   valueFrom:
     secretKeyRef: {name: {{ quote . }}, key: dsn}
@@ -104,19 +117,21 @@ seccompProfile: {type: RuntimeDefault}
 - name: HELIXFLOW_CONFIG__SENTRY__DSN
   value: '{ {{ $.Values.region }} = """$(REGION_DSN)""" }'
 {{- end }}
-{{- with .Values.env }}
+{{- with concat ($.Values.env | default list) ((last .).env | default list) }}
 {{ toYaml . }}
 {{- end }}
 {{- end }}
 
+{{/* The mounts of a container. Takes (list $ COMPONENT_VALUES). */}}
 {{- define "helixflow.volumeMounts" -}}
+{{- $ := first . -}}
 - {name: config, mountPath: /etc/helixflow, readOnly: true}
 - {name: data, mountPath: /var/lib/helixflow}
 - {name: tmp, mountPath: /tmp}
-{{- if eq .Values.identity.provider "cert-manager" }}
+{{- if eq $.Values.identity.provider "cert-manager" }}
 - {name: certificates, mountPath: /run/helixflow, readOnly: true}
 {{- end }}
-{{- with .Values.volumeMounts }}
+{{- with concat ($.Values.volumeMounts | default list) ((last .).volumeMounts | default list) }}
 {{ toYaml . }}
 {{- end }}
 {{- end }}

@@ -3,10 +3,7 @@
 {{- $hasCertificates := eq .Values.identity.provider "cert-manager" -}}
 {{- $listen := include "helixflow.everyInterface" . -}}
 {{- $selector := include "helixflow.selector" (list . "coordinator") -}}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  {{- include "helixflow.metadata" (list . (print .Release.Name "-coordinator")) | nindent 2 }}
+{{ include "helixflow.serviceAccount" (list . "coordinator" .Values.coordinators) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -157,7 +154,7 @@ spec:
                     {{- end }}
               {{- end }}
         {{- end }}
-        {{- with .Values.volumes }}
+        {{- with concat (.Values.volumes | default list) (.Values.coordinators.volumes | default list) }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
@@ -232,10 +229,10 @@ env:
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   {{- /* For commands that an operator runs in the pod. */}}
   - {name: HELIXFLOW_ENDPOINT, value: "{{ ternary "[::1]" "127.0.0.1" .Values.ipv6 }}:7100"}
-  {{- include "helixflow.env" . | nindent 2 }}
+  {{- include "helixflow.env" (list . .Values.coordinators) | nindent 2 }}
 resources: {{ toJson .Values.coordinators.resources }}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" . | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . .Values.coordinators) | nindent 2 }}
 {{- end }}

@@ -79,10 +79,10 @@ spec:
 {{- define "helixflow.deployerContainer" -}}
 image: {{ include "helixflow.image" . | quote }}
 env:
-  {{- include "helixflow.env" . | nindent 2 }}
+  {{- include "helixflow.env" (list . dict) | nindent 2 }}
 resources: {requests: {cpu: 100m, memory: 256Mi}}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" . | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . dict) | nindent 2 }}
 {{- end }}

@@ -5,10 +5,7 @@
 {{- $driverFiles := dict
   "nvidia" (dict "path" "/run/nvidia/validations/toolkit-ready" "type" "File")
   "amd" (dict "path" "/dev/kfd" "type" "CharDevice") -}}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  {{- include "helixflow.metadata" (list . (print .Release.Name "-node")) | nindent 2 }}
+{{ include "helixflow.serviceAccount" (list . "node" .Values.nodes) }}
 {{- range $poolName, $pool := .Values.nodes.pools }}
 {{- if dig "enabled" true $pool }}
 {{- $name := printf "%s-node-%s" $.Release.Name $poolName }}
@@ -91,7 +88,7 @@ spec:
             - {name: NVIDIA_VISIBLE_DEVICES, value: all}
             {{- end }}
             {{- end }}
-            {{- include "helixflow.env" $ | nindent 12 }}
+            {{- include "helixflow.env" (list $ $.Values.nodes) | nindent 12 }}
           resources: {{ toJson $resources }}
           securityContext:
             {{- if $.Values.nodes.setClocks }}
@@ -118,7 +115,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           volumeMounts:
-            {{- include "helixflow.volumeMounts" $ | nindent 12 }}
+            {{- include "helixflow.volumeMounts" (list $ $.Values.nodes) | nindent 12 }}
             - {name: shared-memory, mountPath: /dev/shm}
             {{- if $driver }}
             - {name: driver, mountPath: /run/gpu-driver, readOnly: true}
@@ -138,7 +135,7 @@ spec:
         {{- if $hasCertificates }}
         - {name: certificates, secret: {secretName: {{ $.Release.Name }}-node, defaultMode: 0440}}
         {{- end }}
-        {{- with $.Values.volumes }}
+        {{- with concat ($.Values.volumes | default list) ($.Values.nodes.volumes | default list) }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
 {{- end }}
