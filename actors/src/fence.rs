@@ -125,6 +125,7 @@ mod tests {
             peer_uuids: Vec::new(),
             chunks: Vec::new(),
             holders: Vec::new(),
+            regions: Vec::new(),
             gpus: Vec::new(),
             gpu_share: Default::default(),
         };

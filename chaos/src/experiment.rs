@@ -31,7 +31,7 @@ pub use definition::{BlastRadius, Bound, ClusterDefinition, Experiment, LoadDefi
 pub(crate) use fault::{ActiveFault, injected};
 pub use fault::{Direction, Fault, FaultKind};
 pub use measures::Measure;
-pub(crate) use recorder::{TENANT, remove_tenant};
+pub(crate) use recorder::{FLOOD_TENANT, TENANT, remove_tenant};
 pub use report::report_files;
 pub use results::{Baseline, ExperimentResult, RunResult};
 pub use runner::check_targets;

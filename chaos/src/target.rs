@@ -2,6 +2,7 @@
 
 mod faults;
 mod firewall;
+mod flood;
 mod pressure;
 mod signals;
 mod snapshot;

@@ -97,6 +97,7 @@ async fn run_until(
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
     let services = NodeServices {
+        region: config.region.clone(),
         weights_dir: config.weights_dir(),
         roster: actors.shards(),
         gpus: actors.gpus(),

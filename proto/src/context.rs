@@ -35,6 +35,8 @@ pub struct CallContext {
     pub user: Option<String>,
     /// The caller's API key, if it has shown one.
     pub key: Option<KeyId>,
+    /// Whether the caller has shown a read-only API key.
+    pub is_viewer: bool,
     /// The priority.
     pub priority: Priority,
     /// The highest priority that the caller may ask for.
@@ -59,6 +61,7 @@ impl CallContext {
             tenant: TenantId::default(),
             user: None,
             key: None,
+            is_viewer: false,
             priority: Priority::default(),
             max_priority: Priority::High,
             deadline: None,
@@ -74,11 +77,11 @@ impl CallContext {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Whether the caller is an admin or a coordinator, and does not act for a tenant.
+    /// Whether the caller is a viewer, or an admin or a coordinator that does not act for a tenant.
     pub fn sees_all_tenants(&self) -> bool {
         let is_trusted =
             matches!(self.peer, Peer::Certified { .. } | Peer::Local { same_user: true } | Peer::Unchecked);
-        is_trusted && self.tenant == TenantId::default()
+        self.is_viewer || (is_trusted && self.tenant == TenantId::default())
     }
 
     /// Returns the context that [`ContextLayer`] attached to a request.

@@ -22,6 +22,15 @@ impl DesiredShard {
     pub const fn fence(&self) -> Fence {
         self.replica.fence
     }
+
+    /// Returns whether the file or chunk with this hash is of the shard's model, and the model may be in a region.
+    pub fn shares_with(&self, sha256: &str, region: &helixflow_model::Region) -> bool {
+        let Self { replica, spec } = self;
+        let has_file = spec.sha256 == sha256
+            || spec.files.iter().any(|file| file.sha256 == sha256)
+            || replica.chunks.iter().any(|chunk| chunk.sha256 == sha256);
+        has_file && (replica.regions.is_empty() || replica.regions.contains(region))
+    }
 }
 
 /// Everything that a node is to run, as a coordinator sends it.
@@ -107,6 +116,7 @@ impl AcceptedState {
                             replica.peers.clone(),
                             replica.peer_uuids.clone(),
                             replica.holders.clone(),
+                            replica.regions.clone(),
                             replica.gpus.clone(),
                         )
                     };

@@ -128,6 +128,7 @@ fn assignment(replica: u64, generation: u64) -> v1::Assignment {
         peer_uuids: Vec::new(),
         chunks: Vec::new(),
         holders: Vec::new(),
+        regions: Vec::new(),
         gpus: Vec::new(),
         gpu_share_permille: 0,
         details: None,

@@ -27,6 +27,7 @@ const FILES: &[(&str, &str)] = files![
     "disks-slow",
     "follower-read-only",
     "machine-overloaded",
+    "noisy-neighbour",
     "no-file-descriptors",
     "clock-jumps",
     "certificate-expired",

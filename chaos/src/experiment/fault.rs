@@ -69,6 +69,9 @@ pub enum FaultKind {
     MemoryPressure {
         mib: u32,
     },
+    Flood {
+        clients: u16,
+    },
     NoFileDescriptors {},
     ClockJump {
         seconds: i32,
@@ -112,6 +115,12 @@ impl FaultKind {
     #[must_use]
     pub const fn is_pressure(self) -> bool {
         matches!(self, Self::CpuPressure { .. } | Self::MemoryPressure { .. })
+    }
+
+    /// Whether it takes so much of the machine that no other experiment may run beside it.
+    #[must_use]
+    pub const fn needs_machine(self) -> bool {
+        self.is_pressure() || matches!(self, Self::Flood { .. })
     }
 
     /// Whether it restarts its process, which would end the other fault unnoticed.
@@ -166,6 +175,7 @@ impl fmt::Display for FaultKind {
             Self::Loss { percent } | Self::Corrupt { percent } => write!(f, " ({percent} %)"),
             Self::Throttle { kbit } => write!(f, " ({kbit} kbit/s)"),
             Self::CpuPressure { threads } => write!(f, " ({threads} threads)"),
+            Self::Flood { clients } => write!(f, " ({clients} clients)"),
             Self::MemoryPressure { mib } => write!(f, " ({mib} MiB)"),
             Self::ClockJump { seconds } => write!(f, " ({seconds:+} s)"),
             Self::HotInlet { celsius } => write!(f, " ({celsius} °C)"),
@@ -200,6 +210,7 @@ impl Fault {
             }
             FaultKind::Delay { ms, .. } | FaultKind::SlowSync { ms } => within("faults.ms", ms, 1..=60_000),
             FaultKind::Throttle { kbit } => within("faults.kbit", kbit, 1..=100_000_000),
+            FaultKind::Flood { clients } => within("faults.clients", clients, 1..=20_000),
             FaultKind::CpuPressure { threads } => within("faults.threads", threads, 1..=1024),
             _ => Ok(()),
         }

@@ -69,6 +69,14 @@ pub enum Measure {
     ClockSpreadS,
     /// CPU time that the threads of pressure took from the machine, in seconds
     PressureCpuS,
+    /// Calls of a flood that found a queue full
+    FloodRefusals,
+    /// Time to first token before the faults, 99th percentile, in milliseconds
+    CalmFirstTokenMs,
+    /// Time to first token during the faults, 99th percentile, in milliseconds
+    FirstTokenMs,
+    /// Median time between two tokens during the faults, which is one batch step, in milliseconds
+    BatchStepMs,
 }
 
 impl Measure {
@@ -104,6 +112,18 @@ impl Measure {
             Self::OldestReportS => rounded_seconds(oldest_report(samples)),
             Self::ClockSpreadS => clock_spread(requests),
             Self::PressureCpuS => rounded_seconds(recording.pressure_cpu),
+            Self::FloodRefusals => recording.flood_refusals as f64,
+            Self::CalmFirstTokenMs => {
+                let calm = requests
+                    .iter()
+                    .filter(|one| recording.faults.iter().all(|fault| one.end <= fault.during.start));
+                percentile_ms(calm.map(first_token), 99)
+            }
+            Self::FirstTokenMs => percentile_ms(during_faults(recording).map(first_token), 99),
+            Self::BatchStepMs => {
+                let pairs = during_faults(recording).flat_map(|one| one.stream.token_times.windows(2));
+                percentile_ms(pairs.map(|pair| pair[1].saturating_sub(pair[0])), 50)
+            }
         }
     }
 
@@ -117,6 +137,23 @@ impl Measure {
             _ => None,
         }
     }
+}
+
+/// Returns the requests that began during a fault.
+fn during_faults(Recording { requests, faults, .. }: &Recording) -> impl Iterator<Item = &RequestRecord> {
+    requests.iter().filter(|request| faults.iter().any(|fault| fault.during.contains(&request.start)))
+}
+
+fn percentile_ms(times: impl Iterator<Item = Duration>, percent: usize) -> f64 {
+    let mut times: Vec<Duration> = times.collect();
+    times.sort_unstable();
+    times
+        .get((times.len() * percent).div_ceil(100).saturating_sub(1))
+        .map_or(0.0, |time| time.as_millis() as f64)
+}
+
+fn first_token(request: &RequestRecord) -> Duration {
+    request.stream.token_times.first().copied().unwrap_or(request.end - request.start)
 }
 
 /// A median, since a GPU that has just begun to compute still shows its idle clock.
@@ -188,11 +225,5 @@ pub(super) fn tokens(request: &RequestRecord) -> Option<usize> {
 }
 
 pub(super) fn longest_pause(request: &RequestRecord) -> Duration {
-    request
-        .stream
-        .token_times
-        .first()
-        .copied()
-        .unwrap_or(request.end - request.start)
-        .max(request.longest_gap)
+    first_token(request).max(request.longest_gap)
 }

@@ -19,6 +19,8 @@ use crate::load::{LoadGenerator, LoadSpec, RequestOutcome, clients, prompts, sen
 
 /// The tenant of the clients. Its display name is what is written and read.
 pub(crate) const TENANT: &str = "helixflow-chaos";
+/// The tenant of the fault `flood`.
+pub(crate) const FLOOD_TENANT: &str = "helixflow-chaos-flood";
 /// The number of prompts; each is answered once before any fault, which takes time.
 const PROMPTS: usize = 4;
 /// Time limit of a request: more than a stream waits for another replica.
@@ -32,10 +34,12 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// Time limit for the steady state before the faults.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Removes the tenant of the clients, and with it their key.
+/// Removes the tenants of an experiment, and with them their keys.
 pub(crate) async fn remove_tenant(operator: &Client) -> Result<(), ClientError> {
-    if operator.tenant(TENANT).await?.is_some() {
-        operator.open_session().await?.remove_tenant(TENANT).await?;
+    for tenant in [FLOOD_TENANT, TENANT] {
+        if operator.tenant(tenant).await?.is_some() {
+            operator.open_session().await?.remove_tenant(tenant).await?;
+        }
     }
     Ok(())
 }

@@ -29,6 +29,8 @@ pub(crate) struct Recording {
     pub(crate) restarts: usize,
     /// The CPU time of the threads that have put pressure on the machine.
     pub(crate) pressure_cpu: Duration,
+    /// The calls of floods that have found a queue full.
+    pub(crate) flood_refusals: usize,
     /// Why the faults were ended early.
     pub(crate) aborted: Option<String>,
 }

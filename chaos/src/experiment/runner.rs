@@ -33,6 +33,10 @@ pub(crate) trait Testbed {
     fn served(&self) -> Vec<(Instant, Fence)> {
         Vec::new()
     }
+    /// Returns how many calls of floods have found a queue full.
+    fn flood_refusals(&self) -> usize {
+        0
+    }
     /// Returns the CPU time of the pressure that has ended.
     fn pressure_cpu(&self) -> Duration {
         Duration::ZERO
@@ -193,6 +197,7 @@ pub(crate) async fn run(
     recording.requests.extend(last_requests);
     let since_origin = |(at, fence): (Instant, _)| Some((at.checked_duration_since(recorder.origin)?, fence));
     recording.served = testbed.served().into_iter().filter_map(since_origin).collect();
+    recording.flood_refusals = testbed.flood_refusals();
     recording.pressure_cpu = testbed.pressure_cpu();
     outcome.map(|()| RunResult::of(experiment, seed, &recording))
 }

@@ -208,6 +208,10 @@ fn plant(measure: Measure, run: &mut Recording) {
         Measure::OldestReportS => node(run, 15).reported = Some(at(5)),
         Measure::ClockSpreadS => run.requests[2].stream.began_unix_ms = Some(302_000),
         Measure::PressureCpuS => run.pressure_cpu = at(5),
+        Measure::FloodRefusals => run.flood_refusals = 1,
+        Measure::CalmFirstTokenMs => run.requests[1].stream.token_times = vec![at(1)],
+        Measure::FirstTokenMs => run.requests[2].stream.token_times = vec![at(60)],
+        Measure::BatchStepMs => run.requests[2].stream.token_times.push(at(1)),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use helixflow_client::{Client, ClientOptions};
@@ -16,6 +17,7 @@ use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use super::flood::Flood;
 use super::pressure::{Pressure, available_mib};
 use super::{LocalCluster, firewall, is_loopback};
 use crate::ChaosError;
@@ -26,7 +28,7 @@ use crate::experiment::{
 use crate::injection::{FAULT_FILE, InjectedFaults};
 
 /// Time limit of a call that changes a fault.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the removal of the tenant: a killed coordinator returns and a leader is elected within it.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between two attempts at it.
@@ -79,6 +81,8 @@ pub struct LocalTestbed {
     applied: BTreeMap<String, ProcessFaults>,
     pressure: Vec<(FaultKind, Pressure)>,
     pressure_cpu: Arc<Mutex<Duration>>,
+    floods: Vec<(FaultKind, Flood)>,
+    flood_refusals: Arc<AtomicUsize>,
     /// Every process id that was seen.
     pids: BTreeSet<u32>,
 }
@@ -109,6 +113,8 @@ impl LocalTestbed {
             applied: BTreeMap::new(),
             pressure: Vec::new(),
             pressure_cpu: Arc::default(),
+            floods: Vec::new(),
+            flood_refusals: Arc::default(),
             pids,
         })
     }
@@ -192,6 +198,17 @@ impl Testbed for LocalTestbed {
             self.pressure
                 .push((fault.kind, Pressure::start(fault.kind, &self.pressure_cpu).map_err(failed)?));
         }
+        if let FaultKind::Flood { clients } = fault.kind {
+            let mut called = self.cluster.processes()?;
+            called.retain(|process| {
+                process.role == ProcessRole::Coordinator && fault.targets.contains(&process.id)
+            });
+            if called.is_empty() {
+                return Err(ChaosError::Experiment("a flood needs coordinators as its target".to_owned()));
+            }
+            let flood = Box::pin(Flood::start(self.env(), &called, clients, &self.flood_refusals)).await?;
+            self.floods.push((fault.kind, flood));
+        }
         for process in self.cluster.processes()?.iter().filter(|process| fault.targets.contains(&process.id))
         {
             unless_ended(match fault.kind {
@@ -208,6 +225,7 @@ impl Testbed for LocalTestbed {
 
     async fn apply(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
         self.pressure.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
+        self.floods.retain(|(kind, _)| active.iter().any(|fault| fault.kind == *kind));
         let (mut outcome, mut rules) = (Ok(()), String::new());
         for process in self.cluster.processes()? {
             let Some(member) = self.members.iter().find(|member| member.id == process.id) else { continue };
@@ -232,6 +250,10 @@ impl Testbed for LocalTestbed {
     fn restarts(&mut self) -> usize {
         self.pids.extend(self.cluster.processes().iter().flatten().map(|process| process.pid));
         self.pids.len() - self.members.len()
+    }
+
+    fn flood_refusals(&self) -> usize {
+        self.flood_refusals.load(Relaxed)
     }
 
     fn pressure_cpu(&self) -> Duration {

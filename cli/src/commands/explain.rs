@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use helixflow_client::{Client, ClientError, ClientOptions};
+use helixflow_client::{ClientError, ClientOptions};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{CoordinatorMember, ExplainResponse};
 use serde_json::json;
@@ -74,7 +74,7 @@ async fn ask(session: &ClusterConnection, args: &Args) -> anyhow::Result<Answers
     let mut asked = JoinSet::new();
     for member in status.coordinators.into_iter().filter_map(|coordinator| coordinator.member) {
         let CoordinatorMember { id, grpc, .. } = member;
-        let (client, request) = (Client::new(&session.env, &[grpc], options)?, args.request_id.clone());
+        let (client, request) = (session.client_of(grpc, options)?, args.request_id.clone());
         asked.spawn(async move { (id, client.explain(&request).await) });
     }
     let mut answers = Answers::default();

@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// Join as an observer, a coordinator that never votes: for a distant region that must not slow down writes
     #[arg(long)]
     observer: bool,
-    /// Name of the admin who joins [default: the user's name]
+    /// Name of the admin who joins, unless the token has one [default: the user's name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
@@ -116,9 +116,12 @@ fn join_operator(env: &Env, args: &Args, token: Token) -> anyhow::Result<()> {
     let user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
     let name = args.name.clone().or_else(user).context("give your name with --name")?;
     let folder = OperatorFolder::find()?;
-    let request = JoinRequest { name, ..Default::default() };
+    let request = JoinRequest { name: name.clone(), ..Default::default() };
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     ca::write(env, &folder.certificate(&joined.cluster), &certificate)?;
+    if let Some(given) = joined.identity.as_ref().filter(|given| given.name != name) {
+        terminal::message(format_args!("the token gives you the name {}", given.name));
+    }
     let saved = folder.save(env, &joined.cluster, &joined.coordinators)?;
     terminal::line(format_args!(
         "you are now an admin of cluster {}: see `helixflow status`\n{saved}",

@@ -18,7 +18,7 @@ use crate::output::terminal;
 pub(crate) enum Command {
     /// Create a key and print it; it is shown only once
     #[command(
-        after_help = "Clients send the key as metadata: `authorization: Bearer KEY`. It permits only inference requests."
+        after_help = "Clients send the key as metadata: `authorization: Bearer KEY`. It permits only inference requests, or with --read-only only reading."
     )]
     Create {
         /// Tenant that owns the key; created if it does not exist
@@ -27,6 +27,9 @@ pub(crate) enum Command {
         /// Key lifetime in days [default: no expiry]
         #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u64).range(1..=36_500))]
         days: Option<u64>,
+        /// Create a key for dashboards and on-call staff: it can read the state of the whole cluster, but cannot change it or run inference
+        #[arg(long)]
+        read_only: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -49,7 +52,7 @@ pub(crate) enum Command {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Create { tenant, days, target } => create(&tenant, days, &target)?,
+        Command::Create { tenant, days, read_only, target } => create(&tenant, days, read_only, &target)?,
         Command::List { json, target } => {
             let session = target.open()?;
             list(session.wait(session.client.keys())?, json)?;
@@ -70,7 +73,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn create(tenant: &TenantId, days: Option<u64>, target: &Target) -> anyhow::Result<()> {
+fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target) -> anyhow::Result<()> {
     let env = Env::real();
     let [id, high, low] = [(); 3].map(|()| env.random.next_u64());
     let (id, secret) = (format!("{id:016x}"), format!("hfk_{high:016x}{low:016x}"));
@@ -82,7 +85,11 @@ fn create(tenant: &TenantId, days: Option<u64>, target: &Target) -> anyhow::Resu
         let client = &session.client;
         let mut writes = client.open_session().await?;
         create_tenant(client, &mut writes, tenant).await?;
-        writes.put_key(&id, tenant.as_str(), &secret, expires).await
+        if read_only {
+            writes.put_read_only_key(&id, tenant.as_str(), &secret, expires).await
+        } else {
+            writes.put_key(&id, tenant.as_str(), &secret, expires).await
+        }
     })?;
     terminal::message(format_args!("key {id} of tenant {tenant}; it is shown only now:"));
     terminal::line(secret)
@@ -102,12 +109,13 @@ pub(crate) async fn create_tenant(
 
 fn list(keys: Vec<ApiKey>, as_json: bool) -> anyhow::Result<()> {
     if as_json {
-        let row = |ApiKey { id, tenant, expires_unix_ms }| json!({ "id": id, "tenant": tenant, "expires_unix_ms": expires_unix_ms });
+        let row = |ApiKey { id, tenant, expires_unix_ms, read_only }| json!({ "id": id, "tenant": tenant, "expires_unix_ms": expires_unix_ms, "read_only": read_only });
         return terminal::line(serde_json::to_string_pretty(&keys.into_iter().map(row).collect::<Vec<_>>())?);
     }
-    let mut table = terminal::table(&["key", "tenant", "valid until"]);
-    for ApiKey { id, tenant, expires_unix_ms } in keys {
-        table.add_row([id, tenant, expires_unix_ms.map_or_else(|| "no end".to_owned(), terminal::date)]);
+    let mut table = terminal::table(&["key", "tenant", "valid until", "permits"]);
+    for ApiKey { id, tenant, expires_unix_ms, read_only } in keys {
+        let end = expires_unix_ms.map_or_else(|| "no end".to_owned(), terminal::date);
+        table.add_row([id, tenant, end, if read_only { "reading" } else { "inference" }.to_owned()]);
     }
     terminal::line(table)
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use helixflow_model::{Region, Role, TenantId};
 use helixflow_proto::convert::role;
-use helixflow_proto::v1::JoinToken;
+use helixflow_proto::v1::{CreateJoinTokenRequest, JoinToken};
 use serde_json::json;
 
 use crate::commands::key::create_tenant;
@@ -22,6 +22,9 @@ pub(crate) enum Command {
         /// Restrict the token to this region
         #[arg(long, value_name = "NAME")]
         region: Option<Region>,
+        /// Name of the admin who joins with the token, as the audit log will show it [default: the admin chooses]
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
         /// Maximum number of uses
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         uses: u32,
@@ -68,10 +71,15 @@ pub(crate) enum Command {
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Create { role, region, uses, minutes, target } => {
+        Command::Create { role, region, name, uses, minutes, target } => {
             let session = target.open()?;
-            let region = region.map(|region| region.to_string());
-            let token = session.client.create_join_token(role, region, uses, minutes * 60);
+            let token = session.client.create_join_token_with(CreateJoinTokenRequest {
+                role: role.to_string(),
+                region: region.map(|region| region.to_string()).unwrap_or_default(),
+                name: name.unwrap_or_default(),
+                uses,
+                life_s: minutes * 60,
+            });
             terminal::line(session.wait(token)?)?;
         }
         Command::List { json, target } => {

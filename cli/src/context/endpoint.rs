@@ -13,7 +13,7 @@ use helixflow_env::{Disk, Env};
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 
-use crate::context::credentials::Credentials;
+use crate::context::credentials::{Credentials, OpenCredentials};
 use crate::context::data_dir::{self, DataDirOption};
 use crate::context::environment;
 
@@ -64,12 +64,12 @@ pub(crate) struct ConfiguredCluster {
 }
 
 /// A client of the cluster, and the runtime that its calls run on.
-#[derive(Debug)]
 pub(crate) struct ClusterConnection {
     /// Calls the cluster; only to be used inside [`ClusterConnection::wait`].
     pub(crate) client: Client,
     /// The environment of the client, with its certificate.
     pub(crate) env: Env,
+    credentials: OpenCredentials,
     runtime: Runtime,
 }
 
@@ -120,12 +120,17 @@ impl Target {
             credentials.add_to(Client::new(&credentials.env, &endpoints, options)?)?
         };
         runtime.block_on(credentials.renew(&client));
-        let env = credentials.env;
-        Ok(ClusterConnection { client, env, runtime })
+        let env = credentials.env.clone();
+        Ok(ClusterConnection { client, env, credentials, runtime })
     }
 }
 
 impl ClusterConnection {
+    /// Returns a client of one coordinator, with the same certificate and API key.
+    pub(crate) fn client_of(&self, address: String, options: ClientOptions) -> anyhow::Result<Client> {
+        self.credentials.add_to(Client::new(&self.env, &[address], options)?)
+    }
+
     /// Runs a future to completion.
     pub(crate) fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)

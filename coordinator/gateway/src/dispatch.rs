@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use helixflow_model::{Fence, Region, ReplicaId};
+use helixflow_model::{FairLimit, FairPermit, Fence, Region, ReplicaId, TenantId};
 use helixflow_policy::routing::PrefixMemory;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::BYTES_PER_TOKEN;
@@ -52,6 +52,8 @@ const CONTINUE_PAUSE: Duration = Duration::from_millis(100);
 const MAX_CONTINUE_PAUSE: Duration = Duration::from_millis(1600);
 /// The total size of all requests that are kept while they run, in KiB.
 const MAX_PROMPTS_KIB: usize = 2 << 20;
+/// All requests that a coordinator serves, with the reserve for tenants that have few.
+pub(super) const MAX_PLACES: usize = MAX_STREAMS * 3 / 2;
 /// How long after its start a coordinator lets requests wait for the first reports: nodes reconnect within three seconds.
 const WARM_UP: Duration = Duration::from_secs(5);
 
@@ -64,7 +66,8 @@ pub(super) struct Dispatch {
     pub(super) region: Region,
     pub(super) random: Arc<dyn helixflow_env::Randomness>,
     streams: Arc<Semaphore>,
-    prompts_kib: Arc<Semaphore>,
+    requests: FairLimit<TenantId>,
+    prompts_kib: FairLimit<TenantId>,
     pub(super) log: Arc<RequestLog>,
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(super) prefixes: Arc<PrefixMemory>,
@@ -81,8 +84,9 @@ pub(super) struct Dispatch {
 pub(super) struct Permits {
     pub(super) admission: Admission,
     _place: OwnedSemaphorePermit,
+    _request: FairPermit<TenantId>,
     /// Memory for its prompt.
-    _prompt: OwnedSemaphorePermit,
+    _prompt: FairPermit<TenantId>,
 }
 
 impl Dispatch {
@@ -96,14 +100,14 @@ impl Dispatch {
         recorder: Recorder,
         stop: CancellationToken,
     ) -> Self {
-        let prompts_kib = Arc::new(Semaphore::new(MAX_PROMPTS_KIB));
         Self {
             current,
             warm_until: Instant::now() + WARM_UP,
             region,
             random,
             streams,
-            prompts_kib,
+            requests: FairLimit::new(MAX_STREAMS),
+            prompts_kib: FairLimit::new(MAX_PROMPTS_KIB),
             log: Arc::default(),
             prefixes: Arc::default(),
             quotas,
@@ -400,14 +404,14 @@ impl Dispatch {
         bytes: usize,
     ) -> Result<Permits, RequestError> {
         let place = self.admit()?;
-        let size = u32::try_from(bytes >> 10).unwrap_or(u32::MAX);
-        let prompt = Arc::clone(&self.prompts_kib).try_acquire_many_owned(size).map_err(|_| {
+        let request = self.requests.try_acquire(&context.tenant, 1).ok_or_else(too_many_requests)?;
+        let prompt = self.prompts_kib.try_acquire(&context.tenant, bytes >> 10).ok_or_else(|| {
             let message =
                 "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
             RequestError::new(Reason::QueueFull, message)
         })?;
         let admission = self.quotas.admit(context, arrival).await?;
-        Ok(Permits { admission, _place: place, _prompt: prompt })
+        Ok(Permits { admission, _place: place, _request: request, _prompt: prompt })
     }
 
     /// Takes one of the places for requests.
@@ -418,11 +422,7 @@ impl Dispatch {
                 "this coordinator is shutting down: send the request to another",
             ));
         }
-        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-            let message =
-                format!("this coordinator serves {MAX_STREAMS} requests already: try another, or wait");
-            RequestError::new(Reason::QueueFull, message)
-        })
+        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| too_many_requests())
     }
 
     /// Waits for the next snapshot; returns false once this coordinator is warm.
@@ -431,6 +431,11 @@ impl Dispatch {
         let next = self.stop.run_until_cancelled(timeout_at(until, replaced));
         Instant::now() < until && matches!(next.await, Some(Ok(())))
     }
+}
+
+fn too_many_requests() -> RequestError {
+    let message = format!("this coordinator serves {MAX_STREAMS} requests already: try another, or wait");
+    RequestError::new(Reason::QueueFull, message)
 }
 
 /// Estimates the length of a prompt. Text is not tokenized here.

@@ -93,7 +93,7 @@ impl Inference {
         let load = async {
             let downloads = self.dispatch.images.needs_download(chat);
             let permits = if downloads { Some(self.admit(context).await?) } else { None };
-            self.dispatch.images.load(chat).await?;
+            self.dispatch.images.load(chat, &context.tenant).await?;
             Ok(permits.map_or(Arrival::New, |permits| Arrival::Admitted(permits.admission)))
         };
         // Boxed, because the future of every request would have room for it.

@@ -122,6 +122,7 @@ use tower::util::MapResponseLayer;
 use crate::quotas::Quotas;
 use crate::telemetry::NodeReports;
 use channels::Channels;
+use dispatch::MAX_PLACES;
 use dispatch::{Dispatch, MAX_REQUEST};
 use forward::Forwarder;
 use health::{HealthService, statuses};
@@ -134,7 +135,6 @@ use snapshot::{CurrentSnapshot, Snapshot};
 use stored_responses::{ResponseFinder, ResponseGrpcService};
 pub use stored_responses::{ResponseStore, ResponsesConfig};
 pub use stream::DRAIN_PERIOD;
-use upstream::MAX_STREAMS;
 
 pub use cors::CorsConfig;
 use explain::explain_reply;
@@ -187,7 +187,7 @@ pub struct ActiveRequests(Arc<Semaphore>);
 impl ActiveRequests {
     /// Waits until the last one has ended, which is soon after [`DRAIN_PERIOD`] even if its client does not read.
     pub async fn wait_until_ended(&self) {
-        let all = self.0.acquire_many(MAX_STREAMS as u32);
+        let all = self.0.acquire_many(MAX_PLACES as u32);
         if timeout(DRAIN_PERIOD + Duration::from_secs(1), all).await.is_err() {
             tracing::warn!("requests that were still running are aborted");
         }
@@ -208,7 +208,7 @@ pub struct Gateway {
 impl Gateway {
     /// Creates a gateway that serves no port yet.
     pub fn new(setup: GatewaySetup) -> Self {
-        let (current, streams) = (Arc::default(), Arc::new(Semaphore::new(MAX_STREAMS)));
+        let (current, streams) = (Arc::default(), Arc::new(Semaphore::new(MAX_PLACES)));
         let health = watch::channel(statuses(false, false)).0;
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let (random, region) = (Arc::clone(&env.random), region.clone());

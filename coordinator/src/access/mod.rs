@@ -161,7 +161,13 @@ impl Access {
         let (id, key) = state.key_by_digest(digest_of(secret))?;
         let is_valid = key.expires.is_none_or(|end| now < end);
         let (tenant, max_priority) = (key.tenant.clone(), state.max_priority(&key.tenant));
-        is_valid.then(|| ClientIdentity { tenant, user: None, key: Some(id.clone()), max_priority })
+        is_valid.then(|| ClientIdentity {
+            tenant,
+            user: None,
+            key: Some(id.clone()),
+            max_priority,
+            is_viewer: key.read_only,
+        })
     }
 
     fn check(&self, issuer: &KnownIssuer, token: &str, header: &Header) -> Option<ClientIdentity> {
@@ -237,7 +243,7 @@ fn holder(claims: &Claims, tenant: TenantId, state: &ClusterState) -> ClientIden
                 _ => format!("{:?}", digest_of(name)),
             },
         );
-    ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None }
+    ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None, is_viewer: false }
 }
 
 fn public_half(key: &SigningKey) -> Option<DecodingKey> {

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::future::join_all;
-use helixflow_model::{Incarnation, Region, RequestId};
+use helixflow_model::{Incarnation, Peer, Region, RequestId};
 use helixflow_policy::state::{Command, CommandOutcome, Coordinator, FEATURE_LEVEL};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::error::Reason;
@@ -152,7 +152,10 @@ async fn a_joining_coordinator_sends_a_client_with_a_key_elsewhere_and_lets_oper
     let layer = ContextLayer::new(Trust::Clients, || RequestId::from_random(1));
     let layer = layer.with_keys(Arc::new(move |secret| access.find(secret)));
     let refusal = async |path: &str| {
-        let request = http::Request::post(path).header("authorization", "Bearer key").body(());
+        let request = http::Request::post(path)
+            .header("authorization", "Bearer key")
+            .extension(Peer::Unchecked)
+            .body(());
         let inner = service_fn(|_| async { Ok::<_, Infallible>(http::Response::new(())) });
         let reply = layer.layer(inner).oneshot(request.expect("a request")).await.expect("a reply");
         Status::from_header_map(reply.headers()).map(|status| Reason::of(&status).unwrap_or_default())

@@ -102,6 +102,17 @@ fn joining(state: &ClusterState, role: Role, region: Option<Region>, name: &str)
     }
 }
 
+/// Reads the name that a join token gives to its admin.
+fn admin_name(role: Role, name: &str) -> Result<Option<String>, Status> {
+    match role {
+        _ if name.is_empty() => Ok(None),
+        Role::Operator => Identity::operator(name)
+            .map(|admin| Some(admin.name))
+            .map_err(|error| invalid_argument("name", error.to_string())),
+        _ => Err(invalid_argument("name", "name: only the token of an operator has a name")),
+    }
+}
+
 fn region(name: &str) -> Result<Option<Region>, Status> {
     let region = (!name.is_empty()).then(|| Region::new(name)).transpose();
     region.map_err(|error| invalid_argument("region", error.to_string()))
@@ -122,7 +133,7 @@ impl IdentityService for Service {
         let invalid = || refusal_status(&CommandRefusal::InvalidJoinToken);
         let token = state.trust().tokens().get(&digest).ok_or_else(invalid)?;
         let region = region.or_else(|| token.region.clone());
-        let mut identity = joining(&state, token.role, region.clone(), &name)?;
+        let mut identity = joining(&state, token.role, region.clone(), token.name.as_ref().unwrap_or(&name))?;
         self.issuer.issue(&state, state.epoch(), &identity, &request, &hosts)?;
         let applied = self.write(Command::UseJoinToken { digest, region: region.clone() }, context).await?;
         let CommandOutcome::Admitted { role, coordinator } = applied.outcome else {
@@ -185,7 +196,8 @@ impl IdentityService for Service {
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let context = context(&request)?;
-        let CreateJoinTokenRequest { role: name, region: place, uses, life_s } = request.into_inner();
+        let CreateJoinTokenRequest { role: name, region: place, uses, life_s, name: admin } =
+            request.into_inner();
         let life = Duration::from_secs(life_s);
         if life > MAX_TOKEN_LIFE {
             return Err(invalid_argument(
@@ -202,7 +214,8 @@ impl IdentityService for Service {
         }
         let expires = state.time_after(self.issuer.now(), life_s.saturating_mul(1000));
         let kind = role(&name)?;
-        let token = JoinToken { role: kind, region: region(&place)?, uses, expires };
+        let token =
+            JoinToken { name: admin_name(kind, &admin)?, role: kind, region: region(&place)?, uses, expires };
         let secret = self.draw_secret();
         self.write(Command::AddJoinToken { digest: digest_of(&secret), token }, context).await?;
         Ok(Response::new(CreateJoinTokenResponse {

@@ -28,7 +28,7 @@ pub(super) fn put_tenant(request: PutTenantRequest) -> Result<Command, Status> {
 }
 
 pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
-    let PutKeyRequest { id, tenant: owner, sha256, expires_unix_ms, .. } = request;
+    let PutKeyRequest { id, tenant: owner, sha256, expires_unix_ms, read_only, .. } = request;
     let digest: [u8; 32] = sha256.try_into().map_err(|bytes: Vec<u8>| {
         invalid_argument(
             "sha256",
@@ -38,7 +38,7 @@ pub(super) fn put_key(request: PutKeyRequest) -> Result<Command, Status> {
     let expires = expires_unix_ms.map(UnixMillis);
     Ok(Command::PutKey {
         id: key(id)?,
-        key: Key { tenant: tenant(owner)?, digest: KeyDigest(digest), expires },
+        key: Key { tenant: tenant(owner)?, digest: KeyDigest(digest), expires, read_only },
     })
 }
 
@@ -120,5 +120,6 @@ pub(super) fn key_to_wire(id: &KeyId, key: &Key) -> v1::ApiKey {
         id: id.to_string(),
         tenant: key.tenant.to_string(),
         expires_unix_ms: key.expires.map(|expires| expires.0),
+        read_only: key.read_only,
     }
 }

@@ -93,6 +93,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         peer_uuids,
         chunks,
         holders,
+        regions,
         gpus,
         gpu_share,
     } = assignment;
@@ -108,6 +109,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         peer_uuids,
         chunks: chunks.into_iter().map(Into::into).collect(),
         holders,
+        regions: regions.iter().map(ToString::to_string).collect(),
         gpus: gpus.iter().map(ToString::to_string).collect(),
         gpu_share_permille: gpu_share.0.into(),
     })

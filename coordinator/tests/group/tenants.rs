@@ -48,6 +48,7 @@ async fn keys_are_stored_as_hashes_and_invalid_ones_are_refused_by_field() {
     let cluster = Cluster::bootstrapped(1).await;
     let mut client = cluster.client(1);
     let key = |sha256: Vec<u8>| PutKeyRequest {
+        read_only: false,
         id: "k".to_owned(),
         tenant: "acme".to_owned(),
         sha256,

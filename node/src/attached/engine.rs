@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, try_unfold};
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::SampledToken;
 use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal, SinkResponse};
 use helixflow_engine::{EngineProgress, check_texts};
@@ -105,8 +106,8 @@ impl Backend for AttachedEngine {
                 format!("unsupported parameter for this replica's engine: {field}"),
             ));
         }
-        let is_check = request.priority == PROBE_PRIORITY;
-        let place = self.enter(request.sampling.choices, is_check)?;
+        let tenant = (request.priority != PROBE_PRIORITY).then_some(request.salt);
+        let place = self.enter(request.sampling.choices, tenant)?;
         let calls = Calls { options: Arc::new(options), ..self.calls.clone() };
         let task = tokio::spawn(serve(calls, self.context, request, sink, place));
         Ok(Box::new(AbortOnDrop(task.abort_handle())))
@@ -124,11 +125,11 @@ impl Backend for AttachedEngine {
         &self,
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
-        is_check: bool,
+        tenant: Option<CacheSalt>,
     ) -> Result<RunningRequest, Status> {
         let vocab_size = self.calls.partial.vocab_size as usize;
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
-        let (place, calls) = (self.enter(1, is_check)?, self.calls.clone());
+        let (place, calls) = (self.enter(1, tenant)?, self.calls.clone());
         let task = tokio::spawn(async move {
             let _place = place;
             calls.embed(&texts, &sender).await;
@@ -165,14 +166,14 @@ impl Backend for AttachedEngine {
 
 impl AttachedEngine {
     /// Admits this many sequences.
-    pub(super) fn enter(&self, count: u32, is_check: bool) -> Result<OpenSequences, Status> {
+    pub(super) fn enter(&self, count: u32, tenant: Option<CacheSalt>) -> Result<OpenSequences, Status> {
         if self.failure().is_some() {
             return Err(status(
                 Reason::NoReplica,
                 "the engine has failed; send the request to another replica",
             ));
         }
-        self.calls.traffic.enter(count, is_check).map_err(|rejection| {
+        self.calls.traffic.enter(count, tenant).map_err(|rejection| {
             let is_full = matches!(rejection, Rejection::Full { .. });
             status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())
         })

@@ -3,6 +3,7 @@
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{RerankQuery, ShardTranscribeRequest, Transcription};
@@ -26,6 +27,7 @@ impl AttachedEngine {
         texts: RerankTexts,
         pairs: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
+        tenant: CacheSalt,
     ) -> Result<RunningRequest, Status> {
         if let Some(field) = rerank::unsupported(self.calls.api, &texts) {
             return Err(invalid_argument(
@@ -33,7 +35,7 @@ impl AttachedEngine {
                 format!("unsupported parameter for this replica's engine: {field}"),
             ));
         }
-        let (place, engine, context) = (self.enter(1, false)?, self.calls.clone(), self.context);
+        let (place, engine, context) = (self.enter(1, Some(tenant))?, self.calls.clone(), self.context);
         let task = tokio::spawn(async move {
             let (_place, mut rest) = (place, texts.documents.as_slice());
             for call in calls(&pairs) {
@@ -50,8 +52,9 @@ impl AttachedEngine {
     pub(crate) fn transcribe(
         &self,
         request: ShardTranscribeRequest,
+        tenant: CacheSalt,
     ) -> Result<BoxFuture<'static, Result<Transcription, Status>>, Status> {
-        let (place, engine) = (self.enter(1, false)?, self.calls.clone());
+        let (place, engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
         Ok(Box::pin(async move {
             let _place = place;
             let transcription = engine.transcribe(&Form::new(request)).await;
@@ -63,10 +66,11 @@ impl AttachedEngine {
     pub(crate) async fn tokenize(
         &self,
         EngineChat { mut members, .. }: EngineChat,
+        tenant: CacheSalt,
     ) -> Result<Vec<TokenId>, Status> {
         let text = "the engine renders this chat, and has no route that counts its tokens: read the usage of a response";
         let path = self.calls.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
-        let _place = self.enter(1, false)?;
+        let _place = self.enter(1, Some(tenant))?;
         members.insert("model".to_owned(), json!(self.calls.model));
         let answer = self.calls.client.call(path, &members.into()).await;
         let mut answer =

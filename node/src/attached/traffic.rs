@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
-use helixflow_model::LoadReport;
+use helixflow_model::{FairLimit, FairPermit, LoadReport};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,6 +18,7 @@ const KV_PARTS: u32 = 1000;
 pub(super) struct Traffic {
     /// How many sequences the engine computes at a time.
     sequences: u32,
+    places: FairLimit<CacheSalt>,
     state: Mutex<State>,
 }
 
@@ -44,6 +46,7 @@ pub(super) enum Rejection {
 pub(super) struct OpenSequences {
     traffic: Arc<Traffic>,
     count: u32,
+    _places: Option<FairPermit<CacheSalt>>,
 }
 
 impl Traffic {
@@ -56,25 +59,33 @@ impl Traffic {
             is_draining: false,
             kv_free: None,
         };
-        Self { sequences, state: Mutex::new(state) }
+        Self {
+            sequences,
+            places: FairLimit::new(sequences.saturating_mul(1 + WAITING) as usize),
+            state: Mutex::new(state),
+        }
     }
 
-    /// Lets a request with this many sequences in. A health check always is.
-    pub(super) fn enter(self: &Arc<Self>, count: u32, is_check: bool) -> Result<OpenSequences, Rejection> {
+    /// Lets a request with this many sequences in. A health check, which has no tenant, always is.
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        count: u32,
+        tenant: Option<CacheSalt>,
+    ) -> Result<OpenSequences, Rejection> {
         let mut state = self.state.lock();
         let limit = self.sequences.saturating_mul(1 + WAITING);
-        if state.is_draining && !is_check {
+        if state.is_draining && tenant.is_some() {
             return Err(Rejection::Draining);
         }
-        // An idle engine takes a request of any size.
-        if !is_check && state.open > 0 && state.open.saturating_add(count) > limit {
-            return Err(Rejection::Full { open: state.open, limit });
-        }
+        let full = || Rejection::Full { open: state.open, limit };
+        let places = tenant
+            .map(|tenant| self.places.try_acquire(&tenant, count as usize).ok_or_else(full))
+            .transpose()?;
         if state.open == 0 {
             state.last = Instant::now();
         }
         state.open += count;
-        Ok(OpenSequences { traffic: Arc::clone(self), count })
+        Ok(OpenSequences { traffic: Arc::clone(self), count, _places: places })
     }
 
     /// Counts a generated token.
@@ -129,17 +140,18 @@ mod tests {
 
     #[test]
     fn sequences_are_counted_until_they_end_and_no_more_are_let_in_than_may_wait() {
-        let traffic = Arc::new(Traffic::new(2));
+        let (traffic, tenant) = (Arc::new(Traffic::new(2)), Some(CacheSalt(1)));
         let all: Vec<OpenSequences> =
-            (0..10).map(|_| traffic.enter(1, false).map_err(drop).expect("room")).collect();
-        assert_eq!(traffic.enter(1, false).err(), Some(Rejection::Full { open: 10, limit: 10 }));
-        assert!(traffic.enter(1, true).is_ok(), "a health check");
+            (0..10).map(|_| traffic.enter(1, tenant).map_err(drop).expect("room")).collect();
+        assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Full { open: 10, limit: 10 }));
+        assert!(traffic.enter(1, None).is_ok(), "a health check");
+        assert!(traffic.enter(1, Some(CacheSalt(2))).is_ok(), "another tenant");
         let LoadReport { queued, active, .. } = traffic.load();
         assert_eq!((queued, active), (8, 2));
         drop(all);
         assert_eq!(traffic.load().active, 0);
-        assert!(traffic.enter(16, false).is_ok(), "an idle engine takes any request");
+        assert!(traffic.enter(16, tenant).is_ok(), "an idle engine takes any request");
         traffic.drain();
-        assert_eq!(traffic.enter(1, false).err(), Some(Rejection::Draining));
+        assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Draining));
     }
 }

@@ -38,6 +38,7 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 /// What a node's services answer from.
 pub(crate) struct NodeServices {
     pub(crate) weights_dir: PathBuf,
+    pub(crate) region: helixflow_model::Region,
     pub(crate) roster: watch::Receiver<ShardTable<NodeShard>>,
     pub(crate) gpus: GpuWatch,
     pub(crate) inspection: InspectionGrpcService,
@@ -51,7 +52,8 @@ pub(crate) async fn serve(
     services: NodeServices,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let NodeServices { weights_dir, roster, gpus, inspection } = services;
+    let NodeServices { weights_dir, region, roster, gpus, inspection } = services;
+    let weights = WeightGrpcService::new(weights_dir, region, roster.clone());
     let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
@@ -65,7 +67,7 @@ pub(crate) async fn serve(
         .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())))
         .add_service(service)
         .add_service(pipeline)
-        .add_service(WeightServiceServer::new(WeightGrpcService::new(weights_dir)))
+        .add_service(WeightServiceServer::new(weights))
         .add_service(InspectionServiceServer::new(inspection))
         .serve_with_incoming_shutdown(incoming(listener), stop.cancelled_owned())
         .await

@@ -59,7 +59,8 @@ impl ShardService for ShardGrpcService {
         let stream_id = StreamId::new(request.stream_id)
             .map_err(|error| invalid_argument("stream_id", error.to_string()))?;
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
-        let prompt = with_deadline(context.deadline, shard.encode(prompt, shard.context())).await?;
+        let prompt =
+            with_deadline(context.deadline, shard.encode(prompt, shard.context(), &context.tenant)).await?;
         let stream = shard.submit(ValidatedRequest {
             prompt,
             generated,
@@ -89,7 +90,7 @@ impl ShardService for ShardGrpcService {
         let request = request.into_inner();
         let (shard, with_pieces) = (self.shard(request.fence, request.incarnation)?, request.with_pieces);
         let shard = shard.engine()?;
-        let ids = with_deadline(context.deadline, shard.tokenize(request.into())).await?;
+        let ids = with_deadline(context.deadline, shard.tokenize(request.into(), &context.tenant)).await?;
         let (model, model_version) = shard.model();
         Ok(Response::new(v1::TokenizeResponse {
             pieces: if with_pieces { pieces(&shard.text()?.tokenizer, &ids)? } else { Vec::new() },
@@ -104,11 +105,11 @@ impl ShardService for ShardGrpcService {
         &self,
         request: Request<v1::ShardEmbedRequest>,
     ) -> Result<Response<Self::EmbedStream>, Status> {
-        let deadline = CallContext::of(&request)?.deadline;
+        let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
         let (counter, input) = (self.counter(request.fence), EmbeddingInput::from_proto(request)?);
-        Counted::new(with_deadline(deadline, shard.engine()?.embed(input, deadline)).await, counter)
+        Counted::new(with_deadline(deadline, shard.engine()?.embed(input, &tenant, deadline)).await, counter)
             .map(Response::new)
     }
 
@@ -116,10 +117,10 @@ impl ShardService for ShardGrpcService {
         &self,
         request: Request<v1::ShardTranscribeRequest>,
     ) -> Result<Response<Self::TranscribeStream>, Status> {
-        let deadline = CallContext::of(&request)?.deadline;
+        let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let (shard, counter) = (self.shard(request.fence, request.incarnation)?, self.counter(request.fence));
-        Counted::new(shard.engine()?.transcribe(request, deadline), counter).map(Response::new)
+        Counted::new(shard.engine()?.transcribe(request, &tenant, deadline), counter).map(Response::new)
     }
 }
 

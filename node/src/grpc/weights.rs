@@ -4,13 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt};
+use helixflow_actors::ShardTable;
+use helixflow_model::{Identity, Peer, Region};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::weight_service_server::WeightService;
 use helixflow_proto::v1::{ReadWeightsRequest, WeightBytes};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
+use crate::shard::NodeShard;
 use crate::weights::{open_stored, read_message};
 
 /// Nodes that may read at the same time; further ones use another node or the model's source.
@@ -19,12 +23,23 @@ const MAX_READERS: usize = 8;
 /// The gRPC service that nodes without a file call.
 pub(super) struct WeightGrpcService {
     dir: PathBuf,
+    region: Region,
+    roster: watch::Receiver<ShardTable<NodeShard>>,
     readers: Arc<Semaphore>,
 }
 
 impl WeightGrpcService {
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, readers: Arc::new(Semaphore::new(MAX_READERS)) }
+    pub(super) fn new(dir: PathBuf, region: Region, roster: watch::Receiver<ShardTable<NodeShard>>) -> Self {
+        Self { dir, region, roster, readers: Arc::new(Semaphore::new(MAX_READERS)) }
+    }
+
+    /// A file leaves the region only while its model runs here, since only an assignment tells where the model may be.
+    fn may_read(&self, peer: &Peer, sha256: &str) -> bool {
+        let Peer::Certified { identity: Identity { region: Some(region), .. }, .. } = peer else {
+            return true;
+        };
+        *region == self.region
+            || self.roster.borrow().values().any(|slot| slot.desired.shares_with(sha256, region))
     }
 }
 
@@ -34,12 +49,16 @@ impl WeightService for WeightGrpcService {
     type ReadStream = BoxStream<'static, Result<WeightBytes, Status>>;
 
     async fn read(&self, request: Request<ReadWeightsRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let missing = || status(Reason::UnknownModel, "this node does not have the file");
+        if !self.may_read(&CallContext::of(&request)?.peer, &request.get_ref().sha256) {
+            return Err(missing());
+        }
         let ReadWeightsRequest { sha256, offset } = request.into_inner();
         let busy =
             |_| status(Reason::QueueFull, "this node has reached its limit of concurrent weight transfers");
         let reader = Arc::clone(&self.readers).try_acquire_owned().map_err(busy)?;
         let file = open_stored(&self.dir, &sha256, offset).map_err(|error| failed(&error))?;
-        let file = file.ok_or_else(|| status(Reason::UnknownModel, "this node does not have the file"))?;
+        let file = file.ok_or_else(missing)?;
         let messages = stream::try_unfold((file, reader), |(mut file, reader)| async {
             let read = spawn_blocking(move || read_message(&mut file).map(|data| (data, file))).await;
             let read = read.map_err(|error| status(Reason::Internal, error.to_string()))?;

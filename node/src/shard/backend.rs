@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Request, RequestRefusal, SinkResponse};
 use helixflow_engine::{Engine, EngineProgress, Sink, SubmitError, TextRefusal};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
@@ -91,12 +92,12 @@ pub(crate) trait Backend: Send + Sync {
         None
     }
 
-    /// Starts to compute the embeddings of texts. A health check is let in while the engine is full.
+    /// Starts to compute the embeddings of texts. A health check has no tenant, and is admitted while the engine is full.
     fn embed(
         &self,
         _: Vec<Vec<TokenId>>,
         _: EmbeddingSender,
-        _is_check: bool,
+        _tenant: Option<CacheSalt>,
     ) -> Result<RunningRequest, Status> {
         Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
     }

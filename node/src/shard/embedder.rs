@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::Request;
 use helixflow_engine::{Embedder, EngineProgress};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
@@ -44,7 +45,7 @@ impl Backend for Embedder {
         &self,
         texts: Vec<Vec<TokenId>>,
         sender: EmbeddingSender,
-        is_check: bool,
+        tenant: Option<CacheSalt>,
     ) -> Result<RunningRequest, Status> {
         let sink = move |embedding: Result<_, _>| {
             let embedding = embedding.map_err(|failure: helixflow_engine::schedule::RequestFailure| {
@@ -54,7 +55,7 @@ impl Backend for Embedder {
             sender.try_send(embedding).is_ok()
         };
         let handle =
-            Self::embed(self, texts, Box::new(sink), is_check).map_err(|error| submit_status(&error))?;
+            Self::embed(self, texts, Box::new(sink), tenant).map_err(|error| submit_status(&error))?;
         Ok(Box::new(handle))
     }
 

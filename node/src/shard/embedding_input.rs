@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use helixflow_engine::TextRefusal;
+use helixflow_engine::kv::CacheSalt;
 use helixflow_model::{ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
@@ -85,6 +86,7 @@ impl EmbeddingInput {
         self,
         text: &Arc<ModelText>,
         context: usize,
+        tenant: CacheSalt,
     ) -> Result<Vec<Vec<TokenId>>, Status> {
         let bytes = self.texts.iter().map(String::len).sum::<usize>() + self.repeated_query_bytes();
         if bytes <= SHORT_TEXT {
@@ -92,7 +94,7 @@ impl EmbeddingInput {
         }
         let tokenizer = Arc::clone(&text.tokenizer);
         let work = move |is_wanted: &dyn Fn() -> bool| self.encode_all(&tokenizer, context, is_wanted);
-        LONG_TEXTS.run(bytes, work).await?
+        LONG_TEXTS.run(tenant, bytes, work).await?
     }
 
     fn repeated_query_bytes(&self) -> usize {

@@ -106,15 +106,27 @@ impl EngineShard {
     }
 
     /// Renders and tokenizes a prompt as far as the node does that. Refuses one that has `limit` tokens or more.
-    pub(crate) async fn encode(&self, prompt: Prompt, limit: usize) -> Result<EncodedPrompt, Status> {
-        prompt.tokenize(&self.input, self.engine.as_attached().map(AttachedEngine::chat_route), limit).await
+    pub(crate) async fn encode(
+        &self,
+        prompt: Prompt,
+        limit: usize,
+        tenant: &TenantId,
+    ) -> Result<EncodedPrompt, Status> {
+        prompt
+            .tokenize(
+                &self.input,
+                self.engine.as_attached().map(AttachedEngine::chat_route),
+                limit,
+                cache_salt(tenant),
+            )
+            .await
     }
 
     /// Returns the token ids of a prompt, from the engine if that would render it.
-    pub(crate) async fn tokenize(&self, prompt: Prompt) -> Result<Vec<TokenId>, Status> {
-        let encoded = self.encode(prompt, usize::MAX).await?;
+    pub(crate) async fn tokenize(&self, prompt: Prompt, tenant: &TenantId) -> Result<Vec<TokenId>, Status> {
+        let encoded = self.encode(prompt, usize::MAX, tenant).await?;
         match encoded.engine_chat.zip(self.engine.as_attached()) {
-            Some((chat, engine)) => engine.tokenize(chat).await,
+            Some((chat, engine)) => engine.tokenize(chat, cache_salt(tenant)).await,
             None => Ok(encoded.tokens),
         }
     }
@@ -144,19 +156,21 @@ impl EngineShard {
     pub(crate) async fn embed(
         &self,
         input: EmbeddingInput,
+        tenant: &TenantId,
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
         self.for_task(input.task())?;
         let (text, attached) = (self.text()?, self.engine.as_attached());
         let rerank = attached.and_then(|engine| Some((engine, input.rerank_texts()?)));
-        let texts = input.tokenize(text, self.context()).await?;
+        let tenant = cache_salt(tenant);
+        let texts = input.tokenize(text, self.context(), tenant).await?;
         let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
         let unknown = text.tokenizer.unknown();
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
         let request = match rerank {
-            Some((engine, rerank)) => engine.rerank(rerank, texts, sender)?,
-            None => self.engine.embed(texts, sender, false)?,
+            Some((engine, rerank)) => engine.rerank(rerank, texts, sender, tenant)?,
+            None => self.engine.embed(texts, sender, Some(tenant))?,
         };
         self.request_notifier.send_replace(());
         let prompt_tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
@@ -171,12 +185,15 @@ impl EngineShard {
     pub(crate) fn transcribe(
         &self,
         request: v1::ShardTranscribeRequest,
+        tenant: &TenantId,
         deadline: Option<Instant>,
     ) -> Result<TranscriptionStream, Status> {
         let task = self.assignment.spec.task();
         let engine =
             self.engine.as_attached().filter(|_| matches!(task, ModelTask::Generate | ModelTask::Transcribe));
-        let work = engine.ok_or_else(|| wrong_task(task, ModelTask::Transcribe))?.transcribe(request)?;
+        let work = engine
+            .ok_or_else(|| wrong_task(task, ModelTask::Transcribe))?
+            .transcribe(request, cache_salt(tenant))?;
         self.request_notifier.send_replace(());
         Ok(transcription::messages(self.model().1, work, deadline))
     }
@@ -270,7 +287,15 @@ impl EngineShard {
         if self.engine.takes_schemas() {
             return Ok(Vec::new());
         }
-        schema::constraints(self.text()?, json_schema, guide, generated, sampling.choices).await
+        schema::constraints(
+            self.text()?,
+            json_schema,
+            guide,
+            generated,
+            sampling.choices,
+            cache_salt(&request.tenant),
+        )
+        .await
     }
 
     fn choices(&self, request: &ValidatedRequest) -> Result<Vec<Choice>, Status> {

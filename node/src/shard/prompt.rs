@@ -3,8 +3,9 @@
 //! Long texts are tokenized on threads of their own, so that they do not delay other requests. Tokenization stops at
 //! the first token beyond the context length, or when the client disconnects.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use helixflow_engine::kv::CacheSalt;
 use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
@@ -23,7 +24,7 @@ use super::slow_work::SlowWork;
 /// costs.
 pub(super) const SHORT_TEXT: usize = 4096;
 /// Two long texts are tokenized at a time; a hundred of the longest may wait, or thousands of usual ones.
-pub(super) static LONG_TEXTS: SlowWork = SlowWork::new("tokenizer", 2, 256 << 10);
+pub(super) static LONG_TEXTS: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10));
 
 /// A prompt before tokenization.
 pub(crate) enum Prompt {
@@ -82,12 +83,13 @@ impl Prompt {
         model: &Arc<ModelInput>,
         route: Option<ChatRoute>,
         limit: usize,
+        tenant: CacheSalt,
     ) -> Result<EncodedPrompt, Status> {
         if self.len() <= SHORT_TEXT {
             return self.encode(model, route, limit, &|| true);
         }
         let (bytes, model) = (self.len(), Arc::clone(model));
-        LONG_TEXTS.run(bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
+        LONG_TEXTS.run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
     }
 
     fn len(&self) -> usize {

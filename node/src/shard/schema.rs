@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
+use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -44,8 +45,9 @@ const LEXER_FUEL: u64 = 4_000_000;
 const TOKENS_BETWEEN_LOOKS: usize = 32;
 
 /// Two schemas are compiled at a time, and some may wait. The library's own limits end each after seconds.
-static COMPILER: SlowWork =
-    SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack(COMPILER_STACK_BYTES);
+static COMPILER: LazyLock<SlowWork> = LazyLock::new(|| {
+    SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack(COMPILER_STACK_BYTES)
+});
 
 /// Compiles schemas for the vocabulary of one model. Built for the first request that needs it.
 #[derive(Default)]
@@ -75,6 +77,7 @@ pub(super) async fn constraints(
     guide: Option<SchemaGuide>,
     generated: &[Vec<TokenId>],
     choices: u32,
+    tenant: CacheSalt,
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
     let mut depths = BTreeMap::new();
     find_references(schema, 0, &mut depths);
@@ -87,7 +90,7 @@ pub(super) async fn constraints(
     }
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
-    let compiled = COMPILER.run(schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
+    let compiled = COMPILER.run(tenant, schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
         let mut start: Box<dyn TokenConstraint> =
             Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema)?));
         if let Some(guide) = guide {

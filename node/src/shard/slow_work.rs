@@ -1,7 +1,13 @@
 //! Offloads CPU-heavy request work to dedicated threads, with bounded concurrency and a lower priority than the
 //! engine's, so that it does not delay other requests.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use helixflow_engine::kv::CacheSalt;
+use helixflow_model::FairLimit;
 use helixflow_proto::error::{Reason, status};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
@@ -15,18 +21,23 @@ const STACK_BYTES: usize = 16 << 20;
 pub(super) struct SlowWork {
     /// Who does it: the name of the threads.
     name: &'static str,
+    threads: usize,
     places: Semaphore,
-    waiting_kib: Semaphore,
+    /// Each tenant waits for `places` with at most one job for each thread, so its backlog is not ahead of other tenants.
+    turns: Mutex<BTreeMap<CacheSalt, Weak<Semaphore>>>,
+    waiting_kib: FairLimit<CacheSalt>,
     stack_bytes: usize,
 }
 
 impl SlowWork {
     /// Allows this many threads at a time, and this many KiB of input that is worked on or waits.
-    pub(super) const fn new(name: &'static str, places: usize, waiting_kib: usize) -> Self {
+    pub(super) fn new(name: &'static str, places: usize, waiting_kib: usize) -> Self {
         Self {
             name,
-            places: Semaphore::const_new(places),
-            waiting_kib: Semaphore::const_new(waiting_kib),
+            threads: places,
+            places: Semaphore::new(places),
+            turns: Mutex::default(),
+            waiting_kib: FairLimit::new(waiting_kib),
             stack_bytes: STACK_BYTES,
         }
     }
@@ -37,9 +48,21 @@ impl SlowWork {
         self
     }
 
+    fn turns_of(&self, tenant: CacheSalt) -> Arc<Semaphore> {
+        let mut turns = self.turns.lock();
+        turns.retain(|_, own| own.strong_count() > 0);
+        let own = turns
+            .get(&tenant)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(self.threads)));
+        turns.insert(tenant, Arc::downgrade(&own));
+        own
+    }
+
     /// Does work on an input of this many bytes. The work can ask whether its result is still wanted.
     pub(super) async fn run<T: Send + 'static>(
         &'static self,
+        tenant: CacheSalt,
         bytes: usize,
         work: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
     ) -> Result<T, Status> {
@@ -47,15 +70,16 @@ impl SlowWork {
         let panicked =
             || status(Reason::Internal, format!("the {name} panicked; report this with the request"));
         let is_full = || format!("too much input is waiting for the {name}; try again later");
-        let _waiting = u32::try_from(bytes >> 10)
-            .ok()
-            .and_then(|kib| self.waiting_kib.try_acquire_many(kib).ok())
+        let _waiting = self
+            .waiting_kib
+            .try_acquire(&tenant, bytes >> 10)
             .ok_or_else(|| status(Reason::QueueFull, is_full()))?;
+        let turn = self.turns_of(tenant).acquire_owned().await.map_err(|_| panicked())?;
         let place = self.places.acquire().await.map_err(|_| panicked())?;
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(self.stack_bytes);
         let thread = thread.spawn(move || {
-            let _place = place;
+            let _held = (place, turn);
             // On Linux, `None` means the calling thread. The work can be done with any priority.
             let _ = rustix::process::setpriority_process(None, NICENESS);
             let result = work(&|| !sender.is_closed());
@@ -69,5 +93,31 @@ impl SlowWork {
             )
         })?;
         result.await.map_err(|_| panicked())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::LazyLock;
+
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_backlog_of_a_tenant_neither_delays_nor_excludes_another() {
+        static WORK: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("test", 1, 8));
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let run = |tenant| {
+            let order = Arc::clone(&order);
+            WORK.run(CacheSalt(tenant), 1 << 10, move |_| order.lock().push(tenant))
+        };
+        // No job ends before all have been submitted.
+        let (submitted, mut jobs) =
+            (WORK.places.acquire().await, Box::pin(join_all([1; 9].into_iter().chain([2]).map(run))));
+        assert!(futures::poll!(&mut jobs).is_pending());
+        drop(submitted);
+        let refused: Vec<bool> = jobs.await.iter().map(Result::is_err).collect();
+        assert_eq!((&refused[7..], &order.lock()[..3]), (&[false, true, false][..], &[1, 2, 1][..]));
     }
 }

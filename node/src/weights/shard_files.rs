@@ -300,6 +300,7 @@ mod tests {
             peer_uuids: Vec::new(),
             chunks,
             holders: Vec::new(),
+            regions: Vec::new(),
             gpus: Vec::new(),
             gpu_share: Default::default(),
         };

@@ -176,6 +176,7 @@ fn desired_state(
         peer_uuids: Vec::new(),
         chunks: Vec::new(),
         holders: Vec::new(),
+        regions: Vec::new(),
         gpus: Vec::new(),
         gpu_share_permille: 0,
         details: None,

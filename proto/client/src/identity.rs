@@ -55,7 +55,16 @@ impl Client {
             region: region.unwrap_or_default(),
             uses,
             life_s,
+            ..Default::default()
         };
+        self.create_join_token_with(request).await
+    }
+
+    /// Creates a join token with any of its options, such as the name of the admin who joins.
+    pub async fn create_join_token_with(
+        &self,
+        request: CreateJoinTokenRequest,
+    ) -> Result<String, ClientError> {
         let call =
             async |channel, request| IdentityServiceClient::new(channel).create_join_token(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.token)

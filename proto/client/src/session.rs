@@ -97,7 +97,30 @@ impl Session {
         secret: &str,
         expires_unix_ms: Option<u64>,
     ) -> Result<u64, ClientError> {
+        self.put_any_key(id, tenant, secret, expires_unix_ms, false).await
+    }
+
+    /// Adds an API key that permits reading the state of the cluster, and no inference.
+    pub async fn put_read_only_key(
+        &mut self,
+        id: &str,
+        tenant: &str,
+        secret: &str,
+        expires_unix_ms: Option<u64>,
+    ) -> Result<u64, ClientError> {
+        self.put_any_key(id, tenant, secret, expires_unix_ms, true).await
+    }
+
+    async fn put_any_key(
+        &mut self,
+        id: &str,
+        tenant: &str,
+        secret: &str,
+        expires_unix_ms: Option<u64>,
+        read_only: bool,
+    ) -> Result<u64, ClientError> {
         let request = PutKeyRequest {
+            read_only,
             id: id.to_owned(),
             tenant: tenant.to_owned(),
             sha256: digest(&SHA256, secret.as_bytes()).as_ref().to_vec(),

@@ -6,6 +6,7 @@
 mod clock_reasons;
 mod deployment;
 mod deprecated;
+mod fair_limit;
 mod gpu;
 mod gpu_request;
 mod identity;
@@ -32,6 +33,7 @@ pub use deprecated::{
     BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,
     Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
 };
+pub use fair_limit::{FairLimit, FairPermit};
 pub use gpu::{Band, ClockControl, DeviceKind, GpuInfo, GpuLimits, SchedulingState};
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
 pub use identity::{Identity, Peer, Role};

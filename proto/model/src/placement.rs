@@ -59,6 +59,9 @@ pub struct ShardAssignment {
     /// Other nodes that run the model, `host:port` each, from which its file can be fetched.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<String>,
+    /// The regions whose nodes may read the model's files from this node; every region if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub regions: Vec<crate::Region>,
     /// The GPUs that the shard must run on; empty if the node chooses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuId>,

@@ -47,6 +47,8 @@ pub struct ClientIdentity {
     pub key: Option<KeyId>,
     /// The highest priority of its tenant.
     pub max_priority: Priority,
+    /// Whether its API key is read-only.
+    pub is_viewer: bool,
 }
 
 /// Whose credential a client has shown.
@@ -183,8 +185,11 @@ impl<S> ContextService<S> {
             let has_key = client.is_some();
             if let Some(client) = client {
                 (context.tenant, context.user, context.key) = (client.tenant, client.user, client.key);
-                context.max_priority = client.max_priority;
+                (context.max_priority, context.is_viewer) = (client.max_priority, client.is_viewer);
                 context.priority = context.priority.min(client.max_priority);
+            }
+            if context.is_viewer {
+                return permissions::check_viewer(path);
             }
             permissions::check(path, &context.peer, has_key)
         });
@@ -231,8 +236,9 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let mut context = read(request.headers(), || (self.layer.new_id)());
+        // A server that does not identify its callers must not give them any permissions.
         context.peer =
-            caller(request.extensions().get().cloned().unwrap_or(Peer::Unchecked), request.headers());
+            caller(request.extensions().get().cloned().unwrap_or(Peer::Unencrypted), request.headers());
         context.address = request.extensions().get().copied();
         let credential = check_host(request.headers(), &context.peer)
             .and_then(|()| self.layer.credential(request.headers(), &context.peer));
@@ -266,7 +272,21 @@ where
 mod tests {
     use http::HeaderValue;
 
+    use tower::{ServiceExt, service_fn};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_call_without_a_known_peer_has_no_permissions() {
+        let inner = service_fn(|_| async { Ok::<_, std::convert::Infallible>(Response::new(())) });
+        let service = ContextLayer::new(Trust::Clients, || RequestId::from_random(1)).layer(inner);
+        let request = Request::post("/helixflow.v1.ClusterService/Backup").body(()).expect("a request");
+        let reply = service.oneshot(request).await.expect("a reply");
+        assert_eq!(
+            Status::from_header_map(reply.headers()).map(|status| status.code()),
+            Some(tonic::Code::Unauthenticated)
+        );
+    }
 
     #[test]
     fn a_local_caller_must_name_this_machine_by_a_loopback_address() {

@@ -73,6 +73,31 @@ const TABLE: [Row; 30] = [
     row("helixflow.v1.IdentityService", &[Operator], &["RevokeCertificates", "AddAuthority", "CloseCluster", "IssueAccessToken", "RevokeAccessToken"]),
 ];
 
+/// What a read-only API key permits, besides the methods for anybody. None of it changes anything, or shows a secret or a prompt.
+const FOR_VIEWERS: [&str; 10] = [
+    "/helixflow.v1.ClusterService/Status",
+    "/helixflow.v1.ClusterService/ListCoordinators",
+    "/helixflow.v1.ClusterService/Plan",
+    "/helixflow.v1.ClusterService/GetTenant",
+    "/helixflow.v1.ClusterService/ListTenants",
+    "/helixflow.v1.ClusterService/ListKeys",
+    "/helixflow.v1.DeploymentService/ListDeployments",
+    "/helixflow.v1.InferenceService/Explain",
+    "/v1/status",
+    "/v1/models",
+];
+
+/// Refuses a call that a read-only API key does not permit.
+pub(super) fn check_viewer(path: &str) -> Result<(), Status> {
+    if FOR_VIEWERS.contains(&path) || callers(path) == Some(ANYBODY) {
+        return Ok(());
+    }
+    Err(status(
+        Reason::NotAllowed,
+        "the API key is read-only: use another key for inference, or an admin's certificate",
+    ))
+}
+
 /// Refuses a call that this peer may not make. `has_key` tells whether it has shown a valid API key.
 pub(super) fn check(path: &str, peer: &Peer, has_key: bool) -> Result<(), Status> {
     let caller = match peer {
@@ -161,6 +186,13 @@ mod tests {
         let known: usize =
             TABLE.iter().filter(|row| !row.service.starts_with("grpc.")).map(|row| row.methods.len()).sum();
         assert_eq!(checked, known, "the table has methods that do not exist");
+    }
+
+    #[test]
+    fn a_viewer_calls_only_methods_that_exist_and_that_admins_may_call() {
+        assert!(
+            FOR_VIEWERS.iter().all(|path| callers(path).is_some_and(|callers| callers.contains(&Operator)))
+        );
     }
 
     #[test]

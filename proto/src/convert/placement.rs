@@ -34,6 +34,7 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
         if layers.count() == 0 || layers.end > model.layers {
             return Err(InvalidMessage::new("end_layer", format!("layers {layers:?} of {}", model.layers)));
         }
+        let regions: Result<_, _> = wire.regions.iter().map(helixflow_model::Region::new).collect();
         let gpus: Result<_, _> = wire.gpus.iter().map(GpuId::new).collect();
         Ok(Self {
             fence: wire.fence.ok_or_else(|| InvalidMessage::missing("fence"))?.into(),
@@ -46,6 +47,7 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
             peer_uuids: wire.peer_uuids.clone(),
             chunks: wire.chunks.iter().map(TryFrom::try_from).collect::<Result<_, _>>()?,
             holders: wire.holders.clone(),
+            regions: regions.map_err(|e| InvalidMessage::new("regions", e))?,
             gpus: gpus.map_err(|e| InvalidMessage::new("gpus", e))?,
             gpu_share: Permille::clamped(wire.gpu_share_permille),
         })

@@ -190,6 +190,16 @@ fn an_operator_joins_and_is_revoked(machines: &Machines, first: &str) -> Result<
     stdout_of(machines.run_as("bob", &["status"], &endpoint)?).map(drop)
 }
 
+fn an_admin_gets_the_name_in_the_token(machines: &Machines, first: &str) -> Result<()> {
+    let token = machines.create(&["token", "create", "--role", "operator", "--name", "eve"])?;
+    stdout_of(machines.run_as("eve", &["join", first, "--token", &token, "--name", "first"], &[])?)?;
+    stdout_of(machines.run_as("eve", &["tenant", "restrict", "acme"], &[])?)?;
+    let audit = machines.run(&["audit", "--json"])?;
+    ensure!(audit.contains("operator eve"), "{audit}");
+    let node = machines.run_as("ann", &["token", "create", "--role", "node", "--name", "eve"], &[])?;
+    check_refusal(&node, 1, &["only the token of an operator has a name"])
+}
+
 /// A backup keeps a cluster closed, also for a configuration that says nothing about certificates.
 fn a_restored_cluster_is_closed(machines: &mut Machines) -> Result<()> {
     let (backup, dir, config) =
@@ -288,6 +298,7 @@ fn bare_machines_join_with_tokens_and_leave_when_revoked() -> Result<()> {
     let (first, used) = form(&mut machines)?;
     a_client_with_a_key_generates_and_no_more(&machines, &first)?;
     an_operator_joins_and_is_revoked(&machines, &first)?;
+    an_admin_gets_the_name_in_the_token(&machines, &first)?;
 
     a_configuration_is_checked(&machines)?;
     a_restored_cluster_is_closed(&mut machines)?;

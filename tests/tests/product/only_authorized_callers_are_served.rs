@@ -10,11 +10,14 @@ use helixflow_env::disk::MemoryDisk;
 use helixflow_env::net::grpc::{ChannelOptions, dial};
 use helixflow_env::net::{ClientTls, Tls, TlsConfig};
 use helixflow_model::{ClusterId, Identity, Region};
+use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
-use helixflow_proto::v1::{JoinNodeRequest, StatusRequest, WatchNodeRequest};
-use helixflow_tests::cluster::TestCluster;
+use helixflow_proto::v1::weight_service_client::WeightServiceClient;
+use helixflow_proto::v1::{JoinNodeRequest, ReadWeightsRequest, StatusRequest, WatchNodeRequest};
+use helixflow_tests::cluster::{TIMEOUT, TestCluster};
 use helixflow_tests::http::exchange;
-use helixflow_tests::program::stdout_of;
+use helixflow_tests::program::{check_refusal, run_with, stdout_of};
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -101,13 +104,9 @@ async fn nodes_accept_only_members() -> Result<()> {
     let operator = authority.issue(&Identity::operator("ann")?, 3600)?;
     for env in [Env::real(), operator] {
         let channel = dial(&env.network, &address, &ChannelOptions::default())?;
-        let mut client = helixflow_proto::v1::weight_service_client::WeightServiceClient::new(
-            helixflow_proto::hello::HelloClient::new(
-                channel,
-                helixflow_proto::hello::Hello::new(authority.cluster.clone()),
-            ),
-        );
-        let refused = client.read(helixflow_proto::v1::ReadWeightsRequest::default()).await.map(drop);
+        let mut client =
+            WeightServiceClient::new(HelloClient::new(channel, Hello::new(authority.cluster.clone())));
+        let refused = client.read(ReadWeightsRequest::default()).await.map(drop);
         let code = refused.map_err(|status| status.code());
         ensure!(matches!(code, Err(Code::Unauthenticated | Code::PermissionDenied)), "{code:?}");
     }
@@ -137,5 +136,81 @@ fn the_clients_of_a_local_reverse_proxy_need_keys() -> Result<()> {
         ];
         assert_eq!(statuses, [401, 200, 403], "{header}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn weights_are_not_sent_to_a_node_outside_the_regions_of_their_model() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
+    let (address, authority) = (cluster.process("node-1")?.grpc, Authority::of(&cluster)?);
+    let file = cluster.data_dir().join("tiny.gguf");
+    let sha256 = hex::encode(digest(&SHA256, &Env::real().disk.read(&file)?));
+    let can_read = async |region: &str| {
+        let env = authority
+            .issue(&Identity::node("00112233445566778899aabbccddeeff", Region::new(region)?), 3600)?;
+        let channel = dial(&env.network, &address, &ChannelOptions::default())?;
+        let mut client =
+            WeightServiceClient::new(HelloClient::new(channel, Hello::new(authority.cluster.clone())));
+        anyhow::Ok(client.read(ReadWeightsRequest { sha256: sha256.clone(), offset: 0 }).await.is_ok())
+    };
+    assert!(can_read("local").await? && can_read("elsewhere").await?);
+    stdout_of(cluster.run(&["model", "add", &file.to_string_lossy(), "--regions", "local"])?)?;
+    let refused = async {
+        while can_read("elsewhere").await? {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        can_read("local").await
+    };
+    assert!(tokio::time::timeout(TIMEOUT, refused).await.context("the weights still leave their region")??);
+    Ok(())
+}
+
+#[test]
+fn a_read_only_key_sees_the_cluster_and_does_nothing_else() -> Result<()> {
+    let cluster = TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--threads", "1"])?;
+    let coordinator = cluster.process("coordinator-1")?;
+    let key = stdout_of(cluster.run(&["key", "create", "on-call", "--read-only"])?)?;
+    assert_eq!(cluster.json(&["key", "list", "--json"])?[0]["read_only"], true);
+    let authorities = cluster.data_dir().join("trusted.pem");
+    Env::real().disk.write_durably(&authorities, Authority::of(&cluster)?.files.certificate.as_bytes())?;
+    let variables =
+        [("HELIXFLOW_API_KEY", key.trim()), ("HELIXFLOW_AUTHORITIES", &authorities.to_string_lossy())];
+    let run = |command: &str| {
+        let arguments: Vec<&str> = command.split(' ').chain(["--endpoint", &coordinator.grpc]).collect();
+        run_with(&arguments, "", &variables)
+    };
+    let api = coordinator.api.as_ref().context("the HTTP API")?;
+    let http = |line: &str, header: &str| {
+        let body = r#"{"model": "tiny", "prompt": "Hi", "max_tokens": 1}"#;
+        let head = format!("{line} HTTP/1.0\r\nHost: {api}\r\n{header}\r\nContent-Type: application/json");
+        anyhow::Ok(exchange(api, &format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()))?.0)
+    };
+    assert!(http("POST /v1/completions", "X-Request-Id: order-7")?.starts_with("HTTP/1.0 200"));
+    for command in [
+        "status",
+        "model list",
+        "coordinator list",
+        "tenant list",
+        "key list",
+        "export",
+        "plan",
+        "explain order-7",
+    ] {
+        stdout_of(run(command)?).context(command)?;
+    }
+    let backup = format!("cluster backup {}", cluster.data_dir().join("backup").display());
+    for command in [
+        &backup,
+        "key create acme",
+        "token create --role operator",
+        "node drain 1",
+        "audit",
+        "tenant restrict on-call",
+    ] {
+        check_refusal(&run(command)?, 1, &["the API key is read-only"]).context(command.to_owned())?;
+    }
+    let bearer = format!("Authorization: Bearer {}\r\nVia: 1.1 proxy", key.trim());
+    assert!(http("GET /v1/status", &bearer)?.starts_with("HTTP/1.0 200"));
+    assert!(http("POST /v1/completions", &bearer)?.starts_with("HTTP/1.0 403"));
     Ok(())
 }

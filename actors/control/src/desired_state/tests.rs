@@ -18,6 +18,7 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             peer_uuids: Vec::new(),
             chunks: Vec::new(),
             holders: Vec::new(),
+            regions: Vec::new(),
             gpus: Vec::new(),
             gpu_share: Default::default(),
         },

@@ -211,7 +211,7 @@ impl RunArgs {
         let (steps, machine, mut show) = (runs.len(), RwLock::new(()), super::show_progress());
         let run = async |(index, seed): (usize, u64)| {
             let experiment = &experiments[index];
-            let is_alone = experiment.faults.iter().any(|fault| fault.kind.is_pressure());
+            let is_alone = experiment.faults.iter().any(|fault| fault.kind.needs_machine());
             let _turn = if is_alone {
                 (Some(machine.write().await), None)
             } else {

@@ -1,6 +1,5 @@
 //! Reads the body of a request, with limits on its size, its read time and the total memory of all bodies.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,9 +7,10 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use futures::StreamExt;
+use helixflow_model::{FairLimit, TenantId};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use serde_json::{Map, Value};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::encoding::{self, ContentCoding};
@@ -30,11 +30,11 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Reads bodies. Clones share the memory for them.
 #[derive(Clone)]
-pub(crate) struct Bodies(Arc<Semaphore>);
+pub(crate) struct Bodies(FairLimit<TenantId>);
 
 impl Default for Bodies {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MAX_BODIES_KIB)))
+        Self(FairLimit::new(MAX_BODIES_KIB))
     }
 }
 
@@ -72,13 +72,19 @@ impl Bodies {
         if length.is_some_and(|length: usize| length > limit) {
             return Err(too_large(limit));
         }
-        let body = timeout(BODY_TIMEOUT, self.receive(request.into_body(), limit)).await.map_err(|_| {
-            let refusal = RequestError::new(
-                Reason::DeadlineExceeded,
-                format!("the request did not arrive within {BODY_TIMEOUT:?}"),
-            );
-            ApiError::with_code(StatusCode::REQUEST_TIMEOUT, refusal)
-        })?;
+        let tenant = request
+            .extensions()
+            .get()
+            .map(|context: &CallContext| context.tenant.clone())
+            .unwrap_or_default();
+        let body =
+            timeout(BODY_TIMEOUT, self.receive(request.into_body(), limit, &tenant)).await.map_err(|_| {
+                let refusal = RequestError::new(
+                    Reason::DeadlineExceeded,
+                    format!("the request did not arrive within {BODY_TIMEOUT:?}"),
+                );
+                ApiError::with_code(StatusCode::REQUEST_TIMEOUT, refusal)
+            })?;
         let body = coding.decode(body?, limit).map_err(|error| {
             RequestError::invalid(
                 "",
@@ -89,8 +95,8 @@ impl Bodies {
     }
 
     /// Receives a body. It takes memory as it arrives, so that slow clients do not hold that of others.
-    async fn receive(&self, body: Body, limit: usize) -> Result<Vec<u8>, ApiError> {
-        let (mut received, mut memory) = (Vec::new(), self.0.try_acquire_many(0).ok());
+    async fn receive(&self, body: Body, limit: usize, tenant: &TenantId) -> Result<Vec<u8>, ApiError> {
+        let (mut received, mut memory) = (Vec::new(), self.0.try_acquire(tenant, 0));
         let mut pieces = body.into_data_stream();
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(|error| {
@@ -99,15 +105,9 @@ impl Bodies {
             if received.len() + piece.len() > limit {
                 return Err(too_large(limit));
             }
-            let kib = u32::try_from(piece.len().div_ceil(1 << 10)).unwrap_or(u32::MAX);
-            let more = self.0.try_acquire_many(kib).map_err(|_| {
-                RequestError::new(
-                    Reason::QueueFull,
-                    "too many large requests are being uploaded: try again in a moment",
-                )
-            })?;
-            if let Some(memory) = &mut memory {
-                memory.merge(more);
+            if !memory.as_mut().is_some_and(|memory| memory.try_grow(piece.len().div_ceil(1 << 10))) {
+                let text = "too many large requests are being uploaded: try again in a moment";
+                return Err(RequestError::new(Reason::QueueFull, text).into());
             }
             received.extend_from_slice(&piece);
         }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::{HttpClient, read_body};
+use helixflow_model::{FairLimit, FairPermit, TenantId};
 use http::Request;
 use serde::Deserialize;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 use url::{Position, Url};
 
@@ -57,7 +57,7 @@ impl ImagesConfig {
 pub(super) struct Downloader {
     config: ImagesConfig,
     client: OnceLock<Result<HttpClient, String>>,
-    places: Semaphore,
+    places: FairLimit<TenantId>,
 }
 
 impl Default for Downloader {
@@ -68,15 +68,15 @@ impl Default for Downloader {
 
 impl Downloader {
     pub(super) fn new(config: &ImagesConfig) -> Self {
-        Self { config: config.clone(), client: OnceLock::new(), places: Semaphore::new(MAX_DOWNLOADS) }
+        Self { config: config.clone(), client: OnceLock::new(), places: FairLimit::new(MAX_DOWNLOADS) }
     }
 
     pub(super) fn allows(&self, url: &str) -> bool {
         self.config.allow(url).is_some()
     }
 
-    pub(super) fn begin(&self) -> Downloads<'_> {
-        Downloads { downloader: self, deadline: Instant::now() + TIME_LIMIT, place: None }
+    pub(super) fn begin<'a>(&'a self, tenant: &'a TenantId) -> Downloads<'a> {
+        Downloads { downloader: self, tenant, deadline: Instant::now() + TIME_LIMIT, place: None }
     }
 
     /// No error quotes the URL, which may have a signature.
@@ -99,16 +99,17 @@ impl Downloader {
 /// The downloads of one request, one after the other.
 pub(super) struct Downloads<'a> {
     downloader: &'a Downloader,
+    tenant: &'a TenantId,
     deadline: Instant,
     /// Taken for the first download.
-    place: Option<SemaphorePermit<'a>>,
+    place: Option<FairPermit<TenantId>>,
 }
 
 impl Downloads<'_> {
     pub(super) async fn get(&mut self, url: &str) -> Result<Bytes, ImageProblem> {
         let url = self.downloader.config.allow(url).ok_or(ImageProblem::HostNotAllowed)?;
         if self.place.is_none() {
-            self.place = Some(self.downloader.places.try_acquire().map_err(|_| ImageProblem::Busy)?);
+            self.place = Some(self.downloader.places.try_acquire(self.tenant, 1).ok_or(ImageProblem::Busy)?);
         }
         let data = timeout_at(self.deadline, self.downloader.get(&url)).await;
         data.unwrap_or_else(|_| Err(format!("it takes longer than {TIME_LIMIT:?}")))

@@ -7,6 +7,7 @@ mod download;
 mod file;
 
 use bytes::Bytes;
+use helixflow_model::TenantId;
 use helixflow_proto::convert::omission_note;
 use helixflow_proto::v1::{ChatImage, ChatInput};
 
@@ -37,9 +38,10 @@ impl ImageLoader {
     }
 
     /// Leaves only images that have their data and their media type.
-    pub(crate) async fn load(&self, chat: &mut ChatInput) -> Result<(), RequestError> {
+    pub(crate) async fn load(&self, chat: &mut ChatInput, tenant: &TenantId) -> Result<(), RequestError> {
         let question = chat.question();
-        let mut budget = Budget { images: MAX_IMAGES, bytes: MAX_TOTAL_BYTES, downloads: self.0.begin() };
+        let mut budget =
+            Budget { images: MAX_IMAGES, bytes: MAX_TOTAL_BYTES, downloads: self.0.begin(tenant) };
         for (index, turn) in
             chat.messages.iter_mut().enumerate().rev().filter(|(_, turn)| !turn.images.is_empty())
         {
@@ -105,7 +107,7 @@ mod tests {
 
     async fn load(messages: Vec<ChatTurn>) -> Result<Vec<(usize, String)>, String> {
         let mut chat = ChatInput { messages, ..ChatInput::default() };
-        ImageLoader::default().load(&mut chat).await.map_err(|error| error.message)?;
+        ImageLoader::default().load(&mut chat, &TenantId::default()).await.map_err(|error| error.message)?;
         Ok(chat.messages.into_iter().map(|turn| (turn.images.len(), turn.content)).collect())
     }
 

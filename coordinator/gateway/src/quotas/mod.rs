@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::WallClock;
-use helixflow_model::UnixMillis;
+use helixflow_model::{FairLimit, TenantId, UnixMillis};
 use helixflow_policy::quotas::{ExemptResumes, Level, QuotaExceeded, QuotaKind, Shares};
 use helixflow_policy::state::{ClusterState, Consumer, Month, Quota};
 use helixflow_proto::context::CallContext;
@@ -76,6 +76,8 @@ pub struct Quotas {
     shares: Mutex<Shares>,
     resumes: Mutex<ExemptResumes>,
     waiting: mpsc::Sender<Waiting>,
+    /// The places in `waiting`, which has room for this limit's reserve.
+    places: FairLimit<TenantId>,
     redis: Option<Arc<RedisCounters>>,
 }
 
@@ -87,7 +89,7 @@ impl Quotas {
         redis: Option<Arc<RedisCounters>>,
     ) -> (Arc<Self>, mpsc::Receiver<Waiting>) {
         let (waiting, asked) = mpsc::channel(MAX_WAITING);
-        let origin = Instant::now();
+        let (origin, places) = (Instant::now(), FairLimit::new(MAX_WAITING * 2 / 3));
         (
             Arc::new(Self {
                 state,
@@ -96,6 +98,7 @@ impl Quotas {
                 shares: Mutex::default(),
                 resumes: Mutex::default(),
                 waiting,
+                places,
                 redis,
             }),
             asked,
@@ -136,8 +139,8 @@ impl Quotas {
         }
         let admitted = match (self.check_month(&quotas, &state), &self.redis) {
             (Err(exceeded), _) => Err(exceeded),
-            (Ok(()), Some(redis)) => self.count_in_redis(redis, quotas).await?,
-            (Ok(()), None) => self.take_shares(quotas).await?,
+            (Ok(()), Some(redis)) => self.count_in_redis(redis, quotas, &context.tenant).await?,
+            (Ok(()), None) => self.take_shares(quotas, &context.tenant).await?,
         };
         admitted.map_err(|exceeded| {
             let kind: &'static str = exceeded.kind.into();
@@ -162,6 +165,7 @@ impl Quotas {
         self: &Arc<Self>,
         redis: &Arc<RedisCounters>,
         quotas: AppliedQuotas,
+        tenant: &TenantId,
     ) -> Result<Result<Admission, QuotaExceeded>, RequestError> {
         let place = match redis.admit(&quotas).await {
             Ok(Ok(place)) => Some(place),
@@ -172,7 +176,7 @@ impl Quotas {
                 return Err(RequestError::new(Reason::QuotaUnknown, text));
             }
             Err(OnRedisFailure::Shares) => {
-                let admitted = self.take_shares(Arc::clone(&quotas)).await;
+                let admitted = self.take_shares(Arc::clone(&quotas), tenant).await;
                 if let Ok(Ok(_)) = &admitted {
                     redis.miss(&quotas, Used { requests: 1, tokens: 0 });
                 }
@@ -191,6 +195,7 @@ impl Quotas {
     async fn take_shares(
         self: &Arc<Self>,
         quotas: AppliedQuotas,
+        tenant: &TenantId,
     ) -> Result<Result<Admission, QuotaExceeded>, RequestError> {
         let taken = self.shares.lock().admit(&quotas, self.now());
         match taken {
@@ -200,11 +205,14 @@ impl Quotas {
         }
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { quotas, since: Instant::now(), answer };
-        self.waiting.try_send(waiting).map_err(|_| {
-            let text =
-                format!("{MAX_WAITING} requests are already waiting for a quota check: try again shortly");
-            RequestError::new(Reason::QueueFull, text)
-        })?;
+        let full = || {
+            RequestError::new(
+                Reason::QueueFull,
+                "too many requests are waiting for a quota check: try again shortly",
+            )
+        };
+        let _place = self.places.try_acquire(tenant, 1).ok_or_else(full)?;
+        self.waiting.try_send(waiting).map_err(|_| full())?;
         answered.await.map_err(|_| {
             RequestError::new(
                 Reason::Draining,

@@ -82,7 +82,7 @@ async fn a_deadline_ends_a_call_whose_request_never_arrives() {
     let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
     let never = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>());
     let call = http::Request::post("/helixflow.v1.InferenceService/Generate").header("grpc-timeout", "1S");
-    let call = call.body(Body::new(never)).expect("a request");
+    let call = call.extension(helixflow_model::Peer::Unchecked).body(Body::new(never)).expect("a request");
     let reply = context_layer(Trust::Clients).layer(gateway.routes.clone()).oneshot(call);
     let Ok(reply) = timeout(Duration::from_secs(2), reply).await.expect("an answer in time");
     let late = Status::from_header_map(reply.headers()).expect("an error");

@@ -25,14 +25,15 @@ mod usage;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, to_bytes};
+use axum::middleware::AddExtension;
+use axum::{Extension, Router};
 use helixflow_env::Env;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_model::{
     Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange, LoadReport, ModelId,
-    ModelSpec, NodeId, NodeReport, NumericsClass, Region, ReplicaId, RequestId, Requirements, ShardPhase,
-    ShardReport,
+    ModelSpec, NodeId, NodeReport, NumericsClass, Peer, Region, ReplicaId, RequestId, Requirements,
+    ShardPhase, ShardReport,
 };
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
@@ -207,8 +208,12 @@ impl TestGateway {
     }
 
     /// Returns a client without a transport, which would enforce the deadline itself.
-    fn client_without_transport(&self) -> InferenceServiceClient<ContextService<GatewayRoutes>> {
-        InferenceServiceClient::new(context_layer(Trust::Clients).layer(self.routes.clone()))
+    fn client_without_transport(
+        &self,
+    ) -> InferenceServiceClient<AddExtension<ContextService<GatewayRoutes>, Peer>> {
+        InferenceServiceClient::new(
+            Extension(Peer::Unchecked).layer(context_layer(Trust::Clients).layer(self.routes.clone())),
+        )
     }
 
     fn open_inference(&self) -> GrpcInferenceServiceClient<Channel> {
@@ -238,7 +243,8 @@ impl TestGateway {
     }
 
     async fn send(&self, request: http::Request<Body>) -> (http::response::Parts, String) {
-        let service = context_layer(Trust::Clients).layer(self.http.clone());
+        let service =
+            Extension(Peer::Unchecked).layer(context_layer(Trust::Clients).layer(self.http.clone()));
         let (head, body) = service.oneshot(request).await.expect("a reply").into_parts();
         let body = to_bytes(Body::new(body), usize::MAX).await.expect("a body");
         (head, String::from_utf8(body.into()).expect("UTF-8"))

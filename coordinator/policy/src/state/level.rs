@@ -24,13 +24,15 @@ pub const NAMED_FIELDS: FeatureLevel = FeatureLevel(5);
 const GPU_OWNERSHIP: FeatureLevel = FeatureLevel(6);
 /// The state has deployments, versions have launch options, and nodes have labels.
 const DEPLOYMENTS: FeatureLevel = FeatureLevel(7);
-/// Tenants have a highest priority.
+/// Tenants have a highest priority, join tokens can name an admin, and API keys can be read-only.
 const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
+            Self::AddJoinToken { token, .. } if token.name.is_some() => ACCESS_LIMITS,
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
             Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => DEPLOYMENTS,
             Self::AddVersion { settings: Some(settings), .. } if !settings.node_selector.is_empty() => {

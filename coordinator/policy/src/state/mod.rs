@@ -337,6 +337,7 @@ impl ClusterState {
                 peer_uuids,
                 chunks: Vec::new(),
                 holders: Vec::new(),
+                regions: self.version_settings(&replica.model).regions.iter().cloned().collect(),
                 gpus: gpus.set.ids(inventory).cloned().collect(),
                 gpu_share: gpus.share,
             }

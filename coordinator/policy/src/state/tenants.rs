@@ -32,6 +32,9 @@ pub struct Key {
     pub digest: KeyDigest,
     /// The time from which it is refused; `None` for never.
     pub expires: Option<UnixMillis>,
+    /// Whether it permits reading the state of the cluster instead of inference.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// The SHA-256 of a key's secret.

@@ -68,6 +68,9 @@ pub struct JoinToken {
     pub role: Role,
     /// The only region in which it may join; any by default.
     pub region: Option<Region>,
+    /// The name of the admin who joins with it; by default the admin chooses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// How often it can still be used.
     pub uses: u32,
     /// When it ends.

@@ -272,7 +272,7 @@ fn any_change_of_trust() -> impl Strategy<Value = Command> {
         }),
         (0..3_u8, role, prop::option::of(any_region()), 0..3_u32).prop_map(
             move |(secret, role, region, uses)| {
-                let token = JoinToken { role, region, uses, expires: UnixMillis(u64::MAX) };
+                let token = JoinToken { name: None, role, region, uses, expires: UnixMillis(u64::MAX) };
                 Command::AddJoinToken { digest: digest(secret), token }
             }
         ),
@@ -343,7 +343,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         3 => any_rule_for_tenants(),
         2 => (any_key_id(), any_tenant(), 0..3_u8).prop_map(|(id, tenant, secret)| Command::PutKey {
             id,
-            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None },
+            key: Key { tenant, digest: KeyDigest([secret; 32]), expires: None, read_only: false },
         }),
         1 => any_key_id().prop_map(|id| Command::RemoveKey { id }),
         1 => Just(Command::OpenSession),

@@ -56,8 +56,13 @@ fn a_join_token_is_valid_as_often_as_long_and_where_it_says() {
     let region = |name: &str| Some(Region::new(name).expect("a valid name"));
     let mut state = cluster(&[]);
     register(&mut state, 1, "a");
-    let token =
-        JoinToken { role: Role::Coordinator, region: region("eu-1"), uses: 2, expires: UnixMillis(100) };
+    let token = JoinToken {
+        name: None,
+        role: Role::Coordinator,
+        region: region("eu-1"),
+        uses: 2,
+        expires: UnixMillis(100),
+    };
     assert_eq!(
         apply(&mut state, 1, Command::AddJoinToken { digest: DIGEST, token: token.clone() }),
         CommandOutcome::Applied
@@ -117,7 +122,7 @@ fn no_secret_survives_an_emergency_rotation() {
     for name in ["a", "b"] {
         add_authority(&mut state, name, 1);
     }
-    let token = JoinToken { role: Role::Node, region: None, uses: 1, expires: UnixMillis(100) };
+    let token = JoinToken { name: None, role: Role::Node, region: None, uses: 1, expires: UnixMillis(100) };
     let secret = helixflow_policy::state::StreamSecret([1; 32]);
     for command in [
         Command::CloseCluster,

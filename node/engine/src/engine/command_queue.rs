@@ -85,12 +85,13 @@ impl CommandQueue {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
         let waiting = state.commands.submitted.len() + state.load.queued as usize;
-        // There is as much room again for continued answers, which somebody reads already, and for tenants with few requests, so that no other
-        // one keeps them out.
+        // There is as much room again for continued answers, which somebody reads already, and once more for tenants with few
+        // requests, so that no other tenant keeps them out.
         let is_new = request.generated.iter().all(Vec::is_empty);
         let own = state.waiting.entry(request.salt).or_default();
         let has_few = *own < (self.limit / FEW_SHARE).max(1);
-        if waiting >= if is_new && !has_few { self.limit } else { self.limit * 2 } {
+        let shares = if has_few { 3 } else { 1 + usize::from(!is_new) };
+        if waiting >= self.limit * shares {
             return Err(SubmitError::QueueFull { waiting, limit: self.limit });
         }
         *own += 1;

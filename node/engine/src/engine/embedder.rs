@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use helixflow_model::{LoadReport, TokenId};
+use helixflow_model::{FairLimit, FairPermit, LoadReport, TokenId};
 use parking_lot::Mutex;
 
 use super::pace::{Throttle, Unthrottled, delay_after_step};
@@ -21,11 +21,12 @@ use super::worker::now;
 use super::{EngineProgress, SubmitError};
 use crate::compute::ComputeError;
 use crate::compute::cpu::{Encoder, EncoderParameters, STEP_TEXTS};
+use crate::kv::CacheSalt;
 use crate::lower_priority;
 use crate::schedule::{RequestFailure, RequestNumber, StepStats};
 
 /// The most requests at a time: with more, clients would time out.
-const MAX_REQUESTS: u32 = 256;
+const MAX_REQUESTS: usize = 256;
 /// The most tokens of all requests together, in 4 MiB; an idle engine takes a request of any length.
 const MAX_TOKENS: usize = 1 << 20;
 
@@ -88,29 +89,29 @@ enum Command {
 #[derive(Default)]
 struct State {
     next_number: u64,
-    /// Requests that have not ended, and the length of their texts when they began.
+    /// Requests that have not ended.
     requests: u32,
-    tokens: usize,
     rate: TokenRate,
     progress: EngineProgress,
     failure: Option<RequestFailure>,
     is_draining: bool,
 }
 
+/// A request's part of the limits on requests and on tokens.
+type Permits = (FairPermit<CacheSalt>, FairPermit<CacheSalt>);
+
 /// The sink of a request, which counts as open until this is dropped.
 struct OpenRequest {
     sink: EmbeddingSink,
     /// Texts that are not computed yet.
     left: usize,
-    tokens: usize,
+    _permits: Option<Permits>,
     state: Arc<Mutex<State>>,
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let mut state = self.state.lock();
-        state.requests -= 1;
-        state.tokens -= self.tokens;
+        self.state.lock().requests -= 1;
     }
 }
 
@@ -132,6 +133,8 @@ impl Drop for EmbeddingHandle {
 pub struct Embedder {
     commands: Sender<Command>,
     state: Arc<Mutex<State>>,
+    requests: FairLimit<CacheSalt>,
+    tokens: FairLimit<CacheSalt>,
     parameters: EncoderParameters,
     /// The longest text in tokens.
     context: usize,
@@ -159,27 +162,32 @@ impl Embedder {
             lower_priority();
             worker.run();
         })?;
-        Ok(Self { commands, state, parameters, context, thread: Mutex::new(Some(thread)) })
+        let (requests, tokens) = (FairLimit::new(MAX_REQUESTS), FairLimit::new(MAX_TOKENS));
+        Ok(Self { commands, state, requests, tokens, parameters, context, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Queues a request. One that checks the health of the engine is let in while it is full.
+    /// Queues a request. A health check has no tenant, and is admitted while the engine is full.
     pub fn embed(
         &self,
         texts: Vec<Vec<TokenId>>,
         sink: EmbeddingSink,
-        is_check: bool,
+        tenant: Option<CacheSalt>,
     ) -> Result<EmbeddingHandle, SubmitError> {
         check_texts(&texts, self.context, self.parameters.vocab_size)?;
         let tokens = texts.iter().map(Vec::len).sum();
-        let number = self.enter(tokens, is_check)?;
-        let open = OpenRequest { sink, left: texts.len(), tokens, state: Arc::clone(&self.state) };
+        let (number, permits) = self.enter(tokens, tenant)?;
+        let open = OpenRequest { sink, left: texts.len(), _permits: permits, state: Arc::clone(&self.state) };
         if self.commands.send(Command::Embed(number, texts.into(), open)).is_err() {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
         Ok(EmbeddingHandle { number, commands: self.commands.clone() })
     }
 
-    fn enter(&self, tokens: usize, is_check: bool) -> Result<RequestNumber, SubmitError> {
+    fn enter(
+        &self,
+        tokens: usize,
+        tenant: Option<CacheSalt>,
+    ) -> Result<(RequestNumber, Option<Permits>), SubmitError> {
         let mut state = self.state.lock();
         if let Some(failure) = &state.failure {
             return Err(SubmitError::Stopped(failure.clone()));
@@ -187,15 +195,13 @@ impl Embedder {
         if state.is_draining {
             return Err(SubmitError::Stopped(RequestFailure::ShutDown));
         }
-        let is_too_long = state.requests > 0 && state.tokens + tokens > MAX_TOKENS;
-        if !is_check && (state.requests >= MAX_REQUESTS || is_too_long) {
-            let (waiting, limit) = (state.requests as usize, MAX_REQUESTS as usize);
-            return Err(SubmitError::QueueFull { waiting, limit });
-        }
+        let full = || SubmitError::QueueFull { waiting: state.requests as usize, limit: MAX_REQUESTS };
+        let acquire =
+            |tenant| self.requests.try_acquire(&tenant, 1).zip(self.tokens.try_acquire(&tenant, tokens));
+        let permits = tenant.map(|tenant| acquire(tenant).ok_or_else(full)).transpose()?;
         state.requests += 1;
-        state.tokens += tokens;
         state.next_number += 1;
-        Ok(RequestNumber(state.next_number))
+        Ok((RequestNumber(state.next_number), permits))
     }
 
     /// Returns the longest text in tokens.

@@ -12,6 +12,9 @@ impl Scheduler {
     /// A continued choice that already has all its tokens ends here.
     pub fn admit(&mut self, deliver: Deliver<'_>) {
         self.extend_reservations();
+        if !self.admit_smaller_tenants() {
+            return;
+        }
         let keys: Vec<SequenceKey> = self.waiting.keys().copied().collect();
         for key in keys {
             if let Some(finish) = self.finish(key) {
@@ -33,25 +36,29 @@ impl Scheduler {
             }
         }
         for key in preempted {
-            let Some(mut running) = self.running.remove(&key) else { continue };
+            let Some(running) = self.running.get_mut(&key) else { continue };
             // The pages of the sequences before it may be enough for this one.
-            if self.pool.reserve(&mut running.table, running.history.tokens().len()) {
-                self.running.insert(key, running);
-                continue;
+            if !self.pool.reserve(&mut running.table, running.history.tokens().len()) {
+                self.preempt(key);
             }
-            self.pool.release(running.table);
-            running.history.is_preempted = true;
-            self.waiting.insert(key, running.history);
         }
     }
 
+    /// Returns a running sequence to the queue, and frees its pages.
+    pub(super) fn preempt(&mut self, key: SequenceKey) {
+        let Some(mut running) = self.running.remove(&key) else { return };
+        self.pool.release(running.table);
+        running.history.is_preempted = true;
+        self.waiting.insert(key, running.history);
+    }
+
     /// Returns why a continued choice that already has all its tokens has ended.
-    fn finish(&self, key: SequenceKey) -> Option<FinishReason> {
+    pub(super) fn finish(&self, key: SequenceKey) -> Option<FinishReason> {
         self.waiting.get(&key)?.finish(&self.requests.get(&key.request)?.stop_conditions)
     }
 
     /// Returns whether the request's first choice is still computing the prompt pages that this one will share, or scores the prompt.
-    fn waits_for_prompt(&self, key: SequenceKey) -> bool {
+    pub(super) fn waits_for_prompt(&self, key: SequenceKey) -> bool {
         let leader = key.leader();
         if key == leader {
             return false;
@@ -63,7 +70,7 @@ impl Scheduler {
     }
 
     /// Moves a sequence into the batch. Returns false if there are not enough free pages.
-    fn try_admit(&mut self, key: SequenceKey) -> bool {
+    pub(super) fn try_admit(&mut self, key: SequenceKey) -> bool {
         let (Some(history), Some(request)) = (self.waiting.get(&key), self.requests.get_mut(&key.request))
         else {
             return true;

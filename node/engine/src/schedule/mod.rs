@@ -23,6 +23,7 @@ mod request;
 mod results;
 mod scheduler;
 mod sequence;
+mod tenants;
 mod turns;
 
 pub use draft::{Drafter, NgramDrafter};

@@ -83,6 +83,8 @@ pub struct Scheduler {
     /// For each priority.
     pub(super) turns: BTreeMap<u8, Turns>,
     pub(super) running: BTreeMap<SequenceKey, Running>,
+    /// The tenants by their last turn at the rows for prompts, the earliest first.
+    pub(super) prefilled: Vec<CacheSalt>,
     pub(super) sampler: Sampler,
     pub(super) output: Output,
     /// The rows of the batches that are under way, the oldest first.
@@ -101,6 +103,7 @@ impl Scheduler {
             waiting: BTreeMap::new(),
             turns: BTreeMap::new(),
             running: BTreeMap::new(),
+            prefilled: Vec::new(),
             sampler: Sampler::default(),
             output: Output::default(),
             under_way: VecDeque::new(),
@@ -218,13 +221,16 @@ impl Scheduler {
         let shares = (self.running.len() / compute.overlap_rows().max(1)).min(compute.depth());
         let share = self.running.len().div_ceil(shares.max(1));
         let pending = self.running.iter().map(|(&key, running)| (key, running.pending()));
-        let pending: Vec<(SequenceKey, usize)> = pending.filter(|(_, rows)| *rows > 0).take(share).collect();
+        let mut pending: Vec<(SequenceKey, usize)> =
+            pending.filter(|(_, rows)| *rows > 0).take(share).collect();
+        self.order_prompts(&mut pending);
         let mut spans = plan(&pending, self.budget);
         self.limit_scored_rows(&mut spans, compute.limits().logit_rows);
         let fewest = if self.under_way.is_empty() { 1 } else { compute.overlap_rows() };
         if spans.iter().map(|span| span.rows).sum::<usize>() < fewest {
             return Ok(false);
         }
+        self.record_prefill(&spans);
         let batch = self.add_drafts(spans, compute.limits());
         self.begin_rows(&batch, compute)?;
         for SequenceRows { span, .. } in &batch {

@@ -35,7 +35,7 @@ pub(super) struct TokenHistory {
     /// Only tracked if the request has a penalty.
     earlier: Option<EarlierTokens>,
     constraint: Option<Box<dyn TokenConstraint>>,
-    /// Whether the sequence has run, and has returned to the queue for lack of memory.
+    /// Whether the sequence has run, and has returned to the queue for lack of memory or for another tenant.
     pub(super) is_preempted: bool,
 }
 

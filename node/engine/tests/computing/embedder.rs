@@ -22,7 +22,7 @@ fn embedder() -> Embedder {
 fn embed(embedder: &Embedder, texts: Vec<Vec<TokenId>>) -> (EmbeddingHandle, Receiver<Embedding>) {
     let (sender, receiver) = channel();
     let sink = Box::new(move |embedding| sender.send(embedding).is_ok());
-    (embedder.embed(texts, sink, false).unwrap(), receiver)
+    (embedder.embed(texts, sink, Some(Default::default())).unwrap(), receiver)
 }
 
 #[test]
@@ -61,14 +61,16 @@ fn a_shutdown_ends_every_request_with_the_reason() {
     embedder.shutdown();
     assert!(matches!(embeddings.iter().last(), Some(Err(RequestFailure::ShutDown))));
     assert_eq!(embedder.load().active, 0);
-    let refused = embedder.embed(vec![text(9, 0)], Box::new(|_| true), false).err();
+    let refused = embedder.embed(vec![text(9, 0)], Box::new(|_| true), Some(Default::default())).err();
     assert_eq!(refused, Some(SubmitError::Stopped(RequestFailure::ShutDown)));
 }
 
 #[test]
 fn texts_that_the_model_cannot_take_are_refused_by_their_number() {
     let embedder = embedder();
-    let refusal = |bad: Vec<TokenId>| embedder.embed(vec![text(9, 0), bad], Box::new(|_| true), false).err();
+    let refusal = |bad: Vec<TokenId>| {
+        embedder.embed(vec![text(9, 0), bad], Box::new(|_| true), Some(Default::default())).err()
+    };
     assert_eq!(refusal(text(0, 0)), Some(TextRefusal::Empty { text: 1 }.into()));
     // The context of the model's description, which is shorter than that of its file.
     assert_eq!(refusal(text(201, 0)), Some(TextRefusal::TooLong { text: 1, context: 200 }.into()));

@@ -122,3 +122,36 @@ fn a_continued_answer_goes_first() {
     let order = order_of(|request| Request { generated: vec![vec![TokenId(5)]], ..request });
     assert!(order.iter().position(|number| *number == 8) < Some(4), "{order:?}");
 }
+
+#[test]
+fn a_tenant_gets_its_first_token_in_one_step_whatever_another_has_sent() {
+    for generated in [Vec::new(), vec![vec![TokenId(5)]]] {
+        for length in [2, 100] {
+            let run = |is_disturbed: bool| {
+                let mut test_scheduler = TestScheduler::new(AMPLE_LIMITS, Budget::new(AMPLE_LIMITS, 4, 8));
+                let flood = |family| Request {
+                    generated: generated.clone(),
+                    ..request(prompt(family, length), warm(30))
+                };
+                let numbers: Vec<RequestNumber> =
+                    (0..8).map(|family| test_scheduler.submit(flood(family))).collect();
+                while test_scheduler.events[&numbers[0]].tokens.is_empty() {
+                    test_scheduler.step();
+                }
+                if is_disturbed {
+                    let quiet = test_scheduler
+                        .submit(Request { salt: CacheSalt(2), ..request(prompt(9, 5), warm(5)) });
+                    test_scheduler.step();
+                    assert!(
+                        !test_scheduler.events[&quiet].tokens.is_empty(),
+                        "behind prompts of {length} tokens"
+                    );
+                }
+                test_scheduler.finish();
+                test_scheduler.assert_all_pages_free();
+                numbers.iter().map(|number| test_scheduler.events[number].tokens.clone()).collect::<Vec<_>>()
+            };
+            assert_eq!(run(true), run(false), "a sequence that has yielded its slot has other tokens");
+        }
+    }
+}

@@ -140,10 +140,12 @@ fn a_full_queue_refuses_requests() {
     assert_eq!((engine.load().active, engine.load().queued), (1, 2));
     let continued = Request { generated: vec![vec![TokenId(5)]], ..request(prompt(1, 5), warm(2)) };
     engine.submit(continued, sink().0).map(drop).expect("room for an answer that began elsewhere");
+    let continued = Request { generated: vec![vec![TokenId(5)]], ..request(prompt(1, 5), warm(2)) };
+    engine.submit(continued, sink().0).map(drop).expect("room for a second one, which fills that room");
     let other = Request { salt: CacheSalt(2), ..request(prompt(1, 5), warm(2)) };
     let waits = engine.submit(other.clone(), sink().0).expect("room for another tenant");
     let many = engine.submit(other, sink().0).map(drop).expect_err("but not for many of its requests");
-    assert_eq!(many, SubmitError::QueueFull { waiting: 4, limit: 2 });
+    assert_eq!(many, SubmitError::QueueFull { waiting: 5, limit: 2 });
     drop(waits);
     control.allow_step();
     control.wait_for_step();
