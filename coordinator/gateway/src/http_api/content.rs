@@ -35,7 +35,19 @@ pub(super) struct ContentPart {
 #[serde(untagged)]
 enum ImageUrl {
     Plain(String),
-    Object { url: String },
+    Object {
+        #[serde(default)]
+        url: Option<String>,
+    },
+}
+
+impl ImageUrl {
+    fn into_url(self) -> Option<String> {
+        match self {
+            Self::Plain(url) => Some(url),
+            Self::Object { url } => url,
+        }
+    }
 }
 
 impl Content {
@@ -53,10 +65,7 @@ impl ContentPart {
         match self.kind.as_str() {
             "reasoning" | "reasoning_text" | "summary_text" => turn.push_reasoning(&text),
             kind if kind.ends_with("text") || kind == "refusal" => turn.push_text(&text),
-            kind => turn.push_image(
-                kind,
-                self.image_url.map(|(ImageUrl::Plain(url) | ImageUrl::Object { url })| url),
-            ),
+            kind => turn.push_image(kind, self.image_url.and_then(ImageUrl::into_url)),
         }
     }
 }

@@ -148,17 +148,18 @@ impl Progress<'_> {
         targets
     }
 
-    /// Divides the replicas that stay among the old versions, the oldest first: first the serving replicas, then the others. There
-    /// are several if a rollout has interrupted another.
+    /// Divides the replicas that stay among the old versions, the oldest first: first the serving replicas, then the starting
+    /// ones, whose GPUs another model would take, then the others. There are several if a rollout has interrupted another.
     fn allot(&self, mut left: u32) -> Vec<u32> {
         let mut counts = vec![0; self.versions.len()];
-        let limits: [fn(&OldVersion<'_>) -> u32; 2] = [
+        let limits: [fn(&OldVersion<'_>) -> u32; 3] = [
             |version| version.replicas.min(version.health.ready + version.health.unknown),
+            |version| version.replicas.min(version.health.placed),
             |version| version.replicas,
         ];
         for limit in limits {
             for (version, count) in self.versions.iter().rev().zip(&mut counts) {
-                let more = (limit(version) - *count).min(left);
+                let more = limit(version).saturating_sub(*count).min(left);
                 (*count, left) = (*count + more, left - more);
             }
         }

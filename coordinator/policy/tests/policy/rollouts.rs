@@ -58,6 +58,18 @@ proptest! {
 }
 
 #[test]
+fn a_waiting_model_gets_no_gpu_of_a_rollout_at_whichever_moment_that_is_interrupted() {
+    for interrupted in 0..45 {
+        let mut fleet = serving(&[4, 4], 8);
+        fleet.deploy("waiting", settings("1", 1, 1));
+        fleet.deploy("m", with(unavailable(2), settings("2", 8, 1)));
+        (0..interrupted).for_each(|_| fleet.tick());
+        fleet.deploy("m", with(unavailable(2), settings("3", 8, 1)));
+        assert_eq!(fleet.settle(), "8 m@3", "interrupted after {interrupted} ticks");
+    }
+}
+
+#[test]
 fn spare_gpus_keep_every_replica_available_if_none_may_be_missing() {
     let mut fleet = serving(&[5], 4);
     fleet.deploy("m", with(unavailable(0), settings("2", 4, 1)));
