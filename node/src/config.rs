@@ -99,6 +99,9 @@ pub struct NodeConfig {
     /// `engines = ["vllm"]`, `"sglang"` or `"llama-server"`.
     #[serde(default, deserialize_with = "read_engines")]
     pub engines: Vec<EngineConfig>,
+    /// The unprivileged user that attached engines run as, without the node's credentials. The default is the node's own user.
+    #[serde(default)]
+    pub engine_user: Option<String>,
     /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,

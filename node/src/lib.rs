@@ -19,7 +19,9 @@ mod run;
 mod shard;
 pub mod weights;
 
-pub use attached::{Dialect, EngineConfig, GUARD_ARGUMENTS, RendererChoice, run_engine_guard};
+pub use attached::{
+    DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, RendererChoice, run_engine_guard,
+};
 pub use config::{NodeConfig, Processor};
 pub use describe::{DescribeError, ModelDescription, describe, describe_on_hub};
 pub use device::SimulatedConfig;

@@ -315,11 +315,19 @@ impl TestCluster {
     /// When one does not start.
     pub fn configure_coordinators(&self, line: &str) -> Result<()> {
         for process in self.record()?.processes.iter().filter(|process| process.role == "coordinator") {
-            let config = self.data_dir.join(&process.id).join("config.toml");
-            std::fs::write(&config, format!("{line}\n{}", std::fs::read_to_string(&config)?))?;
-            self.restart(&process.id)?;
+            self.configure(&process.id, line)?;
         }
         Ok(())
+    }
+
+    /// Adds a line to the configuration of a process, and restarts the process.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn configure(&self, id: &str, line: &str) -> Result<()> {
+        let config = self.data_dir.join(id).join("config.toml");
+        std::fs::write(&config, format!("{line}\n{}", std::fs::read_to_string(&config)?))?;
+        self.restart(id)
     }
 
     /// Stops the process with this id by SIGSTOP, so that it keeps its connections and answers nothing, or lets it go on.

@@ -10,6 +10,7 @@ use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_env::net::{GrpcPort, TlsConfig, check_advertised};
 use helixflow_model::{ClusterId, CoordinatorId, Region};
+use helixflow_node::{DEFAULT_ENGINE_USER, EngineUser};
 use serde_json::{Value, json};
 
 use crate::context::ca;
@@ -187,7 +188,7 @@ impl MachineOptions {
     /// Returns the configuration of a node.
     pub(crate) fn node(&self, files: &MachineFiles, member: &Member<'_>) -> anyhow::Result<String> {
         let port = self.port.unwrap_or(NODE_PORT);
-        let file = json!({
+        let mut file = json!({
             "cluster": member.cluster,
             "region": member.region,
             "coordinators": member.coordinators,
@@ -196,6 +197,9 @@ impl MachineOptions {
             "http": { "listen": format!("127.0.0.1:{}", port + PORT_STEP) },
             "tls": files.tls(),
         });
+        if files.is_service && EngineUser::find(DEFAULT_ENGINE_USER).is_ok() {
+            file["engine_user"] = json!(DEFAULT_ENGINE_USER);
+        }
         toml::to_string(&file).context("encoding the configuration")
     }
 }

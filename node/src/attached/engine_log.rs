@@ -13,8 +13,9 @@ const LAST_LINES: usize = 3;
 /// The most characters of the log in a status.
 const SHOWN_CHARACTERS: usize = 500;
 
-/// The beginnings of errors that are not Python exceptions: pydantic's details, and those of llama.cpp.
-const ERROR_STARTS: [&str; 3] = ["Value error, ", "error loading model: ", "failed to allocate "];
+/// The beginnings of errors that are not Python exceptions: pydantic's details, those of llama.cpp, and the guard's.
+const ERROR_STARTS: [&str; 4] =
+    ["Value error, ", "error loading model: ", "failed to allocate ", "helixflow: starting "];
 /// Parts of lines whose error is harmless, or only follows from another one.
 const NOT_CAUSES: [&str; 8] = [
     "WARNING",
@@ -27,7 +28,7 @@ const NOT_CAUSES: [&str; 8] = [
     "died unexpectedly",
 ];
 /// Phrases of errors, in lower case, with the next step for each kind. The first match counts.
-const ADVICE: [(&[&str], &str); 5] = [
+const ADVICE: [(&[&str], &str); 6] = [
     (
         &["custom code", "trust_remote_code", "trust-remote-code"],
         "the model runs its own Python code; if you trust it, add --trust-remote-code to the engine's command",
@@ -48,6 +49,7 @@ const ADVICE: [(&[&str], &str); 5] = [
         &["unknown model architecture", "are not supported for now", "does not recognize this architecture"],
         "update the engine",
     ),
+    (&["permission denied"], "let the node's engine_user read the engine's program and the model's files"),
 ];
 
 /// The part of a log that one run of an engine writes.
@@ -166,6 +168,7 @@ mod tests {
             ),
             ("Value error, The repository /m contains custom code which must be executed", "the model runs"),
             ("error loading model: unknown model architecture: 'new'", "update the engine"),
+            ("helixflow: starting /opt/vllm: Permission denied (os error 13)", "let the node's engine_user"),
             ("OSError: [Errno 98] Address already in use", "the last error"),
         ] {
             let explanation = after_vllm(cause);

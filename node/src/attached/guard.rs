@@ -7,7 +7,7 @@
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread::Builder;
 use std::time::Duration;
@@ -17,18 +17,27 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
 };
 
-/// The arguments with which this binary becomes a guard, before the engine's program and its arguments.
-pub const GUARD_ARGUMENTS: [&str; 3] = ["node", "run-engine", "--"];
+use super::user::EngineUser;
+
 /// How long an engine may take to end by itself. Its requests have ended before that.
 const GRACE: Duration = Duration::from_secs(5);
 /// How often ended processes are collected.
 const POLL: Duration = Duration::from_millis(50);
 
+/// Returns the arguments with which this binary becomes a guard, before the engine's program and its arguments.
+pub(super) fn guard_arguments(user: Option<&EngineUser>) -> Vec<&str> {
+    let user = user.into_iter().flat_map(|user| ["--user", user.name()]);
+    ["node", "run-engine"].into_iter().chain(user).chain(["--"]).collect()
+}
+
 /// Runs an engine until it ends or this process's input does. Returns how the engine ended, once no process of it is left.
 ///
 /// # Errors
 /// When the engine cannot be started.
-pub fn run_engine_guard(mut command: impl Iterator<Item = OsString>) -> io::Result<ExitStatus> {
+pub fn run_engine_guard(
+    mut command: impl Iterator<Item = OsString>,
+    user: Option<&EngineUser>,
+) -> io::Result<ExitStatus> {
     let program = command.next().ok_or_else(|| io::Error::other("no program is given"))?;
     set_child_subreaper(Some(getpid()))?;
     let (stop, stopped) = channel();
@@ -38,9 +47,19 @@ pub fn run_engine_guard(mut command: impl Iterator<Item = OsString>) -> io::Resu
         // The receiver is gone once the engine has ended.
         let _ = stop.send(());
     })?;
-    let child = Command::new(program).args(command).stdin(Stdio::null()).process_group(0).spawn()?;
+    let child = spawn(Command::new(program).args(command).stdin(Stdio::null()).process_group(0), user)?;
     let engine = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     Ok(supervise(engine, &stopped))
+}
+
+/// Starts the engine. Only a short-lived thread changes its credentials, so the guard keeps its own and the engine cannot kill it.
+fn spawn(command: &mut Command, user: Option<&EngineUser>) -> io::Result<Child> {
+    let Some(user) = user else { return command.spawn() };
+    std::thread::scope(|scope| {
+        let thread =
+            Builder::new().spawn_scoped(scope, || user.switch_thread().and_then(|()| command.spawn()))?;
+        thread.join().map_err(|_| io::Error::other("the thread that starts the engine has panicked"))?
+    })
 }
 
 /// Waits for the end of the engine, which is ended after a stop, and then ends its other processes.

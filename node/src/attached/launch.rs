@@ -19,6 +19,7 @@ use super::dialect::{Dialect, EngineInfo};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
+use super::guard::guard_arguments;
 use super::log_names::LogNames;
 use super::parsers;
 use super::partial_tokens::PartialTokens;
@@ -29,6 +30,7 @@ use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::token_names::TokenNames;
 use super::traffic::Traffic;
+use super::user::EngineUser;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
@@ -45,6 +47,9 @@ pub(crate) struct AttachedEngines {
     env: Env,
     /// The folder of their logs and of the pinned model names.
     data_dir: PathBuf,
+    weights_dir: PathBuf,
+    /// The name of the user that engines run as.
+    user: Option<String>,
     threads: usize,
     stopping: Stopping,
     log_names: LogNames,
@@ -66,6 +71,8 @@ impl AttachedEngines {
             engines,
             env,
             data_dir,
+            weights_dir: config.weights_dir(),
+            user: config.engine_user.clone(),
             threads: config.threads(),
             stopping: Stopping::default(),
             log_names: LogNames::default(),
@@ -223,13 +230,19 @@ impl AttachedEngines {
         let name =
             self.log_names.take(&format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-")));
         let log = self.data_dir.join(&name.file);
+        let user = self.user.as_deref().map(EngineUser::find).transpose()?;
+        let base_environment = match &user {
+            Some(user) => user.prepare(&self.data_dir, &self.weights_dir, &shard.model)?,
+            None => std::env::vars_os().collect(),
+        };
         let command = EngineCommand {
             arguments,
+            base_environment,
             environment,
             log,
             held: (name, shard.gpu.and_then(DeviceAllocation::lease)),
         };
-        let guard = DriverProgram::this_binary(&super::GUARD_ARGUMENTS)?;
+        let guard = DriverProgram::this_binary(&guard_arguments(user.as_ref()))?;
         EngineProcess::start(&guard, command, self.stopping.clone())
     }
 

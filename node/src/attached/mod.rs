@@ -4,6 +4,7 @@
 //! config     which engines a node has
 //! selection  which of them runs a model; pure
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
+//! user       the unprivileged user that an engine runs as
 //! process    an engine's process, from the node's side
 //! engine_log why an engine has ended
 //! error      why an engine did not compute a request
@@ -49,11 +50,13 @@ mod selection;
 mod served_model;
 mod token_names;
 mod traffic;
+mod user;
 
 pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
 pub(crate) use engine::AttachedEngine;
-pub use guard::{GUARD_ARGUMENTS, run_engine_guard};
+pub use guard::run_engine_guard;
 pub(crate) use launch::{AttachedEngines, EngineShardFiles};
 pub(crate) use selection::EngineChoice;
+pub use user::{DEFAULT_ENGINE_USER, EngineUser};

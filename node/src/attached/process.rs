@@ -25,6 +25,8 @@ const SIGNAL_CODES: i32 = 128;
 /// The program to start.
 pub(super) struct EngineCommand {
     pub(super) arguments: Vec<String>,
+    /// The variables that the engine inherits.
+    pub(super) base_environment: Vec<(OsString, OsString)>,
     pub(super) environment: Vec<(String, OsString)>,
     pub(super) log: PathBuf,
     /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
@@ -57,7 +59,7 @@ impl EngineProcess {
         command: EngineCommand,
         stopping: Stopping,
     ) -> io::Result<Self> {
-        let EngineCommand { arguments, environment, log, held } = command;
+        let EngineCommand { arguments, base_environment, environment, log, held } = command;
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
@@ -65,6 +67,8 @@ impl EngineProcess {
         let child = Command::new(&guard.path)
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
+            .env_clear()
+            .envs(base_environment)
             .envs(guard.environment.iter().map(|(name, value)| (name, value)))
             .envs(environment)
             .stdin(Stdio::piped())

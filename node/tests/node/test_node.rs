@@ -122,6 +122,7 @@ pub(crate) fn metrics() -> PrometheusHandle {
 
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
+        engine_user: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

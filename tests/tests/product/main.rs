@@ -30,6 +30,7 @@ mod engine_agrees_with_transformers;
 mod engine_is_exact;
 mod engine_keeps_the_quality_of_f32;
 mod engine_reads_every_tensor_type;
+mod engines_run_unprivileged;
 mod engines_serve_what_nodes_cannot;
 mod errors_reach_sentry_without_personal_data;
 mod every_cluster_config_is_loaded;

@@ -96,6 +96,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
 /// Starts a node whose configuration names one coordinator; each start uses another port.
 fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
+        engine_user: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

@@ -17,7 +17,7 @@ use clap::ValueHint;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_node::device::{DriverPaths, run_driver_process};
-use helixflow_node::{NodeConfig, run_engine_guard, serve_device};
+use helixflow_node::{EngineUser, NodeConfig, run_engine_guard, serve_device};
 use helixflow_proto::v1::Duty;
 
 use crate::context::endpoint;
@@ -52,6 +52,9 @@ pub(crate) enum Command {
     /// Run an inference engine for the parent node, and terminate the processes that the engine leaves behind
     #[command(hide = true)]
     RunEngine {
+        /// The user that the engine runs as
+        #[arg(long)]
+        user: Option<String>,
         /// The program and its arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<OsString>,
@@ -71,14 +74,16 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
-        Command::RunEngine { command } => run_engine(command),
+        Command::RunEngine { user, command } => run_engine(user.as_deref(), command),
     }
 }
 
 /// Ends with the engine's exit code, or 128 plus the number of the signal that killed it.
-fn run_engine(command: Vec<OsString>) -> anyhow::Result<ExitCode> {
+fn run_engine(user: Option<&str>, command: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    let user = user.map(EngineUser::find).transpose()?;
     let program = command.first().map(|program| program.display().to_string()).unwrap_or_default();
-    let status = run_engine_guard(command.into_iter()).with_context(|| format!("starting {program}"))?;
+    let status = run_engine_guard(command.into_iter(), user.as_ref())
+        .with_context(|| format!("starting {program}"))?;
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)))
 }
