@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -14,6 +14,7 @@ const FILES: [&str; 15] = [
     "helixflow/v1/cluster.proto",
     "helixflow/v1/models.proto",
     "helixflow/v1/deployments.proto",
+    "helixflow/v1/operations.proto",
     "helixflow/v1/raft.proto",
     "helixflow/v1/identity.proto",
     "helixflow/v1/quotas.proto",

@@ -131,6 +131,7 @@ mod tests {
         };
         let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
         let slot = ShardSlot {
+            failures: Default::default(),
             requests: Arc::default(),
             desired: Arc::new(assignment),
             incarnation: Incarnation(5),

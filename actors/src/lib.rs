@@ -28,6 +28,7 @@ mod mailbox;
 mod membership;
 mod node;
 mod node_update;
+mod process;
 mod reconnect;
 mod reports;
 mod shard;

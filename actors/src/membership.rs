@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use helixflow_env::Env;
 use helixflow_model::NodeId;
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use tokio::sync::watch;
@@ -42,6 +43,9 @@ pub(crate) struct Membership {
     pub(crate) coordinators: watch::Receiver<Coordinators>,
     /// Whether the cluster drains this node.
     pub(crate) draining: watch::Sender<bool>,
+    /// The cluster's refusal while another process is the same node.
+    pub(crate) conflict: watch::Sender<Option<String>>,
+    pub(crate) started_unix_ms: u64,
     pub(crate) supervisor: Mailbox<MembershipEvent>,
     pub(crate) env: Env,
     pub(crate) status: ActorStatus,
@@ -61,6 +65,7 @@ impl Membership {
                     Ok(()) => Status::unavailable("the coordinator closed the stream"),
                     Err(status) => status,
                 };
+                self.note_conflict(&error);
                 let error = error.message();
                 tracing::info!(coordinator = %address, error, "cannot watch the desired state; asking the next coordinator");
                 self.status
@@ -68,6 +73,17 @@ impl Membership {
             }
             attempt = attempt.wrapping_add(1);
             tokio::time::sleep(reconnect.pause(started, &self.env)).await;
+        }
+    }
+
+    fn note_conflict(&self, error: &Status) {
+        if Reason::of(error).as_deref() == Some(Reason::DuplicateNode.as_str())
+            && self.conflict.send_replace(Some(error.message().to_owned())).is_none()
+        {
+            tracing::warn!(
+                error = error.message(),
+                "the cluster refuses this node until the other process has stopped"
+            );
         }
     }
 
@@ -84,9 +100,11 @@ impl Membership {
             memory_bytes: memory.0,
             boards: gpus.into_iter().map(Into::into).collect(),
             inventory: Some(inventory.into()),
+            started_unix_ms: self.started_unix_ms,
         };
         let joined =
             in_time(client.join_node(internal_request(&self.env, request.clone()))).await?.into_inner();
+        self.conflict.send_replace(None);
         self.supervisor.send(MembershipEvent::Joined(NodeId(joined.node)));
         let watch = internal_request(&self.env, v1::WatchNodeRequest { node: joined.node });
         let updates = in_time(client.watch_node(watch)).await?.into_inner();

@@ -17,6 +17,7 @@ use crate::host::ShardHost;
 use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::Mailbox;
+use crate::process::NodeProcess;
 use crate::reports::Reports;
 use crate::shard_table::ShardTable;
 use crate::supervisor::{
@@ -67,6 +68,7 @@ pub struct NodeActors<H: ShardHost> {
     tree: ActorTree,
     coordinators: watch::Receiver<Coordinators>,
     draining: watch::Receiver<bool>,
+    conflict: watch::Receiver<Option<String>>,
 }
 
 impl<H: ShardHost> NodeActors<H> {
@@ -90,7 +92,10 @@ impl<H: ShardHost> NodeActors<H> {
         let coordinators = watch::Sender::new(coordinators);
         let coordinators_watch = coordinators.subscribe();
         let (draining, draining_watch) = watch::channel(false);
+        let (conflict, conflict_watch) = watch::channel(None);
         let services = Services {
+            process: NodeProcess::start(&env, folder),
+            conflict,
             identity,
             coordinators,
             draining,
@@ -115,14 +120,12 @@ impl<H: ShardHost> NodeActors<H> {
             status,
             shutting_down: false,
         };
-        let (supervisor, task) = match Supervisor::<H>::spawn(None, Supervisor(PhantomData), state).await {
-            Ok(started) => started,
-            Err(error) => {
-                // GPUs that had started were killed, and now release their clock limits.
-                releases.recv().await;
-                return Err(error.into());
-            }
-        };
+        let started = Supervisor::<H>::spawn(None, Supervisor(PhantomData), state).await;
+        if started.is_err() {
+            // GPUs that had started were killed, and now release their clock limits.
+            releases.recv().await;
+        }
+        let (supervisor, task) = started?;
         Ok(Self {
             supervisor: Mailbox::new(&supervisor, &mailbox, convert::identity),
             supervisor_task: Some(task),
@@ -133,6 +136,7 @@ impl<H: ShardHost> NodeActors<H> {
             tree,
             coordinators: coordinators_watch,
             draining: draining_watch,
+            conflict: conflict_watch,
         })
     }
 
@@ -160,6 +164,11 @@ impl<H: ShardHost> NodeActors<H> {
     /// Returns whether the cluster drains this node, always the latest.
     pub fn draining(&self) -> watch::Receiver<bool> {
         self.draining.clone()
+    }
+
+    /// Returns the cluster's refusal while another process is the same node.
+    pub fn conflict(&self) -> watch::Receiver<Option<String>> {
+        self.conflict.clone()
     }
 
     /// Returns the actors and what each of them does.

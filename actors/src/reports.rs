@@ -60,6 +60,7 @@ mod tests {
             age: Duration::from_millis(40),
             gpus: Vec::new(),
             replicas: Vec::new(),
+            process: Default::default(),
         };
         let reports = watch::Sender::new(Some(TimedReport { report, at: Instant::now() }));
         let latest = Reports(reports.subscribe());

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use helixflow_control::DesiredShard;
 use helixflow_model::{
-    Fence, Incarnation, LoadReport, NumericsClass, ReplicaId, RequestCounts, ShardPhase, ShardReport,
+    FailedAttempts, Fence, Incarnation, LoadReport, NumericsClass, ReplicaId, RequestCounts, ShardPhase,
+    ShardReport,
 };
 
 use crate::host::{RunningShard, ShardStatusText};
@@ -31,6 +32,8 @@ pub struct ShardSlot<R> {
     pub running: Option<Arc<R>>,
     /// Counts across restarts of the shard, so that the requests which a crash fails are reported.
     pub requests: Arc<RequestCounter>,
+    /// The failures since the shard was last ready.
+    pub failures: FailedAttempts,
 }
 
 /// Counts the finished requests of a shard.
@@ -72,6 +75,7 @@ impl<R: RunningShard> ShardSlot<R> {
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
             takes_chat_input: true,
             requests: self.requests.counts(),
+            failures: self.failures.clone(),
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }

@@ -18,6 +18,7 @@ use crate::gpu::Readings;
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
 use crate::mailbox::Envelope;
+use crate::process::NodeProcess;
 use crate::reports::TimedReport;
 use crate::shard_table::{ShardSlot, ShardTable};
 use crate::tree::ActorStatus;
@@ -45,6 +46,7 @@ pub(crate) enum TelemetryMessage {
 
 pub(crate) struct TelemetryState<R> {
     pub(crate) identity: NodeIdentity,
+    pub(crate) process: NodeProcess,
     pub(crate) node: Option<NodeId>,
     pub(crate) readings: watch::Receiver<Readings>,
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
@@ -108,12 +110,23 @@ impl<R: RunningShard> TelemetryState<R> {
             return;
         }
         let NodeIdentity { region, zone, advertise, weight_rate, .. } = self.identity.clone();
+        let process = self.process.report();
         self.reports.send_modify(|latest| {
             // The sequence goes on after a restart of this actor.
             let sequence = latest.as_ref().map_or(1, |latest| latest.report.sequence + 1);
             let age = Duration::ZERO;
-            let report =
-                NodeReport { node, region, zone, advertise, sequence, age, weight_rate, gpus, replicas };
+            let report = NodeReport {
+                node,
+                region,
+                zone,
+                advertise,
+                sequence,
+                age,
+                weight_rate,
+                gpus,
+                replicas,
+                process,
+            };
             *latest = Some(TimedReport { report, at: now });
         });
     }

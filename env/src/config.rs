@@ -44,6 +44,16 @@ pub enum ConfigError {
         /// The problem; its position is that in the file with all overrides.
         source: Box<toml::de::Error>,
     },
+    /// A top-level key is below the header of a table, as after appending it to the file.
+    #[error(
+        "the configuration {path} has `{key}` inside a table: move the line before the first [table] of the file"
+    )]
+    Misplaced {
+        /// The file.
+        path: PathBuf,
+        /// The key.
+        key: String,
+    },
     /// A value is invalid.
     #[error("{key}: {problem}")]
     Value {
@@ -95,11 +105,24 @@ fn read_with<T: DeserializeOwned>(
     let variables: Vec<String> = overrides.iter().map(|(keys, _)| variable(keys)).collect();
     override_keys(text, overrides).and_then(|text| toml::from_str(&text)).map_err(|source| {
         let (path, source) = (path.to_owned(), Box::new(source));
+        if let Some(key) = misplaced_key::<T>(&source).filter(|_| variables.is_empty()) {
+            return ConfigError::Misplaced { path, key };
+        }
         match variables.join(", ") {
             none if none.is_empty() => ConfigError::Parse { path, source },
             variables => ConfigError::Overridden { path, variables, source },
         }
     })
+}
+
+/// Returns the unknown key of an error if `T` has such a key at its top level.
+fn misplaced_key<T: DeserializeOwned>(error: &toml::de::Error) -> Option<String> {
+    let unknown = |error: &toml::de::Error| {
+        Some(error.message().strip_prefix("unknown field `")?.split_once('`')?.0.to_owned())
+    };
+    let key = unknown(error)?;
+    let at_top = Table::from_iter([(key.clone(), Value::Boolean(false))]).try_into::<T>();
+    at_top.err().as_ref().and_then(unknown).is_none().then_some(key)
 }
 
 /// Returns the name of the variable that overrides a key.
@@ -181,6 +204,29 @@ pub fn expand_path(text: &str) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_that_is_appended_below_a_table_is_told_where_it_belongs() {
+        #[derive(Debug, serde::Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Level {
+            #[serde(rename = "table")]
+            _table: Option<Box<Inner>>,
+            #[serde(rename = "redis")]
+            _redis: Option<String>,
+        }
+        #[derive(Debug, serde::Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Inner {}
+
+        let (env, path) = (crate::Env::simulated(1), Path::new("/a.toml"));
+        let is_misplaced = |text: &str| {
+            env.disk.write_durably(path, text.as_bytes()).expect("a disk that works");
+            matches!(read::<Level>(env.disk.as_ref(), path), Err(ConfigError::Misplaced { .. }))
+        };
+        assert!(is_misplaced("[table]\nredis = 'a'"));
+        assert!(!is_misplaced("[table]\nrediss = 'a'") && !is_misplaced("rediss = 'a'"));
+    }
 
     #[test]
     fn a_file_is_read_in_each_encoding_that_editors_write() {

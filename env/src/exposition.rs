@@ -3,22 +3,25 @@
 //! It adds the metrics that every process has, and each metric's help text. It also leaves out the series of models that are gone,
 //! since a recorder never forgets a series.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::Env;
 use crate::net::Tls;
+use crate::{Disk, Env};
 
 /// The names of metrics, each with its help text.
 pub type HelpTexts = &'static [(&'static str, &'static str)];
 
 const BUILD: &str = "helixflow_build_info";
 const STARTED: &str = "process_start_time_seconds";
+const DISK_FREE: &str = "helixflow_disk_free_bytes";
 const VALID_FROM: &str = "helixflow_certificate_start_timestamp_seconds";
 const VALID_UNTIL: &str = "helixflow_certificate_expiry_timestamp_seconds";
 
 const HELP: HelpTexts = &[
     (BUILD, "Always 1; the label is the release of the binary."),
     (STARTED, "When the process started, in seconds since 1970."),
+    (DISK_FREE, "Free space in the data directory."),
     (VALID_FROM, "When a certificate in use became valid, in seconds since 1970."),
     (VALID_UNTIL, "When a certificate in use expires, in seconds since 1970."),
 ];
@@ -30,12 +33,20 @@ pub struct Exposition {
     /// In seconds since 1970.
     started: i64,
     help: HelpTexts,
+    disk: Arc<dyn Disk>,
+    data_dir: PathBuf,
 }
 
 impl Exposition {
     /// For a process that starts now, with this certificate and these metrics of its own.
-    pub fn new(env: &Env, tls: Option<Arc<Tls>>, help: HelpTexts) -> Self {
-        Self { tls, started: env.wall_clock.now_unix_ms() / 1000, help }
+    pub fn new(env: &Env, data_dir: &Path, tls: Option<Arc<Tls>>, help: HelpTexts) -> Self {
+        Self {
+            tls,
+            started: env.wall_clock.now_unix_ms() / 1000,
+            help,
+            disk: Arc::clone(&env.disk),
+            data_dir: data_dir.to_owned(),
+        }
     }
 
     /// Returns the whole text. `current` was computed for this scrape; `cumulative` was recorded since the start, and keeps only the
@@ -61,6 +72,8 @@ impl Exposition {
             format!("# TYPE {BUILD} gauge\n{BUILD}{{version=\"{version}\"}} 1"),
             format!("# TYPE {STARTED} gauge\n{STARTED} {}", self.started),
         ];
+        let free = self.disk.free_space(&self.data_dir).ok();
+        lines.extend(free.map(|free| format!("# TYPE {DISK_FREE} gauge\n{DISK_FREE} {free}")));
         if let Some(tls) = &self.tls {
             let validities = tls.validities();
             let series =
@@ -85,7 +98,8 @@ mod tests {
 
     #[test]
     fn metrics_get_their_help_and_lose_the_series_of_models_that_are_gone() {
-        let exposition = Exposition::new(&Env::simulated(1), None, &[("calls", "Calls."), ("up", "Up.")]);
+        let exposition =
+            Exposition::new(&Env::simulated(1), Path::new("/"), None, &[("calls", "Calls."), ("up", "Up.")]);
         let cumulative = "# TYPE calls counter\ncalls{model=\"a\"} 1\ncalls{model=\"ab\"} 2\n\
                           calls{gen_ai_request_model=\"b\",le=\"1\"} 3\ncalls 4\n";
         let text = exposition.render("# TYPE up gauge\nup 1\n", cumulative, |model| model == "a");

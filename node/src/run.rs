@@ -92,7 +92,7 @@ async fn run_until(
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let mut servers = JoinSet::from_iter(registered);
-    let shown = HttpState::new(metrics, Exposition::new(&env, tls.clone(), HELP), &actors);
+    let shown = HttpState::new(metrics, Exposition::new(&env, &config.data_dir, tls.clone(), HELP), &actors);
     let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });

@@ -103,6 +103,10 @@ pub enum Reason {
     ///
     /// Next step: send the request again.
     CannotResume,
+    /// Another running process is the same node, as after cloning a disk.
+    ///
+    /// Next step: stop the clone, delete its `data_dir` and its configuration, and join it with a new token.
+    DuplicateNode,
     /// The state of the cluster does not allow the command.
     ///
     /// Next step: follow the message, which names the conflict.
@@ -157,6 +161,7 @@ impl Reason {
             | Self::ProtocolMismatch
             | Self::Refused
             | Self::RevisionDiffers
+            | Self::DuplicateNode
             | Self::SessionExpired
             | Self::LevelTooLow => Code::FailedPrecondition,
             Self::NoReplica

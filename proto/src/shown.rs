@@ -46,6 +46,8 @@ pub struct ShownCoordinator {
     pub role: String,
     pub grpc: String,
     pub raft: String,
+    /// The free space in its data directory; null if it is unknown.
+    pub disk_free_bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -75,6 +77,8 @@ pub struct ShownNode {
     pub recorded_heat: Option<RecordedHeat>,
     /// The scheduling state that an operator has set: "full" for none.
     pub operator_duty: &'static str,
+    /// The free space in its data directory; null if it is unknown.
+    pub disk_free_bytes: Option<u64>,
     #[serde(rename = "boards")]
     pub gpus: Vec<ShownGpu>,
     pub replicas: Vec<ShownReplica>,
@@ -88,6 +92,10 @@ pub struct ShownReplica {
     pub version: String,
     pub phase: &'static str,
     pub detail: String,
+    /// The attempts that have failed since it was last ready.
+    pub failed_attempts: u32,
+    /// The error of the last of these attempts.
+    pub last_error: Option<String>,
     pub numerics_class: String,
     pub queued: u32,
     pub active: u32,
@@ -139,6 +147,24 @@ pub struct PlacedReplica {
 }
 
 impl ShownReplica {
+    /// Describes the phase of a replica that is not ready, with its progress and its last error.
+    pub fn progress(&self) -> String {
+        let Self { phase, detail, failed_attempts, .. } = self;
+        let attempts = if *failed_attempts == 1 { "attempt" } else { "attempts" };
+        match &self.last_error {
+            None if detail.is_empty() => (*phase).to_owned(),
+            None => format!("{phase}: {detail}"),
+            Some(error) => {
+                let state = match *phase {
+                    "failed" => "failed".to_owned(),
+                    _ if detail.is_empty() || detail.starts_with(error) => "restarting".to_owned(),
+                    _ => format!("restarting ({detail})"),
+                };
+                format!("{state} after {failed_attempts} failed {attempts}: {error}")
+            }
+        }
+    }
+
     /// The current token rate: 0 for an idle replica.
     pub const fn current_tokens_per_second(&self) -> f64 {
         if self.active > 0 || self.queued > 0 { self.tokens_per_second } else { 0.0 }
@@ -175,7 +201,8 @@ impl From<v1::StatusResponse> for ShownStatus {
 impl From<v1::CoordinatorStatus> for ShownCoordinator {
     fn from(wire: v1::CoordinatorStatus) -> Self {
         let v1::CoordinatorMember { id, region, grpc, raft } = wire.member.unwrap_or_default();
-        Self { id, region, role: wire.role, grpc, raft }
+        let disk_free_bytes = wire.storage.and_then(|storage| storage.disk_free_bytes);
+        Self { id, region, role: wire.role, grpc, raft, disk_free_bytes }
     }
 }
 
@@ -200,6 +227,7 @@ impl From<v1::NodeStatus> for ShownNode {
             report_age_ms: wire.report_age_ms,
             data_age_ms,
             operator_duty,
+            disk_free_bytes: wire.disk_free_bytes,
             recorded_heat: wire.heat.map(Into::into),
             gpus: wire.boards.into_iter().map(|gpu| ShownGpu::from_report(gpu, data_age_ms)).collect(),
             replicas: wire.replicas.into_iter().map(Into::into).collect(),
@@ -226,6 +254,8 @@ impl From<v1::ReplicaReport> for ShownReplica {
             version: wire.version,
             phase,
             detail: wire.detail,
+            failed_attempts: wire.failures.as_ref().map_or(0, |failures| failures.count),
+            last_error: wire.failures.map(|failures| failures.last_error),
             numerics_class: wire.numerics_class,
             queued: load.queued,
             active: load.active,

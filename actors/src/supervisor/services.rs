@@ -26,6 +26,7 @@ use crate::identity::NodeIdentity;
 use crate::link::Link;
 use crate::mailbox::{Depth, Mailbox};
 use crate::membership::Membership;
+use crate::process::NodeProcess;
 use crate::reports::TimedReport;
 use crate::shard_table::ShardTable;
 use crate::telemetry::{Telemetry, TelemetryMessage, TelemetryState};
@@ -63,6 +64,8 @@ pub(crate) struct Services<R> {
     pub(crate) identity: NodeIdentity,
     pub(crate) coordinators: watch::Sender<Coordinators>,
     pub(crate) draining: watch::Sender<bool>,
+    pub(crate) conflict: watch::Sender<Option<String>>,
+    pub(crate) process: NodeProcess,
     pub(crate) env: Env,
     pub(crate) clocks: Vec<Arc<Clock>>,
     pub(crate) readings: watch::Sender<Readings>,
@@ -132,6 +135,7 @@ impl<R: RunningShard> Services<R> {
     ) -> Result<(), ActorProcessingErr> {
         let state = TelemetryState {
             identity: self.identity.clone(),
+            process: self.process.clone(),
             node,
             readings: self.readings.subscribe(),
             shards: self.shards.clone(),
@@ -170,6 +174,8 @@ impl<R: RunningShard> Services<R> {
             identity: self.identity.clone(),
             coordinators: self.coordinators.subscribe(),
             draining: self.draining.clone(),
+            conflict: self.conflict.clone(),
+            started_unix_ms: self.process.started_unix_ms,
             supervisor: Mailbox::new(myself, &self.supervisor_depth(), SupervisorMessage::Membership),
             env: self.env.clone(),
             status: self.status(&Service::Membership),

@@ -8,7 +8,7 @@ use helixflow_control::{
     Backoff, DesiredShard, Lifecycle, LifecycleAction, LifecycleEvent, RestartPolicy, RetryPolicy,
     ShardChange, Stage,
 };
-use helixflow_model::{Fence, Incarnation, ReplicaId, ShardPhase};
+use helixflow_model::{FailedAttempts, Fence, Incarnation, ReplicaId, ShardPhase};
 use ractor::ActorId;
 use tokio::sync::watch;
 
@@ -26,6 +26,8 @@ const SHARD_RESTARTS: RestartPolicy = RestartPolicy {
 };
 /// Streams that take longer to finish are ended, and continue on another replica.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// The most characters of an error that each report repeats.
+const MAX_ERROR_CHARACTERS: usize = 1000;
 
 struct SupervisedShard {
     lifecycle: Lifecycle,
@@ -84,7 +86,7 @@ impl<R> Shards<R> {
                     older.successor = Some(desired);
                     Some((older.desired.fence(), LifecycleEvent::Unassigned))
                 }
-                None => Some((self.add(desired), LifecycleEvent::Assigned)),
+                None => Some((self.add(desired, FailedAttempts::default()), LifecycleEvent::Assigned)),
             },
             ShardChange::Stop(fence) => {
                 let shard = self.shards.get_mut(&fence.replica)?;
@@ -103,7 +105,7 @@ impl<R> Shards<R> {
         }
     }
 
-    fn add(&mut self, desired: DesiredShard) -> Fence {
+    fn add(&mut self, desired: DesiredShard, failures: FailedAttempts) -> Fence {
         let fence = desired.fence();
         let (replica, generation, model) = (fence.replica, fence.generation, &desired.spec.id);
         tracing::info!(%replica, %generation, %model, "shard assigned");
@@ -116,6 +118,7 @@ impl<R> Shards<R> {
         };
         let slot = ShardSlot {
             requests: Arc::default(),
+            failures,
             desired: Arc::clone(&shard.desired),
             incarnation: self.incarnation,
             phase: ShardPhase::Fetching,
@@ -149,6 +152,9 @@ impl<R> Shards<R> {
                 tracing::info!(replica = %fence.replica, generation = %fence.generation, ?phase, "shard phase changed");
             }
             slot.phase = phase;
+            if phase == ShardPhase::Ready {
+                slot.failures = FailedAttempts::default();
+            }
             if shard.actor.is_none() {
                 stopped = slot.running.take();
             }
@@ -216,6 +222,11 @@ impl<R> Shards<R> {
         tracing::error!(replica = %fence.replica, generation = %fence.generation, error, "shard failed");
         if let Some(shard) = self.find(fence) {
             shard.status_text.set(error);
+            self.table.send_modify(|table| {
+                let Some(ShardSlot { failures, .. }) = table.get_mut(&fence.replica) else { return };
+                failures.count = failures.count.saturating_add(1);
+                failures.last_error = error.chars().take(MAX_ERROR_CHARACTERS).collect();
+            });
         }
     }
 
@@ -244,8 +255,9 @@ impl<R> Shards<R> {
         self.tree.remove(ActorKind::Shard, &actor_name(fence));
         let mut removed = None;
         self.table.send_modify(|table| removed = table.remove(&fence.replica));
-        drop(removed);
-        shard.successor.map(|desired| (self.add(desired), LifecycleEvent::Assigned))
+        // A replica that is moved to other GPUs of this node is not cured by that.
+        let failures = removed.map(|slot| slot.failures).unwrap_or_default();
+        shard.successor.map(|desired| (self.add(desired, failures), LifecycleEvent::Assigned))
     }
 }
 

@@ -93,6 +93,7 @@ fn first_report(
         age: Duration::ZERO,
         gpus: Vec::new(),
         replicas: Vec::new(),
+        process: Default::default(),
     };
     for number in numbers {
         let gpu = GpuId::new(format!("simulated-{number}"))?;
@@ -108,6 +109,7 @@ fn first_report(
             requests: Default::default(),
             load: LoadReport::default(),
             gpus: vec![gpu.clone()],
+            failures: Default::default(),
         });
         report.gpus.push(GpuReport {
             info: GpuInfo {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{ModelId, NodeId, Region, RegionStatus};
+use helixflow_model::{ModelId, NodeId, Region, RegionStatus, SchedulingState};
 use helixflow_policy::state::{Command, Traffic, VersionSettings};
 use helixflow_proto::convert::model_from_wire;
 use helixflow_proto::error::invalid_argument;
@@ -63,7 +63,12 @@ pub(super) fn set_region_status(request: SetRegionStatusRequest) -> Result<Comma
 
 /// Returns the command that cordons or drains a node, or ends that.
 pub(super) fn set_scheduling(request: SetSchedulingRequest) -> Result<Command, Status> {
-    Ok(Command::SetScheduling { node: NodeId(request.node), scheduling: request.duty().try_into()? })
+    let (node, scheduling) = (NodeId(request.node), request.duty().try_into()?);
+    match (request.force, scheduling) {
+        (false, _) => Ok(Command::SetScheduling { node, scheduling }),
+        (true, SchedulingState::Draining) => Ok(Command::ForceDrain { node }),
+        (true, _) => Err(invalid_argument("force", "force: only a drain can be forced")),
+    }
 }
 
 /// Returns the command of a change that is only planned.

@@ -493,7 +493,7 @@ struct JoinCommands {
 }
 
 fn join_commands(request: JoinNodeRequest) -> Result<JoinCommands, Status> {
-    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory } = request;
+    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, .. } = request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
     let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
     check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;

@@ -62,7 +62,7 @@ impl Sources<'_> {
 
     fn node(&self, id: NodeId, node: &Node) -> NodeStatus {
         let report = self.reports.get(id).map(|received| NodeReport::from(received.report.as_ref().clone()));
-        let NodeReport { boards: gpus, mut replicas, age_ms, zone, .. } = report.unwrap_or_default();
+        let NodeReport { boards: gpus, mut replicas, age_ms, zone, process, .. } = report.unwrap_or_default();
         let heard = self.reports.get(id).map_or(self.started, |received| received.at);
         let is_silent = self.now.saturating_duration_since(heard) >= self.lease;
         if is_silent {
@@ -87,6 +87,7 @@ impl Sources<'_> {
             replicas,
             heat: Some(heat(node.heat)),
             report_own_age_ms: age_ms,
+            disk_free_bytes: process.and_then(|process| process.disk_free_bytes),
             set_duty: Duty::from(self.reading.state.set_by_operator(id)).into(),
         }
     }
@@ -109,7 +110,7 @@ fn coordinator(raft: &RaftStatus, id: CoordinatorId, record: &Coordinator) -> Co
         Some(_) if raft.voters.contains(&id) => "follower",
         Some(_) => "learner",
     };
-    CoordinatorStatus { role: role.to_owned(), member: Some(to_wire(id, Some(record), "")) }
+    CoordinatorStatus { role: role.to_owned(), member: Some(to_wire(id, Some(record), "")), storage: None }
 }
 
 fn heat(HeatRecord { heat: Heat { scheduling, band }, since }: HeatRecord) -> NodeHeat {

@@ -173,6 +173,7 @@ mod tests {
             requests: Default::default(),
             load,
             gpus: (0..8).map(id).collect(),
+            failures: Default::default(),
         }
     }
 
@@ -189,6 +190,7 @@ mod tests {
             age: Duration::from_secs(60),
             gpus: (0..8).map(gpu).collect(),
             replicas: (MAX_REPLICAS as u64..).take(each as usize).map(replica).collect(),
+            process: Default::default(),
         };
         let encoded = |nodes| RegionDigest { nodes, ..RegionDigest::default() }.encoded_len();
         let bytes = encoded(vec![v1::NodeReport::from(condense(&report, Duration::from_secs(30)))]);

@@ -31,6 +31,7 @@ async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
         memory_bytes: 1 << 30,
         boards: Vec::new(),
         inventory: None,
+        started_unix_ms: 0,
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
 }
@@ -69,6 +70,7 @@ fn idle(node: u64, sequence: u64) -> NodeReport {
         weight_bytes_per_second: 0,
         boards: Vec::new(),
         replicas: Vec::new(),
+        process: Default::default(),
     }
 }
 

@@ -48,6 +48,7 @@ impl Node {
             memory_bytes: 1 << 30,
             boards: gpus,
             inventory: None,
+            started_unix_ms: 0,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
         let report = NodeReport {

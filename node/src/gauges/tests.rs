@@ -72,6 +72,7 @@ fn replica() -> ShardReport {
         requests: Default::default(),
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
         gpus: Vec::new(),
+        failures: Default::default(),
     }
 }
 
@@ -86,6 +87,7 @@ pub(crate) fn report(sequence: u64, gpus: Vec<GpuReport>) -> NodeReport {
         age: Duration::ZERO,
         gpus,
         replicas: vec![replica()],
+        process: Default::default(),
     }
 }
 

@@ -106,7 +106,7 @@ impl Client {
 
     /// Cordons, drains or uncordons a node; returns the log index of the change.
     pub async fn set_scheduling(&self, node: u64, duty: Duty) -> Result<u64, ClientError> {
-        let request = SetSchedulingRequest { node, duty: duty.into(), write: None };
+        let request = SetSchedulingRequest { node, duty: duty.into(), write: None, force: false };
         let call = async |channel, request| ClusterServiceClient::new(channel).set_scheduling(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
     }

@@ -56,7 +56,10 @@ pub use reading::{
     DeviceReading, EccErrors, FaultEvent, GpuReading, Partition, PcieLink, RecoveryAction, RowRemapping,
 };
 pub use region_status::RegionStatus;
-pub use report::{GpuAssessment, GpuReport, LoadReport, NodeReport, RequestCounts, ShardReport};
+pub use report::{
+    FailedAttempts, GpuAssessment, GpuReport, LoadReport, NodeReport, ProcessReport, RequestCounts,
+    ShardReport,
+};
 pub use requirements::{GpuTraits, Requirements, engine_feature};
 pub use sampling::{
     FinishReason, HEARTBEAT_INTERVAL, InvalidSampling, MAX_CHOICES, MAX_LOGPROBS, MAX_STOP_BYTES,

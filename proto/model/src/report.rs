@@ -73,6 +73,15 @@ pub struct RequestCounts {
     pub failed: u64,
 }
 
+/// The failures of a shard since it was last ready.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedAttempts {
+    /// The number of failed attempts.
+    pub count: u32,
+    /// The error of the last attempt; empty if none has failed.
+    pub last_error: String,
+}
+
 /// The state of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReport {
@@ -100,6 +109,18 @@ pub struct ShardReport {
     /// Its finished requests, by which the leader judges a canary.
     #[serde(default)]
     pub requests: RequestCounts,
+    /// Its failures, which `detail` no longer shows once the next attempt has begun.
+    #[serde(default)]
+    pub failures: FailedAttempts,
+}
+
+/// The process of a node. A node of an earlier release reports the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessReport {
+    /// The start time in milliseconds since 1970. It distinguishes two processes that claim to be the same node.
+    pub started_unix_ms: u64,
+    /// The free space in the data directory.
+    pub disk_free_bytes: Option<u64>,
 }
 
 /// The state of a node at one moment.
@@ -123,4 +144,7 @@ pub struct NodeReport {
     pub gpus: Vec<GpuReport>,
     /// Its shards.
     pub replicas: Vec<ShardReport>,
+    /// Its process.
+    #[serde(default)]
+    pub process: ProcessReport,
 }

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 30] = [
+const TABLE: [Row; 33] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -64,6 +64,9 @@ const TABLE: [Row; 30] = [
         "Bootstrap", "AddModel", "ScaleModel", "RemoveModel", "SetTraffic", "SetScheduling", "SetRegionStatus", "Plan", "OpenSession",
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
+    row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode"]),
+    row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage"]),
+    row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
     row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment"]),
     row("helixflow.v1.IdentityService", &[Anonymous, Operator], &["Join"]),
@@ -74,7 +77,7 @@ const TABLE: [Row; 30] = [
 ];
 
 /// What a read-only API key permits, besides the methods for anybody. None of it changes anything, or shows a secret or a prompt.
-const FOR_VIEWERS: [&str; 10] = [
+const FOR_VIEWERS: [&str; 11] = [
     "/helixflow.v1.ClusterService/Status",
     "/helixflow.v1.ClusterService/ListCoordinators",
     "/helixflow.v1.ClusterService/Plan",
@@ -82,6 +85,7 @@ const FOR_VIEWERS: [&str; 10] = [
     "/helixflow.v1.ClusterService/ListTenants",
     "/helixflow.v1.ClusterService/ListKeys",
     "/helixflow.v1.DeploymentService/ListDeployments",
+    "/helixflow.v1.OperationsService/ListEvents",
     "/helixflow.v1.InferenceService/Explain",
     "/v1/status",
     "/v1/models",

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Epoch, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region, RequestCounts,
-    ShardPhase, ShardReport, Zone,
+    Bytes, Epoch, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass,
+    ProcessReport, Region, RequestCounts, ShardPhase, ShardReport, Zone,
 };
 
 use super::InvalidMessage;
@@ -23,6 +23,7 @@ impl From<NodeReport> for v1::NodeReport {
             weight_bytes_per_second: report.weight_rate.0,
             boards: report.gpus.into_iter().map(Into::into).collect(),
             replicas: report.replicas.into_iter().map(Into::into).collect(),
+            process: Some(report.process.into()),
         }
     }
 }
@@ -39,6 +40,7 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             sequence: wire.sequence,
             age: Duration::from_millis(wire.age_ms),
             weight_rate: Bytes(wire.weight_bytes_per_second),
+            process: wire.process.unwrap_or_default().into(),
             gpus: wire.boards.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
         })
@@ -58,6 +60,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             load: Some(report.load.into()),
             takes_chat_input: report.takes_chat_input,
             requests: Some(report.requests.into()),
+            failures: (report.failures.count > 0).then(|| report.failures.into()),
             boards: report.gpus.into_iter().map(Into::into).collect(),
         }
     }
@@ -79,6 +82,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             load: wire.load.unwrap_or_default().into(),
             takes_chat_input: wire.takes_chat_input,
             requests: wire.requests.unwrap_or_default().into(),
+            failures: wire.failures.unwrap_or_default().into(),
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
@@ -94,6 +98,8 @@ convert_structs! {
         queued, active, kv_pages_free, kv_pages_total, prefill_backlog, millitokens_per_second, busy_milli, sequences,
     }
     RequestCounts { succeeded, failed }
+    FailedAttempts { count, last_error }
+    ProcessReport { started_unix_ms, disk_free_bytes }
 }
 
 #[cfg(test)]
@@ -105,6 +111,7 @@ mod tests {
     fn report() -> NodeReport {
         NodeReport {
             zone: None,
+            process: ProcessReport { started_unix_ms: 5, disk_free_bytes: Some(6) },
             weight_rate: Bytes(7),
             node: NodeId(2),
             region: Region::new("eu-1").expect("a valid name"),
@@ -122,6 +129,7 @@ mod tests {
                 numerics: NumericsClass("cpu-1".to_owned()),
                 takes_chat_input: true,
                 requests: Default::default(),
+                failures: FailedAttempts { count: 2, last_error: "out of memory".to_owned() },
                 load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..Default::default() },
                 gpus: vec![GpuId::new("simulated-0").expect("a valid name")],
             }],

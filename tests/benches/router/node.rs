@@ -79,6 +79,7 @@ impl Node {
             memory_bytes: 1 << 30,
             boards: Vec::new(),
             inventory: None,
+            started_unix_ms: 0,
         };
         let id = cluster.join_node(join).await?.into_inner().node;
         let model = ModelSpec {

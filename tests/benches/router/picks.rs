@@ -57,6 +57,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
+        failures: Default::default(),
     };
     let report = NodeReport {
         zone: None,
@@ -68,6 +69,7 @@ fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
         age: Duration::ZERO,
         gpus: Vec::new(),
         replicas: vec![replica],
+        process: Default::default(),
     };
     TimedReport { report: Arc::new(report), age: Duration::ZERO }
 }

@@ -113,6 +113,7 @@ impl Fleet {
                     advertise: advertise.clone(),
                     memory_bytes: MEMORY,
                     inventory: None,
+                    started_unix_ms: 0,
                 };
                 let id = client.join_node(request).await?.into_inner().node;
                 Ok::<_, Status>(Node::new(id, advertise))

@@ -88,6 +88,7 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
         memory_bytes: 1,
         boards: Vec::new(),
         inventory: None,
+        started_unix_ms: 0,
     };
     let refused = client.join_node(claimed).await.map(drop);
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::PermissionDenied), "another node's name");

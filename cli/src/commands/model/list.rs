@@ -26,7 +26,12 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
         return if json {
             print_json(&status.models)
         } else {
-            terminal::line(format_args!("{}{}", models_table(&status), rollouts(&session)))
+            terminal::line(format_args!(
+                "{}{}{}",
+                models_table(&status),
+                unready(&status),
+                rollouts(&session)
+            ))
         };
     }
     if json {
@@ -36,9 +41,11 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
     if let Ok(session) = target.open() {
         match session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.status()).await }) {
             Ok(Ok(status)) => {
+                let status = ShownStatus::from(status);
                 terminal::line(format_args!(
-                    "served by the cluster\n{}{}\n",
-                    models_table(&status.into()),
+                    "served by the cluster\n{}{}{}\n",
+                    models_table(&status),
+                    unready(&status),
                     rollouts(&session)
                 ))?;
             }
@@ -46,6 +53,16 @@ pub(super) fn run(json: bool, only_served: bool, target: &Target) -> anyhow::Res
         }
     }
     terminal::line(format_args!("catalogue\n{}", catalogue_table(catalogue.models())))
+}
+
+/// Says why each replica that is missing or not ready is so.
+fn unready(status: &ShownStatus) -> String {
+    let replicas =
+        status.nodes.iter().flat_map(|node| node.replicas.iter().map(move |replica| (node, replica)));
+    let starting = replicas
+        .filter(|(node, replica)| node.health != "lost" && replica.phase != "ready")
+        .map(|(node, replica)| format!("\n{} on node-{}: {}", replica.model, node.id, replica.progress()));
+    starting.chain(status.shortfalls.iter().map(|shortfall| format!("\nnot placed: {shortfall}"))).collect()
 }
 
 /// Describes the rollouts that are in progress or were rolled back. A cluster without a quorum, or of an earlier release, tells none.

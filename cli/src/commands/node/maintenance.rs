@@ -43,7 +43,7 @@ fn parse_node(text: &str) -> Result<u64, String> {
 pub(super) fn run(args: &Args, duty: Duty) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
     if args.dry_run {
-        let change = |node| SetSchedulingRequest { node, duty: duty.into(), write: None };
+        let change = |node| SetSchedulingRequest { node, duty: duty.into(), write: None, force: false };
         let changes = args.nodes.iter().copied().map(change).map(Change::SetScheduling);
         plan::dry_run(&session, changes.collect())?;
         return Ok(ExitCode::SUCCESS);

@@ -70,10 +70,8 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     };
     let gpus = node.gpus.iter().enumerate().filter(move |(_, gpu)| is_unusual(gpu));
     let gpus = gpus.map(|(index, gpu)| format!(" GPU {index}: {}", gpu_state(gpu)));
-    let replicas = node.replicas.iter().filter(|replica| replica.phase != "ready").map(|replica| {
-        let detail = if replica.detail.is_empty() { String::new() } else { format!(": {}", replica.detail) };
-        format!(": {} {}{detail}", replica.model, replica.phase)
-    });
+    let replicas = node.replicas.iter().filter(|replica| replica.phase != "ready");
+    let replicas = replicas.map(|replica| format!(": {} {}", replica.model, replica.progress()));
     report.into_iter().chain(gpus).chain(replicas).map(|note| format!("node-{}{note}", node.id))
 }
 

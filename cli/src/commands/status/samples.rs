@@ -108,6 +108,7 @@ pub(crate) fn node(
     replicas: Vec<ReplicaReport>,
 ) -> NodeStatus {
     NodeStatus {
+        disk_free_bytes: None,
         zone: None,
         heat: None,
         node: id,
@@ -128,6 +129,7 @@ pub(crate) fn fleet() -> StatusResponse {
     let coordinator = |id: u64, region: &str, role: &str| CoordinatorStatus {
         member: Some(CoordinatorMember { id, region: region.to_owned(), ..Default::default() }),
         role: role.to_owned(),
+        storage: None,
     };
     let lost =
         NodeStatus { health: "lost".to_owned(), report_age_ms: None, ..node(3, "us-1", vec![], vec![]) };

@@ -234,7 +234,11 @@ mod tests {
         let wire = StatusResponse {
             cluster: "c".to_owned(),
             coordinator: 1,
-            coordinators: vec![CoordinatorStatus { member: Some(member), role: "leader".to_owned() }],
+            coordinators: vec![CoordinatorStatus {
+                member: Some(member),
+                role: "leader".to_owned(),
+                storage: None,
+            }],
             violations: vec!["a layer is missing".to_owned()],
             ..Default::default()
         };

@@ -39,7 +39,9 @@ pub(super) fn lines(
     if !hidden.is_empty() {
         lines.push(Line::styled(format!("{INDENT}{} more GPUs: press g", hidden.len()), DIM));
     }
-    section(&mut lines, &replicas(), &view.replicas, width, |row| row.replica.detail.clone());
+    section(&mut lines, &replicas(), &view.replicas, width, |row| {
+        row.replica.last_error.clone().unwrap_or_else(|| row.replica.detail.clone())
+    });
     for warning in labelled("warning", &status.warnings) {
         lines.push(Line::styled(warning, WARM));
     }

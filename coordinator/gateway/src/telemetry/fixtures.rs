@@ -24,6 +24,7 @@ pub fn report(node: u64, sequence: u64) -> NodeReport {
         age: Duration::ZERO,
         gpus: Vec::new(),
         replicas: Vec::new(),
+        process: Default::default(),
     }
 }
 
@@ -41,6 +42,7 @@ pub fn replica(phase: ShardPhase) -> ShardReport {
         requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
+        failures: Default::default(),
     }
 }
 

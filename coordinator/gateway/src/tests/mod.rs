@@ -397,6 +397,7 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         requests: Default::default(),
         load: LoadReport::default(),
         gpus: Vec::new(),
+        failures: Default::default(),
     };
     NodeReport {
         zone: None,
@@ -408,5 +409,6 @@ fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
         age: Duration::ZERO,
         gpus: Vec::new(),
         replicas: vec![replica],
+        process: Default::default(),
     }
 }

@@ -10,6 +10,7 @@
 
 mod delays;
 mod digest;
+mod duplicates;
 mod health_history;
 mod judge;
 mod leadership;
@@ -22,6 +23,7 @@ mod timings;
 
 pub use delays::Delays;
 pub use digest::condense;
+pub use duplicates::{CLAIM_TIMEOUT, Claimant, is_duplicate};
 pub use judge::{MAX_CHANGES, doubtful, judge};
 pub use leadership::{GroupView, MAX_LAG, MAX_SILENCE, TRANSFER_INTERVAL, VoterView, successor};
 pub use leases::{HealthRecord, Lease, Leases, NODE_LEASE};

@@ -1,18 +1,19 @@
 //! Replaces the replicas on draining and quarantined GPUs without interrupting service.
 //!
 //! A replica on draining GPUs still serves. Its replacement is therefore placed first, on healthy GPUs, and the
-//! old one is removed once the new one is ready. If no better node exists, it stays. Only a few are replaced at a time,
+//! old one is removed once the new one is ready. If no better node exists, it stays unless the drain is forced. Only a few are replaced at a time,
 //! because each one loads gigabytes. Nothing moves back automatically, so GPUs that recover cause no second move.
 
 use std::cmp::Reverse;
 
-use helixflow_model::{Fence, ReplicaId};
+use helixflow_model::{Fence, ReplicaId, SchedulingState};
 
 use super::{
-    demand::Demand,
+    ShortfallReason,
+    demand::{Demand, DrainingReplica},
     planner::{Freed, Planner},
 };
-use crate::state::{MAX_MOVES, Move, Replica};
+use crate::state::{MAX_MOVES, Move, MoveReason, Replica};
 
 /// The maximum number of replacements in progress in the whole cluster. An overheated row of machines is drained
 /// within minutes, and its neighbours are not heated by loading all of its models at once.
@@ -36,13 +37,51 @@ impl<'a> Planner<'a> {
             if total_ready < demand.target() as usize || self.moves.len() >= MAX_MOVES {
                 return;
             }
-            demand.draining.remove(&id);
-            demand.serving = demand.serving.saturating_sub(1);
-            self.capacity.release(id, draining.replica);
-            self.replicas = self.replicas.saturating_sub(1);
-            let fence = Fence { replica: id, generation: draining.replica.generation };
-            self.moves.push(Move::RemoveReplica { fence, reason: draining.reason });
+            self.remove_draining(demand, id, draining.replica, draining.reason);
         }
+    }
+
+    /// Removes the replicas of a forced drain for which no replacement can be placed. The last ready replica of a model stays.
+    pub(super) fn evict(&mut self, demand: &mut Demand<'a>) {
+        if matches!(self.unplaced.get(demand.key), None | Some(ShortfallReason::Limit)) {
+            return;
+        }
+        let draining = demand.by_urgency();
+        let healthy = demand.healthy.iter().filter(|(id, replica)| self.is_ready(**id, replica)).count();
+        let serves = |id, draining: &DrainingReplica<'_>| {
+            draining.scheduling != SchedulingState::Quarantined && self.is_ready(id, draining.replica)
+        };
+        let candidates: Vec<_> = draining
+            .into_iter()
+            .map(|(id, draining)| (id, draining.replica, serves(id, &draining)))
+            .collect();
+        let mut ready = healthy + candidates.iter().filter(|(.., serves)| *serves).count();
+        for (id, replica, serves) in candidates {
+            let forced =
+                replica.shards.iter().map(|shard| shard.node).find(|node| self.state.is_drain_forced(*node));
+            let Some(node) = forced else { continue };
+            let is_being_replaced = demand.draining.len() <= demand.replacements();
+            if is_being_replaced || (serves && ready == 1) || self.moves.len() >= MAX_MOVES {
+                continue;
+            }
+            ready -= usize::from(serves);
+            self.remove_draining(demand, id, replica, MoveReason::Evicted { node });
+        }
+    }
+
+    fn remove_draining(
+        &mut self,
+        demand: &mut Demand<'a>,
+        id: ReplicaId,
+        replica: &'a Replica,
+        reason: MoveReason,
+    ) {
+        demand.draining.remove(&id);
+        demand.serving = demand.serving.saturating_sub(1);
+        self.capacity.release(id, replica);
+        self.replicas = self.replicas.saturating_sub(1);
+        let fence = Fence { replica: id, generation: replica.generation };
+        self.moves.push(Move::RemoveReplica { fence, reason });
     }
 
     /// Starts replacements for draining replicas, those on quarantined GPUs first. A lost or failed replica is

@@ -53,6 +53,7 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
         // Replicas that did not fit before may fit now.
         planner.fill(&mut demands);
     }
+    demands.iter_mut().for_each(|demand| planner.evict(demand));
     (planner, demands)
 }
 

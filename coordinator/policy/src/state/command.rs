@@ -207,6 +207,16 @@ pub enum Command {
         /// Active, cordoned or draining.
         scheduling: SchedulingState,
     },
+    /// Drains a node, and evicts the replicas that no other node can take as long as their models keep a ready replica.
+    ForceDrain {
+        /// Which node.
+        node: NodeId,
+    },
+    /// Removes a lost node with its replicas, and revokes its certificates.
+    RemoveNode {
+        /// Which node.
+        node: NodeId,
+    },
     /// Adds a key for the tags of streams.
     AddStreamKey {
         /// Drawn at random by the leader.
@@ -421,6 +431,11 @@ pub enum MoveReason {
     Preempted,
     /// The new version of a rollout needs the replica's GPUs.
     Superseded,
+    /// An admin has forced the drain of a node.
+    Evicted {
+        /// The node.
+        node: NodeId,
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -435,6 +450,7 @@ impl fmt::Display for MoveReason {
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),
+            Self::Evicted { node } => write!(f, "the drain of {node} is forced, and no other node has room"),
         }
     }
 }

@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = ACCESS_LIMITS;
+pub const FEATURE_LEVEL: FeatureLevel = FLEET_OPERATIONS;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -26,11 +26,15 @@ const GPU_OWNERSHIP: FeatureLevel = FeatureLevel(6);
 const DEPLOYMENTS: FeatureLevel = FeatureLevel(7);
 /// Tenants have a highest priority, join tokens can name an admin, and API keys can be read-only.
 const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
+/// The state records events, nodes can be removed, and drains can be forced.
+pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::ForceDrain { .. } | Self::RemoveNode { .. } => FLEET_OPERATIONS,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(is_eviction) => FLEET_OPERATIONS,
             Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
             Self::AddJoinToken { token, .. } if token.name.is_some() => ACCESS_LIMITS,
             Self::RestrictTenant { settings, .. } if !settings.max_priority.is_normal() => ACCESS_LIMITS,
@@ -79,6 +83,10 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+const fn is_eviction(step: &Move) -> bool {
+    matches!(step, Move::RemoveReplica { reason: MoveReason::Evicted { .. }, .. })
 }
 
 const fn is_preemption(step: &Move) -> bool {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use helixflow_model::{Bytes, ClusterId, Epoch, Incarnation, NodeId, Region, ReplicaId};
+use helixflow_model::{Bytes, ClusterId, Epoch, Identity, Incarnation, NodeId, Region, ReplicaId};
 
 use super::{
     Capacity, ClusterIdentity, ClusterState, CommandOutcome, CommandRefusal, HeatRecord, MAX_ADDRESS_BYTES,
@@ -104,6 +104,32 @@ impl ClusterState {
                 committed = Bytes(committed.0.saturating_sub(freed));
             }
         }
+    }
+
+    /// Whether a node was a member, and has been removed. Its id is never used again.
+    pub fn is_node_removed(&self, id: NodeId) -> bool {
+        (1..=self.last_node).contains(&id.0) && !self.nodes.contains_key(&id)
+    }
+
+    pub(super) fn remove_node(&mut self, id: NodeId) -> Result<CommandOutcome, CommandRefusal> {
+        if self.is_node_removed(id) {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        let node = self.nodes.get(&id).ok_or(CommandRefusal::UnknownNode { node: id })?;
+        if !self.is_lost(node) {
+            return Err(CommandRefusal::NodeNotLost { node: id });
+        }
+        // Afterwards, no command could name the holder of these certificates.
+        if !self.trust.authorities().is_empty() {
+            self.revoke_certificates(&Identity::node(node.uuid, node.region.clone()))?;
+        }
+        self.nodes.remove(&id);
+        self.replicas.retain(|_, replica| !replica.runs_on(id));
+        self.settings.nodes.remove(&id);
+        self.settings.forced_drains.remove(&id);
+        self.forget_empty_regions();
+        self.mark_changed();
+        Ok(CommandOutcome::Applied)
     }
 
     pub(super) fn set_node_health(

@@ -9,6 +9,7 @@ mod command;
 mod coordinators;
 mod deployment;
 mod deployments;
+mod events;
 mod gpus;
 mod heat;
 mod legacy;
@@ -45,6 +46,7 @@ pub use command::{Command, Move, MoveReason};
 pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, TargetVersion,
 };
+pub use events::{ClusterEvent, MAX_EVENTS};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
@@ -146,6 +148,9 @@ pub struct ClusterState {
     pub(crate) quotas: Quotas,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) deployments: SharedMap<ModelId, Deployment>,
+    /// The most recent events, by serial number.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(crate) events: SharedMap<u64, ClusterEvent>,
 }
 
 impl ClusterState {
@@ -169,7 +174,12 @@ impl ClusterState {
     }
 
     fn apply_command(&mut self, command: Command) -> CommandOutcome {
-        self.dispatch(command).unwrap_or_else(|reason| CommandOutcome::Refused { reason })
+        let events = self.events_of(&command);
+        let outcome = self.dispatch(command).unwrap_or_else(|reason| CommandOutcome::Refused { reason });
+        if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
+            self.record_events(events);
+        }
+        outcome
     }
 
     fn dispatch(&mut self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
@@ -210,6 +220,8 @@ impl ClusterState {
                 self.set_traffic(ModelKey { id: model, version }, traffic)
             }
             Command::SetScheduling { node, scheduling } => self.set_scheduling(node, scheduling),
+            Command::ForceDrain { node } => self.force_drain(node),
+            Command::RemoveNode { node } => self.remove_node(node),
             Command::SetRegionStatus { region, status, expected } => {
                 self.set_region_status(region, status, expected)
             }
@@ -262,7 +274,7 @@ impl ClusterState {
         &self.leader_regions
     }
 
-    /// Every node that ever joined, including lost ones.
+    /// Every node that has not been removed, including lost ones.
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
     }

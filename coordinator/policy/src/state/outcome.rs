@@ -94,6 +94,12 @@ pub enum CommandRefusal {
         /// The unknown node.
         node: NodeId,
     },
+    /// The node cannot be removed because it still counts as live.
+    #[error("{node} is not lost: drain it, stop it, and wait until `helixflow status` shows it as lost")]
+    NodeNotLost {
+        /// The node.
+        node: NodeId,
+    },
     /// The cluster does not serve the model.
     #[error("{model} is not served: add it first")]
     UnknownModel {

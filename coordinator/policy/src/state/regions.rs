@@ -37,6 +37,15 @@ impl ClusterState {
         self.nodes.get(&id).is_none_or(|node| self.is_lost(node))
     }
 
+    /// Removes the status of the regions that have no member left, which no command could change any more.
+    pub(super) fn forget_empty_regions(&mut self) {
+        let Self { regions, coordinators, nodes, .. } = self;
+        regions.retain(|region, _| {
+            coordinators.values().any(|known| known.region == *region)
+                || nodes.values().any(|known| known.region == *region)
+        });
+    }
+
     /// Changes the status of a region. `expected` is the `since` that a judgement is based on; an operator gives none.
     pub(super) fn set_region_status(
         &mut self,

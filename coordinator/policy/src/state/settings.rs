@@ -22,6 +22,9 @@ pub struct OperatorSettings {
     pub(crate) versions: SharedMap<ModelKey, VersionSettings>,
     /// Where, and by which coordinators, the requests of tenants are served.
     pub(crate) tenants: SharedMap<TenantId, TenantSettings>,
+    /// The draining nodes whose replicas are evicted even without a replacement.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) forced_drains: BTreeSet<NodeId>,
 }
 
 /// The settings of a tenant.
@@ -223,9 +226,25 @@ impl ClusterState {
                 return Err(CommandRefusal::InvalidField { field: Field::Scheduling });
             }
         };
-        if before.unwrap_or_default() == scheduling {
+        let was_forced = self.settings.forced_drains.remove(&id);
+        if before.unwrap_or_default() == scheduling && !was_forced {
             return Ok(CommandOutcome::Unchanged);
         }
+        self.mark_changed();
+        Ok(CommandOutcome::Applied)
+    }
+
+    /// Whether an admin has forced the drain of a node.
+    pub fn is_drain_forced(&self, id: NodeId) -> bool {
+        self.settings.forced_drains.contains(&id)
+    }
+
+    pub(super) fn force_drain(&mut self, id: NodeId) -> Result<CommandOutcome, CommandRefusal> {
+        if self.is_drain_forced(id) {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        self.set_scheduling(id, SchedulingState::Draining)?;
+        self.settings.forced_drains.insert(id);
         self.mark_changed();
         Ok(CommandOutcome::Applied)
     }

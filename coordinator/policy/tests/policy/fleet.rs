@@ -38,6 +38,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         requests: Default::default(),
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
         gpus: Vec::new(),
+        failures: Default::default(),
     };
     let registered = &state.nodes()[&NodeId(node)];
     let report = NodeReport {
@@ -50,6 +51,7 @@ pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPha
         age: Duration::ZERO,
         gpus: Vec::new(),
         replicas: vec![replica],
+        process: Default::default(),
     };
     TimedReport { report: Arc::new(report), age: Duration::from_millis(250) }
 }

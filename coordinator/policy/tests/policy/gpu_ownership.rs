@@ -195,6 +195,7 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
         requests: Default::default(),
         load: LoadReport::default(),
         gpus: gpus.clone(),
+        failures: Default::default(),
     };
     let report = NodeReport {
         node: NodeId(1),
@@ -206,6 +207,7 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
         weight_rate: Bytes(0),
         gpus: Vec::new(),
         replicas: observed.running_on.iter().map(shard).collect(),
+        process: Default::default(),
     };
     log.record(&report, Duration::ZERO);
     step(state, &PlacementInputs { failures: log.recent(Duration::ZERO), ..observed })

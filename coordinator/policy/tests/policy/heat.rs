@@ -48,6 +48,7 @@ pub(crate) fn report(node: u64, gpus: &[Heat]) -> NodeReport {
         age: Duration::ZERO,
         gpus: gpus.iter().map(|heat| gpu(*heat)).collect(),
         replicas: Vec::new(),
+        process: Default::default(),
     }
 }
 

@@ -25,7 +25,11 @@ proptest! {
     fn the_positional_formats_hold_everything_below_the_level_of_named_fields(log in any_log(60)) {
         let mut state = ClusterState::default();
         for command in log {
-            let command = with_current_epochs(&state, command);
+            let mut command = with_current_epochs(&state, command);
+            // These formats are written only while a coordinator needs them. At a higher level, the state has events.
+            if let Command::RegisterCoordinator { coordinator, .. } | Command::AdmitCoordinator { coordinator, .. } = &mut command {
+                coordinator.level = FeatureLevel(NAMED_FIELDS.0 - 1);
+            }
             let legacy = LegacyCommand::of(&command);
             prop_assert_eq!(legacy.is_some(), command.level() < NAMED_FIELDS);
             let Some(legacy) = legacy else { continue };

@@ -4,6 +4,7 @@
 mod apply;
 mod context_fit;
 mod deployments;
+mod events;
 mod files;
 mod fleet;
 mod gpu_fleet;
@@ -13,6 +14,7 @@ mod group;
 mod heat;
 mod judge;
 mod legacy;
+mod maintenance;
 mod model_setup;
 mod models;
 mod plan;

@@ -321,7 +321,9 @@ fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
             requests: Default::default(),
             load: LoadReport::default(),
             gpus: Vec::new(),
+            failures: Default::default(),
         }],
+        process: Default::default(),
     };
     let mut log = FailureLog::default();
     let at = Duration::from_secs;

@@ -150,6 +150,7 @@ impl Fleet {
             weight_rate: Bytes(0),
             gpus: Vec::new(),
             replicas: Vec::new(),
+            process: Default::default(),
         };
         let mut reports: BTreeMap<_, _> =
             self.state.nodes().keys().map(|node| (*node, empty(node))).collect();
@@ -176,6 +177,7 @@ impl Fleet {
                 gpus: shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect(),
                 takes_chat_input: true,
                 requests: *requests,
+                failures: Default::default(),
             });
         }
         reports.retain(|node, _| !self.silent.contains(node));

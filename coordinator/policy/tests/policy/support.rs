@@ -244,6 +244,8 @@ fn any_setting() -> impl Strategy<Value = Command> {
             version: "1".to_owned(),
             traffic,
         }),
+        1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
+        1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),
         2 => (0..=FEW, any_heat())
             .prop_map(|(node, heat)| Command::SetScheduling { node: NodeId(node), scheduling: heat.scheduling }),
         1 => (any_region(), any_region_status(), prop::option::of((0_u64..20).prop_map(Epoch)))

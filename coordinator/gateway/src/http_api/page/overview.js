@@ -218,7 +218,8 @@ function replica(status, placed) {
   const waiting = reports.find((one) => one?.phase !== "ready");
   const phase = reports.every((one) => one?.phase === "ready") ? "ready" : waiting?.phase ?? "placed";
   const used = first?.kv_pages_total > 0 ? `${round(100 - (100 * first.kv_pages_free) / first.kv_pages_total)} %` : "–";
-  const cells = [placed.nodes.map((id, shard) => place(status, id, reports[shard])).join("; "), [phase, waiting?.detail].filter(Boolean).join(": ")];
+  const detail = waiting?.last_error ? `${waiting.last_error} (failed attempts: ${waiting.failed_attempts})` : waiting?.detail;
+  const cells = [placed.nodes.map((id, shard) => place(status, id, reports[shard])).join("; "), [phase, detail].filter(Boolean).join(": ")];
   const numbers = [first?.active ?? "–", first?.queued ?? "–"];
   const extra = [first ? round(load([first]).speed, 1) : "–", used];
   return element("tr", {},

@@ -102,7 +102,8 @@ freeze_enums! {
         RecordUsage { month: Month, tokens: Vec<(Consumer, u64)> },
     }
     to_old {
-        Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. } => None,
+        Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
+        | Self::ForceDrain { .. } | Self::RemoveNode { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -166,7 +167,7 @@ freeze_enums! {
     }
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
-        | Self::NoPreviousVersion { .. } => None,
+        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } => None,
     };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],

@@ -32,7 +32,7 @@ copy_of_struct! {
         last_coordinator: u64, observers: BTreeSet<CoordinatorId>, leader_regions: Vec<Region>,
         sessions: SharedMap<SessionId, WriterSession>, clock: UnixMillis,
     }
-    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments }
+    newer { settings, stream_keys, regions, trust, access_tokens, quotas, deployments, events }
 }
 
 copy_of_struct! {
@@ -47,7 +47,7 @@ copy_of_struct! {
         settings: OperatorSettings, stream_keys: Vec<StreamKey>, regions: BTreeMap<Region, RegionRecord>,
         trust: ClusterTrust, access_tokens: AccessTokens, quotas: Quotas,
     }
-    newer { deployments }
+    newer { deployments, events }
 }
 
 // Members.
@@ -84,7 +84,8 @@ freeze_structs! {
     OperatorSettings {
         nodes: BTreeMap<NodeId, SchedulingState>, versions: SharedMap<ModelKey, VersionSettings>,
         tenants: SharedMap<TenantId, TenantSettings>,
-    };
+    }
+    newer { forced_drains };
 }
 
 // Tenants and sessions.
@@ -137,6 +138,6 @@ freeze_enums! {
         ReplicaFailed { node: NodeId },
         GpusDrain { node: NodeId },
     }
-    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded => None, };
+    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. } => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

@@ -1,0 +1,261 @@
+//! Events: a bounded history of what the cluster did and why.
+//!
+//! Events are derived from the commands that take effect, so every coordinator has the same history without further writes. They
+//! never name tenants or keys, which belong in the audit log.
+
+use helixflow_model::{ModelId, NodeId, RegionStatus, SchedulingState, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ClusterState, Command, DeploymentChange, Move, MoveReason, NodeHealth, NodeUuid, RolloutPhase,
+    RolloutStep, SharedMap, level::FLEET_OPERATIONS,
+};
+
+/// The number of events that the state keeps.
+pub const MAX_EVENTS: usize = 1000;
+/// The most events of one command, so that one large plan does not displace the whole history.
+const MAX_EVENTS_PER_COMMAND: usize = 64;
+
+/// Something that the cluster did.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterEvent {
+    /// The time by the leader's clock.
+    pub time: UnixMillis,
+    /// Whether it reports a fault or the reaction to one.
+    pub is_warning: bool,
+    /// The kind of event, such as `NodeLost`. A string, so that a new kind needs no feature level.
+    pub reason: String,
+    /// The model that it concerns.
+    pub model: Option<ModelId>,
+    /// The nodes that it concerns.
+    pub nodes: Vec<NodeId>,
+    /// What happened, and why.
+    pub message: String,
+}
+
+impl ClusterEvent {
+    fn new(reason: &str, message: String) -> Self {
+        Self {
+            time: UnixMillis(0),
+            is_warning: false,
+            reason: reason.to_owned(),
+            model: None,
+            nodes: Vec::new(),
+            message,
+        }
+    }
+
+    fn of_node(reason: &str, node: NodeId, predicate: &str) -> Self {
+        Self { nodes: vec![node], ..Self::new(reason, format!("{node} {predicate}")) }
+    }
+
+    fn of_model(reason: &str, model: &ModelId, message: String) -> Self {
+        Self { model: Some(model.clone()), ..Self::new(reason, message) }
+    }
+
+    fn warning_if(self, is_warning: bool) -> Self {
+        Self { is_warning, ..self }
+    }
+}
+
+impl ClusterState {
+    /// The most recent events, by serial number.
+    pub fn events(&self) -> &SharedMap<u64, ClusterEvent> {
+        &self.events
+    }
+
+    /// Whether events are recorded. A coordinator of a lower level would reach another state.
+    pub fn records_events(&self) -> bool {
+        self.feature_level() >= FLEET_OPERATIONS
+    }
+
+    pub(super) fn record_events(&mut self, mut events: Vec<ClusterEvent>) {
+        if events.len() > MAX_EVENTS_PER_COMMAND {
+            let omitted = events.split_off(MAX_EVENTS_PER_COMMAND - 1).len();
+            events
+                .push(ClusterEvent::new("EventsOmitted", format!("{omitted} more changes at the same time")));
+        }
+        for event in events {
+            let serial = self.events.last().map_or(1, |(last, _)| last.saturating_add(1));
+            self.events.insert_mut(serial, ClusterEvent { time: self.clock, ..event });
+            self.events.remove_mut(&serial.saturating_sub(MAX_EVENTS as u64));
+        }
+    }
+
+    /// Returns the events that a command causes if it takes effect. Call it before the command is applied.
+    pub(super) fn events_of(&self, command: &Command) -> Vec<ClusterEvent> {
+        if !self.records_events() {
+            return Vec::new();
+        }
+        match command {
+            Command::ApplyPlan { moves, .. } => {
+                moves.iter().filter_map(|step| self.move_event(step)).collect()
+            }
+            Command::ApplyDeployments { changes, remove } => {
+                let changed = changes.iter().filter_map(|(name, change)| self.deployment_event(name, change));
+                let removed = remove.iter().map(|name| {
+                    ClusterEvent::of_model("ModelRemoved", name, "an admin removed the model".to_owned())
+                });
+                changed.chain(removed).collect()
+            }
+            Command::RecordHeat { changes } => changes
+                .iter()
+                .filter_map(|(id, heat)| {
+                    let before = self.nodes.get(id)?.heat.heat.scheduling;
+                    let (now, band) = (heat.scheduling, heat.band.as_str());
+                    let text =
+                        format!("went from {} to {}; its best GPU is {band}", before.as_str(), now.as_str());
+                    (before != now).then(|| {
+                        ClusterEvent::of_node("GpuStateChanged", *id, &text).warning_if(now > before)
+                    })
+                })
+                .collect(),
+            _ => self.member_event(command).or_else(|| self.model_event(command)).into_iter().collect(),
+        }
+    }
+
+    fn member_event(&self, command: &Command) -> Option<ClusterEvent> {
+        Some(match command {
+            Command::JoinNode { uuid, advertise, .. } => self.join_event(*uuid, advertise)?,
+            Command::SetNodeHealth { node, health: NodeHealth::Lost, .. } => {
+                ClusterEvent::of_node("NodeLost", *node, "is lost: it has not reported for a whole lease")
+                    .warning_if(true)
+            }
+            Command::SetNodeHealth { node, .. } => {
+                ClusterEvent::of_node("NodeReturned", *node, "reports again")
+            }
+            Command::SetScheduling { node, scheduling, .. } => match scheduling {
+                SchedulingState::Draining => {
+                    ClusterEvent::of_node("NodeDraining", *node, "is drained by an admin")
+                }
+                SchedulingState::Cordoned => {
+                    ClusterEvent::of_node("NodeCordoned", *node, "is cordoned by an admin")
+                }
+                _ => ClusterEvent::of_node("NodeUncordoned", *node, "is uncordoned by an admin"),
+            },
+            Command::ForceDrain { node } => {
+                ClusterEvent::of_node("NodeDraining", *node, "is drained by an admin, with force")
+            }
+            Command::RemoveNode { node } => {
+                ClusterEvent::of_node("NodeRemoved", *node, "is removed by an admin")
+            }
+            Command::AdmitCoordinator { id, coordinator, .. } => {
+                ClusterEvent::new("CoordinatorAdded", format!("{id} joined at {}", coordinator.grpc))
+            }
+            Command::RemoveCoordinator { id } => {
+                ClusterEvent::new("CoordinatorRemoved", format!("{id} is removed"))
+            }
+            Command::SetRegionStatus { region, status, expected } => {
+                let is_down = matches!(status, RegionStatus::Suspect | RegionStatus::Failed);
+                let why = match expected {
+                    None => "set by an admin",
+                    Some(_) if is_down => "its coordinators are silent",
+                    Some(_) => "its coordinators answer again",
+                };
+                ClusterEvent::new("RegionChanged", format!("region {region} is {status}: {why}"))
+                    .warning_if(is_down)
+            }
+            _ => return None,
+        })
+    }
+
+    fn join_event(&self, uuid: NodeUuid, address: &str) -> Option<ClusterEvent> {
+        let Some((id, known)) = self.node_by_uuid(uuid) else {
+            let id = NodeId(self.last_node.saturating_add(1));
+            return Some(ClusterEvent::of_node("NodeJoined", id, &format!("joined at {address}")));
+        };
+        let text = || format!("moved from {} to {address}", known.advertise);
+        (known.advertise != address).then(|| ClusterEvent::of_node("NodeAddressChanged", id, &text()))
+    }
+
+    fn model_event(&self, command: &Command) -> Option<ClusterEvent> {
+        let (reason, model, message) = match command {
+            Command::AddVersion { spec, .. } => {
+                ("ModelAdded", &spec.id, format!("an admin added version {}", spec.version))
+            }
+            Command::ScaleModel { model, version, replicas } => (
+                "ModelScaled",
+                model,
+                format!("an admin set the replicas of version {version} to {replicas}"),
+            ),
+            Command::SetTraffic { model, version, traffic } => (
+                "TrafficChanged",
+                model,
+                format!("an admin set the traffic of version {version} to {} %", traffic.0),
+            ),
+            Command::RemoveModel { model, version } => {
+                ("ModelRemoved", model, format!("an admin removed version {version}"))
+            }
+            Command::StepRollout { name, step, .. } => return self.rollout_event(name, step),
+            Command::RollBack { name, reason, .. } => {
+                let why = reason.as_deref().unwrap_or("an admin requested it");
+                let event =
+                    ClusterEvent::of_model("RolledBack", name, format!("rolling back, because {why}"));
+                return Some(event.warning_if(reason.is_some()));
+            }
+            _ => return None,
+        };
+        Some(ClusterEvent::of_model(reason, model, message))
+    }
+
+    fn deployment_event(&self, name: &ModelId, change: &DeploymentChange) -> Option<ClusterEvent> {
+        let (version, replicas) = (change.version.name(), change.spec.replicas);
+        let (reason, message) = match self.deployment(name) {
+            None => ("ModelAdded", format!("an admin added version {version}; desired replicas: {replicas}")),
+            Some(old) if old.version != version => {
+                ("RolloutStarted", format!("an admin replaced version {} with {version}", old.version))
+            }
+            Some(old) if old.spec.replicas != replicas => (
+                "ModelScaled",
+                format!("an admin changed the replicas from {} to {replicas}", old.spec.replicas),
+            ),
+            Some(old) if old.spec != change.spec => {
+                ("ModelChanged", "an admin changed the deployment".to_owned())
+            }
+            Some(_) => return None,
+        };
+        Some(ClusterEvent::of_model(reason, name, message))
+    }
+
+    /// Only a change of phase is an event: the steps within a phase show as replicas that are placed and removed.
+    fn rollout_event(&self, name: &ModelId, step: &RolloutStep) -> Option<ClusterEvent> {
+        let deployment = self.deployments.get(name)?;
+        let (reason, progress) = match step.phase {
+            phase if phase == deployment.rollout.map(|rollout| rollout.phase) => return None,
+            None => ("RolloutCompleted", "is complete"),
+            Some(RolloutPhase::Canary) => ("RolloutAdvanced", "starts a canary"),
+            Some(RolloutPhase::Replacing) => ("RolloutAdvanced", "replaces the old replicas"),
+            Some(RolloutPhase::Draining) => ("RolloutAdvanced", "drains the last old replicas"),
+            Some(RolloutPhase::Finishing) => ("RolloutAdvanced", "starts the last new replicas"),
+        };
+        Some(ClusterEvent::of_model(
+            reason,
+            name,
+            format!("the rollout of version {} {progress}", deployment.version),
+        ))
+    }
+
+    fn move_event(&self, step: &Move) -> Option<ClusterEvent> {
+        let (kind, fence, targets, reason) = match step {
+            Move::PlaceReplica { shards, reason, .. } => ("ReplicaPlaced", None, shards.as_slice(), reason),
+            Move::MoveReplica { fence, shards, reason } => {
+                ("ReplicaMoved", Some(fence), shards.as_slice(), reason)
+            }
+            Move::RemoveReplica { fence, reason } => ("ReplicaRemoved", Some(fence), &[][..], reason),
+            Move::AdoptGpus { .. } => return None,
+        };
+        let replica = fence.and_then(|fence| self.replicas.get(&fence.replica));
+        let model = if let Move::PlaceReplica { model, .. } = step { model } else { &replica?.model.id };
+        let shards = replica.into_iter().flat_map(|replica| &replica.shards).chain(targets);
+        let mut nodes: Vec<NodeId> = shards.map(|shard| shard.node).collect();
+        nodes.dedup();
+        let is_routine = matches!(
+            reason,
+            MoveReason::BelowTarget { .. } | MoveReason::AboveTarget { .. } | MoveReason::Superseded
+        );
+        Some(
+            ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, step.to_string()) }
+                .warning_if(!is_routine),
+        )
+    }
+}

@@ -1,0 +1,55 @@
+//! Events, engine logs, forced drains and the removal of nodes.
+
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
+use helixflow_proto::v1::{
+    Duty, ListEventsRequest, ListEventsResponse, LogBatch, ReadLogsRequest, RemoveNodeRequest,
+    SetSchedulingRequest,
+};
+use tonic::Streaming;
+
+use crate::retry::CallKind;
+use crate::{Client, ClientError};
+
+impl Client {
+    /// Returns the most recent events whose serial number is higher than `after`, the oldest first.
+    pub async fn events(&self, after: u64) -> Result<ListEventsResponse, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).list_events(request).await;
+        Ok(self.call(ListEventsRequest { after }, CallKind::ReadOnly, call).await?.0)
+    }
+
+    /// Reads the logs of the attached engines of a model or a node.
+    pub async fn logs(&self, request: ReadLogsRequest) -> Result<LogStream, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).read_logs(request).await;
+        let (batches, endpoint) = self.call(request, CallKind::ReadOnly, call).await?;
+        Ok(LogStream { batches, endpoint })
+    }
+
+    /// Drains a node even if models are left with fewer replicas than desired; returns the log index of the change.
+    pub async fn force_drain(&self, node: u64) -> Result<u64, ClientError> {
+        let request = SetSchedulingRequest { node, duty: Duty::Drain.into(), write: None, force: true };
+        let call = async |channel, request| ClusterServiceClient::new(channel).set_scheduling(request).await;
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
+    }
+
+    /// Removes a lost node and revokes its certificates; returns the log index of the change.
+    pub async fn remove_node(&self, node: u64) -> Result<u64, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).remove_node(request).await;
+        // Ids are never reused, so a repetition changes nothing.
+        Ok(self.call(RemoveNodeRequest { node }, CallKind::NumberedWrite, call).await?.0.epoch)
+    }
+}
+
+/// The lines of engine logs.
+#[derive(Debug)]
+pub struct LogStream {
+    batches: Streaming<LogBatch>,
+    endpoint: String,
+}
+
+impl LogStream {
+    /// Waits for the next lines or warning; `None` after the last.
+    pub async fn next(&mut self) -> Result<Option<LogBatch>, ClientError> {
+        self.batches.message().await.map_err(|status| ClientError::from_stream(status, self.endpoint.clone()))
+    }
+}
