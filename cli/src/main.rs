@@ -27,8 +27,8 @@ use helixflow_coordinator::CoordinatorError;
 
 use commands::{
     bench, certificate, chaos, chat, check, cluster, completion, compliance, coordinator, database,
-    deployment, explain, generate, init, install, join, key, model, node, plan, records, region, status,
-    tenant, token, top, up,
+    deployment, events, explain, generate, init, install, join, key, logs, model, node, plan, records,
+    region, status, tenant, token, top, up,
 };
 use daemon::telemetry;
 use output::exit_code::{OUTPUT_CLOSED, REMOVED};
@@ -61,7 +61,7 @@ enum Command {
     Up(up::Args),
     /// Install the binary and the systemd units on this machine
     Install(install::Args),
-    /// Check a configuration: its values, its certificate, and the connection to the cluster
+    /// Check a configuration: its values, its certificate, the connection to the cluster, and a node's engines and GPU driver
     Check(check::Args),
     /// Remove the files that `install` created; configuration and data are kept
     Uninstall(install::Args),
@@ -111,6 +111,10 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
+    /// Show the logs of the attached engines of a model or a node
+    Logs(logs::Args),
+    /// List what the cluster did, and why
+    Events(events::Args),
     /// Deploy the models of a file, and roll out its changes
     Apply(deployment::ApplyArgs),
     /// Print the served models as a file for `apply`
@@ -186,6 +190,8 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     }
     match command {
         Command::Up(args) => up::run(args),
+        Command::Logs(args) => logs::run(&args),
+        Command::Events(args) => events::run(&args),
         Command::Check(args) => check::run(&args),
         Command::Install(args) => install::install(&args),
         Command::Uninstall(args) => install::uninstall(&args),

@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node_id }} at {{ $labels.address }} is lost.'
-          description: Start it again, or retire it with `helixflow node drain {{ $labels.node_id }}`.
+          description: Start it again, or remove it with `helixflow node remove {{ $labels.node_id }}`.
       - alert: HelixFlowNodesUnreachable
         expr: region:helixflow_nodes:current{health="unreachable"} > 0
         for: 10m
@@ -257,6 +257,20 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has dropped records, or could not write them.'
           description: Usage and audit may be incomplete. Check its disk, and records.max_mib.
+      - alert: HelixFlowDiskLow
+        expr: helixflow_disk_free_bytes < 512 * 1024 * 1024
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space.'
+          description: A coordinator stops recording usage below 128 MiB, and refuses writes below 64 MiB. Free space in data_dir.
+      - alert: HelixFlowDuplicateNode
+        expr: max by (cluster) (helixflow_duplicate_nodes) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Two machines have the identity of one node.
+          description: One of them is refused. `helixflow status` names both addresses.
       - alert: HelixFlowBackupsFailing
         expr: sum by (cluster) (increase(helixflow_backup_errors_total[5m])) > 0
         for: 15m

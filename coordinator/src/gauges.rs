@@ -52,6 +52,7 @@ impl Gauges {
         set_raft(raft);
         set_regions(state);
         let reports = Arc::clone(&self.reports.borrow());
+        gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
         set_nodes(state, |id| match reports.age(id, Instant::now()) {
             age if age.unwrap_or_else(|| self.started.elapsed()) >= self.lease => "silent",
             _ if reports.unreachable().contains(&id) => "unreachable",

@@ -21,6 +21,7 @@ mod membership_monitor;
 mod models;
 mod offline;
 mod offload;
+mod operations;
 mod ports;
 mod quotas;
 mod reconcile;

@@ -148,7 +148,8 @@ impl Service {
         call: impl Fn(NodeClient, Request<M>) -> F,
     ) -> Result<Option<R>, Status> {
         for node in nodes.iter().take(MAX_ATTEMPTS) {
-            let Some(client) = self.client(node) else { continue };
+            let Some(channel) = node_channel(&self.network, &self.hello, node) else { continue };
+            let client = InspectionServiceClient::new(channel);
             let mut request = Request::new(message.clone());
             attach(context, request.metadata_mut());
             let answer =
@@ -172,18 +173,22 @@ impl Service {
         }
         Ok(None)
     }
+}
 
-    fn client(&self, node: &Node) -> Option<NodeClient> {
-        let (interval, timeout) = (Duration::from_secs(5), Duration::from_secs(5));
-        let options = ChannelOptions {
-            connect_timeout: Some(Duration::from_secs(2)),
-            keep_alive: Some(KeepAlive { interval, timeout, while_idle: false }),
-            windows: None,
-            server: ExpectedServer::node(node.uuid, &node.region),
-        };
-        let channel = grpc::dial(&self.network, &node.advertise, &options).ok()?;
-        Some(InspectionServiceClient::new(HelloClient::new(channel, self.hello.clone())))
-    }
+/// Opens a channel for occasional calls to a node; `None` if its address is invalid.
+pub(crate) fn node_channel(
+    network: &Arc<dyn Network>,
+    hello: &Hello,
+    node: &Node,
+) -> Option<HelloClient<Channel>> {
+    let (interval, timeout) = (Duration::from_secs(5), Duration::from_secs(5));
+    let options = ChannelOptions {
+        connect_timeout: Some(Duration::from_secs(2)),
+        keep_alive: Some(KeepAlive { interval, timeout, while_idle: false }),
+        windows: None,
+        server: ExpectedServer::node(node.uuid, &node.region),
+    };
+    Some(HelloClient::new(grpc::dial(network, &node.advertise, &options).ok()?, hello.clone()))
 }
 
 fn within(context: &CallContext, limit: Duration) -> CallContext {

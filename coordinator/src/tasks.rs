@@ -23,6 +23,7 @@ use helixflow_proto::v1::deployment_service_server::DeploymentServiceServer;
 use helixflow_proto::v1::digest_service_server::DigestServiceServer;
 use helixflow_proto::v1::identity_service_server::IdentityServiceServer;
 use helixflow_proto::v1::model_service_server::ModelServiceServer;
+use helixflow_proto::v1::operations_service_server::OperationsServiceServer;
 use helixflow_proto::v1::placement_service_server::PlacementServiceServer;
 use helixflow_proto::v1::quota_service_server::QuotaServiceServer;
 use helixflow_proto::v1::record_service_server::RecordServiceServer;
@@ -50,6 +51,7 @@ use crate::gauges::Gauges;
 use crate::http::HttpState;
 use crate::membership_monitor::{self, MembershipMonitor};
 use crate::offload::Offloaded;
+use crate::operations::{self, LogRelay, StorageMonitor};
 use crate::ports::Addresses;
 use crate::quotas::QuotaLedger;
 use crate::reconcile::{LastPlan, Reconciler};
@@ -253,6 +255,7 @@ impl Tasks {
     ) -> Result<(Gauges, ActiveRequests), CoordinatorError> {
         let (telemetry, runtimes) = (Telemetry::default(), &threads.gateways);
         self.run_until(self.drained.clone(), telemetry.clone().publish());
+        self.run_until_stopped(telemetry::forget_removed(telemetry.clone(), self.raft.state()));
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
         let (last_plan, planned) = watch::channel(None);
@@ -416,7 +419,7 @@ impl Tasks {
 
     /// Adds the other services that operators call. Returns them with the one that the HTTP interface calls.
     fn add_operator_routes(
-        &self,
+        &mut self,
         routes: Routes,
         telemetry: &Telemetry,
         planned: watch::Receiver<Option<LastPlan>>,
@@ -425,15 +428,17 @@ impl Tasks {
     ) -> (Routes, Routes) {
         let name = self.config.cluster.clone();
         let leader_plan = LeaderPlan::new(self.raft.clone(), planned, &self.env, name);
+        let operations = self.operations_service();
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),
-            telemetry.watch(),
+            telemetry.clone(),
             leader_plan.clone(),
             self.advice.clone(),
             self.config.timings.node_lease,
             Arc::clone(&self.env.wall_clock),
             self.stop.clone(),
-        );
+        )
+        .with_storage(operations.storage.clone());
         let certificates = certificates::Service {
             issuer: self.issuer(),
             raft: self.raft.clone(),
@@ -458,8 +463,20 @@ impl Tasks {
             .add_service(Offloaded::new(PlacementServiceServer::new(leader_plan), &here))
             .add_service(Offloaded::new(ModelServiceServer::new(self.model_service()), &here))
             .add_service(Offloaded::new(deployments, &here))
+            .add_service(Offloaded::new(
+                Audited(OperationsServiceServer::new(operations), Arc::clone(auditor)),
+                &here,
+            ))
             .add_service(cluster);
         (routes, for_http)
+    }
+
+    fn operations_service(&mut self) -> operations::Service {
+        let hello = Hello::new(self.config.cluster.clone());
+        let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
+        self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
+        let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
+        operations::Service { raft: self.raft.clone(), logs, storage }
     }
 
     fn model_service(&self) -> models::Service {

@@ -9,15 +9,15 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_env::Network;
-use helixflow_gateway::telemetry::Telemetry;
-use helixflow_model::{NodeReport, Peer};
+use helixflow_gateway::telemetry::{DuplicateNode, Telemetry, claimant};
+use helixflow_model::{NodeId, NodeReport, Peer};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::telemetry_service_server::TelemetryService;
 use helixflow_proto::v1::{NodeReport as WireReport, ReportAck};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -31,6 +31,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before another attempt after a failed one.
 const CONNECT_PAUSE: Duration = Duration::from_secs(10);
+/// How often the reports of removed nodes are dropped.
+const FORGET_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Drops the reports of removed nodes for as long as it is polled. Other regions may still relay them for a while.
+pub(crate) async fn forget_removed(telemetry: Telemetry, state: watch::Receiver<Arc<ClusterState>>) {
+    loop {
+        sleep(FORGET_INTERVAL).await;
+        let state = Arc::clone(&state.borrow());
+        telemetry.forget(|node| state.is_node_removed(node));
+    }
+}
+
+pub(crate) fn refuse_duplicate(duplicate: &DuplicateNode) -> Status {
+    status(Reason::DuplicateNode, duplicate.to_string())
+}
 
 /// Receives the nodes' reports.
 pub(crate) struct Service {
@@ -67,6 +82,7 @@ impl TelemetryService for Service {
             telemetry: self.telemetry.clone(),
             network: Arc::clone(&self.network),
             contact: None,
+            node: None,
             state: self.state.clone(),
         };
         let acks = futures::stream::unfold(Some(stream), |stream| async move {
@@ -89,7 +105,15 @@ struct ReportStream {
     telemetry: Telemetry,
     network: Arc<dyn Network>,
     contact: Option<Contact>,
+    /// The node of the last accepted report.
+    node: Option<NodeId>,
     state: watch::Receiver<Arc<ClusterState>>,
+}
+
+impl Drop for ReportStream {
+    fn drop(&mut self) {
+        self.node.iter().for_each(|node| self.telemetry.end_stream(*node, self.number));
+    }
 }
 
 /// The last attempt to connect to a node.
@@ -112,13 +136,8 @@ impl ReportStream {
             return Ok(None);
         };
         let report = NodeReport::try_from(report)?;
-        if matches!(self.peer, Peer::Certified { .. }) {
-            let state = self.state.borrow();
-            let uuid = state.nodes().get(&report.node).map(|node| node.uuid);
-            // It may have joined at another coordinator just now, and tries again.
-            let unknown = || status(Reason::Refused, format!("{} is not known here yet", report.node));
-            check_node(&self.peer, &uuid.ok_or_else(unknown)?.to_string(), &state)?;
-        }
+        self.check_sender(&report)?;
+        self.node = Some(report.node);
         self.check_contact(&report).await;
         let sequence = report.sequence;
         self.telemetry
@@ -127,6 +146,30 @@ impl ReportStream {
         metrics::counter!("helixflow_telemetry_reports_total").increment(1);
         let applied_index = self.state.borrow().epoch().0;
         Ok(Some(ReportAck { sequence, applied_index }))
+    }
+
+    /// Checks that the sender is the node that its report names, and the only one.
+    fn check_sender(&self, report: &NodeReport) -> Result<(), Status> {
+        let state = Arc::clone(&self.state.borrow());
+        let known = state.nodes().get(&report.node);
+        if state.is_node_removed(report.node) {
+            return Err(status(Reason::Refused, format!("{} has been removed: join again", report.node)));
+        }
+        if matches!(self.peer, Peer::Certified { .. }) {
+            // It may have joined at another coordinator just now, and tries again.
+            let unknown = || status(Reason::Refused, format!("{} is not known here yet", report.node));
+            check_node(&self.peer, &known.ok_or_else(unknown)?.uuid.to_string(), &state)?;
+        }
+        if self.telemetry.is_displaced(report, self.number) {
+            return Err(status(
+                Reason::Refused,
+                "another process has reported as this node: open another stream",
+            ));
+        }
+        let Some(known) = known else { return Ok(()) };
+        let claim =
+            self.telemetry.check_claim(report.node, &known.advertise, claimant(report), Instant::now());
+        claim.map_err(|duplicate| refuse_duplicate(&duplicate))
     }
 
     /// Connects to the node's address if it is new, or if the last attempt failed a while ago.

@@ -15,6 +15,7 @@ use helixflow_env::exposition::Exposition;
 use helixflow_env::net::Listener;
 use helixflow_model::{NodeReport, ShardPhase};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +29,7 @@ pub(crate) struct HttpState {
     exposition: Exposition,
     reports: Reports,
     tree: ActorTree,
+    conflict: watch::Receiver<Option<String>>,
     meter: NodeMetrics,
 }
 
@@ -42,6 +44,7 @@ impl HttpState {
             exposition,
             reports: actors.reports(),
             tree: actors.tree(),
+            conflict: actors.conflict(),
             meter: NodeMetrics::default(),
         }
     }
@@ -90,7 +93,8 @@ async fn metrics_text(State(state): State<HttpState>) -> String {
 }
 
 async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
-    match not_ready_because(state.tree.latest().state, state.reports.latest().as_ref()) {
+    let conflict = state.conflict.borrow().clone();
+    match conflict.or_else(|| not_ready_because(state.tree.latest().state, state.reports.latest().as_ref())) {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }

@@ -387,6 +387,24 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", severity="warning"}', value: 1}
 
+  - name: a disk fills up, and a machine is cloned
+    interval: 1m
+    input_series:
+      - {series: 'helixflow_disk_free_bytes{cluster="c", instance="a"}', values: 600000000x4 500000000x5}
+      - {series: 'helixflow_duplicate_nodes{cluster="c", instance="a"}', values: 0x4 1x5}
+      - {series: 'helixflow_duplicate_nodes{cluster="c", instance="b"}', values: 0x4 1x5}
+    promql_expr_test:
+      - {eval_time: 6m, expr: 'ALERTS{alertname="HelixFlowDiskLow", alertstate="firing"}', exp_samples: []}
+      - eval_time: 7m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDiskLow", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", instance="a", severity="warning"}', value: 1}
+      - {eval_time: 6m, expr: 'ALERTS{alertname="HelixFlowDuplicateNode", alertstate="firing"}', exp_samples: []}
+      - eval_time: 7m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDuplicateNode", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", severity="warning"}', value: 1}
+
   - name: a GPU that moves between hot and critical stays hot
     interval: 1m
     input_series:

@@ -13,17 +13,20 @@ use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::grpc::ExpectedServer;
 use helixflow_env::net::{Tls, TlsConfig};
 use helixflow_model::{ClusterId, Role};
-use helixflow_node::NodeConfig;
+use helixflow_node::{NodeConfig, check_machine};
 use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
 
 use crate::context::endpoint::runtime;
 use crate::daemon::config_error::hide_keys;
 use crate::daemon::error_events;
+use crate::daemon::run::device_reader;
 use crate::output::terminal::{self, shell_word};
 
 /// How long a coordinator may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The `PATH` that systemd gives to services.
+const SERVICE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The permissions of others than the owner and the group, which may be that of the service.
 const OTHERS: u32 = 0o007;
 
@@ -43,12 +46,14 @@ struct Checked {
     /// The coordinators that the process calls first.
     coordinators: Vec<String>,
     consul: Option<ConsulConfig>,
+    /// What a node's machine lacks.
+    problems: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     let checked = read(&env, &args.file)?;
-    let mut problems = Vec::new();
+    let mut problems = checked.problems;
     let tls = match Tls::of_process(checked.tls.as_ref(), &checked.data_dir, &env.disk) {
         Ok(tls) => tls,
         Err(error) => {
@@ -100,12 +105,16 @@ fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
         let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
         with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
         sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
-        return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul });
+        return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul, problems: Vec::new() });
     }
-    let NodeConfig { cluster, tls, data_dir, coordinators, region, sentry, consul, .. } =
-        NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+    let config = NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
+    // A service does not have the PATH of this shell, with its virtual environment.
+    let is_service = std::path::absolute(file).is_ok_and(|file| file.starts_with("/etc/helixflow"));
+    let path = std::env::var_os("PATH").filter(|_| !is_service).unwrap_or_else(|| SERVICE_PATH.into());
+    let problems = runtime()?.block_on(check_machine(&config, env.disk.as_ref(), &path, device_reader()?));
+    let NodeConfig { cluster, tls, data_dir, coordinators, region, sentry, consul, .. } = config;
     sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
-    Ok(Checked { cluster, tls, data_dir, coordinators, consul })
+    Ok(Checked { cluster, tls, data_dir, coordinators, consul, problems })
 }
 
 /// Returns a complaint about a file with a private key that others may read.

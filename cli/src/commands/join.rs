@@ -41,6 +41,9 @@ pub(crate) struct Args {
     /// Name of the admin who joins, unless the token has one [default: the user's name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// Name of a node's machine, unique in its region. A reinstalled machine with the same name returns as the same node
+    #[arg(long, value_name = "NAME", requires = "region", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    machine_name: Option<String>,
     #[command(flatten)]
     machine: MachineOptions,
 }
@@ -86,6 +89,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     if args.observer && token.role != Role::Coordinator {
         bail!("the token is for a new {}: omit --observer", token.role);
+    }
+    if args.machine_name.is_some() && token.role != Role::Node {
+        bail!("the token is for a new {}: omit --machine-name", token.role);
     }
     match token.role {
         Role::Operator => join_operator(&env, args, token)?,
@@ -135,7 +141,7 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
     let mut request = JoinRequest { region: text(args.region.as_ref()), ..Default::default() };
     // A node that was off for longer than its certificate was valid gets another one, and keeps everything else.
     let returns = is_node && env.disk.exists(&files.config);
-    let mut named = None;
+    let mut named = args.region.clone().zip(args.machine_name.clone());
     if returns {
         let known = NodeConfig::load(env.disk.as_ref(), &files.config).map_err(hide_keys)?;
         if args.region.as_ref().is_some_and(|region| *region != known.region) {
@@ -144,6 +150,9 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
                 files.config.display(),
                 known.region
             );
+        }
+        if args.machine_name.is_some() && args.machine_name != known.machine_name {
+            bail!("{} has another machine_name, or none: omit --machine-name", files.config.display());
         }
         args.machine.check_kept(&files.config, &known.grpc)?;
         (request.cluster, request.region) = (known.cluster.to_string(), known.region.to_string());
@@ -181,7 +190,7 @@ fn text(region: Option<&Region>) -> String {
 
 /// Returns the configuration of a machine that has joined.
 fn config(
-    Args { machine, observer, .. }: &Args,
+    Args { machine, observer, machine_name, .. }: &Args,
     files: &MachineFiles,
     host: &str,
     joined: &JoinResponse,
@@ -192,7 +201,7 @@ fn config(
     let (coordinators, observer) = (joined.coordinators.as_slice(), *observer);
     let member = Member { cluster: &cluster, region: &region, host, coordinators, observer };
     match identity.role {
-        Role::Node => machine.node(files, &member),
+        Role::Node => machine.node(files, &member, machine_name.as_deref()),
         _ => Ok(machine.coordinator(files, CoordinatorId(identity.name.parse()?), &member)?.0),
     }
 }

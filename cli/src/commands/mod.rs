@@ -3,7 +3,7 @@
 //!
 //! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
 //! - Inference: `generate`, `chat`, `model`, `deployment`.
-//! - Monitoring: `status`, `top`, `plan`, `explain`, `records`.
+//! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`.
 //! - Operations: `cluster`, `coordinator`, `node`, `region`, `database`.
 //! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
 //! - Testing: `bench`, `chaos`.
@@ -21,12 +21,14 @@ pub(crate) mod coordinator;
 #[cfg(feature = "postgres")]
 pub(crate) mod database;
 pub(crate) mod deployment;
+pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod generate;
 pub(crate) mod init;
 pub(crate) mod install;
 pub(crate) mod join;
 pub(crate) mod key;
+pub(crate) mod logs;
 pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod plan;

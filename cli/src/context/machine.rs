@@ -186,7 +186,12 @@ impl MachineOptions {
     }
 
     /// Returns the configuration of a node.
-    pub(crate) fn node(&self, files: &MachineFiles, member: &Member<'_>) -> anyhow::Result<String> {
+    pub(crate) fn node(
+        &self,
+        files: &MachineFiles,
+        member: &Member<'_>,
+        name: Option<&str>,
+    ) -> anyhow::Result<String> {
         let port = self.port.unwrap_or(NODE_PORT);
         let mut file = json!({
             "cluster": member.cluster,
@@ -197,6 +202,9 @@ impl MachineOptions {
             "http": { "listen": format!("127.0.0.1:{}", port + PORT_STEP) },
             "tls": files.tls(),
         });
+        if let Some(name) = name {
+            file["machine_name"] = json!(name);
+        }
         if files.is_service && EngineUser::find(DEFAULT_ENGINE_USER).is_ok() {
             file["engine_user"] = json!(DEFAULT_ENGINE_USER);
         }

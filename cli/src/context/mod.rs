@@ -13,3 +13,4 @@ pub(crate) mod environment;
 pub(crate) mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod operator;
+pub(crate) mod subject;

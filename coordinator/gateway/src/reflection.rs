@@ -4,11 +4,12 @@ use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
 /// The services that reflection lists.
-pub(super) const SERVED: [&str; 9] = [
+pub(super) const SERVED: [&str; 10] = [
     "helixflow.v1.InferenceService",
     "helixflow.v1.ClusterService",
     "helixflow.v1.ModelService",
     "helixflow.v1.DeploymentService",
+    "helixflow.v1.OperationsService",
     "helixflow.v1.TelemetryService",
     "inference.GRPCInferenceService",
     "grpc.health.v1.Health",

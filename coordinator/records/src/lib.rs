@@ -146,6 +146,11 @@ impl Recorder {
         files.await;
     }
 
+    /// Whether entries wait in memory for a disk that hangs, fails or is full.
+    pub fn is_stalled(&self) -> bool {
+        self.0.all().iter().any(|log| log.is_stalled())
+    }
+
     /// Waits until what is queued is on the disk, for a second at most.
     pub async fn flush(&self) {
         join_all(self.0.all().map(RecordLog::flush)).await;

@@ -8,11 +8,11 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use helixflow_env::WallClock;
 use helixflow_env::net::check_advertised;
-use helixflow_gateway::telemetry::NodeReports;
+use helixflow_gateway::telemetry::{NodeReports, Telemetry};
 use helixflow_model::{
     Bytes, ClusterId, CoordinatorId, GpuTraits, Incarnation, NodeId, NodeInventory, Region,
 };
-use helixflow_policy::failover::Advice;
+use helixflow_policy::failover::{Advice, Claimant};
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, MAX_COORDINATORS, NodeUuid, SESSION_TTL,
     Voting,
@@ -50,10 +50,12 @@ use super::member::to_wire;
 use super::members;
 use super::status::Sources;
 use super::tenants;
-use super::warnings::{unreachable_nodes, warnings};
+use super::warnings::{node_warnings, storage_warnings, warnings};
 use super::watch::{desired_states, quorum_lost};
 use super::writes::{check_outcome, context, unexpected_outcome, write_id};
 use crate::certificates::{check_node, check_region, is_shared};
+use crate::operations::StorageMonitor;
+use crate::telemetry::refuse_duplicate;
 
 /// Progress messages of an addition that may wait to be read.
 const PROGRESS_BUFFER: usize = 4;
@@ -65,7 +67,9 @@ pub(crate) struct Service {
     cluster: ClusterId,
     raft: Handle,
     state: watch::Receiver<Arc<ClusterState>>,
+    telemetry: Telemetry,
     reports: watch::Receiver<Arc<NodeReports>>,
+    storage: Option<StorageMonitor>,
     plan: LeaderPlan,
     advice: watch::Receiver<Option<Advice>>,
     lease: Duration,
@@ -79,7 +83,7 @@ impl Service {
     /// not reported for `lease` is shown as silent; `clock` dates backups; `stop` ends the streams.
     pub(crate) fn new(
         cluster: ClusterId,
-        reports: watch::Receiver<Arc<NodeReports>>,
+        telemetry: Telemetry,
         plan: LeaderPlan,
         advice: watch::Receiver<Option<Advice>>,
         lease: Duration,
@@ -87,8 +91,36 @@ impl Service {
         stop: CancellationToken,
     ) -> Self {
         let raft = plan.raft.clone();
-        let (state, started) = (raft.state(), Instant::now());
-        Self { cluster, state, raft, reports, plan, advice, lease, started, clock, stop }
+        let (state, reports, started) = (raft.state(), telemetry.watch(), Instant::now());
+        Self {
+            cluster,
+            state,
+            raft,
+            telemetry,
+            reports,
+            storage: None,
+            plan,
+            advice,
+            lease,
+            started,
+            clock,
+            stop,
+        }
+    }
+
+    /// Adds the coordinators' disks to the status.
+    pub(crate) fn with_storage(self, storage: StorageMonitor) -> Self {
+        Self { storage: Some(storage), ..self }
+    }
+
+    /// Refuses a process that would displace a running node with the same uuid.
+    fn check_unique(&self, state: &ClusterState, request: &JoinNodeRequest) -> Result<(), Status> {
+        let Some((id, known)) = request.uuid.parse().ok().and_then(|uuid| state.node_by_uuid(uuid)) else {
+            return Ok(());
+        };
+        let candidate = Claimant { address: &request.advertise, started_unix_ms: request.started_unix_ms };
+        let claim = self.telemetry.check_claim(id, &known.advertise, candidate, Instant::now());
+        claim.map_err(|duplicate| refuse_duplicate(&duplicate))
     }
 
     /// Returns what an operator should change, as far as this coordinator knows.
@@ -184,14 +216,19 @@ impl ClusterService for Service {
             }
         }
         let reports = Arc::clone(&self.reports.borrow());
-        let unreachable = unreachable_nodes(&reading.state, &reports);
+        let storage = self.storage.as_ref().map(StorageMonitor::all).unwrap_or_default();
+        let mut warnings = self.warnings();
+        warnings.extend(unknown);
+        warnings.extend(storage_warnings(&storage));
+        warnings.extend(node_warnings(&reading.state, &reports, Instant::now()));
         let sources = Sources {
             cluster: &self.cluster,
             raft: &self.raft.status(),
             reading: &reading,
             reports: &reports,
             shortfalls,
-            warnings: self.warnings().into_iter().chain(unknown).chain(unreachable).collect(),
+            warnings,
+            storage: &storage,
             lease: self.lease,
             started: self.started,
             now: Instant::now(),
@@ -213,6 +250,7 @@ impl ClusterService for Service {
         };
         check_node(&context.peer, &request.uuid, &state)?;
         check_region(&context.peer, &request.region)?;
+        self.check_unique(&state, &request)?;
         let JoinCommands { join, gpus, inventory } = join_commands(request)?;
         let applied = self.write(join, context.clone()).await?;
         match applied.outcome {

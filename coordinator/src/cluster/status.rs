@@ -1,6 +1,6 @@
 //! Cluster status as this coordinator knows it, each part with its age. A pure view of state and reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
@@ -11,8 +11,8 @@ use helixflow_policy::state::{
 };
 use helixflow_proto::convert::model_to_wire;
 use helixflow_proto::v1::{
-    self, Band, CoordinatorStatus, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus, PlacedPart,
-    PlacedReplica, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
+    self, Band, CoordinatorStatus, CoordinatorStorage, Duty, ModelStatus, NodeHeat, NodeReport, NodeStatus,
+    PlacedPart, PlacedReplica, RegionState, ReplicaPhase, ReplicaReport, StatusResponse,
 };
 use helixflow_raft::{RaftStatus, ReadResult};
 use tokio::time::Instant;
@@ -26,6 +26,7 @@ pub(super) struct Sources<'a> {
     pub(super) raft: &'a RaftStatus,
     pub(super) reading: &'a ReadResult,
     pub(super) reports: &'a NodeReports,
+    pub(super) storage: &'a BTreeMap<CoordinatorId, CoordinatorStorage>,
     /// Of the leader's last plan.
     pub(super) shortfalls: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -49,7 +50,9 @@ impl Sources<'_> {
             term: raft.term,
             applied_index: raft.applied,
             quorum_age_ms: raft.quorum_age.map(millis),
-            coordinators: coordinators.map(|(id, record)| coordinator(raft, *id, record)).collect(),
+            coordinators: coordinators
+                .map(|(id, record)| coordinator(raft, *id, record, self.storage.get(id).copied()))
+                .collect(),
             nodes: state.nodes().iter().map(|(id, node)| self.node(*id, node)).collect(),
             models: models(state),
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
@@ -102,7 +105,12 @@ fn forget_phase(replica: &mut ReplicaReport) {
 }
 
 /// Returns a coordinator with its role, as far as this one knows it.
-fn coordinator(raft: &RaftStatus, id: CoordinatorId, record: &Coordinator) -> CoordinatorStatus {
+fn coordinator(
+    raft: &RaftStatus,
+    id: CoordinatorId,
+    record: &Coordinator,
+    storage: Option<CoordinatorStorage>,
+) -> CoordinatorStatus {
     let role = match raft.leader {
         _ if id == raft.id => raft.role.into(),
         Some(leader) if leader == id => "leader",
@@ -110,7 +118,7 @@ fn coordinator(raft: &RaftStatus, id: CoordinatorId, record: &Coordinator) -> Co
         Some(_) if raft.voters.contains(&id) => "follower",
         Some(_) => "learner",
     };
-    CoordinatorStatus { role: role.to_owned(), member: Some(to_wire(id, Some(record), "")), storage: None }
+    CoordinatorStatus { role: role.to_owned(), member: Some(to_wire(id, Some(record), "")), storage }
 }
 
 fn heat(HeatRecord { heat: Heat { scheduling, band }, since }: HeatRecord) -> NodeHeat {
@@ -221,6 +229,7 @@ mod tests {
                 replicas: vec![replica(ShardPhase::Ready)],
                 ..report(1, 1)
             }),
+            storage: &BTreeMap::new(),
             shortfalls: Vec::new(),
             warnings: Vec::new(),
             lease: LEASE,

@@ -61,7 +61,7 @@ async fn a_model_of_a_new_architecture_waits_until_every_coordinator_is_upgraded
     let env = Env::simulated(1);
     let (raft, registration) = start_alone(&env).await;
     let plan = LeaderPlan::new(raft.clone(), watch::channel(None).1, &env, cluster());
-    let (reports, advice) = (Telemetry::default().watch(), watch::channel(None).1);
+    let (reports, advice) = (Telemetry::default(), watch::channel(None).1);
     let (lease, clock) = (Timings::default().node_lease, Arc::clone(&env.wall_clock));
     let service = Service::new(cluster(), reports, plan, advice, lease, clock, CancellationToken::new());
     let add_at = async |level, architecture: &str| {

@@ -1,14 +1,22 @@
 //! Cluster warnings for admins, each with its remedy.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
+use helixflow_model::{Bytes, CoordinatorId};
 use helixflow_policy::failover::{Advice, fragility};
 use helixflow_policy::state::{ClusterState, NodeHealth};
+use helixflow_proto::v1::CoordinatorStorage;
 use helixflow_raft::RaftStatus;
+use tokio::time::Instant;
 
 /// Without a quorum for this long, the majority is missing: many times the duration of an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Less free space is a warning: well above the 128 MiB at which records stop, and the same as in the alert.
+const LOW_DISK_BYTES: u64 = 512 << 20;
+/// The most nodes that are listed for one kind of problem.
+const MAX_LISTED_NODES: usize = 16;
 
 /// Returns all warnings, as far as this coordinator knows.
 pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<Advice>) -> Vec<String> {
@@ -27,8 +35,37 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         .collect()
 }
 
+/// Warns of coordinators whose disks are nearly full or fail.
+pub(super) fn storage_warnings(
+    storage: &BTreeMap<CoordinatorId, CoordinatorStorage>,
+) -> impl Iterator<Item = String> {
+    storage.iter().flat_map(|(id, storage)| {
+        let low = storage.disk_free_bytes.filter(|free| *free < LOW_DISK_BYTES).map(|free| {
+            format!("{id} has only {} of free disk space: free some, or it will stop recording usage and refuse writes", Bytes(free))
+        });
+        let stalled = storage.records_stalled.then(|| {
+            format!("{id} cannot write its usage and audit records, and loses them if it restarts: check its disk")
+        });
+        low.into_iter().chain(stalled)
+    })
+}
+
+/// Warns of nodes that are unreachable, duplicated or short of disk space.
+pub(super) fn node_warnings(state: &ClusterState, reports: &NodeReports, now: Instant) -> Vec<String> {
+    let duplicates = reports.duplicates(now).map(|duplicate| duplicate.to_string());
+    let full = reports.iter().filter(|(id, _)| !state.is_node_lost(*id)).filter_map(|(id, received)| {
+        let free = received.report.process.disk_free_bytes.filter(|free| *free < LOW_DISK_BYTES)?;
+        Some(format!(
+            "{id} has only {} of free disk space: free some, or it will be unable to start and stop replicas",
+            Bytes(free)
+        ))
+    });
+    let listed = duplicates.take(MAX_LISTED_NODES).chain(full.take(MAX_LISTED_NODES));
+    unreachable_nodes(state, reports).into_iter().chain(listed).collect()
+}
+
 /// Warns of live nodes that nobody can connect to.
-pub(super) fn unreachable_nodes(state: &ClusterState, reports: &NodeReports) -> Option<String> {
+fn unreachable_nodes(state: &ClusterState, reports: &NodeReports) -> Option<String> {
     let unreachable = reports.unreachable();
     let live = unreachable.iter().filter_map(|id| Some((id, state.nodes().get(id)?)));
     let mut live = live.filter(|(_, node)| node.health == NodeHealth::Live);

@@ -27,12 +27,19 @@ pub(super) async fn quorum_lost(raft: &Handle) {
 }
 
 /// Returns the node's desired state, again whenever it differs from the last one sent.
+///
+/// The stream ends when the node's record is removed or overwritten, as by a clone. The node then joins again, and learns why.
 pub(super) fn desired_states(
     state: watch::Receiver<Arc<ClusterState>>,
     node: NodeId,
 ) -> impl Stream<Item = NodePart> + Send {
     let mut sent: Option<NodePart> = None;
-    WatchStream::new(state).filter_map(move |state| {
+    let record = move |state: &ClusterState| {
+        state.nodes().get(&node).map(|node| (node.advertise.clone(), Arc::clone(&node.inventory)))
+    };
+    let registered = record(&state.borrow());
+    let is_registered = move |state: &Arc<ClusterState>| std::future::ready(record(state) == registered);
+    WatchStream::new(state).take_while(is_registered).filter_map(move |state| {
         let desired = desired_state(&state, node, |_| {});
         let has_changed = sent.as_ref().is_none_or(|sent| differs(sent, &desired));
         let complete = has_changed.then(|| {

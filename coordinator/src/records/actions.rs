@@ -49,7 +49,9 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "SetTraffic", r: SetTrafficRequest => Action::new(json!({ "model": r.model, "version": r.version, "percent": r.percent })).numbered(r.write);
     "ApplyDeployments", r: ApplyDeploymentsRequest => apply_deployments(&r);
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
-    "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_") })).numbered(r.write);
+    "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
+    "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
+    "ReadLogs", r: ReadLogsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "node": r.node }));
     "SetRegionStatus", r: SetRegionStatusRequest => Action::new(json!({ "region": r.region, "status": short(r.status().as_str_name(), "REGION_STATUS_") })).numbered(r.write);
     "PutTenant", r: PutTenantRequest => Action::new(json!({ "display_name": r.display_name })).of(r.tenant).numbered(r.write);
     "RemoveTenant", r: RemoveTenantRequest => Action::default().of(r.tenant).numbered(r.write);
@@ -145,7 +147,9 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 15] = [
+    const NO_ACTIONS: [&str; 17] = [
+        "ListEvents",
+        "DescribeStorage",
         "ListDeployments",
         "Status",
         "JoinNode",
@@ -168,8 +172,15 @@ mod tests {
         let files = FileDescriptorSet::decode(helixflow_proto::DESCRIPTORS).expect("descriptors").file;
         let services = files.iter().flat_map(|file| &file.service);
         let audited = services.filter(|service| {
-            ["ClusterService", "DeploymentService", "IdentityService", "RecordService", "ComplianceService"]
-                .contains(&service.name())
+            [
+                "ClusterService",
+                "DeploymentService",
+                "IdentityService",
+                "OperationsService",
+                "RecordService",
+                "ComplianceService",
+            ]
+            .contains(&service.name())
         });
         let methods: Vec<_> =
             audited.flat_map(|service| &service.method).map(|method| method.name()).collect();

@@ -208,11 +208,10 @@ impl Host {
 }
 
 fn service(handle: &Handle, env: &Env) -> cluster::Service {
-    let reports = Telemetry::default().watch();
     let planned = watch::channel(None).1;
     cluster::Service::new(
         cluster_id(),
-        reports,
+        Telemetry::default(),
         cluster::LeaderPlan::new(handle.clone(), planned, env, cluster_id()),
         watch::channel(None).1,
         timings().node_lease,

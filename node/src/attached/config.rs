@@ -227,7 +227,7 @@ struct EnginesFile {
 
 impl EngineConfig {
     /// Returns a known engine with its usual configuration.
-    fn known(name: &str) -> Result<Vec<Self>, String> {
+    pub(super) fn known(name: &str) -> Result<Vec<Self>, String> {
         let Some((_, text)) = KNOWN.iter().find(|(known, _)| *known == name) else {
             let names = KNOWN.map(|(name, _)| name).join(", ");
             return Err(format!("unknown engine {name:?}: use one of {names}, or a table"));

@@ -52,14 +52,12 @@ pub fn run_engine_guard(
     Ok(supervise(engine, &stopped))
 }
 
-/// Starts the engine. Only a short-lived thread changes its credentials, so the guard keeps its own and the engine cannot kill it.
+/// Starts the engine. The guard keeps its own credentials, so an unprivileged engine cannot kill it.
 fn spawn(command: &mut Command, user: Option<&EngineUser>) -> io::Result<Child> {
-    let Some(user) = user else { return command.spawn() };
-    std::thread::scope(|scope| {
-        let thread =
-            Builder::new().spawn_scoped(scope, || user.switch_thread().and_then(|()| command.spawn()))?;
-        thread.join().map_err(|_| io::Error::other("the thread that starts the engine has panicked"))?
-    })
+    match user {
+        Some(user) => user.run(|| command.spawn()),
+        None => command.spawn(),
+    }
 }
 
 /// Waits for the end of the engine, which is ended after a stop, and then ends its other processes.

@@ -10,6 +10,7 @@ use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
 use helixflow_model::{LayerRange, ModelSpec, ModelTask, Permille};
+use helixflow_proto::v1::ReadLogsRequest;
 use sha2::{Digest, Sha256};
 
 use super::api_key::EngineKey;
@@ -21,6 +22,7 @@ use super::engine_log::sequence_limit;
 use super::error::LaunchError;
 use super::guard::guard_arguments;
 use super::log_names::LogNames;
+use super::log_reader::LogReader;
 use super::parsers;
 use super::partial_tokens::PartialTokens;
 use super::process::{EngineCommand, EngineProcess, Stopping};
@@ -77,6 +79,10 @@ impl AttachedEngines {
             stopping: Stopping::default(),
             log_names: LogNames::default(),
         }
+    }
+
+    pub(crate) fn read_logs(&self, request: ReadLogsRequest) -> LogReader {
+        LogReader::new(self.log_names.clone(), self.data_dir.clone(), request)
     }
 
     /// Returns the engine with which this node would run a whole replica of a model.
@@ -227,8 +233,8 @@ impl AttachedEngines {
         let variables = gpus.into_iter().chain(config.environment.clone()).chain(key.variables());
         let variables = variables.map(|(name, value)| (name, OsString::from(value)));
         let environment = variables.chain([("PATH".to_owned(), path)]).collect();
-        let name =
-            self.log_names.take(&format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-")));
+        let stem = format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-"));
+        let name = self.log_names.take(&stem, spec.id.clone(), key.clone());
         let log = self.data_dir.join(&name.file);
         let user = self.user.as_deref().map(EngineUser::find).transpose()?;
         let base_environment = match &user {

@@ -1,13 +1,25 @@
 //! The names of engine logs: one file for each engine process that runs, and no more files than processes ran at once.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helixflow_model::ModelId;
 use parking_lot::Mutex;
 
-/// The names that are in use.
+use super::api_key::EngineKey;
+
+/// The logs that engines have written since the node started.
 #[derive(Clone, Default)]
-pub(super) struct LogNames(Arc<Mutex<BTreeSet<String>>>);
+pub(super) struct LogNames(Arc<Mutex<BTreeMap<String, LogWriter>>>);
+
+/// The last process that wrote a log.
+#[derive(Clone)]
+pub(super) struct LogWriter {
+    pub(super) model: ModelId,
+    /// Some engines log their arguments, and with them this key.
+    pub(super) key: EngineKey,
+    is_running: bool,
+}
 
 /// The name of one process's log. Dropping it frees the name.
 pub(super) struct LogName {
@@ -17,18 +29,23 @@ pub(super) struct LogName {
 
 impl LogNames {
     /// Returns the first free name of `STEM.log`, `STEM.2.log` and so on.
-    pub(super) fn take(&self, stem: &str) -> LogName {
-        let (mut used, mut file, mut number) = (self.0.lock(), format!("{stem}.log"), 1);
-        while !used.insert(file.clone()) {
+    pub(super) fn take(&self, stem: &str, model: ModelId, key: EngineKey) -> LogName {
+        let (mut known, mut file, mut number) = (self.0.lock(), format!("{stem}.log"), 1);
+        while known.get(&file).is_some_and(|writer| writer.is_running) {
             number += 1;
             file = format!("{stem}.{number}.log");
         }
+        known.insert(file.clone(), LogWriter { model, key, is_running: true });
         LogName { names: self.clone(), file }
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<String, LogWriter> {
+        self.0.lock().clone()
     }
 }
 
 impl Drop for LogName {
     fn drop(&mut self) {
-        self.names.0.lock().remove(&self.file);
+        self.names.0.lock().entry(self.file.clone()).and_modify(|writer| writer.is_running = false);
     }
 }

@@ -7,6 +7,8 @@
 //! user       the unprivileged user that an engine runs as
 //! process    an engine's process, from the node's side
 //! engine_log why an engine has ended
+//! log_reader the lines of logs for admins
+//! preflight  whether an engine could start on this machine
 //! error      why an engine did not compute a request
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
@@ -38,9 +40,11 @@ mod error;
 mod guard;
 mod launch;
 mod log_names;
+mod log_reader;
 mod parsed_choice;
 mod parsers;
 mod partial_tokens;
+mod preflight;
 mod process;
 mod readiness;
 mod routes;
@@ -58,5 +62,6 @@ pub use dialect::Dialect;
 pub(crate) use engine::AttachedEngine;
 pub use guard::run_engine_guard;
 pub(crate) use launch::{AttachedEngines, EngineShardFiles};
+pub(crate) use log_reader::LogReader;
 pub(crate) use selection::EngineChoice;
 pub use user::{DEFAULT_ENGINE_USER, EngineUser};

@@ -8,11 +8,8 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Returns `path`, preceded by the programs of the Python virtual environment that `program` is in or links to.
-///
-/// # Errors
-/// When there is no such program.
-pub(super) fn search_path(program: &str, path: &OsStr) -> io::Result<OsString> {
+/// Returns the file of a program.
+pub(super) fn find_program(program: &str, path: &OsStr) -> io::Result<PathBuf> {
     let candidates: Vec<PathBuf> = if program.contains('/') {
         vec![program.into()]
     } else {
@@ -26,6 +23,15 @@ pub(super) fn search_path(program: &str, path: &OsStr) -> io::Result<OsString> {
         );
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     };
+    Ok(found)
+}
+
+/// Returns `path`, preceded by the programs of the Python virtual environment that `program` is in or links to.
+///
+/// # Errors
+/// When there is no such program.
+pub(super) fn search_path(program: &str, path: &OsStr) -> io::Result<OsString> {
+    let found = find_program(program, path)?;
     // The interpreter of an environment is a link that leads out of it.
     let files = [found.clone(), found.canonicalize()?];
     let is_in_environment = |folder: &&Path| folder.with_file_name("pyvenv.cfg").is_file();

@@ -77,8 +77,17 @@ impl EngineUser {
         &self.name
     }
 
-    /// Irreversibly gives the calling thread, and the processes that it starts, the credentials of this user.
-    pub(super) fn switch_thread(&self) -> io::Result<()> {
+    /// Runs `work` with the credentials of this user, which the processes that it starts inherit. Linux keeps credentials for each
+    /// thread, so only a short-lived thread loses its privileges.
+    pub(super) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new()
+                .spawn_scoped(scope, || self.switch_thread().and_then(|()| work()))?;
+            thread.join().map_err(|_| io::Error::other("the thread of the engine's user has panicked"))?
+        })
+    }
+
+    fn switch_thread(&self) -> io::Result<()> {
         set_no_new_privs(true)?;
         if geteuid().as_raw() == self.uid {
             return Ok(());

@@ -45,6 +45,25 @@ pub struct ActiveClockLimit {
 #[error("the driver did not respond in time; run `nvidia-smi` to see whether it hangs")]
 struct DriverTimeout;
 
+/// Opens the drivers without changing any setting, and returns their problems.
+pub(crate) async fn probe_drivers(
+    program: DriverProgram,
+    timeouts: Timeouts,
+    needs_gpu: bool,
+) -> Vec<String> {
+    let driver = DriverClient::start(program, timeouts);
+    match timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten() {
+        None => vec![DriverTimeout.to_string()],
+        Some(Inventory { gpus, absent, errors, .. }) if needs_gpu && gpus.is_empty() && errors.is_empty() => {
+            vec![format!(
+                "this configuration needs a GPU, but none is found: install the driver ({})",
+                absent.join("; ")
+            )]
+        }
+        Some(inventory) => inventory.errors,
+    }
+}
+
 impl HardwareGpus {
     /// Starts the driver process, waits for its inventory, and releases clock limits that an earlier run of this node
     /// left set. If a driver hangs, the node starts without GPUs after a timeout, and the drivers are tried again.

@@ -22,7 +22,7 @@ const MAX_INSPECTIONS: usize = 2;
 /// The gRPC service that coordinators call before a model is added.
 pub(crate) struct InspectionGrpcService {
     settings: FetchSettings,
-    engines: Arc<AttachedEngines>,
+    pub(super) engines: Arc<AttachedEngines>,
     /// What each GPU offers.
     gpu_memory: Bytes,
     inspections: Semaphore,

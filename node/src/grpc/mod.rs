@@ -1,8 +1,9 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and read
-//! model files; coordinators call it to inspect models.
+//! model files; coordinators call it to inspect models and to read engine logs.
 
 mod counted;
 mod inspection;
+mod logs;
 mod pipeline;
 mod service;
 mod weights;
@@ -17,6 +18,7 @@ use helixflow_env::net::grpc::{incoming, server};
 use helixflow_model::{ClusterId, RequestId};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
+use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
@@ -26,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard};
 pub(crate) use inspection::InspectionGrpcService;
+use logs::LogGrpcService;
 use pipeline::PipelineGrpcService;
 use service::ShardGrpcService;
 use weights::WeightGrpcService;
@@ -60,6 +63,7 @@ pub(crate) async fn serve(
         .max_encoding_message_size(MAX_BATCH_BYTES);
     let service = ShardServiceServer::new(ShardGrpcService::new(roster, gpus))
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
     let random = Arc::clone(&env.random);
     server()
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
@@ -69,6 +73,7 @@ pub(crate) async fn serve(
         .add_service(pipeline)
         .add_service(WeightServiceServer::new(weights))
         .add_service(InspectionServiceServer::new(inspection))
+        .add_service(EngineLogServiceServer::new(logs))
         .serve_with_incoming_shutdown(incoming(listener), stop.cancelled_owned())
         .await
 }

@@ -15,6 +15,8 @@ use super::files::{self, WeightPaths};
 
 /// Files that were used within this time stay: another shard may be about to load them.
 const IN_USE: Duration = Duration::from_secs(600);
+/// Unused files are evicted to keep this much of the disk free for the ledger and the logs.
+const RESERVE_BYTES: u64 = 1 << 30;
 
 /// Removes files until `needed` more bytes fit, or none if they cannot. Those in `kept`, named by their hash, stay. A shard that runs does
 /// not need its files: its weights are in memory.
@@ -44,6 +46,7 @@ pub(super) fn make_room(
             FetchError::LimitTooLow { limit, needed: Bytes(total - removable) }
         });
     }
+    excess = excess.max(needed.saturating_add(RESERVE_BYTES).saturating_sub(free));
     for file in stored {
         if excess == 0 {
             break;

@@ -147,12 +147,14 @@ async fn current(client: &Client) -> anyhow::Result<Vec<Deployment>> {
         .collect())
 }
 
-/// Explains the error of a coordinator that does not know deployments.
+/// Explains the error of a coordinator that does not know a call yet.
 pub(crate) fn with_upgrade_advice(error: ClientError) -> anyhow::Error {
     let is_unknown = is_earlier_release(&error)
-        && error.status().is_some_and(|status| !status.message().contains("only admins"));
+        && error.status().is_some_and(|status| {
+            !status.message().contains("only admins") && !status.message().contains("read-only")
+        });
     if is_unknown {
-        anyhow!("deployments need a later release: upgrade the coordinators first")
+        anyhow!("this command needs a later release: upgrade the coordinators first")
     } else {
         error.into()
     }

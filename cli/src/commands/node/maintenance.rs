@@ -3,14 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{Duty, PlacedReplica, SetSchedulingRequest, StatusResponse};
+use helixflow_proto::v1::{Duty, NodeStatus, PlacedReplica, SetSchedulingRequest, StatusResponse};
 use tokio::time::{Instant, sleep};
 
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::context::interrupt::Interrupt;
+use crate::context::subject::parse_node;
 use crate::output::exit_code::INTERRUPTED;
 use crate::output::progress::Progress;
 use crate::output::terminal;
@@ -35,24 +36,29 @@ pub(crate) struct Args {
     target: Target,
 }
 
-fn parse_node(text: &str) -> Result<u64, String> {
-    let number = text.strip_prefix("node-").unwrap_or(text);
-    number.parse().map_err(|_| "name a node as `helixflow status` shows it, for example node-3".to_owned())
-}
-
-pub(super) fn run(args: &Args, duty: Duty) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: &Args, duty: Duty, force: bool) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
     if args.dry_run {
-        let change = |node| SetSchedulingRequest { node, duty: duty.into(), write: None, force: false };
+        let change = |node| SetSchedulingRequest { node, duty: duty.into(), write: None, force };
         let changes = args.nodes.iter().copied().map(change).map(Change::SetScheduling);
         plan::dry_run(&session, changes.collect())?;
         return Ok(ExitCode::SUCCESS);
     }
-    for node in &args.nodes {
-        session.wait(session.client.set_scheduling(*node, duty))?;
+    let status = session.wait(session.client.confirmed_status())?;
+    let find = |id: &u64| {
+        let node = status.nodes.iter().find(|node| node.node == *id);
+        node.with_context(|| {
+            format!("there is no node-{id}, and nothing was changed: `helixflow status` lists the nodes")
+        })
+    };
+    for node in args.nodes.iter().map(find).collect::<anyhow::Result<Vec<_>>>()? {
+        if force {
+            session.wait(session.client.force_drain(node.node))?;
+        } else {
+            session.wait(session.client.set_scheduling(node.node, duty))?;
+        }
         if duty != Duty::Drain {
-            let state = if duty == Duty::Full { "takes replicas again" } else { "is cordoned" };
-            terminal::line(format_args!("node-{node} {state}"))?;
+            terminal::line(format_args!("node-{} {}", node.node, outcome(node, duty)))?;
         }
     }
     if duty == Duty::Drain {
@@ -71,6 +77,17 @@ pub(super) fn run(args: &Args, duty: Duty) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Describes the effect of a cordon or an uncordon on a node as it was before.
+fn outcome(before: &NodeStatus, duty: Duty) -> String {
+    match (duty == Duty::Full, before.set_duty() == duty) {
+        (false, false) => "is cordoned".to_owned(),
+        (false, true) => "is cordoned already".to_owned(),
+        (true, true) => "was not cordoned; nothing changed".to_owned(),
+        (true, false) if before.health == "live" => "takes replicas again".to_owned(),
+        (true, false) => format!("is uncordoned, but takes no replicas while it is {}", before.health),
+    }
+}
+
 /// Waits until the nodes have no replicas. Fails when those that are left cannot move.
 ///
 /// Messages call them `names`, and say that the command `undo` ends the drain.
@@ -84,9 +101,14 @@ pub(crate) async fn wait_until_empty(
     let (mut most, mut last, mut changed) = (0, None, Instant::now());
     loop {
         let status = session.client.status().await?;
-        let left = replicas_on(&status, nodes);
+        let placed = placed_on(&status, nodes);
+        let left = placed.max(running_on(&status, nodes));
         if left == 0 {
             drop(progress);
+            status
+                .shortfalls
+                .iter()
+                .for_each(|shortfall| terminal::message(format_args!("not placed: {shortfall}")));
             return terminal::line(format_args!("{names} can be stopped: no replica is left"));
         }
         most = left.max(most);
@@ -95,13 +117,13 @@ pub(crate) async fn wait_until_empty(
         if last.as_ref() != Some(&now) {
             (last, changed) = (Some(now), Instant::now());
         }
-        if changed.elapsed() > GIVE_UP {
+        if placed > 0 && changed.elapsed() > GIVE_UP {
             let plan = session.client.plan(Vec::new()).await?;
             if plan.moves.is_empty() && !plan.blocked.is_empty() {
                 drop(progress);
                 bail!(
                     "replicas that cannot leave {names} and still serve there: {left}\n{}\nMake room for them, or end the drain with \
-                     `{undo}`",
+                     `{undo}`. `helixflow node drain --force` evicts all but the last ready replica of a model",
                     plan::render(&plan)
                 );
             }
@@ -110,11 +132,14 @@ pub(crate) async fn wait_until_empty(
     }
 }
 
-/// The number of replicas that are placed on these nodes or that these nodes still run.
-fn replicas_on(status: &StatusResponse, nodes: &[u64]) -> u64 {
-    let placed = status.models.iter().flat_map(|model| &model.replicas);
+/// The number of replicas that are placed on these nodes.
+fn placed_on(status: &StatusResponse, nodes: &[u64]) -> u64 {
     let is_there = |replica: &&PlacedReplica| replica.parts.iter().any(|shard| nodes.contains(&shard.node));
-    let running = status.nodes.iter().filter(|node| nodes.contains(&node.node) && node.health == "live");
-    let running: usize = running.map(|node| node.replicas.len()).sum();
-    placed.filter(is_there).count().max(running) as u64
+    status.models.iter().flat_map(|model| &model.replicas).filter(is_there).count() as u64
+}
+
+/// The number of replicas that these nodes still run.
+fn running_on(status: &StatusResponse, nodes: &[u64]) -> u64 {
+    let live = status.nodes.iter().filter(|node| nodes.contains(&node.node) && node.health == "live");
+    live.map(|node| node.replicas.len() as u64).sum()
 }

@@ -3,6 +3,7 @@
 
 mod inspect;
 mod maintenance;
+mod remove;
 mod tree;
 
 pub(crate) use maintenance::wait_until_empty;
@@ -38,9 +39,17 @@ pub(crate) enum Command {
     /// Mark nodes as unschedulable; their existing replicas keep running
     Cordon(maintenance::Args),
     /// Move all replicas away from nodes, without interrupting service, and wait until they are gone
-    Drain(maintenance::Args),
+    Drain {
+        #[command(flatten)]
+        args: maintenance::Args,
+        /// Also evict the replicas that no other node can take, as long as each model keeps a ready replica
+        #[arg(long)]
+        force: bool,
+    },
     /// Mark nodes as schedulable again
     Uncordon(maintenance::Args),
+    /// Remove stopped or dead nodes from the cluster, and revoke their certificates
+    Remove(remove::Args),
     /// Release the GPU clock limits that a dead node has left on this machine
     ReleaseClocks(ReleaseArgs),
     /// Read devices for the parent node
@@ -65,9 +74,10 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     match command {
         Command::Run(args) => run::node(&args, verbose),
         Command::Inspect(args) => inspect::run(&args),
-        Command::Cordon(args) => maintenance::run(&args, Duty::NoNewShards),
-        Command::Drain(args) => maintenance::run(&args, Duty::Drain),
-        Command::Uncordon(args) => maintenance::run(&args, Duty::Full),
+        Command::Cordon(args) => maintenance::run(&args, Duty::NoNewShards, false),
+        Command::Drain { args, force } => maintenance::run(&args, Duty::Drain, force),
+        Command::Remove(args) => remove::run(&args),
+        Command::Uncordon(args) => maintenance::run(&args, Duty::Full, false),
         Command::ReleaseClocks(args) => release_clocks(&args),
         Command::ReadDevices => {
             run_driver_process(DriverPaths::from_environment())?;

@@ -100,17 +100,11 @@ fn to_text(value: &Value) -> String {
     }
 }
 
-/// Spells control characters out, and those that turn the direction of text.
 fn to_cell(value: &Value) -> String {
     if let Some(number) = value.as_f64().filter(|_| value.is_f64()) {
         return format!("{number:.1}");
     }
-    let is_control =
-        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    to_text(value)
-        .chars()
-        .map(|c| if is_control(c) { c.escape_default().to_string() } else { c.to_string() })
-        .collect()
+    terminal::escape(&to_text(value))
 }
 
 fn to_csv(rows: &[Vec<Value>]) -> anyhow::Result<String> {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! reports     holds the latest report of each node
+//! duplicates  refuses a second process with a node's identity
 //! urgency     decides how soon a report must be published
 //! publish     publishes copies: at most ten a second, and at once after an urgent change
 //! ```
@@ -10,6 +11,7 @@
 //! publisher, which share the reports themselves. Ages are durations on this process's own clock. Nodes, message size and
 //! silence are bounded.
 
+mod duplicates;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 mod publish;
@@ -22,6 +24,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
+pub use duplicates::{DuplicateNode, claimant};
 pub use reports::{NodeReports, ReceivedReport};
 
 use helixflow_model::{NodeId, NodeReport};
@@ -103,6 +106,13 @@ impl Telemetry {
         let urgency = received.reports.record_direct(report, stream, at)?;
         self.request_publication(received, urgency);
         Ok(())
+    }
+
+    /// Forgets the reports of the nodes that have been removed.
+    pub fn forget(&self, is_removed: impl Fn(NodeId) -> bool) {
+        let mut received = self.received.lock();
+        let has_changed = received.reports.forget(is_removed);
+        self.request_publication(received, has_changed.then_some(Urgency::Routine));
     }
 
     /// Wakes the publisher if this is more urgent than what it already has to publish.

@@ -9,6 +9,7 @@ use helixflow_policy::state::MAX_NODES;
 use tokio::time::Instant;
 
 use super::TooManyNodes;
+use super::duplicates::RefusedProcess;
 use super::urgency::Urgency;
 
 /// The stream number of relayed reports: lower than that of every stream of the node itself.
@@ -22,13 +23,17 @@ pub struct ReceivedReport {
     /// When it arrived, on this process's clock.
     pub at: Instant,
     /// The stream that it came on. A newer stream wins, whatever the old one still delivers.
-    stream: u64,
+    pub(super) stream: u64,
+    /// Whether that stream has ended, as it does when the node's process exits.
+    pub(super) is_closed: bool,
 }
 
 /// The latest report of each node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeReports {
-    nodes: BTreeMap<NodeId, ReceivedReport>,
+    pub(super) nodes: BTreeMap<NodeId, ReceivedReport>,
+    /// The last process that was refused as a duplicate of each node.
+    pub(super) refused: BTreeMap<NodeId, RefusedProcess>,
     /// The nodes whose address nobody can connect to.
     unreachable: BTreeSet<NodeId>,
 }
@@ -52,6 +57,15 @@ impl NodeReports {
     /// The nodes that report, but whose address nobody can connect to.
     pub fn unreachable(&self) -> &BTreeSet<NodeId> {
         &self.unreachable
+    }
+
+    /// Forgets the nodes that have been removed; returns whether there were any.
+    pub(super) fn forget(&mut self, is_removed: impl Fn(NodeId) -> bool) -> bool {
+        let before = self.nodes.len();
+        self.nodes.retain(|node, _| !is_removed(*node));
+        self.refused.retain(|node, _| !is_removed(*node));
+        self.unreachable.retain(|node| !is_removed(*node));
+        self.nodes.len() < before
     }
 
     /// Records whether connections to a node's address succeed; returns whether that has changed.
@@ -78,7 +92,7 @@ impl NodeReports {
             None if self.nodes.len() >= MAX_NODES => return Err(TooManyNodes),
             None => Urgency::Immediate,
         };
-        self.nodes.insert(node, ReceivedReport { report: Arc::new(report), at, stream });
+        self.nodes.insert(node, ReceivedReport { report: Arc::new(report), at, stream, is_closed: false });
         Ok(Some(urgency))
     }
 
@@ -100,7 +114,7 @@ impl NodeReports {
         };
         // `at` already contains the age, as if the report had arrived without delay.
         let report = Arc::new(NodeReport { age: Duration::ZERO, ..report });
-        self.nodes.insert(report.node, ReceivedReport { report, at, stream });
+        self.nodes.insert(report.node, ReceivedReport { report, at, stream, is_closed: false });
         Ok(Some(urgency))
     }
 }

@@ -1,0 +1,107 @@
+//! `helixflow events`: lists what the cluster did, and why.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use helixflow_proto::v1::ClusterEvent;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::commands::deployment::with_upgrade_advice;
+use crate::context::endpoint::Target;
+use crate::context::subject::Subject;
+use crate::output::{terminal, time};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COLUMNS: [&str; 5] = ["time", "type", "reason", "model", "message"];
+
+/// Options of `events`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The cluster keeps its last 1,000 events. `helixflow audit` shows which admin made a change."
+)]
+pub(crate) struct Args {
+    /// Only the events of this model, or of a node such as node-3
+    #[arg(value_name = "MODEL|NODE")]
+    subject: Option<Subject>,
+    /// Only events since this time: a date or a time in UTC, or an age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    since: Option<i64>,
+    /// Only faults and the reactions to them
+    #[arg(long)]
+    warnings: bool,
+    /// Keep printing new events
+    #[arg(short, long)]
+    follow: bool,
+    /// Print JSON, with --follow an object on each line; its keys are stable
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Args {
+    fn selects(&self, event: &ClusterEvent) -> bool {
+        let concerns = |subject: &Subject| match subject {
+            Subject::Model(model) => event.model == *model,
+            Subject::Node(node) => event.nodes.contains(node),
+        };
+        self.subject.iter().all(concerns)
+            && (event.warning || !self.warnings)
+            && self.since.is_none_or(|since| event.time_unix_ms.cast_signed() >= since)
+    }
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let session = args.target.open()?;
+    let first = session.wait(session.client.events(0)).map_err(with_upgrade_advice)?;
+    if !first.recording {
+        terminal::message("helixflow: no events are recorded until all coordinators are upgraded");
+    }
+    if !args.follow {
+        print_all(&first.events.iter().filter(|event| args.selects(event)).collect::<Vec<_>>(), args.json)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (mut events, mut last) = (first.events, 0);
+    loop {
+        for event in events.iter().filter(|event| args.selects(event)) {
+            terminal::line(if args.json { to_json(event).to_string() } else { cells(event).join("  ") })?;
+        }
+        last = events.last().map_or(last, |event| event.serial);
+        let next = session.wait(async {
+            sleep(POLL_INTERVAL).await;
+            session.client.events(last).await
+        });
+        events = next?.events;
+    }
+}
+
+fn print_all(events: &[&ClusterEvent], as_json: bool) -> anyhow::Result<()> {
+    if as_json {
+        return terminal::line(serde_json::to_string_pretty(
+            &events.iter().copied().map(to_json).collect::<Vec<_>>(),
+        )?);
+    }
+    if events.is_empty() {
+        terminal::message("no events found");
+        return Ok(());
+    }
+    terminal::line(terminal::table(&COLUMNS).add_rows(events.iter().copied().map(cells)).trim_fmt())
+}
+
+const fn kind(event: &ClusterEvent) -> &'static str {
+    if event.warning { "Warning" } else { "Normal" }
+}
+
+fn cells(event: &ClusterEvent) -> [String; 5] {
+    let time = time::format(event.time_unix_ms.cast_signed());
+    let model = if event.model.is_empty() { "–" } else { &event.model };
+    [time.as_str(), kind(event), &event.reason, model, &event.message].map(terminal::escape)
+}
+
+fn to_json(event: &ClusterEvent) -> Value {
+    let ClusterEvent { serial, time_unix_ms, reason, model, nodes, message, .. } = event;
+    let (time, model) =
+        (time::format(time_unix_ms.cast_signed()), Some(model).filter(|model| !model.is_empty()));
+    json!({ "serial": serial, "time": time, "type": kind(event), "reason": reason, "model": model, "nodes": nodes, "message": message })
+}

@@ -1,0 +1,78 @@
+//! `OperationsService`: events, engine logs, the removal of nodes, and the state of the coordinators' disks.
+
+mod logs;
+mod storage;
+
+use std::sync::Arc;
+
+use helixflow_model::NodeId;
+use helixflow_policy::state::{self, Command};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::v1::operations_service_server::OperationsService;
+use helixflow_proto::v1::{
+    ClusterEvent, CoordinatorStorage, DescribeStorageRequest, ListEventsRequest, ListEventsResponse,
+    ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse,
+};
+use helixflow_raft::Handle;
+use tonic::{Request, Response, Status};
+
+pub(crate) use self::logs::LogRelay;
+pub(crate) use self::storage::StorageMonitor;
+use crate::cluster::{check_outcome, context};
+
+/// Serves admins and other coordinators.
+pub(crate) struct Service {
+    pub(crate) raft: Handle,
+    pub(crate) logs: LogRelay,
+    pub(crate) storage: StorageMonitor,
+}
+
+#[tonic::async_trait]
+impl OperationsService for Service {
+    type ReadLogsStream = logs::Batches;
+
+    async fn list_events(
+        &self,
+        request: Request<ListEventsRequest>,
+    ) -> Result<Response<ListEventsResponse>, Status> {
+        let (state, first) =
+            (Arc::clone(&self.raft.state().borrow()), request.get_ref().after.saturating_add(1));
+        let events =
+            state.events().range(first..).map(|(serial, event)| to_wire(*serial, event.clone())).collect();
+        Ok(Response::new(ListEventsResponse { events, recording: state.records_events() }))
+    }
+
+    async fn read_logs(&self, request: Request<ReadLogsRequest>) -> Result<Response<logs::Batches>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        self.logs.read(request.into_inner(), context).map(Response::new)
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<RemoveNodeRequest>,
+    ) -> Result<Response<RemoveNodeResponse>, Status> {
+        let command = Command::RemoveNode { node: NodeId(request.get_ref().node) };
+        let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
+        Ok(Response::new(RemoveNodeResponse { epoch: applied.index }))
+    }
+
+    async fn describe_storage(
+        &self,
+        _: Request<DescribeStorageRequest>,
+    ) -> Result<Response<CoordinatorStorage>, Status> {
+        Ok(Response::new(self.storage.own()))
+    }
+}
+
+fn to_wire(serial: u64, event: state::ClusterEvent) -> ClusterEvent {
+    let state::ClusterEvent { time, is_warning, reason, model, nodes, message } = event;
+    ClusterEvent {
+        serial,
+        time_unix_ms: time.0,
+        warning: is_warning,
+        reason,
+        model: model.map(|model| model.to_string()).unwrap_or_default(),
+        nodes: nodes.iter().map(|node| node.0).collect(),
+        message,
+    }
+}

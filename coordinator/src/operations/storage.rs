@@ -1,0 +1,93 @@
+//! The disks of all coordinators. Each coordinator polls the others, because one with a full disk cannot write to the Raft log.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use helixflow_env::Env;
+use helixflow_env::net::grpc;
+use helixflow_model::{CoordinatorId, RequestId};
+use helixflow_policy::state::ClusterState;
+use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::hello::{Hello, HelloClient};
+use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
+use helixflow_proto::v1::{CoordinatorStorage, DescribeStorageRequest};
+use helixflow_records::Recorder;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::Request;
+use tonic::transport::Channel;
+
+use crate::config::CoordinatorConfig;
+use crate::digests::CHANNEL_OPTIONS;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Measures this coordinator's storage, and remembers the last answers of the others. Clones share them.
+#[derive(Clone)]
+pub(crate) struct StorageMonitor {
+    id: CoordinatorId,
+    data_dir: PathBuf,
+    has_database: bool,
+    env: Env,
+    recorder: Recorder,
+    others: watch::Sender<BTreeMap<CoordinatorId, CoordinatorStorage>>,
+}
+
+impl StorageMonitor {
+    pub(crate) fn new(config: &CoordinatorConfig, env: Env, recorder: Recorder) -> Self {
+        let (data_dir, has_database) = (config.data_dir.clone(), config.records.postgres.is_some());
+        Self { id: config.id, data_dir, has_database, env, recorder, others: watch::Sender::default() }
+    }
+
+    pub(super) fn own(&self) -> CoordinatorStorage {
+        CoordinatorStorage {
+            disk_free_bytes: self.env.disk.free_space(&self.data_dir).ok(),
+            records_stalled: self.recorder.is_stalled(),
+            has_database: self.has_database,
+        }
+    }
+
+    /// Returns the storage of this coordinator and of those that answered the last poll.
+    pub(crate) fn all(&self) -> BTreeMap<CoordinatorId, CoordinatorStorage> {
+        let mut all = self.others.borrow().clone();
+        all.insert(self.id, self.own());
+        all
+    }
+
+    /// Polls the other coordinators for as long as it is polled itself.
+    pub(crate) async fn run(self, state: watch::Receiver<Arc<ClusterState>>, hello: Hello) {
+        let mut channels: BTreeMap<(CoordinatorId, String), Option<Channel>> = BTreeMap::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let state = Arc::clone(&state.borrow());
+            channels.retain(|(id, address), _| {
+                state.coordinators().get(id).is_some_and(|known| known.grpc == *address)
+            });
+            for (id, other) in state.coordinators().iter().filter(|(id, _)| **id != self.id) {
+                let dial = || grpc::dial(&self.env.network, &other.grpc, &CHANNEL_OPTIONS).ok();
+                channels.entry((*id, other.grpc.clone())).or_insert_with(dial);
+            }
+            let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
+            let answers =
+                join_all(open.map(|(id, channel)| self.ask(id, HelloClient::new(channel, hello.clone()))))
+                    .await;
+            self.others.send_replace(answers.into_iter().flatten().collect());
+        }
+    }
+
+    async fn ask(
+        &self,
+        id: CoordinatorId,
+        channel: HelloClient<Channel>,
+    ) -> Option<(CoordinatorId, CoordinatorStorage)> {
+        let mut request = Request::new(DescribeStorageRequest {});
+        attach(&CallContext::new(RequestId::from_random(self.env.random.next_u64())), request.metadata_mut());
+        let answer =
+            timeout(CALL_TIMEOUT, OperationsServiceClient::new(channel).describe_storage(request)).await;
+        Some((id, answer.ok()?.ok()?.into_inner()))
+    }
+}

@@ -1,0 +1,92 @@
+//! An admin learns why an engine fails without logging in to its machine: from `status`, `model list`, `logs`, `events` and `check`.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::fs::{self, File};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
+use helixflow_tests::program::{TestProcess, check_refusal, run, run_with, stdout_of};
+use helixflow_tests::{binary, workspace_root};
+use serde_json::json;
+
+/// Fails at the first attempt. At the second, it keeps starting, and prints a line once a file exists.
+const ENGINE: &str = r#"
+    if mkdir "$1/tried"; then printf 'key %s\n\033[31mValueError: out of memory\033[0m\n' "$VLLM_API_KEY"; exit 1; fi 2>/dev/null
+    until [ -e "$1/go" ]; do sleep 0.1; done
+    echo later; sleep 600
+"#;
+
+#[test]
+fn the_error_of_an_engine_stays_visible_during_its_next_attempt() -> Result<()> {
+    let folder = new_data_dir()?;
+    let (root, model) = (folder.path().to_owned(), write_tiny_model(folder.path())?);
+    let command = json!(["sh", "-c", ENGINE, "{port}", root]);
+    let engine = json!({ "name": "slow", "dialect": "completions", "command": command, "models": ["m"] });
+    let file = root.join("engine.toml").display().to_string();
+    fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+    let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &file];
+    let cluster = TestCluster::start_in(folder, &options, &[])?;
+    let text = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);
+    check_refusal(&cluster.run(&["logs", "tiny"])?, 1, &["node-1", "journalctl"])?;
+    check_refusal(&cluster.run(&["logs", "m"])?, 1, &["m is not served"])?;
+    check_refusal(&cluster.run(&["logs", "node-9"])?, 1, &["there is no node-9"])?;
+
+    text(&["model", "add", &model, "--name", "m", "--engine", "slow"])?;
+    cluster.wait_for("the second attempt", |cluster| {
+        let replica = cluster.status().unwrap_or_default()["nodes"][0]["replicas"][1].clone();
+        replica["failed_attempts"] == 1 && replica["phase"] == "loading"
+    })?;
+    for command in [&["status"][..], &["model", "list"]] {
+        let output = text(command)?;
+        assert!(
+            output.contains("after 1 failed attempt") && output.contains("ValueError: out of memory"),
+            "{output}"
+        );
+    }
+    assert_eq!(text(&["logs", "m", "-n", "1"])?, "[node-1 slow-m.log] ValueError: out of memory\n");
+    assert_eq!(text(&["logs", "node-1"])?, text(&["logs", "m"])?);
+
+    let followed = root.join("followed");
+    let mut follow = Command::new(binary()?);
+    let _follow = TestProcess::start(
+        follow.args(["logs", "m", "-f", "--data-dir"]).arg(&root).stdout(File::create(&followed)?),
+    )?;
+    let has = |line: &str| fs::read_to_string(&followed).is_ok_and(|lines| lines.ends_with(line));
+    cluster.wait_for("the old lines", |_| has("out of memory\n"))?;
+    fs::write(root.join("go"), "")?;
+    cluster.wait_for("a new line", |_| has("out of memory\n[node-1 slow-m.log] later\n"))?;
+
+    let events = cluster.json(&["events", "m", "--json"])?;
+    let reasons: Vec<_> = events.as_array().context("a list")?.iter().map(|event| &event["reason"]).collect();
+    assert_eq!(reasons, ["ModelAdded", "ReplicaPlaced"], "{events}");
+    assert_eq!(cluster.json(&["events", "--warnings", "--json"])?, json!([]));
+    assert!(text(&["audit"])?.contains("ReadLogs"));
+    Ok(())
+}
+
+const MISSING: &str = "{ name = 'a', dialect = 'vllm', command = ['no-such-program', '{port}'] }";
+
+#[test]
+fn check_looks_for_the_program_the_user_and_the_driver() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let example = fs::read_to_string(workspace_root().join("cluster-configs/node.toml"))?;
+    let example = example.replace(".example:7100", ":1").replace("coordinator-", "127.0.0.");
+    let file = folder.path().join("node.toml").display().to_string();
+    fs::write(&file, &example)?;
+    let plain = String::from_utf8(run(&["check", &file])?.stdout)?;
+    assert!(plain.lines().all(|line| line.contains("cannot be called")), "{plain}");
+
+    fs::write(&file, format!("engines = ['vllm', {MISSING}]\nengine_user = 'no-such-user'\n{example}"))?;
+    let empty = folder.path().to_str().context("a path")?;
+    let variables = [("HELIXFLOW_SYSFS", empty), ("HELIXFLOW_NVML_LIBRARY", "/missing")];
+    let problems = String::from_utf8(run_with(&["check", &file], "", &variables)?.stdout)?;
+    for problem in [
+        "the program no-such-program is not found",
+        "\"no-such-user\" does not exist",
+        "needs a GPU, but none is found",
+    ] {
+        assert!(problems.contains(problem), "{problems}");
+    }
+    Ok(())
+}
