@@ -4,7 +4,7 @@
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
-        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf
+        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -133,6 +133,10 @@ verify-reaction: release model ## Heat one GPU after another and measure how lon
 
 verify-quotas: $(BIN)/redis-server ## Let 50 clients use up a quota for two minutes; expect at most 1 % more in any minute
 	cargo test --workspace --locked --test group no_minute_has_more -- --ignored --nocapture
+
+verify-usage: export HELIXFLOW_FULL_COUNTS := 1
+verify-usage: build model ## Sum 250,000 and 2.5 million records, with time and peak memory; HELIXFLOW_TEST_BINARY selects another build
+	$(PRODUCT_TESTS) -- --nocapture usage_needs_bounded_memory::
 
 verify-records: export HELIXFLOW_FULL_COUNTS := 1
 verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)

@@ -2,6 +2,7 @@
 
 mod emergency;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -9,7 +10,10 @@ use clap::ValueHint;
 use helixflow_env::config::expand_path;
 use helixflow_model::Role;
 use helixflow_proto::convert::role;
+use helixflow_records::entry::OK;
+use serde_json::Value;
 
+use crate::commands::records::visit_actions;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -62,6 +66,9 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Revoke { role, name, target } => {
             let session = target.open()?;
             session.wait(session.client.revoke_certificates(role, &name))?;
+            if role == Role::Operator {
+                check_admin_exists(&name, &target)?;
+            }
             terminal::line(format_args!("the certificates of {role} {name} are revoked"))?;
             if role == Role::Operator {
                 terminal::line(
@@ -86,4 +93,21 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Reports a mistyped name. The cluster keeps no list of admins, so only the audit log knows them.
+fn check_admin_exists(name: &str, target: &Target) -> anyhow::Result<()> {
+    let mut admins = BTreeSet::new();
+    visit_actions(target, |action| {
+        admins.extend(action.operator.strip_prefix("operator ").map(str::to_owned));
+        if action.outcome == OK && ["Join", "CreateJoinToken"].contains(&action.operation.as_str()) {
+            let details: Value = serde_json::from_str(&action.details).unwrap_or_default();
+            admins.extend(details["name"].as_str().map(str::to_owned));
+        }
+    })?;
+    anyhow::ensure!(
+        admins.contains(name),
+        "any certificate of {name} is revoked, but the audit log knows no such admin: check the name with `helixflow audit`"
+    );
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use helixflow_client::{Client, ClientError, Session};
+use helixflow_client::{Client, Session};
 use helixflow_env::Env;
 use helixflow_model::TenantId;
 use helixflow_proto::v1::ApiKey;
@@ -86,10 +86,11 @@ fn create(tenant: &TenantId, days: Option<u64>, read_only: bool, target: &Target
         let mut writes = client.open_session().await?;
         create_tenant(client, &mut writes, tenant).await?;
         if read_only {
-            writes.put_read_only_key(&id, tenant.as_str(), &secret, expires).await
+            writes.put_read_only_key(&id, tenant.as_str(), &secret, expires).await?;
         } else {
-            writes.put_key(&id, tenant.as_str(), &secret, expires).await
+            writes.put_key(&id, tenant.as_str(), &secret, expires).await?;
         }
+        anyhow::Ok(())
     })?;
     terminal::message(format_args!("key {id} of tenant {tenant}; it is shown only now:"));
     terminal::line(secret)
@@ -100,8 +101,12 @@ pub(crate) async fn create_tenant(
     client: &Client,
     writes: &mut Session,
     tenant: &TenantId,
-) -> Result<(), ClientError> {
+) -> anyhow::Result<()> {
     if client.tenant(tenant.as_str()).await?.is_none() {
+        ensure!(
+            *tenant != TenantId::default(),
+            "requests without a key count as the tenant {tenant}: choose another name"
+        );
         writes.put_tenant(tenant.as_str(), tenant.as_str(), None).await?;
     }
     Ok(())

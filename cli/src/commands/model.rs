@@ -167,21 +167,26 @@ fn scale(
     version: Option<&str>,
     dry_run: bool,
 ) -> anyhow::Result<()> {
-    let Some(version) = served_versions(session, id, version)?.pop() else { return Ok(()) };
+    let Some((version, before)) = served_versions(session, id, version)?.pop() else { return Ok(()) };
     if dry_run {
         let (model, version) = (id.to_owned(), version);
         let request = ScaleModelRequest { model, version, replicas, write: None };
         return plan::dry_run(session, vec![Change::ScaleModel(request)]);
     }
     session.wait(session.client.scale_model(id, &version, replicas))?;
+    if before == replicas {
+        return terminal::line(format_args!(
+            "{id} version {version} is at {replicas} replicas already; nothing changed"
+        ));
+    }
     terminal::line(format_args!("{id} version {version} gets {replicas} replicas"))
 }
 
 fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run: bool) -> anyhow::Result<()> {
-    let versions = served_versions(session, id, version)?;
+    let versions = served_versions(session, id, version)?.into_iter().map(|(version, _)| version);
     if dry_run {
         let removal = |version| RemoveModelRequest { model: id.to_owned(), version, write: None };
-        return plan::dry_run(session, versions.into_iter().map(removal).map(Change::RemoveModel).collect());
+        return plan::dry_run(session, versions.map(removal).map(Change::RemoveModel).collect());
     }
     for version in versions {
         session.wait(session.client.remove_model(id, &version))?;
@@ -190,20 +195,20 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
     Ok(())
 }
 
-/// Returns the served versions of a model from old to new, or only the named one.
+/// Returns the served versions of a model from old to new, or only the named one, each with its desired replicas.
 fn served_versions(
     session: &ClusterConnection,
     id: &str,
     version: Option<&str>,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Vec<(String, u32)>> {
     let status = session.wait(session.client.confirmed_status())?;
     let versions = status
         .models
         .into_iter()
         .filter_map(|known| known.model)
         .filter(|spec| spec.id == id)
-        .map(|spec| spec.version);
-    let versions: Vec<_> = versions.filter(|known| version.is_none_or(|named| named == known)).collect();
+        .map(|spec| (spec.version, spec.replicas));
+    let versions: Vec<_> = versions.filter(|(known, _)| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
         let named = version.map(|version| format!(" version {version}")).unwrap_or_default();
         bail!("{id}{named} is not served: `helixflow model list` shows the models and their versions");

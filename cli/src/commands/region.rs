@@ -143,8 +143,14 @@ fn change(args: &RegionArgs, status: RegionStatus) -> anyhow::Result<ExitCode> {
         plan::dry_run(&session, vec![Change::SetRegionStatus(request)])?;
         return Ok(ExitCode::SUCCESS);
     }
+    let before = session.wait(session.client.status())?.regions;
+    let was_healthy =
+        before.iter().any(|known| known.region == *region && known.status() == RegionStatus::Healthy);
     session.wait(session.client.set_region_status(region, status))?;
     match status {
+        RegionStatus::Healthy if was_healthy => {
+            terminal::line(format_args!("{region} is healthy already; nothing changed"))?;
+        }
         RegionStatus::Evacuating => return wait_for_drain(&session, region),
         RegionStatus::Failed => terminal::line(format_args!(
             "{region} counts as lost: other regions take over its replicas, as `helixflow region list` shows"

@@ -91,7 +91,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
             let (token, id) = session.wait(async {
                 let client = &session.client;
                 create_tenant(client, &mut client.open_session().await?, &tenant).await?;
-                client.issue_access_token(tenant.as_str(), &user, hours * 3600).await
+                anyhow::Ok(client.issue_access_token(tenant.as_str(), &user, hours * 3600).await?)
             })?;
             terminal::message(format_args!("access token {id} of tenant {tenant}; it is shown only now:"));
             terminal::line(token)?;

@@ -24,6 +24,11 @@ impl RecordLog {
         if self.is_stalled() {
             return Err(io::Error::other("some records are still waiting to be written: check the disk"));
         }
+        self.find_in_files(tenant, erases).await
+    }
+
+    /// The same for a log that has no writer.
+    pub(crate) async fn find_in_files(&self, tenant: &str, erases: bool) -> io::Result<u64> {
         let mut count = 0;
         for (_, path) in self.segments().list()? {
             let _no_shipment = self.shipment.lock().await;

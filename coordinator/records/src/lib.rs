@@ -8,6 +8,7 @@
 //! entry      ids, outcomes, and which entry wins
 //! log        the queue of one folder, and its writer
 //! segments   the files of that folder: read and expired
+//! losses     the periods in which entries were lost
 //! frame      an entry in a file
 //! erasure    takes the names of a tenant out of the files
 //! merge      entries from many places as records
@@ -19,6 +20,7 @@ pub mod entry;
 mod erasure;
 mod frame;
 mod log;
+mod losses;
 mod merge;
 #[cfg_attr(not(feature = "postgres"), path = "postgres_disabled.rs")]
 pub mod postgres;
@@ -26,11 +28,11 @@ mod segments;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::join_all;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt, future};
 use helixflow_env::Env;
 use helixflow_model::{CoordinatorId, Region, TenantId};
@@ -42,7 +44,9 @@ pub use log::Receipt;
 use log::RecordLog;
 pub use merge::{interleave, to_records, widen};
 use postgres::DatabaseError;
+use segments::SEGMENT_LIFE;
 
+const KINDS: [RecordKind; 2] = [RecordKind::Usage, RecordKind::Audit];
 /// Refusals get this part of the space that the other records have.
 const REFUSALS_DIVISOR: u64 = 8;
 /// No request runs for so long after its tenant was erased.
@@ -60,6 +64,8 @@ struct Logs {
     env: Env,
     coordinator: CoordinatorId,
     region: Region,
+    /// Contains copies of the `records` folders of removed coordinators.
+    imports: PathBuf,
     usage: LogPair,
     audit: LogPair,
     /// When tenants were erased: their requests that still ran are recorded without names.
@@ -73,6 +79,20 @@ struct LogPair {
     refused: RecordLog,
 }
 
+impl LogPair {
+    fn new(env: &Env, folder: &Path, kind: RecordKind, max_bytes: u64) -> Self {
+        let name = if kind == RecordKind::Usage { "usage" } else { "audit" };
+        Self {
+            accepted: RecordLog::new(env.clone(), folder.join(name), max_bytes),
+            refused: RecordLog::new(
+                env.clone(),
+                folder.join(format!("{name}-refused")),
+                max_bytes / REFUSALS_DIVISOR,
+            ),
+        }
+    }
+}
+
 impl Recorder {
     /// Keeps the records in a coordinator's data directory. Nothing is written unless [`Self::write`] runs.
     pub fn new(
@@ -84,15 +104,9 @@ impl Recorder {
     ) -> Result<Self, DatabaseError> {
         config.postgres.iter().try_for_each(|postgres| postgres::check_files(postgres, env.disk.as_ref()))?;
         let (folder, max_bytes) = (data_dir.join("records"), u64::from(config.max_mib) << 20);
-        let [usage, audit] = ["usage", "audit"].map(|name| LogPair {
-            accepted: RecordLog::new(env.clone(), folder.join(name), max_bytes),
-            refused: RecordLog::new(
-                env.clone(),
-                folder.join(format!("{name}-refused")),
-                max_bytes / REFUSALS_DIVISOR,
-            ),
-        });
-        Ok(Self(Arc::new(Logs { config, env, coordinator, region, usage, audit, erased: RwLock::default() })))
+        let [usage, audit] = KINDS.map(|kind| LogPair::new(&env, &folder, kind, max_bytes));
+        let (imports, erased) = (folder.join("imported"), RwLock::default());
+        Ok(Self(Arc::new(Logs { config, env, coordinator, region, imports, usage, audit, erased })))
     }
 
     /// Whether requests are recorded. Actions always are.
@@ -136,7 +150,8 @@ impl Recorder {
             metrics::counter!(counter).increment(0);
         }
         let retention = self.0.config.retention();
-        let files = join_all(self.0.all().map(|log| log.maintain(retention)));
+        let files =
+            future::join(join_all(self.0.all().map(|log| log.maintain(retention))), self.0.expire_imported());
         #[cfg(feature = "postgres")]
         if let Some(config) = self.0.config.postgres.clone() {
             let shipper = postgres::Shipper::new(config, self.0.env.clone(), &self.0.region, retention);
@@ -159,9 +174,18 @@ impl Recorder {
     /// Reads entries from this coordinator's files. The stream blocks its thread.
     pub fn read_files(&self, request: &ReadRecordsRequest) -> Entries {
         let LogPair { accepted, refused } = self.0.of(request.kind());
-        let sources = [accepted, refused].map(|log| log.segments().read(request.since_unix_ms));
+        let mut problems = accepted.segments().describe_losses(request.since_unix_ms, request.until_unix_ms);
+        if accepted.is_stalled() || refused.is_stalled() {
+            problems.push("the latest records wait in memory: free disk space, or check the disk".to_owned());
+        }
+        let imported = self.0.imported(&[request.kind()]).unwrap_or_else(|error| {
+            problems.push(format!("{} cannot be read: {error}", self.0.imports.display()));
+            Vec::new()
+        });
+        let logs = [accepted, refused].into_iter().chain(&imported);
+        let sources = logs.map(|log| log.segments().read(request.since_unix_ms)).collect();
         let (request, coordinator) = (request.clone(), self.0.coordinator);
-        let entries = interleave(sources.into()).filter_map(move |entry| {
+        let entries = stream::iter(problems).map(Err).chain(interleave(sources)).filter_map(move |entry| {
             future::ready(match entry {
                 Ok(entry) => entry::matches(&entry, &request).then_some(Ok(entry)),
                 Err(problem) => Some(Err(format!("{coordinator}: {problem}"))),
@@ -181,6 +205,9 @@ impl Recorder {
         let mut count = 0;
         for log in self.0.all() {
             count += log.find_tenant(tenant.as_str(), erases).await?;
+        }
+        for log in self.0.imported(&KINDS)? {
+            count += log.find_in_files(tenant.as_str(), erases).await?;
         }
         Ok(count)
     }
@@ -211,6 +238,26 @@ impl Logs {
             erasure::anonymise(entry);
         }
         log.append(entry)
+    }
+
+    /// Returns the imported logs of these kinds. They have no writer and no size limit.
+    fn imported(&self, kinds: &[RecordKind]) -> io::Result<Vec<RecordLog>> {
+        let folders =
+            if self.env.disk.exists(&self.imports) { self.env.disk.list(&self.imports)? } else { Vec::new() };
+        let pairs = folders
+            .iter()
+            .flat_map(|folder| kinds.iter().map(|kind| LogPair::new(&self.env, folder, *kind, u64::MAX)));
+        Ok(pairs.flat_map(|pair| [pair.accepted, pair.refused]).collect())
+    }
+
+    async fn expire_imported(&self) {
+        loop {
+            let expire = |log: &RecordLog| log.segments().expire(self.config.retention(), |_| false);
+            if let Err(error) = self.imported(&KINDS).and_then(|logs| logs.iter().try_for_each(expire)) {
+                tracing::warn!(folder = %self.imports.display(), %error, "old records cannot be removed");
+            }
+            tokio::time::sleep(SEGMENT_LIFE).await;
+        }
     }
 
     const fn all(&self) -> [&RecordLog; 4] {

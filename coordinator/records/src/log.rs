@@ -16,6 +16,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::frame;
+use crate::losses::Period;
 use crate::segments::{SEGMENT_LIFE, Segments};
 
 /// How long callers wait for a disk. After that they go on, and their entries wait in memory.
@@ -61,6 +62,8 @@ struct Queue {
     receipts: Vec<oneshot::Sender<()>>,
     /// Until when callers wait; `None` while the writer has nothing to do.
     deadline: Option<Instant>,
+    /// When entries were dropped because the queue was full.
+    dropped: Option<Period>,
 }
 
 struct OpenSegment {
@@ -102,6 +105,11 @@ impl RecordLog {
             metrics::counter!("helixflow_records_dropped_bytes_total")
                 .increment((queue.bytes.len() - before) as u64);
             queue.bytes.truncate(before);
+            let from = queue
+                .dropped
+                .as_ref()
+                .map_or(entry.began_unix_ms, |period| entry.began_unix_ms.min(*period.start()));
+            queue.dropped = Some(from..=entry.written_unix_ms);
         }
         self.receipt(&mut queue)
     }
@@ -145,6 +153,10 @@ impl RecordLog {
                 (std::mem::take(&mut queue.bytes), std::mem::take(&mut queue.receipts))
             };
             self.write_batch(&mut open, &bytes, receipts).await;
+            let dropped = self.queue.lock().dropped.take();
+            if let Some(Err(error)) = dropped.map(|period| self.segments.record_loss(&period)) {
+                tracing::error!(%error, "the loss of records cannot be recorded: check the disk");
+            }
             {
                 let mut queue = self.queue.lock();
                 let has_more = !queue.bytes.is_empty() || !queue.receipts.is_empty();

@@ -1,19 +1,23 @@
 //! Streaming merge of the entries from many files and databases into records. Memory does not grow with their number.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
-use futures::future::{join_all, ready};
+use futures::future::{Either, join_all, ready};
 use futures::{StreamExt, stream};
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry};
+use prost::Message;
 
 use crate::Entries;
-use crate::entry::{UNFINISHED, matches, precedence};
+use crate::entry::{OK, UNFINISHED, matches, precedence};
 
 /// Attempts that begin within this time are one record, so that no client has a request computed for ever as the same one. It includes
 /// the difference between clocks. The databases have the same.
 const REPEAT_WINDOW_MS: i64 = 5 * 60 * 1000;
 /// The most records that wait for repetitions. Above 1,700 requests a second this shortens the window.
 const MAX_WAITING: usize = 1 << 19;
+/// The most of them that wait as whole entries, of about a kilobyte each.
+const MAX_WHOLE: usize = 1 << 13;
 
 /// Returns what to ask the files and databases for: another attempt of a record may have begun outside the reader's times.
 pub fn widen(request: &ReadRecordsRequest) -> ReadRecordsRequest {
@@ -44,32 +48,70 @@ pub fn interleave(sources: Vec<Entries>) -> Entries {
 /// Returns the records that a reader asks for, from the entries of [`widen`] in the order in which they were written.
 pub fn to_records(entries: Entries, request: ReadRecordsRequest) -> Entries {
     let mut merger = Merger::default();
-    let records = entries.map(Some).chain(stream::once(ready(None))).flat_map(move |entry| {
-        let records = match entry {
-            Some(Ok(entry)) => merger.add(entry),
-            Some(Err(problem)) => return stream::iter(vec![Err(problem)]),
-            None => std::mem::take(&mut merger).finish(),
-        };
-        stream::iter(
-            records.into_iter().filter(|record| matches(record, &request)).map(Ok).collect::<Vec<_>>(),
-        )
+    let records = entries.map(Some).chain(stream::once(ready(None))).flat_map(move |entry| match entry {
+        Some(Ok(entry)) => {
+            Either::Left(stream::iter(merger.add(entry).into_iter().map(Ok).collect::<Vec<_>>()))
+        }
+        Some(Err(problem)) => Either::Left(stream::iter(vec![Err(problem)])),
+        None => Either::Right(stream::iter(std::mem::take(&mut merger).finish().map(Ok))),
     });
-    records.boxed()
+    records
+        .filter(move |record| ready(record.as_ref().ok().is_none_or(|record| matches(record, &request))))
+        .boxed()
 }
+
+/// The hash of a record's id, and the beginning of its first attempt.
+type Key = (u64, i64);
 
 /// The records for which further entries may come.
 #[derive(Default)]
 struct Merger {
-    /// By their ids, and the beginnings of their first attempts.
-    waiting: BTreeMap<(String, i64), Waiting>,
+    waiting: BTreeMap<Key, Waiting>,
     /// The ends of attempts, in their order.
-    ends: VecDeque<(i64, (String, i64))>,
+    ends: VecDeque<(i64, Key)>,
 }
 
 struct Waiting {
-    best: RecordEntry,
+    best: Best,
     /// When its latest attempt ended; `None` while that runs, which may take any time.
     ended: Option<i64>,
+}
+
+/// The entry of a record that has got furthest so far.
+enum Best {
+    Whole(Box<RecordEntry>),
+    /// An older failure, encoded. A retry may still replace it.
+    Encoded(Box<[u8]>),
+    /// An older success, which has been returned. Its repetitions are dropped.
+    Returned,
+}
+
+impl Best {
+    fn take(&mut self) -> Option<Box<RecordEntry>> {
+        match std::mem::replace(self, Self::Returned) {
+            Self::Whole(entry) => Some(entry),
+            Self::Encoded(bytes) => RecordEntry::decode(&*bytes).ok().map(Box::new),
+            Self::Returned => None,
+        }
+    }
+
+    fn offer(&mut self, entry: RecordEntry) {
+        let Some(mut best) = self.take() else { return };
+        if precedence(&entry) > precedence(&best) {
+            *best = entry;
+        }
+        *self = Self::Whole(best);
+    }
+
+    /// Frees most of the memory, and returns the record if it is a success.
+    fn shrink(&mut self) -> Option<RecordEntry> {
+        let entry = self.take()?;
+        if entry.outcome == OK {
+            return Some(*entry);
+        }
+        *self = Self::Encoded(entry.encode_to_vec().into());
+        None
+    }
 }
 
 impl Merger {
@@ -77,38 +119,50 @@ impl Merger {
     fn add(&mut self, entry: RecordEntry) -> Vec<RecordEntry> {
         let now = entry.written_unix_ms;
         let ended = (entry.outcome != UNFINISHED).then_some(now);
-        let key = |after: i64| (entry.id.clone(), entry.began_unix_ms.saturating_add(after));
-        let key = match self.waiting.range_mut(key(-REPEAT_WINDOW_MS)..=key(REPEAT_WINDOW_MS)).next() {
-            Some((key, known)) => {
-                known.ended = ended;
-                if precedence(&entry) > precedence(&known.best) {
-                    known.best = entry;
-                }
-                key.clone()
-            }
-            None => {
-                let key = key(0);
-                self.waiting.insert(key.clone(), Waiting { best: entry, ended });
-                key
-            }
+        let mut hasher = DefaultHasher::new();
+        entry.id.hash(&mut hasher);
+        let (id, began) = (hasher.finish(), entry.began_unix_ms);
+        let window =
+            (id, began.saturating_sub(REPEAT_WINDOW_MS))..=(id, began.saturating_add(REPEAT_WINDOW_MS));
+        let key = if let Some((key, known)) = self.waiting.range_mut(window).next() {
+            known.ended = ended;
+            known.best.offer(entry);
+            *key
+        } else {
+            self.waiting.insert((id, began), Waiting { best: Best::Whole(Box::new(entry)), ended });
+            (id, began)
         };
-        self.ends.extend(ended.map(|at| (at, key)));
         let mut records = Vec::new();
-        while self.ends.len() > MAX_WAITING
+        while self.ends.len() >= MAX_WAITING
             || self.ends.front().is_some_and(|(at, _)| now.saturating_sub(*at) > REPEAT_WINDOW_MS)
         {
             let Some((at, key)) = self.ends.pop_front() else { break };
             if self.waiting.get(&key).is_some_and(|known| known.ended == Some(at)) {
-                records.extend(self.waiting.remove(&key).map(|known| known.best));
+                records.extend(
+                    self.waiting.remove(&key).and_then(|mut known| known.best.take()).map(|entry| *entry),
+                );
             }
+        }
+        if let Some(at) = ended {
+            records.extend(self.shrink_oldest());
+            self.ends.push_back((at, key));
         }
         records
     }
 
-    fn finish(self) -> Vec<RecordEntry> {
-        let mut records: Vec<_> = self.waiting.into_values().map(|known| known.best).collect();
-        records.sort_by_key(|record| record.written_unix_ms);
-        records
+    /// Shrinks the record that the next end pushes out of the most recent ones.
+    fn shrink_oldest(&mut self) -> Option<RecordEntry> {
+        let (at, key) = self.ends.get(self.ends.len().checked_sub(MAX_WHOLE)?)?;
+        self.waiting.get_mut(key).filter(|known| known.ended == Some(*at))?.best.shrink()
+    }
+
+    /// Returns the remaining records in the order of their ends, and last those that have not ended.
+    fn finish(mut self) -> impl Iterator<Item = RecordEntry> {
+        let running = self.waiting.iter().filter(|(_, known)| known.ended.is_none());
+        let mut running: Vec<Key> = running.map(|(key, _)| *key).collect();
+        running.sort_by_key(|(_, began)| *began);
+        let keys = self.ends.into_iter().map(|(_, key)| key).chain(running);
+        keys.filter_map(move |key| Some(*self.waiting.get_mut(&key)?.best.take()?))
     }
 }
 
@@ -174,6 +228,26 @@ mod tests {
             RecordEntry { id, outcome, began_unix_ms: time, written_unix_ms: time, ..Default::default() }
         };
         assert_eq!(read(&[(0..15).map(repetition).collect()], 0, None), [0, 6, 12].map(repetition));
+    }
+
+    #[test]
+    fn a_burst_is_not_held_whole_and_its_retries_still_merge() {
+        let entry = |id: usize, outcome: &str| RecordEntry {
+            id: id.to_string(),
+            outcome: outcome.into(),
+            ..Default::default()
+        };
+        let (mut merger, count) = (Merger::default(), 3 * MAX_WHOLE);
+        let first = (0..count).map(|id| entry(id, [OK, CANCELLED][id % 2]));
+        let mut records: Vec<_> = first.flat_map(|entry| merger.add(entry)).collect();
+        assert_eq!(
+            merger.waiting.values().filter(|known| matches!(known.best, Best::Whole(_))).count(),
+            MAX_WHOLE
+        );
+        records.extend((0..count).flat_map(|id| merger.add(entry(id, OK))));
+        records.extend(merger.finish());
+        records.sort_by_key(|record| record.id.parse::<usize>().unwrap());
+        assert!(records.into_iter().eq((0..count).map(|id| entry(id, OK))));
     }
 
     #[test]

@@ -64,10 +64,13 @@ impl Segments {
     /// Removes the segments that are too old or too many, but for the open one.
     pub(crate) fn expire(&self, retention: Duration, is_open: impl Fn(&Path) -> bool) -> io::Result<()> {
         let oldest = self.env.wall_clock.now_unix_ms() - (retention + SEGMENT_LIFE).as_millis() as i64;
-        let mut total = 0;
+        let (mut total, mut next_began) = (0, self.env.wall_clock.now_unix_ms());
+        let mut lost_until = None;
+        self.forget_losses(|period| *period.end() < oldest)?;
         for (began, path) in self.list()?.into_iter().rev() {
             let bytes = self.size(&path)?;
             total += bytes;
+            let ended = std::mem::replace(&mut next_began, began);
             if is_open(&path) || (began >= oldest && total <= self.max_bytes) {
                 continue;
             }
@@ -75,9 +78,10 @@ impl Segments {
             if began >= oldest {
                 metrics::counter!("helixflow_records_dropped_bytes_total").increment(bytes);
                 tracing::warn!(path = %path.display(), "records are removed before they expire: raise records.max_mib");
+                lost_until = lost_until.max(Some(ended));
             }
         }
-        Ok(())
+        lost_until.map_or(Ok(()), |until| self.record_loss(&(0..=until)))
     }
 
     /// Reads the segments that may have entries of this time or later.

@@ -88,7 +88,11 @@ async fn a_full_disk_holds_nobody_up_and_loses_nothing() {
     machine.disk.set_faults(DiskFaults { full: true, ..Default::default() });
     process.append("full").await;
     process.append("still full").await;
-    assert_eq!((began.elapsed(), process.read(0).await), (Duration::ZERO, vec!["before".to_owned()]));
+    let read = process.read(0).await;
+    assert!(
+        began.elapsed().is_zero() && read[0].contains("wait in memory") && read[1..] == ["before"],
+        "{read:?}"
+    );
     machine.disk.set_faults(DiskFaults::default());
     machine.pass(Duration::from_secs(2)).await;
     assert_eq!(process.read(0).await, ["before", "full", "still full"]);
@@ -115,6 +119,27 @@ async fn the_oldest_entries_leave_at_the_bound_and_refusals_displace_none() {
         (850..1150).contains(&numbers.len()) && numbers.iter().copied().eq(numbers[0]..2000),
         "{numbers:?}"
     );
+    assert!(machine.start().read(0).await[0].contains("were removed early"));
+    assert!(!process.read(machine.clock.now_unix_ms() - 1000).await.concat().contains("removed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_that_overflow_the_queue_are_reported_for_their_period() {
+    let machine = Machine::default();
+    let process = machine.start();
+    machine.pass(Duration::from_secs(1)).await;
+    machine.disk.set_faults(DiskFaults { full: true, ..Default::default() });
+    for _ in 0..300 {
+        process
+            .recorder
+            .append(&mut RecordEntry { user: "u".repeat(60_000), ..process.entry("large") })
+            .wait()
+            .await;
+    }
+    machine.disk.set_faults(DiskFaults::default());
+    machine.pass(Duration::from_secs(2)).await;
+    assert!(process.read(0).await.concat().contains("were dropped while the disk was full"));
+    assert!(!process.read(machine.clock.now_unix_ms() + 1).await.concat().contains("dropped"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -108,9 +108,22 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
 
 fn remove(id: u64, target: &Target) -> anyhow::Result<()> {
     let session = target.open()?;
+    let mut coordinators = session.wait(session.client.status())?.coordinators.into_iter();
+    let leaving = coordinators.find(|known| known.member.as_ref().is_some_and(|member| member.id == id));
+    let has_database =
+        leaving.and_then(|leaving| leaving.storage).is_some_and(|storage| storage.has_database);
     let was_member = session.wait(session.client.remove_coordinator(id))?;
-    let result = if was_member { "is removed and exits by itself" } else { "was not a member" };
-    terminal::line(format_args!("coordinator-{id} {result}"))
+    anyhow::ensure!(
+        was_member,
+        "coordinator-{id} is not a member, so nothing was removed: `helixflow coordinator list` shows the ids"
+    );
+    if !has_database {
+        terminal::message(format_args!(
+            "warning: `helixflow usage` and `audit` no longer include the records in the files of coordinator-{id}. To keep them, copy \
+             the directory `records` in its data_dir to `records/imported/coordinator-{id}` in that of another coordinator of its region"
+        ));
+    }
+    terminal::line(format_args!("coordinator-{id} is removed and exits by itself"))
 }
 
 fn prefer(regions: &[Region], target: &Target) -> anyhow::Result<()> {

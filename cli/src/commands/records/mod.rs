@@ -17,8 +17,8 @@ use crate::output::progress::bar;
 use crate::output::{terminal, time};
 
 /// Said in the help of both commands.
-const INCOMPLETE: &str = "If a coordinator or a database does not answer, the remaining records are printed, and the exit \
-    code is 1.";
+const INCOMPLETE: &str = "If records may be missing, as when a coordinator does not answer or its disk is full, the remaining \
+    records are printed, and the exit code is 1.";
 
 /// Which records to read, and how to print them.
 #[derive(Debug, clap::Args)]
@@ -71,6 +71,17 @@ pub(crate) fn audit(selection: &Selection) -> anyhow::Result<ExitCode> {
     list(selection, RecordKind::Audit, ACTIONS)
 }
 
+/// Passes each recorded admin action to `visit`, as far as the records can be read.
+pub(crate) fn visit_actions(target: &Target, mut visit: impl FnMut(&RecordEntry)) -> anyhow::Result<()> {
+    let selection =
+        Selection { since: 0, until: None, tenant: None, format: Format::JSON, target: target.clone() };
+    let read = Reader::open(&selection, RecordKind::Audit)?.read(false, |actions| {
+        actions.iter().for_each(&mut visit);
+        Ok(())
+    });
+    read.map(drop)
+}
+
 /// Prints all records of a tenant as a list in JSON.
 pub(crate) fn print_all_of(tenant: &TenantId, kind: RecordKind, target: &Target) -> anyhow::Result<ExitCode> {
     let (tenant, target) = (Some(tenant.clone()), target.clone());
@@ -93,6 +104,8 @@ struct Reader {
     // Dropped before the runtime that it uses.
     records: helixflow_client::RecordStream,
     session: ClusterConnection,
+    /// The selected tenant; empty for all.
+    tenant: String,
 }
 
 impl Reader {
@@ -104,10 +117,14 @@ impl Reader {
             time::format(*since)
         );
         let tenant = tenant.as_ref().map(ToString::to_string).unwrap_or_default();
-        let request =
-            ReadRecordsRequest { kind: kind.into(), since_unix_ms: *since, until_unix_ms: *until, tenant };
+        let request = ReadRecordsRequest {
+            kind: kind.into(),
+            since_unix_ms: *since,
+            until_unix_ms: *until,
+            tenant: tenant.clone(),
+        };
         let session = target.open()?;
-        Ok(Self { records: session.wait(session.client.records(request))?, session })
+        Ok(Self { records: session.wait(session.client.records(request))?, session, tenant })
     }
 
     /// Passes all records on, and returns why some may be missing. They are counted on a terminal that gets nothing else meanwhile.
@@ -117,12 +134,23 @@ impl Reader {
         mut take: impl FnMut(&[RecordEntry]) -> anyhow::Result<()>,
     ) -> anyhow::Result<Vec<String>> {
         let (count, mut warnings) = (shows_count.then(|| bar("{human_pos} records")), Vec::new());
+        let mut is_empty = true;
         while let Some(batch) = self.session.wait(self.records.next())? {
             take(&batch.entries)?;
+            is_empty &= batch.entries.is_empty();
             count.iter().for_each(|count| count.inc(batch.entries.len() as u64));
             warnings.extend(batch.warnings);
         }
         count.iter().for_each(|count| count.finish_and_clear());
+        if is_empty
+            && !self.tenant.is_empty()
+            && self.session.wait(self.session.client.tenant(&self.tenant)).is_ok_and(|known| known.is_none())
+        {
+            terminal::message(format_args!(
+                "helixflow: {} has no records, and is not in `helixflow tenant list`",
+                self.tenant
+            ));
+        }
         Ok(warnings)
     }
 }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use helixflow_model::TenantId;
 use helixflow_proto::v1::{FindTenantRequest, Finding, RecordKind};
+use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,8 +18,8 @@ use crate::output::terminal;
 /// Arguments of `tenant erase`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The exit code is 1 if a storage location is unreachable or still holds data. In that case, repeat the \
-        command."
+    after_help = "The exit code is 1 if a storage location is unreachable or still holds data: repeat the command. It is \
+        also 1 for a tenant that has never existed."
 )]
 pub(crate) struct EraseArgs {
     /// Tenant name; may be a tenant that was already removed
@@ -93,7 +94,8 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
         ));
         ensure!(terminal::confirm(tenant.as_str())?, "not confirmed; nothing was changed");
     }
-    let places = visit_places(args)?;
+    let is_known = check_existed(args)?;
+    let places = visit_places(args, *dry_run)?;
     let is_done = places.iter().all(|place| place.problem.is_none() && (*dry_run || place.found == 0));
     if args.json {
         terminal::line(serde_json::to_string_pretty(&json!({ "complete": is_done, "places": places }))?)?;
@@ -102,6 +104,9 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
     }
     match (is_done, dry_run) {
         (true, true) => {}
+        (true, false) if !is_known && places.iter().all(|place| place.erased == 0) => {
+            terminal::message(format_args!("no data of {tenant} was found, so nothing was erased"));
+        }
         (true, false) => {
             let has_notes = places.iter().any(|place| place.note.is_some());
             let proof = if has_notes {
@@ -119,10 +124,35 @@ pub(super) fn erase(args: &EraseArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn visit_places(EraseArgs { tenant, dry_run, target, .. }: &EraseArgs) -> anyhow::Result<Vec<Place>> {
-    let title = if *dry_run { "searching" } else { "erasing" };
+/// Refuses a name that is probably mistyped: one without settings, data or an earlier erasure. Returns whether the tenant is listed.
+fn check_existed(args: &EraseArgs) -> anyhow::Result<bool> {
+    let (session, name) = (args.target.open()?, args.tenant.as_str());
+    let tenants = session.wait(session.client.tenants())?;
+    let is_listed = tenants.iter().any(|known| known.tenant == name);
+    let may_have_data = |place: &Place| place.found > 0 || place.problem.is_some() || place.note.is_some();
+    if is_listed
+        || args.dry_run
+        || visit_places(args, true).map_or(true, |places| places.iter().any(may_have_data))
+    {
+        return Ok(is_listed);
+    }
+    let (hash, mut was_erased) = (hex::encode(digest(&SHA256, name.as_bytes())), false);
+    records::visit_actions(&args.target, |action| {
+        was_erased |= action.operation == "EraseTenant" && action.details.contains(&hash);
+    })?;
+    let letters = |name: &str| name.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+    let hint = match tenants.iter().find(|known| letters(&known.tenant) == letters(name)) {
+        Some(similar) => format!("did you mean {}?", similar.tenant),
+        None => "`helixflow tenant list` shows the tenants".to_owned(),
+    };
+    ensure!(was_erased, "no tenant {name} is known, and nothing was erased: {hint}");
+    Ok(false)
+}
+
+fn visit_places(EraseArgs { tenant, target, .. }: &EraseArgs, dry_run: bool) -> anyhow::Result<Vec<Place>> {
+    let title = if dry_run { "searching" } else { "erasing" };
     let (session, _progress) = (target.open()?, Progress::new(title, "{spinner} {prefix} {elapsed}"));
-    let mut findings = if *dry_run {
+    let mut findings = if dry_run {
         let request = FindTenantRequest { tenant: tenant.to_string(), export_answers: false };
         session.wait(session.client.find_tenant(request))?
     } else {
