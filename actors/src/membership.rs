@@ -25,6 +25,8 @@ use crate::tree::ActorStatus;
 
 /// For the answer to a join, or the first answer to a watch: a write through the Raft log, across regions.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
+/// Failed attempts in a row before a warning: about twenty seconds, which outlasts an election and a restart.
+const WARN_AFTER: u32 = 12;
 /// How often the inventory is offered again while a coordinator of an earlier release cannot record it.
 const REGISTER_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -55,7 +57,7 @@ impl Membership {
     /// Asks one coordinator after the other.
     pub(crate) async fn run(self) -> Infallible {
         let mut reconnect = Reconnect::default();
-        let mut attempt = 0_usize;
+        let (mut attempt, mut failures) = (0_usize, 0_u32);
         loop {
             let started = Instant::now();
             let coordinator = self.coordinators.borrow().for_attempt(attempt).cloned();
@@ -66,6 +68,13 @@ impl Membership {
                     Err(status) => status,
                 };
                 self.note_conflict(&error);
+                failures = if started.elapsed() > 2 * CALL_LIMIT { 0 } else { failures.saturating_add(1) };
+                if failures == WARN_AFTER && self.conflict.borrow().is_none() {
+                    tracing::warn!(
+                        error = error.message(),
+                        "no coordinator accepts this node: check that they run; if the node was removed or revoked, join again with a new token"
+                    );
+                }
                 let error = error.message();
                 tracing::info!(coordinator = %address, error, "cannot watch the desired state; asking the next coordinator");
                 self.status

@@ -2,6 +2,7 @@
 //!
 //! The members are recorded in the Raft log, not here: a cluster is created once, by an explicit bootstrap.
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use helixflow_cache::SemanticCacheConfig;
@@ -48,6 +49,10 @@ pub struct CoordinatorConfig {
     /// Lets requests name images by URL. Without it, they must send data URLs.
     #[serde(default)]
     pub images: Option<ImagesConfig>,
+    /// Seconds that a request may wait for its first token before it is refused with `QUEUE_FULL`. Without it, a request waits until
+    /// its own deadline.
+    #[serde(default)]
+    pub queue_timeout_s: Option<NonZeroU32>,
     /// The stored responses of the Responses API.
     #[serde(default)]
     pub responses: ResponsesConfig,

@@ -369,6 +369,7 @@ impl Tasks {
             recorder: self.recorder.clone(),
             cache: stores.cache.clone(),
             responses: Arc::clone(&stores.responses),
+            queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
             images: self.config.images.clone().unwrap_or_default(),
             stop: self.stop.clone(),
         })

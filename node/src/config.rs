@@ -3,6 +3,7 @@
 //! The shards to run come from the cluster's desired state, not from this configuration.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use helixflow_env::Disk;
@@ -79,6 +80,10 @@ pub struct NodeConfig {
     /// The KV cache size of one replica. The default is what the model requires.
     #[serde(default)]
     pub kv_memory: Option<Bytes>,
+    /// The requests that may wait at each replica of a generative model. The default is 64 on the built-in engine, and four times
+    /// `sequences` on an attached one.
+    #[serde(default)]
+    pub queue_length: Option<NonZeroU16>,
     /// The gRPC port that the gateways call.
     pub grpc: GrpcPort,
     /// The port for metrics and probes. It has neither TLS nor authentication.

@@ -333,6 +333,7 @@ fn node_plan(
         },
         processor: config.processor,
         threads: config.threads(),
+        queue_length: config.queue_length,
         speculation: config.speculation.unwrap_or(true),
         gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,

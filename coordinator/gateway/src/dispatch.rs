@@ -75,6 +75,8 @@ pub(super) struct Dispatch {
     pub(super) recorder: Recorder,
     pub(super) cache: Option<Arc<GatewayCache>>,
     pub(super) images: Arc<ImageLoader>,
+    /// How long a request may wait for its first token.
+    pub(super) queue_timeout: Option<Duration>,
     stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
@@ -114,6 +116,7 @@ impl Dispatch {
             recorder,
             cache: None,
             images: Arc::default(),
+            queue_timeout: None,
             stop,
             thread: 0,
         }

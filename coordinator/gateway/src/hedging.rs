@@ -181,13 +181,14 @@ where
     /// Refuses a request whose deadline would pass in the queue, even if that were several times as fast as estimated.
     fn check_queue(&self, snapshot: &Snapshot, candidate: &Candidate) -> Result<(), RequestError> {
         let waits_last = self.waits_in_queue && self.context.priority != Priority::High;
-        let Some(left) = self.context.remaining().filter(|_| waits_last) else { return Ok(()) };
+        let limits = self.context.remaining().into_iter().chain(self.dispatch.queue_timeout);
+        let Some(left) = limits.min().filter(|_| waits_last) else { return Ok(()) };
         let queue_time = candidate.queue_time(snapshot.in_flight(candidate.fence.replica));
         if queue_time <= left.saturating_mul(QUEUE_MARGIN) {
             return Ok(());
         }
         let text = format!(
-            "the deadline is in {left:.1?}, but the queue time is about {queue_time:.0?}: allow more time, or retry later"
+            "the request may wait {left:.1?}, but the queue time is about {queue_time:.0?}: allow more time, or retry later"
         );
         Err(RequestError::new(Reason::QueueFull, text))
     }

@@ -86,6 +86,7 @@ pub mod telemetry;
 mod tests;
 mod transcript;
 mod transcription;
+mod unread_body;
 mod upstream;
 mod usage;
 mod when_woken;
@@ -177,6 +178,8 @@ pub struct GatewaySetup {
     pub responses: Arc<ResponseStore>,
     /// The hosts from which images are downloaded.
     pub images: ImagesConfig,
+    /// How long a request may wait for its first token.
+    pub queue_timeout: Option<Duration>,
     /// Cancelled when the process stops.
     pub stop: CancellationToken,
 }
@@ -222,6 +225,7 @@ impl Gateway {
             stop.clone(),
         );
         dispatch.cache.clone_from(&setup.cache);
+        dispatch.queue_timeout = setup.queue_timeout;
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
         let (store, hello) = (Arc::clone(&setup.responses), setup.hello.clone());
         let responses =
@@ -305,6 +309,7 @@ impl Gateway {
         .router(cors);
         let server = grpc::server()
             .accept_http1(true)
+            .layer(tower::layer::layer_fn(unread_body::DiscardUnread))
             .layer(cors.layer())
             .layer(MapResponseLayer::new(translate_refusal))
             .layer(context)

@@ -78,6 +78,14 @@ impl StreamDeadline {
     }
 }
 
+async fn queue_expired(limit: Duration) -> RequestError {
+    sleep(limit).await;
+    RequestError::new(
+        Reason::QueueFull,
+        format!("the request got no token within the queue timeout of {limit:?}: retry later"),
+    )
+}
+
 /// Where a stream comes from at first.
 #[expect(clippy::large_enum_variant, reason = "the larger variant is the usual one")]
 pub(super) enum Source {
@@ -133,6 +141,8 @@ pub(super) struct Relay {
     left: Vec<NodeId>,
     losses: Losses,
     expired: WhenWoken<BoxFuture<'static, RequestError>>,
+    /// Ends the wait for the first token.
+    queue_timer: Option<WhenWoken<BoxFuture<'static, RequestError>>>,
     meter: Meter,
     is_finished: bool,
     /// The end of the stream, while it waits for its record to be written.
@@ -160,7 +170,9 @@ impl Relay {
             Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
             Source::Cache(messages) => (None, None, messages),
         };
+        let queue_timeout = dispatch.queue_timeout.filter(|_| !transcript.is_begun());
         Self {
+            queue_timer: queue_timeout.map(|limit| WhenWoken::new(queue_expired(limit).boxed())),
             dispatch,
             request,
             transcript,
@@ -347,6 +359,7 @@ impl Relay {
         self.pending.iter_mut().for_each(|pending| pending.add(message));
         match &mut message.event {
             Some(Event::Chunk(chunk)) => {
+                self.queue_timer = None;
                 if let Some(tags) = &mut self.tags {
                     tags.add_to(chunk);
                 }
@@ -427,7 +440,10 @@ impl Stream for Relay {
                 Poll::Ready(Err(error)) => self.fail(error),
                 // A message that has arrived is still sent.
                 Poll::Pending => {
-                    let error = ready!(self.expired.poll_unpin(cx));
+                    let error = match self.queue_timer.as_mut().map(|timer| timer.poll_unpin(cx)) {
+                        Some(Poll::Ready(error)) => error,
+                        _ => ready!(self.expired.poll_unpin(cx)),
+                    };
                     self.fail(error);
                 }
             }

@@ -155,6 +155,7 @@ impl Cluster {
             api: None,
             cors: None,
             images: None,
+            queue_timeout_s: None,
             responses: Default::default(),
             issuers: Vec::new(),
             redis: self.redis.clone(),

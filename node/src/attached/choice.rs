@@ -189,7 +189,7 @@ mod tests {
             api: crate::Dialect::Vllm.api(),
             partial: Arc::new(PartialTokens::default()),
             names: Arc::default(),
-            traffic: Arc::new(Traffic::new(1)),
+            traffic: Arc::new(Traffic::new(1, None)),
             logprobs: None,
             ends: vec![END],
             first_index: 0,

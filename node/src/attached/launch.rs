@@ -53,6 +53,7 @@ pub(crate) struct AttachedEngines {
     /// The name of the user that engines run as.
     user: Option<String>,
     threads: usize,
+    queue_length: Option<u32>,
     stopping: Stopping,
     log_names: LogNames,
 }
@@ -76,6 +77,7 @@ impl AttachedEngines {
             weights_dir: config.weights_dir(),
             user: config.engine_user.clone(),
             threads: config.threads(),
+            queue_length: config.queue_length.map(|length| length.get().into()),
             stopping: Stopping::default(),
             log_names: LogNames::default(),
         }
@@ -148,7 +150,8 @@ impl AttachedEngines {
                 (EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)), Some(process))
             }
         };
-        let mut calls = new_calls(config, shard, client.map_err(start)?).await.map_err(start)?;
+        let mut calls =
+            new_calls(config, shard, client.map_err(start)?, self.queue_length).await.map_err(start)?;
         let task = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
         let info = identify(config.dialect, &mut calls).await;
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
@@ -281,6 +284,7 @@ async fn new_calls(
     config: &EngineConfig,
     shard: &EngineShardFiles<'_>,
     client: EngineClient,
+    queue_length: Option<u32>,
 ) -> io::Result<Calls> {
     let tokenizer = shard.input.text().ok().map(|text| Arc::clone(&text.tokenizer));
     let indexed = background::run(move || match tokenizer {
@@ -295,7 +299,7 @@ async fn new_calls(
         model: String::new(),
         partial: Arc::new(partial),
         names: Arc::new(names),
-        traffic: Arc::new(Traffic::new(config.sequences)),
+        traffic: Arc::new(Traffic::new(config.sequences, queue_length)),
         options: Arc::default(),
     })
 }

@@ -8,7 +8,7 @@ use helixflow_model::{FairLimit, FairPermit, LoadReport};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Sequences that may wait, for each one that can be computed at a time.
+/// Sequences that may wait by default, for each one that can be computed at a time.
 const WAITING: u32 = 4;
 
 /// Engines tell the used share of their KV cache, not its size. So it counts as this many pages.
@@ -18,6 +18,8 @@ const KV_PARTS: u32 = 1000;
 pub(super) struct Traffic {
     /// How many sequences the engine computes at a time.
     sequences: u32,
+    /// How many may be computed or wait.
+    limit: u32,
     places: FairLimit<CacheSalt>,
     state: Mutex<State>,
 }
@@ -50,7 +52,8 @@ pub(super) struct OpenSequences {
 }
 
 impl Traffic {
-    pub(super) fn new(sequences: u32) -> Self {
+    pub(super) fn new(sequences: u32, queue_length: Option<u32>) -> Self {
+        let limit = sequences.saturating_add(queue_length.unwrap_or(sequences.saturating_mul(WAITING)));
         let state = State {
             open: 0,
             tokens: 0,
@@ -59,11 +62,7 @@ impl Traffic {
             is_draining: false,
             kv_free: None,
         };
-        Self {
-            sequences,
-            places: FairLimit::new(sequences.saturating_mul(1 + WAITING) as usize),
-            state: Mutex::new(state),
-        }
+        Self { sequences, limit, places: FairLimit::new(limit as usize), state: Mutex::new(state) }
     }
 
     /// Lets a request with this many sequences in. A health check, which has no tenant, always is.
@@ -73,11 +72,10 @@ impl Traffic {
         tenant: Option<CacheSalt>,
     ) -> Result<OpenSequences, Rejection> {
         let mut state = self.state.lock();
-        let limit = self.sequences.saturating_mul(1 + WAITING);
         if state.is_draining && tenant.is_some() {
             return Err(Rejection::Draining);
         }
-        let full = || Rejection::Full { open: state.open, limit };
+        let full = || Rejection::Full { open: state.open, limit: self.limit };
         let places = tenant
             .map(|tenant| self.places.try_acquire(&tenant, count as usize).ok_or_else(full))
             .transpose()?;
@@ -140,7 +138,7 @@ mod tests {
 
     #[test]
     fn sequences_are_counted_until_they_end_and_no_more_are_let_in_than_may_wait() {
-        let (traffic, tenant) = (Arc::new(Traffic::new(2)), Some(CacheSalt(1)));
+        let (traffic, tenant) = (Arc::new(Traffic::new(2, None)), Some(CacheSalt(1)));
         let all: Vec<OpenSequences> =
             (0..10).map(|_| traffic.enter(1, tenant).map_err(drop).expect("room")).collect();
         assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Full { open: 10, limit: 10 }));

@@ -1,5 +1,6 @@
 //! The shard loader: fetches the weights, loads the model and probes the engine.
 
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText};
@@ -32,6 +33,8 @@ pub(crate) struct ShardLoader {
     pub(crate) processor: Processor,
     pub(crate) threads: usize,
     pub(crate) speculation: bool,
+    /// `None` for the engine's default.
+    pub(crate) queue_length: Option<NonZeroU16>,
     /// What each GPU offers.
     pub(crate) gpu_memory: Bytes,
     /// `None` for the size in the model's description.
@@ -87,11 +90,9 @@ impl ShardHost for ShardLoader {
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
         let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
-        let options = EngineOptions {
-            context,
-            speculation: self.speculation,
-            ..devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default()
-        };
+        let defaults = devices.as_ref().map(ShardDevices::engine_options).unwrap_or_default();
+        let queue = self.queue_length.map_or(defaults.queue, |length| length.get().into());
+        let options = EngineOptions { context, queue, speculation: self.speculation, ..defaults };
         let (verified, loaded) =
             tokio::join!(verified, self.load_layers(assignment.clone(), weights, devices, notes.clone()));
         let (model, text) = verified.and(loaded.map_err(ShardError::from))?;

@@ -123,6 +123,7 @@ pub(crate) fn metrics() -> PrometheusHandle {
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         engine_user: None,
+        queue_length: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

@@ -60,6 +60,7 @@ mod open_inference_clients_work_unmodified;
 mod operators_create_and_change_a_cluster_by_commands;
 mod other_streams_keep_their_pace;
 mod pipeline_parallelism_serves_a_large_model;
+mod queues_have_configured_limits;
 mod reasoning_and_calls_are_parsed;
 mod records_survive_lost_databases;
 mod regions_are_lost_and_return;

@@ -71,6 +71,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         api: None,
         cors: None,
         images: None,
+        queue_timeout_s: None,
         responses: Default::default(),
         issuers: Vec::new(),
         redis: None,
@@ -97,6 +98,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
 fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         engine_user: None,
+        queue_length: None,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

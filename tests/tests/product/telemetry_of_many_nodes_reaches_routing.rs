@@ -54,6 +54,7 @@ impl Running {
             api: None,
             cors: None,
             images: None,
+            queue_timeout_s: None,
             responses: Default::default(),
             issuers: Vec::new(),
             redis: None,

@@ -138,6 +138,7 @@ impl TestGateway {
             cache: None,
             responses: crate::ResponseStore::new(&Default::default(), US),
             images: Default::default(),
+            queue_timeout: None,
             env: env.clone(),
             hello: hello(),
             id: US,

@@ -41,7 +41,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Removes the replicas of a forced drain for which no replacement can be placed. The last ready replica of a model stays.
+    /// Removes the replicas of a forced drain for which no replacement can be placed, as long as another replica of the model is ready.
     pub(super) fn evict(&mut self, demand: &mut Demand<'a>) {
         if matches!(self.unplaced.get(demand.key), None | Some(ShortfallReason::Limit)) {
             return;
@@ -61,7 +61,7 @@ impl<'a> Planner<'a> {
                 replica.shards.iter().map(|shard| shard.node).find(|node| self.state.is_drain_forced(*node));
             let Some(node) = forced else { continue };
             let is_being_replaced = demand.draining.len() <= demand.replacements();
-            if is_being_replaced || (serves && ready == 1) || self.moves.len() >= MAX_MOVES {
+            if is_being_replaced || ready == usize::from(serves) || self.moves.len() >= MAX_MOVES {
                 continue;
             }
             ready -= usize::from(serves);

@@ -49,12 +49,17 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
         // The displaced replicas may fit elsewhere.
         planner.fill(&mut demands);
     }
-    while let Freed::Memory = planner.replace_draining(&mut demands) {
+    loop {
+        if let Freed::Nothing = planner.replace_draining(&mut demands) {
+            let moves = planner.moves.len();
+            demands.iter_mut().for_each(|demand| planner.evict(demand));
+            if planner.moves.len() == moves {
+                return (planner, demands);
+            }
+        }
         // Replicas that did not fit before may fit now.
         planner.fill(&mut demands);
     }
-    demands.iter_mut().for_each(|demand| planner.evict(demand));
-    (planner, demands)
 }
 
 pub(super) struct Planner<'a> {

@@ -4,7 +4,7 @@ use helixflow_model::{NodeId, SchedulingState};
 use helixflow_policy::check::check;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, CommandRefusal, NodeHealth};
 
-use crate::gpu_fleet::{add, fleet, server, settle};
+use crate::gpu_fleet::{add, fleet, server, settle, step};
 use crate::support::{apply, join, set_health};
 
 /// Returns a fleet with one GPU on each node, and a model with these replicas.
@@ -36,6 +36,13 @@ fn a_forced_drain_accepts_fewer_replicas_but_keeps_the_last() {
     }
     settle(&mut state);
     assert!(hosts(&state).len() == 2 && !state.is_drain_forced(NodeId(1)));
+}
+
+#[test]
+fn a_new_leader_without_reports_evicts_nothing() {
+    let mut state = serving(1, 1);
+    apply(&mut state, Command::ForceDrain { node: NodeId(1) });
+    assert_eq!(step(&mut state, &Default::default()), [""; 0]);
 }
 
 #[test]

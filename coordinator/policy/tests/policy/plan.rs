@@ -436,7 +436,7 @@ proptest! {
     }
 
     #[test]
-    fn a_healthy_replica_is_never_moved_and_removed_only_as_surplus((mut state, observed) in any_situation()) {
+    fn a_healthy_replica_is_never_moved_and_removed_only_as_surplus_or_by_force((mut state, observed) in any_situation()) {
         let before = state.clone();
         apply_plan(&mut state, plan(&before, &observed));
         for (id, replica) in before.replicas() {
@@ -445,7 +445,10 @@ proptest! {
                 Some(after) => prop_assert!(!is_healthy || after == replica, "{} was moved although it was healthy", id),
                 None => {
                     let held = before.replicas().values().filter(|r| r.model == replica.model).count();
-                    prop_assert!(held > before.models()[&replica.model].replicas as usize);
+                    let is_forced = replica.shards.iter().any(|shard| before.is_drain_forced(shard.node));
+                    let is_ready = |id: &ReplicaId| observed.ready.iter().any(|(fence, _)| fence.replica == *id);
+                    let is_served = state.replicas().iter().any(|(id, other)| other.model == replica.model && is_ready(id));
+                    prop_assert!(held > before.models()[&replica.model].replicas as usize || (is_forced && is_served));
                 }
             }
         }
