@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
 mod emergency_rotation;
+mod restore;
 
 use std::cell::RefCell;
 use std::fs::File;

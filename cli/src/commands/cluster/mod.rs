@@ -2,6 +2,7 @@
 
 mod backups;
 mod found;
+mod restore;
 mod secure;
 
 use std::path::PathBuf;
@@ -79,22 +80,8 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Restore a cluster from a backup into an empty data directory
-    #[command(
-        after_help = "Afterwards start the coordinator with `helixflow coordinator run`, and add more with `helixflow coordinator add`.\nThe restored cluster is a new incarnation: nodes follow it, coordinators of the old incarnation cannot join."
-    )]
-    Restore {
-        /// Backup file, or an object store such as s3://BUCKET/FOLDER
-        #[arg(value_hint = ValueHint::FilePath)]
-        file: PathBuf,
-        /// Restore the object store's last backup up to this time: a UTC date or time, or an age such as 2h [default: the
-        /// newest]
-        #[arg(long, value_name = "TIME", value_parser = crate::output::time::parse)]
-        at: Option<i64>,
-        /// Configuration of the first coordinator; its data_dir must not contain a log
-        #[arg(long, value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
-        config: PathBuf,
-    },
+    /// Restore a cluster from a backup, with this machine as its first coordinator
+    Restore(restore::Args),
 }
 
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
@@ -106,7 +93,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Secure { target } => return secure::run(&target),
         Command::Backup { file, target } => backups::take(&file, &target)?,
         Command::Backups { store, config, json } => backups::list(&store, &config, json)?,
-        Command::Restore { file, at, config } => backups::restore(&file, at, &config)?,
+        Command::Restore(args) => restore::run(&args)?,
     }
     Ok(ExitCode::SUCCESS)
 }
