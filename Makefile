@@ -40,8 +40,12 @@ release:
 dist: ## Build target/dist/helixflow with link-time optimisation, for the package and the container image
 	cargo build --profile dist --locked --package helixflow
 
-deb: dist $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary and the systemd units
-	$(BIN)/cargo-deb --no-build --profile dist --package helixflow --output $(CARGO_TARGET_DIR)/helixflow.deb
+# The package has the profile dist, unless the command line names another.
+DEB_PROFILE := $(if $(filter command line,$(origin PROFILE)),$(PROFILE),dist)
+deb: $(if $(filter dev,$(DEB_PROFILE)),build,$(if $(filter dist,$(DEB_PROFILE)),dist,release))
+deb: $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary and the systemd units; PROFILE=dev or release is quicker
+	$(BIN)/cargo-deb --no-build --profile $(DEB_PROFILE) $(if $(filter dev,$(DEB_PROFILE)),--strip --fast) --package helixflow \
+	    --output $(CARGO_TARGET_DIR)/helixflow.deb
 
 # Builds the whole workspace because cargo would rebuild a smaller selection with other features.
 build: ## Build the debug binary and all tests

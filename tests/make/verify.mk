@@ -4,12 +4,19 @@
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
-        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage
+        verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
+        verify-systemd
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
 verify-package: deb model ## As root, install the package in a Debian of its own, ask it a question, and purge it without a trace
 	tests/scripts/verify_package.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
+
+# Debian 12 has systemd 252, and Debian 11 has 247. Ubuntu 22.04 is between them.
+SUITES := bookworm bullseye
+verify-systemd: ## As root, boot the package in QEMU; kill and hang its services, and reboot. Needs debootstrap and qemu-system-x86
+	$(MAKE) --no-print-directory deb PROFILE=dev
+	printf '%s\n' $(SUITES) | xargs -P 2 -n 1 tests/scripts/verify_systemd.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/systemd
 
 verify-install: model ## Install the last commit with `cargo install --git`, and ask it a question; ARGS=--no-default-features for the small binary
 	tests/scripts/verify_install.sh $(CARGO_TARGET_DIR)/installed $(MODEL) $(ARGS)

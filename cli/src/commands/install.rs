@@ -156,7 +156,8 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
     let program = std::env::current_exe().context("finding the path of this program")?;
     // A package has put it elsewhere, with units of its own.
     if program.starts_with("/usr/bin") && env.disk.exists(&args.path(PACKAGED_UNIT)) {
-        bail!("the package has installed the units already: go on with `helixflow init` or `helixflow join`");
+        terminal::line("the package has installed the binary and the units already")?;
+        return print_next_steps(args, &env);
     }
     args.check_data_dir(&env)?;
     if program != args.path(BINARY) {
@@ -170,6 +171,10 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<ExitCode> {
     args.call("systemd-sysusers", &["/etc/sysusers.d/helixflow.conf"])?;
     args.call("systemd-tmpfiles", &["--create", "/etc/tmpfiles.d/helixflow.conf"])?;
     args.call("systemctl", &["daemon-reload"])?;
+    print_next_steps(args, &env)
+}
+
+fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {
     let name = args.service.name();
     if env.disk.exists(&args.config()) {
         terminal::line(format_args!("\nNext:\n  systemctl restart helixflow-{name}"))?;
