@@ -42,7 +42,8 @@ form_cluster() {
   systemctl enable --now helixflow-coordinator
   token=$(helixflow token create --role node)
   "$installer" install node
-  helixflow join host-1:7100 --region eu-1 --token "$token"
+  # The machine has only a loopback address, which `join` does not advertise by itself.
+  helixflow join host-1:7100 --region eu-1 --token "$token" --advertise host-1
   systemctl enable --now helixflow-node
   helixflow model add /srv/tiny.gguf
 }

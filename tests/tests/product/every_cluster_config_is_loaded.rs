@@ -106,9 +106,14 @@ fn load(name: &str, text: &str) -> Result<()> {
 
 /// Checks that the binary has every command and option that a unit uses.
 fn unit(text: &str) -> Result<()> {
+    // systemd expands this variable before the program sees it.
+    let text = text.replace("${CREDENTIALS_DIRECTORY}", "/run/credentials/unit");
     let commands: Vec<&str> = text
         .lines()
-        .filter(|line| line.starts_with("Exec") && !line.starts_with("ExecStartPre=+chown "))
+        .filter(|line| line.starts_with("Exec"))
+        .filter(|line| {
+            !line.starts_with("ExecStartPre=+chown ") && !line.starts_with("ExecStartPre=+install ")
+        })
         .filter_map(|line| line.split_once('='))
         .map(|(_, command)| command)
         .collect();
