@@ -1,12 +1,13 @@
 //! The cluster's decisions as pure functions.
 //!
 //! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`placement`] plans moves of
-//! replicas; [`rollout`] replaces versions;
+//! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
 //! [`failover`] decides which nodes are lost; [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
 //! simulation.
 
+pub mod autoscale;
 pub mod check;
 pub mod deployment_setup;
 pub mod failover;

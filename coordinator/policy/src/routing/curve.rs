@@ -33,7 +33,7 @@ const TOLERANCE: u64 = PERMILLE / 4;
 
 /// The line, in nanoseconds per token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Curve {
+pub(crate) struct Curve {
     /// The time without any request.
     base: u64,
     /// The addition for each request.
@@ -65,7 +65,7 @@ impl Point {
 
 impl Curve {
     /// Fits the line to the replicas' loads, each with the speed of its GPUs.
-    pub(super) fn fit<'a>(replicas: impl Iterator<Item = (&'a LoadReport, u64)>) -> Self {
+    pub(crate) fn fit<'a>(replicas: impl Iterator<Item = (&'a LoadReport, u64)>) -> Self {
         let mut points: Vec<Point> = replicas.filter_map(|(load, speed)| Point::of(load, speed)).collect();
         let median = points.len() / 2;
         if points.is_empty() {
@@ -90,7 +90,7 @@ impl Curve {
     }
 
     /// The time per token, in nanoseconds, for a number of requests in thousandths.
-    pub(super) const fn time_per_token(&self, requests: u64) -> u64 {
+    pub(crate) const fn time_per_token(&self, requests: u64) -> u64 {
         self.base.saturating_add(self.per_request.saturating_mul(requests) / PERMILLE)
     }
 

@@ -39,7 +39,7 @@
 mod admission;
 mod availability;
 mod candidate;
-mod curve;
+pub(crate) mod curve;
 mod energy;
 mod estimate;
 mod heat;

@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod apply;
+mod autoscale;
 mod context_fit;
 mod deployments;
 mod events;

@@ -1,0 +1,176 @@
+//! Decides how many replicas a deployment needs.
+//!
+//! Arriving work and the measured speed of a replica give the need, which is forecast for the time at which a replica that starts
+//! now would be ready. A higher need applies at once. A lower one applies only after it has lasted for several start times.
+
+mod arrivals;
+mod need;
+mod speed;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use helixflow_model::LoadReport;
+
+use self::arrivals::Arrivals;
+pub use self::need::Need;
+use self::speed::Speed;
+
+/// A spare replica stays for this many start times: the slower a model starts, the more a wrong removal costs.
+const SPARE_START_TIMES: u32 = 4;
+const SPARE_TIME_RANGE: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(900)];
+/// The last replica stays longer than a spare one, because the next request would wait for the whole start.
+const IDLE_FACTOR: u32 = 3;
+/// A replica stays unless the others could serve this multiple of the need, so that a need near a whole number changes nothing.
+const HYSTERESIS: f64 = 1.1;
+
+/// The scaling settings of a deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScalingRule {
+    /// The minimum number of replicas; 0 lets an idle model stop.
+    pub min: u32,
+    /// The maximum number of replicas.
+    pub max: u32,
+    /// The target for the time that 99 % of the requests wait for a place in a batch.
+    pub queue_time: Option<Duration>,
+    /// The target for the time per output token. Without it, batches may be full.
+    pub time_per_token: Option<Duration>,
+}
+
+/// The state of a deployment in one round.
+#[derive(Clone, Copy, Debug)]
+pub struct Observation<'a> {
+    /// The time since the previous observation.
+    pub elapsed: Duration,
+    /// The number of replicas that are ready or starting.
+    pub replicas: u32,
+    /// The loads of the replicas that serve requests, including those that drain.
+    pub loads: &'a [LoadReport],
+    /// The number of requests that have ended since the previous observation.
+    pub finished: u64,
+    /// The number of requests that gateways hold until a replica is ready.
+    pub held: u32,
+    /// The measured time from placing a replica until it is ready.
+    pub start_time: Duration,
+}
+
+/// A new number of replicas.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Scaling {
+    /// The number of replicas.
+    pub replicas: u32,
+    /// The reason for the change.
+    pub reason: ScalingReason,
+}
+
+/// The reason for a new number of replicas.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ScalingReason {
+    /// The number was outside the minimum and the maximum.
+    Limits,
+    /// Requests wait for a model without replicas.
+    Wake {
+        /// The number of requests.
+        waiting: u64,
+    },
+    /// The demand has risen or fallen.
+    Demand(Need),
+    /// The model has had no request for this time.
+    Idle(Duration),
+}
+
+impl fmt::Display for ScalingReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Limits => f.write_str("the number of replicas was outside the deployment's limits"),
+            Self::Wake { waiting } => write!(f, "the model has no replica; requests waiting: {waiting}"),
+            Self::Demand(need) => need.fmt(f),
+            Self::Idle(time) => write!(f, "the model has had no request for {} s", time.as_secs()),
+        }
+    }
+}
+
+/// The recent history of one deployment. It is not replicated: a new leader keeps every replica until it has a history of its own.
+#[derive(Clone, Debug, Default)]
+pub struct Autoscaler {
+    /// The sum of the elapsed times.
+    now: Duration,
+    arrivals: Arrivals,
+    speed: Speed,
+    last_request: Duration,
+    /// The last time at which each number of replicas was needed, within the time that spare replicas stay.
+    needed_at: BTreeMap<u32, Duration>,
+}
+
+impl Autoscaler {
+    /// Records an observation, and returns the new number of replicas if it must change.
+    pub fn decide(&mut self, rule: &ScalingRule, seen: &Observation<'_>) -> Option<Scaling> {
+        let sum = |count: fn(&LoadReport) -> u32| seen.loads.iter().map(count).map(u64::from).sum::<u64>();
+        let waiting = sum(|load| load.queued) + u64::from(seen.held);
+        let open = waiting + sum(|load| load.active);
+        if self.now.is_zero() {
+            self.needed_at.insert(seen.replicas, seen.elapsed);
+        }
+        self.now = self.now.saturating_add(seen.elapsed);
+        if open > 0 || seen.finished > 0 {
+            self.last_request = self.now;
+        }
+        if seen.loads.is_empty() {
+            // Requests that wake a model count as its queue. Whether they keep coming shows once a replica serves them.
+            self.arrivals = Arrivals::default();
+        } else {
+            self.arrivals.record(seen.elapsed, seen.finished, open);
+        }
+        self.speed.record(seen);
+
+        let need =
+            Need::of(rule, &self.speed, self.arrivals.forecast(seen.start_time), waiting, seen.start_time);
+        let Scaling { replicas, reason } = self.follow(need, seen, waiting);
+        let allowed = replicas.min(rule.max).max(rule.min);
+        let is_outside = !(rule.min..=rule.max).contains(&seen.replicas);
+        let reason = if is_outside && allowed != replicas { ScalingReason::Limits } else { reason };
+        (allowed != seen.replicas).then_some(Scaling { replicas: allowed, reason })
+    }
+
+    /// Returns the number of replicas without regard to the limits.
+    fn follow(&mut self, need: Option<Need>, seen: &Observation<'_>, waiting: u64) -> Scaling {
+        let [shortest, longest] = SPARE_TIME_RANGE;
+        let spare_time = seen.start_time.saturating_mul(SPARE_START_TIMES).clamp(shortest, longest);
+        let idle = self.now.saturating_sub(self.last_request);
+        if seen.replicas == 0 {
+            // A queue that has built up without a replica says nothing about the lasting demand.
+            return Scaling { replicas: u32::from(waiting > 0), reason: ScalingReason::Wake { waiting } };
+        }
+        if idle >= spare_time * IDLE_FACTOR {
+            return Scaling { replicas: 0, reason: ScalingReason::Idle(idle) };
+        }
+        let is_unused = idle >= spare_time;
+        let Some(need) = need else {
+            // Without a measured speed, only the absence of requests is a reason for a change.
+            return Scaling {
+                replicas: if is_unused { 1 } else { seen.replicas },
+                reason: ScalingReason::Idle(idle),
+            };
+        };
+        // Replicas are added only on a fresh measurement: more copies of a model that does not start would not help.
+        let most = if seen.loads.is_empty() { seen.replicas } else { u32::MAX };
+        let wanted = whole(need.replicas).min(most);
+        let kept = whole(need.replicas * HYSTERESIS).min(seen.replicas).max(wanted);
+        self.needed_at.insert(kept, self.now);
+        self.needed_at.retain(|_, at| self.now.saturating_sub(*at) < spare_time);
+        let recent = self.needed_at.last_key_value().map_or(kept, |(&replicas, _)| replicas);
+        Scaling { replicas: recent.min(seen.replicas).max(wanted), reason: ScalingReason::Demand(need) }
+    }
+}
+
+/// Rounds up to at least one replica.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
+fn whole(replicas: f64) -> u32 {
+    (replicas.ceil() as u32).max(1)
+}
+
+#[expect(clippy::cast_precision_loss, reason = "an estimate needs no exact count")]
+const fn real(count: u64) -> f64 {
+    count as f64
+}

@@ -1,0 +1,76 @@
+//! Measures the speed of a deployment's replicas and the size of its requests.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use helixflow_model::LoadReport;
+
+use super::arrivals::Ratio;
+use super::{Observation, real};
+use crate::routing::curve::Curve;
+
+/// The number of load reports to which the latency is fitted. Batches vary over time, so one replica suffices for a line.
+const MAX_SAMPLES: usize = 256;
+/// The number of recent requests over which the size of a request is averaged.
+const RECENT_REQUESTS: f64 = 500.0;
+/// The assumed batch limit of a node that does not report one.
+const DEFAULT_SEQUENCES: u32 = 16;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Speed {
+    samples: VecDeque<LoadReport>,
+    /// Generated tokens and finished requests.
+    size: Ratio,
+    /// The number of sequences in all batches at the previous observation.
+    active: Option<f64>,
+    finished: u64,
+}
+
+/// The largest batch that meets the target.
+pub(super) struct Batch {
+    pub(super) sequences: f64,
+    pub(super) seconds_per_token: f64,
+}
+
+impl Speed {
+    pub(super) fn record(&mut self, seen: &Observation<'_>) {
+        let busy = || seen.loads.iter().filter(|load| load.active > 0 && load.millitokens_per_second > 0);
+        let tokens_per_second: f64 = busy().map(|load| real(load.millitokens_per_second) / 1000.0).sum();
+        // The router balances the replicas, so the smallest and the largest batch say most about the slope.
+        let extremes = [busy().min_by_key(|load| load.busy_milli), busy().max_by_key(|load| load.busy_milli)];
+        for load in extremes.into_iter().flatten() {
+            let sequences =
+                if load.sequences == 0 { load.active.max(DEFAULT_SEQUENCES) } else { load.sequences };
+            // Requests that wait beyond a full batch do not slow it.
+            let busy_milli = load.busy_milli.min(sequences.saturating_mul(1000));
+            if self.samples.len() == MAX_SAMPLES {
+                self.samples.pop_front();
+            }
+            self.samples.push_back(LoadReport { busy_milli, sequences, ..*load });
+        }
+        let finished = real(seen.finished);
+        let weight = RECENT_REQUESTS / (RECENT_REQUESTS + finished);
+        let active = seen.loads.iter().map(|load| f64::from(load.active)).sum();
+        // Running requests are half done on average.
+        let done = finished + (active - self.active.replace(active).unwrap_or(active)) / 2.0;
+        self.size.add(weight, tokens_per_second * seen.elapsed.as_secs_f64(), done);
+        self.finished = self.finished.saturating_add(seen.finished);
+    }
+
+    /// Returns the mean number of tokens that a request generates.
+    pub(super) fn tokens_per_request(&self) -> Option<f64> {
+        let Ratio { numerator: tokens, denominator: requests } = self.size;
+        (self.finished > 0).then(|| tokens / requests.max(1.0))
+    }
+
+    /// A target that even a single request misses is ignored, because no number of replicas would meet it.
+    pub(super) fn batch(&self, target: Option<Duration>) -> Option<Batch> {
+        let limit = f64::from(self.samples.back()?.sequences);
+        let curve = Curve::fit(self.samples.iter().map(|load| (load, 1000)));
+        let [one, two] = [1000, 2000].map(|requests| real(curve.time_per_token(requests)) / 1e9);
+        let slope = (two - one).max(f64::EPSILON);
+        let target = target.map(|time| time.as_secs_f64()).filter(|&time| time >= one);
+        let sequences = target.map_or(limit, |time| (1.0 + (time - one) / slope).min(limit));
+        Some(Batch { sequences, seconds_per_token: slope.mul_add(sequences - 1.0, one) })
+    }
+}
