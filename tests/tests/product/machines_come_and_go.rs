@@ -81,7 +81,11 @@ fn a_clone_is_reported_and_the_original_returns_after_it() -> Result<()> {
     assert_eq!(node(&cluster, 0)["grpc"], original.grpc);
 
     cluster.freeze("node-1", true)?;
-    let displaced = cluster.wait_for("the clone", |cluster| node(cluster, 0)["grpc"] == address);
+    // Until the clone has reported, the original would get its place back at once.
+    let generate = ["generate", "--max-tokens", "1", "--timeout", "2", "a"];
+    let displaced = cluster.wait_for("the clone", |cluster| {
+        node(cluster, 0)["grpc"] == address && cluster.run(&generate).and_then(stdout_of).is_ok()
+    });
     cluster.freeze("node-1", false)?;
     displaced?;
     wait_for_refusal(&address, &original.grpc, &original_probes)?;

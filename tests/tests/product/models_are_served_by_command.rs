@@ -143,5 +143,5 @@ fn a_node_is_emptied_for_maintenance_and_takes_replicas_again() -> Result<()> {
     })?;
     succeed(&["node", "uncordon", &holder.to_string()])?;
     wait_for_replicas(&cluster, TINY_MODEL, 2)?;
-    check_refusal(&cluster.run(&["node", "cordon", "node-9"])?, 1, &["node-9 is not a member"])
+    check_refusal(&cluster.run(&["node", "cordon", "node-9"])?, 1, &["there is no node-9"])
 }

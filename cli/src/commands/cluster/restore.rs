@@ -31,6 +31,7 @@ use crate::output::{terminal, time};
     after_help = "Like `helixflow init`, it writes this machine's configuration and an admin certificate, unless --config names a \
         configuration.\nThe restored cluster is a new incarnation: nodes follow it, coordinators of the old incarnation cannot join."
 )]
+#[command(group(clap::ArgGroup::new("place").required(true).args(["advertise", "config"])))]
 pub(crate) struct Args {
     /// Backup file, or an object store such as s3://BUCKET/FOLDER
     #[arg(value_hint = ValueHint::FilePath)]

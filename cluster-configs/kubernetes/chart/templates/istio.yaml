@@ -95,6 +95,7 @@ spec:
               - /helixflow.v1.PlacementService/*
               - /helixflow.v1.RecordService/ReadEntries
               - /helixflow.v1.ComplianceService/Inspect
+              - /helixflow.v1.OperationsService/DescribeStorage
               - /helixflow.v1.ClusterService/Status
               - /helixflow.v1.ClusterService/ListCoordinators
               - /helixflow.v1.ClusterService/AddCoordinator
@@ -137,6 +138,9 @@ spec:
               - /helixflow.v1.ClusterService/*
               - /helixflow.v1.ModelService/*
               - /helixflow.v1.DeploymentService/*
+              - /helixflow.v1.OperationsService/ListEvents
+              - /helixflow.v1.OperationsService/ReadLogs
+              - /helixflow.v1.OperationsService/RemoveNode
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords
