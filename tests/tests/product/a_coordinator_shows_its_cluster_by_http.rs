@@ -94,7 +94,12 @@ fn keys(value: &Value) -> Value {
 fn the_status_is_that_of_the_command() -> Result<()> {
     let (code, body) = get(&address()?, "/v1/status")?;
     assert_eq!(code, 200, "{body}");
-    let (shown, printed): (Value, Value) = (serde_json::from_str(&body)?, READ_ONLY_CLUSTER.get()?.status()?);
+    let (mut shown, mut printed): (Value, Value) =
+        (serde_json::from_str(&body)?, READ_ONLY_CLUSTER.get()?.status()?);
+    // The free disk space changes between two readings.
+    for status in [&mut shown, &mut printed] {
+        assert!(status["coordinators"][0]["disk_free_bytes"].take().is_u64());
+    }
     assert_eq!(keys(&shown), keys(&printed));
     for member in ["cluster", "leader", "coordinators", "regions", "models"] {
         assert_eq!(shown[member], printed[member]);

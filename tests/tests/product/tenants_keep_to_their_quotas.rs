@@ -17,7 +17,7 @@ fn chat(address: &str, key: &str) -> Result<(String, Value)> {
 /// `field` is the endpoint's name for the messages.
 fn post(address: &str, key: &str, endpoint: &str, field: &str) -> Result<(String, Value)> {
     let body = format!(
-        r#"{{"model": "{MODEL}", "max_tokens": {TOKENS}, "{field}": [{{"role": "user", "content": "Hi"}}]}}"#
+        r#"{{"model": "{MODEL}", "max_tokens": {TOKENS}, "temperature": 0, "{field}": [{{"role": "user", "content": "Hi"}}]}}"#
     );
     let length = body.len();
     let (head, body) = exchange(
