@@ -203,9 +203,12 @@ async fn a_coordinator_that_cannot_ask_the_leader_warns_that_shortfalls_are_unkn
     let mut cluster = Cluster::bootstrapped(3).await;
     cluster.wait_for_agreement().await;
     let left = cluster.follower().await;
+    // It stops first: while two coordinators run, it could win an election, and would then have a plan of its own.
+    cluster.stop(left).await;
     for id in (1..=3).filter(|id| *id != left) {
         cluster.stop(id).await;
     }
+    cluster.start_one(left).await;
     let status = cluster.client(left).status(StatusRequest::default()).await.expect("a status").into_inner();
     let unknown = |warning: &String| warning.contains("missing replicas are unknown");
     assert!(status.warnings.iter().any(unknown), "{:?}", status.warnings);
