@@ -2,6 +2,7 @@
 
 mod deploy;
 mod list;
+mod scale;
 mod source;
 mod store;
 
@@ -13,8 +14,8 @@ use clap::ValueHint;
 use helixflow_env::config::expand_path;
 use helixflow_model::{ModelId, ModelSpec};
 use helixflow_node::weights::{self, FetchProgress, FetchSettings};
+use helixflow_proto::v1::RemoveModelRequest;
 use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{RemoveModelRequest, ScaleModelRequest};
 use tokio::sync::watch;
 
 pub(crate) use self::source::{
@@ -86,21 +87,10 @@ pub(crate) enum Command {
             `helixflow model list` shows the replicas while they load, and `helixflow plan` why one cannot be placed."
     )]
     Add(deploy::AddArgs),
-    /// Change the number of replicas of a served model
-    Scale {
-        /// Model id, as shown by `helixflow status`
-        id: String,
-        /// New number of replicas
-        replicas: u32,
-        /// Version to scale [default: the newest]
-        #[arg(long)]
-        version: Option<String>,
-        /// Show the planned replica moves, and change nothing
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        target: Target,
-    },
+    /// Set the number of replicas of a served model, or let it follow the demand
+    #[command(after_help = "  helixflow model scale coder 4                 four replicas\n  \
+            helixflow model scale coder --min 0 --max 4   up to four, and none while the model is idle")]
+    Scale(scale::Args),
     /// Roll out another version of a served model without downtime
     #[command(
         after_help = "The new version inherits the settings that no option names. It starts on spare GPUs, or else replaces the old replicas a few at a\n\
@@ -148,9 +138,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
                 .block_on(async { fetch(&newest(find(&id, None).await?, true)?.model.spec, &to).await });
         }
         Command::Add(args) => deploy::add(&args)?,
-        Command::Scale { id, replicas, version, dry_run, target } => {
-            scale(&target.open()?, &id, replicas, version.as_deref(), dry_run)?;
-        }
+        Command::Scale(args) => scale::run(&args)?,
         Command::Rollout(args) => return deploy::roll_out(&args),
         Command::Rollback { id, target } => return deploy::roll_back(&id, &target),
         Command::Remove { id, version, dry_run, target } => {
@@ -158,28 +146,6 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn scale(
-    session: &ClusterConnection,
-    id: &str,
-    replicas: u32,
-    version: Option<&str>,
-    dry_run: bool,
-) -> anyhow::Result<()> {
-    let Some((version, before)) = served_versions(session, id, version)?.pop() else { return Ok(()) };
-    if dry_run {
-        let (model, version) = (id.to_owned(), version);
-        let request = ScaleModelRequest { model, version, replicas, write: None };
-        return plan::dry_run(session, vec![Change::ScaleModel(request)]);
-    }
-    session.wait(session.client.scale_model(id, &version, replicas))?;
-    if before == replicas {
-        return terminal::line(format_args!(
-            "{id} version {version} is at {replicas} replicas already; nothing changed"
-        ));
-    }
-    terminal::line(format_args!("{id} version {version} gets {replicas} replicas"))
 }
 
 fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run: bool) -> anyhow::Result<()> {

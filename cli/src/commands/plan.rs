@@ -51,11 +51,12 @@ pub(crate) fn to_json(plan: &PlanResponse) -> serde_json::Value {
             |one: &helixflow_proto::v1::NodeObstacle| json!({ "node": one.node, "reason": one.reason });
         json!({ "summary": model.summary, "nodes": model.obstacles.iter().map(node).collect::<Vec<_>>() })
     };
-    json!({ "moves": plan.moves, "blocked": plan.blocked.iter().map(blocked).collect::<Vec<_>>() })
+    let blocked: Vec<_> = plan.blocked.iter().map(blocked).collect();
+    json!({ "moves": plan.moves, "blocked": blocked, "autoscaling": plan.autoscaling })
 }
 
-/// Renders the moves, then each blocked model with the nodes that cannot take it.
-pub(crate) fn render(PlanResponse { moves, blocked }: &PlanResponse) -> String {
+/// Renders the moves, then each blocked model with the nodes that cannot take it, then the autoscaler's figures.
+pub(crate) fn render(PlanResponse { moves, blocked, autoscaling }: &PlanResponse) -> String {
     let mut text = String::new();
     if moves.is_empty() {
         text.push_str("  move nothing\n");
@@ -73,6 +74,9 @@ pub(crate) fn render(PlanResponse { moves, blocked }: &PlanResponse) -> String {
         for (reason, nodes) in nodes {
             let _ = writeln!(text, "  {} {reason}", list(&nodes));
         }
+    }
+    if !autoscaling.is_empty() {
+        let _ = writeln!(text, "\nautoscaling\n  {}", autoscaling.join("\n  "));
     }
     text
 }
@@ -101,7 +105,8 @@ mod tests {
             summary: "m version 1 lacks a replica: …".to_owned(),
             obstacles: obstacles.collect(),
         };
-        let plan = PlanResponse { moves: vec!["place m".to_owned()], blocked: vec![blocked] };
+        let plan =
+            PlanResponse { moves: vec!["place m".to_owned()], blocked: vec![blocked], ..Default::default() };
         assert_eq!(
             render(&plan),
             "  place m\n\nm version 1 lacks a replica: …\n  node-11 does not report\n  \

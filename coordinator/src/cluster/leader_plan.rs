@@ -16,7 +16,7 @@ use helixflow_proto::v1::placement_service_client::PlacementServiceClient;
 use helixflow_proto::v1::placement_service_server::PlacementService;
 use helixflow_proto::v1::{
     self, ListShortfallsRequest, ListShortfallsResponse, NodeObstacle, PlanCommandRequest, PlanRequest,
-    PlanResponse,
+    PlanResponse, ReportDemandRequest, ReportDemandResponse,
 };
 use helixflow_raft::{Handle, RaftRole};
 use tokio::sync::watch;
@@ -194,6 +194,14 @@ impl PlacementService for LeaderPlan {
             .map_err(|error| invalid_argument("command_json", format!("{error}: upgrade the leader")))?;
         Ok(Response::new(self.plan_here(vec![command], deadline).await?))
     }
+
+    async fn report_demand(
+        &self,
+        _: Request<ReportDemandRequest>,
+    ) -> Result<Response<ReportDemandResponse>, Status> {
+        self.check_leads()?;
+        Ok(Response::new(ReportDemandResponse::default()))
+    }
 }
 
 fn commands(PlanRequest { changes }: PlanRequest) -> Result<Vec<Command>, Status> {
@@ -228,5 +236,6 @@ fn response(state: &ClusterState, inputs: &PlacementInputs) -> PlanResponse {
     PlanResponse {
         moves: plan.moves.iter().map(ToString::to_string).collect(),
         blocked: blocked.into_iter().enumerate().map(describe).collect(),
+        autoscaling: Vec::new(),
     }
 }

@@ -12,14 +12,19 @@ const MAX_ENGINE_ARG_BYTES: usize = 1024;
 const MAX_REGIONS: usize = 64;
 const MAX_TENANTS: usize = 256;
 const MAX_REPLICAS: u32 = 16_384;
+const MAX_TARGET_MS: u32 = 3_600_000;
+const MAX_SCALE_DOWN_DELAY_S: u32 = 7 * 86_400;
 
 /// The settings of a deployment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentSpec {
     /// The settings whose change starts a rollout.
     pub template: ReplicaTemplate,
-    /// The desired number of replicas.
+    /// The desired number of replicas. With autoscaling, the leader sets it.
     pub replicas: u32,
+    /// Lets the number of replicas follow the demand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaling: Option<Autoscaling>,
     /// Other names by which clients may request the model.
     pub aliases: BTreeSet<String>,
     /// The tenants that may use the model; all if empty.
@@ -64,6 +69,43 @@ pub struct RolloutStrategy {
     pub canary_replicas: Option<u32>,
 }
 
+/// The limits and targets of autoscaling.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Autoscaling {
+    /// The minimum number of replicas. With 0, an idle model stops, and the next request starts it.
+    pub min: u32,
+    /// The maximum number of replicas.
+    pub max: u32,
+    /// The target for the time that 99 % of the requests wait for a place in a batch, in milliseconds.
+    pub queue_time_ms: Option<u32>,
+    /// The target for the time per output token, in milliseconds. Without it, batches may be full.
+    pub time_per_token_ms: Option<u32>,
+    /// How long a replica stays after it was last needed, in seconds. By default this follows from the model's start time.
+    pub scale_down_delay_s: Option<u32>,
+}
+
+impl Autoscaling {
+    /// Returns the nearest number of replicas within the limits.
+    pub fn clamp(&self, replicas: u32) -> u32 {
+        replicas.min(self.max).max(self.min)
+    }
+
+    fn check_limits(&self) -> Result<(), InvalidSetting> {
+        let Self { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s } = *self;
+        let problem = format!("set the most replicas that the model may get, from 1 to {MAX_REPLICAS}");
+        require(is_within(Some(max), MAX_REPLICAS), "autoscaling.max", problem)?;
+        require(min <= max, "autoscaling.min", format!("use at most the maximum, {max}"))?;
+        let optional = [
+            ("autoscaling.queue_time_ms", queue_time_ms, MAX_TARGET_MS),
+            ("autoscaling.time_per_token_ms", time_per_token_ms, MAX_TARGET_MS),
+            ("autoscaling.scale_down_delay_s", scale_down_delay_s, MAX_SCALE_DOWN_DELAY_S),
+        ];
+        optional
+            .into_iter()
+            .try_for_each(|(key, value, max)| require(is_within(value, max), key, format!("use 1 to {max}")))
+    }
+}
+
 /// An invalid setting of a deployment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {problem}")]
@@ -83,6 +125,10 @@ impl InvalidSetting {
 
 fn require(holds: bool, key: &'static str, problem: impl Into<String>) -> Result<(), InvalidSetting> {
     if holds { Ok(()) } else { Err(InvalidSetting::new(key, problem)) }
+}
+
+fn is_within(value: Option<u32>, max: u32) -> bool {
+    value.is_none_or(|value| (1..=max).contains(&value))
 }
 
 fn is_text(text: &str, max_bytes: usize) -> bool {
@@ -144,7 +190,7 @@ impl DeploymentSpec {
             problem,
         )?;
         require(tenants.len() <= MAX_TENANTS, "tenants", format!("use at most {MAX_TENANTS}"))?;
-        let is_within = |value: Option<u32>, max| value.is_none_or(|value| (1..=max).contains(&value));
+        self.autoscaling.as_ref().map_or(Ok(()), Autoscaling::check_limits)?;
         require(is_within(rollout.canary_percent, 99), "rollout.canary_percent", "use 1 to 99")?;
         let problem = format!("use 1 to {MAX_REPLICAS}");
         require(is_within(rollout.canary_replicas, MAX_REPLICAS), "rollout.canary_replicas", problem)

@@ -27,7 +27,7 @@ mod sensor_value;
 mod units;
 
 pub use clock_reasons::ClockReasons;
-pub use deployment::{DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
+pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]
 pub use deprecated::{
     BoardAssessment, BoardId, BoardInfo, BoardLimits, BoardReading, BoardReport, BoardStanding, BoardTraits,

@@ -56,7 +56,7 @@ const TABLE: [Row; 33] = [
     row("helixflow.v1.RecordService", &[Operator], &["ReadRecords"]),
     row("helixflow.v1.ComplianceService", &[Coordinator], &["Inspect"]),
     row("helixflow.v1.ComplianceService", &[Operator], &["FindTenant", "EraseTenant", "CollectEvidence"]),
-    row("helixflow.v1.PlacementService", &[Coordinator], &["ListShortfalls", "Plan", "PlanCommand"]),
+    row("helixflow.v1.PlacementService", &[Coordinator], &["ListShortfalls", "Plan", "PlanCommand", "ReportDemand"]),
     row("helixflow.v1.RaftService", &[Coordinator], &["Describe", "PreVote", "Vote", "Append", "Snapshot", "TransferLeader", "Propose", "ReadIndex", "Change"]),
     row("helixflow.v1.ClusterService", &[Node], &["JoinNode", "WatchNode"]),
     row("helixflow.v1.ClusterService", &[Operator, Coordinator], &["Status", "ListCoordinators", "AddCoordinator"]),

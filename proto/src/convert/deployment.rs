@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use helixflow_model::{
-    DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, ModelId, Quantization,
-    ReplicaTemplate, RolloutStrategy,
+    Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, ModelId,
+    Quantization, ReplicaTemplate, RolloutStrategy,
 };
 
 use super::{parse_gpu_request, parse_quantization};
@@ -13,16 +13,27 @@ use crate::v1;
 
 convert_structs! {
     RolloutStrategy { max_unavailable, canary_percent, canary_replicas }
+    Autoscaling { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s }
 }
 
 /// Converts a deployment to its message.
 pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deployment {
-    let DeploymentSpec { template, replicas, aliases, tenants, priority, max_staleness_s, rollout } = spec;
+    let DeploymentSpec {
+        template,
+        replicas,
+        autoscaling,
+        aliases,
+        tenants,
+        priority,
+        max_staleness_s,
+        rollout,
+    } = spec;
     let ReplicaTemplate { model, engine, gpus, context, quantize, launch, regions, node_selector } = template;
     v1::Deployment {
         name: name.to_string(),
         model,
         replicas: Some(replicas),
+        autoscaling: autoscaling.map(Into::into),
         gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
         engine: engine.unwrap_or_default(),
         context,
@@ -55,7 +66,8 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
     };
     let spec = DeploymentSpec {
         template,
-        replicas: wire.replicas.unwrap_or(1),
+        replicas: wire.replicas.filter(|_| wire.autoscaling.is_none()).unwrap_or(1),
+        autoscaling: wire.autoscaling.map(Into::into),
         aliases: wire.aliases.into_iter().collect(),
         tenants: names("tenants", &wire.tenants)?,
         priority: wire.priority,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helixflow_model::{GpuRequest, Quantization};
-use helixflow_proto::v1::{Deployment, LaunchOptions, RolloutStrategy};
+use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
+use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, RolloutStrategy};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -16,6 +16,8 @@ pub(super) struct Entry {
     model: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     replicas: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    autoscaling: Option<AutoscalingKeys>,
     #[serde(skip_serializing_if = "is_default")]
     gpus: Option<Gpus>,
     #[serde(skip_serializing_if = "is_default")]
@@ -57,6 +59,33 @@ struct RolloutKeys {
     canary_replicas: Option<u32>,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "keys such as `min` and `max`")]
+struct AutoscalingKeys {
+    min: Option<u32>,
+    max: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    queue_time_ms: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    time_per_token_ms: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    scale_down_delay_s: Option<u32>,
+}
+
+impl From<AutoscalingKeys> for Autoscaling {
+    fn from(keys: AutoscalingKeys) -> Self {
+        let AutoscalingKeys { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s } = keys;
+        Self { min: min.unwrap_or(1), max, queue_time_ms, time_per_token_ms, scale_down_delay_s }
+    }
+}
+
+impl From<Autoscaling> for AutoscalingKeys {
+    fn from(settings: Autoscaling) -> Self {
+        let Autoscaling { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s } = settings;
+        Self { min: Some(min), max, queue_time_ms, time_per_token_ms, scale_down_delay_s }
+    }
+}
+
 /// Read from its digits, because a binary fraction would turn 0.29 into 0.289.
 #[derive(Debug, PartialEq)]
 struct Gpus(GpuRequest);
@@ -70,13 +99,19 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
 }
 
 impl Entry {
-    pub(super) fn into_deployment(self, name: String) -> Deployment {
+    pub(super) fn into_deployment(self, name: String) -> Result<Deployment, InvalidSetting> {
+        if self.replicas.is_some() && self.autoscaling.is_some() {
+            let problem =
+                "the autoscaler sets the number of replicas: remove either this key or `autoscaling`";
+            return Err(InvalidSetting::new("replicas", problem));
+        }
         let RolloutKeys { max_unavailable, canary_percent, canary_replicas } =
             self.rollout.unwrap_or_default();
-        Deployment {
+        Ok(Deployment {
             model: self.model.unwrap_or_else(|| name.clone()),
             name,
             replicas: self.replicas.or(Some(1)),
+            autoscaling: self.autoscaling.map(Into::into),
             gpu_thousandths: self.gpus.map_or(0, |gpus| gpus.0.thousandths()),
             engine: self.engine.unwrap_or_default(),
             context: self.context,
@@ -93,7 +128,7 @@ impl Entry {
             priority: self.priority.unwrap_or_default(),
             max_staleness_s: self.max_staleness_s,
             rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
-        }
+        })
     }
 
     /// Returns each key that is set, with its value in one line.
@@ -101,13 +136,16 @@ impl Entry {
         let show =
             |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let all = serde_json::to_value(self).unwrap_or_default();
-        let rollout = all["rollout"]
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(|(key, value)| (format!("rollout.{key}"), show(value)));
-        let others = all.as_object().into_iter().flatten().filter(|(key, _)| *key != "rollout");
-        others.map(|(key, value)| (key.clone(), show(value))).chain(rollout).collect()
+        let mut values = BTreeMap::new();
+        for (key, value) in all.as_object().into_iter().flatten() {
+            match value.as_object().filter(|_| key != "node_selector") {
+                Some(keys) => {
+                    values.extend(keys.iter().map(|(inner, value)| (format!("{key}.{inner}"), show(value))));
+                }
+                None => values.extend([(key.clone(), show(value))]),
+            }
+        }
+        values
     }
 }
 
@@ -119,7 +157,8 @@ impl From<Deployment> for Entry {
             deployment.rollout.unwrap_or_default();
         Self {
             model: unless_default(deployment.model),
-            replicas: deployment.replicas,
+            replicas: deployment.replicas.filter(|_| deployment.autoscaling.is_none()),
+            autoscaling: deployment.autoscaling.map(Into::into),
             gpus: GpuRequest::from_thousandths(deployment.gpu_thousandths).ok().map(Gpus),
             engine: unless_default(deployment.engine),
             engine_args,

@@ -49,9 +49,10 @@ impl DeploymentFile {
             .deployments
             .ok_or_else(|| file.error("deployments", &format!("is missing or empty: {advice}")))?;
         for (name, entry) in entries {
-            let deployment = entry.unwrap_or_default().into_deployment(name.clone());
-            let checked = deployment_from_wire(deployment.clone()).and_then(|(_, spec)| spec.check());
-            checked.map_err(|InvalidSetting { key, problem }| {
+            let checked = entry.unwrap_or_default().into_deployment(name.clone()).and_then(|deployment| {
+                deployment_from_wire(deployment.clone())?.1.check().map(|()| deployment)
+            });
+            let deployment = checked.map_err(|InvalidSetting { key, problem }| {
                 file.error(&format!("deployments.{name}.{key}"), &problem)
             })?;
             file.deployments.push(deployment);
@@ -208,6 +209,11 @@ deployments:
     <<: *shared
     aliases: []
     gpus: 2
+  elastic:
+    autoscaling:
+      min: 0
+      max: 4
+      time_per_token_ms: 50
 ";
 
     fn parse(text: impl Into<Vec<u8>>) -> anyhow::Result<Vec<Deployment>> {
@@ -276,6 +282,9 @@ deployments:
             ("regions: no", "regions: a, b", "12: deployments.chat.regions:", "[a, b]"),
             ("percent: 10", "percent: 100", "19: deployments.chat.rollout.canary_percent:", "1 to 99"),
             ("  copy:", "  a copy:", "20: deployments.a copy.name:", "letters"),
+            ("min: 0", "min: 5", "26: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),
+            ("max: 4", "queue_time_ms: 4", "25: deployments.elastic.autoscaling.max:", "most replicas"),
+            ("elastic:", "elastic:\n    replicas: 2", "25: deployments.elastic.replicas:", "autoscaling"),
             ("deployments:", "models:", "1: models:", "deployments"),
         ] {
             let error = parse(FULL.replacen(old, new, 1).replace('\n', "\r\n")).unwrap_err().to_string();

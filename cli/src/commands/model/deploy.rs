@@ -15,6 +15,7 @@ use helixflow_proto::v1::{
     DescribeModelRequest,
 };
 
+use super::scale::LimitArgs;
 use super::source::{
     FoundModel, describe_for_cluster, find, find_local, has_reason, is_earlier_release, newest,
     quantization_parser,
@@ -57,6 +58,8 @@ pub(crate) struct AddArgs {
     /// Number of replicas; they are spread over zones and nodes first [default: 1, or as many as the model has]
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// Place replicas only on nodes in these regions
     #[arg(long, value_name = "REGION", value_delimiter = ',')]
     regions: Vec<String>,
@@ -163,7 +166,8 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
         Err(error) if is_earlier_release(&error) => return add_during_upgrade(args),
         known => known?.unwrap_or(Deployment { name, ..Default::default() }),
     };
-    deployment.replicas = args.replicas.or(deployment.replicas);
+    set_replicas(&mut deployment, args.replicas);
+    args.limits.apply_to(&mut deployment)?;
     deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
     if !args.regions.is_empty() {
         deployment.regions.clone_from(&args.regions);
@@ -191,14 +195,22 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     terminal::line(format_args!("{name} version {new} is {what}: `helixflow model list` shows its replicas"))
 }
 
+/// A fixed number of replicas turns autoscaling off.
+fn set_replicas(deployment: &mut Deployment, replicas: Option<u32>) {
+    if replicas.is_some() {
+        (deployment.replicas, deployment.autoscaling) = (replicas, None);
+    }
+}
+
 /// Adds a version to a cluster with coordinators that do not know deployments.
 fn add_during_upgrade(
-    AddArgs { source, replicas, regions, max_staleness, dry_run, target }: &AddArgs,
+    AddArgs { source, replicas, limits, regions, max_staleness, dry_run, target }: &AddArgs,
 ) -> anyhow::Result<()> {
     ensure!(
         source.gpus.is_none(),
         "--gpus needs a later release: upgrade the coordinators and the nodes first"
     );
+    ensure!(!limits.is_given(), "autoscaling needs a later release: upgrade the coordinators first");
     let session = target.open()?;
     let request = DescribeModelRequest {
         id: source.name.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -235,7 +247,7 @@ pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {
     if args.traffic < 100 {
         strategy.canary_replicas = args.replicas.or(strategy.canary_replicas);
     } else {
-        deployment.replicas = args.replicas.or(deployment.replicas);
+        set_replicas(&mut deployment, args.replicas);
     }
     let request = session.wait(args.source.request(deployment, local))?;
     let version =
@@ -278,7 +290,7 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
     terminal::line(format_args!("{name} version {version} {state}")).map(|()| code)
 }
 
-async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, ClientError> {
+pub(super) async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, ClientError> {
     Ok(client
         .deployments()
         .await?
@@ -288,12 +300,12 @@ async fn current(client: &Client, name: &str) -> Result<Option<Deployment>, Clie
 }
 
 /// Prints the notes on the one deployment of a response, and returns it.
-fn only(answer: &ApplyDeploymentsResponse) -> anyhow::Result<&AppliedDeployment> {
+pub(super) fn only(answer: &ApplyDeploymentsResponse) -> anyhow::Result<&AppliedDeployment> {
     report::print_notes(&answer.deployments);
     answer.deployments.first().context("the coordinator applied no deployment")
 }
 
 /// Leaves out the key of a deployment file, which these commands do not have.
-fn refusal(error: ClientError) -> anyhow::Error {
+pub(super) fn refusal(error: ClientError) -> anyhow::Error {
     invalid_setting(&error).map_or_else(|| error.into(), |(_, problem)| anyhow!(problem))
 }

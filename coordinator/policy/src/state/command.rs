@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Capacity, Consumer, Coordinator, DeploymentChange, GpuClaim, Heat, JoinToken, Key, KeyDigest, Month,
-    NodeHealth, NodeUuid, PrivateKey, RolloutStep, Shard, StreamSecret, TenantQuotas, TenantSettings,
-    Traffic, VersionSettings, Voting,
+    NodeHealth, NodeUuid, PrivateKey, RolloutStep, ScalingStep, Shard, StreamSecret, TenantQuotas,
+    TenantSettings, Traffic, VersionSettings, Voting,
 };
 
 /// A change, proposed through the log.
@@ -115,6 +115,15 @@ pub enum Command {
         expected: Epoch,
         /// Why the leader rolls it back; `None` for an admin's decision.
         reason: Option<String>,
+    },
+    /// Records a decision of the autoscaler. It is refused during a rollout.
+    Autoscale {
+        /// The deployment.
+        name: ModelId,
+        /// Compare and set, as for a step of a rollout.
+        expected: Epoch,
+        /// The decision.
+        step: ScalingStep,
     },
     /// Makes every move of a placement plan, in order, or none of them.
     ApplyPlan {
@@ -436,6 +445,13 @@ pub enum MoveReason {
         /// The node.
         node: NodeId,
     },
+    /// A model with the same priority needs the GPUs of an autoscaled replica more.
+    Yielded {
+        /// The replicas that the replica's model has, and those that it needs.
+        share: (u32, u32),
+        /// The same for the other model.
+        other: (u32, u32),
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -451,6 +467,10 @@ impl fmt::Display for MoveReason {
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),
             Self::Evicted { node } => write!(f, "the drain of {node} is forced, and no other node has room"),
+            Self::Yielded { share: (has, needs), other: (other_has, other_needs) } => write!(
+                f,
+                "its model has {has} and needs {needs}, and makes room for one that has {other_has} and needs {other_needs}"
+            ),
         }
     }
 }

@@ -8,7 +8,7 @@ use helixflow_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ModelKey, SharedMap, Traffic};
+use super::{ClusterState, ModelKey, ScalingRecord, SharedMap, Traffic};
 
 /// The desired state of one model name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,8 +23,11 @@ pub struct Deployment {
     pub rollout: Option<Rollout>,
     /// Why the last rollout was rolled back automatically.
     pub rollback_reason: Option<String>,
-    /// The log index of the last change other than a rollout step; 0 for an implied deployment.
+    /// The log index of the last change other than a step of a rollout or of the autoscaler; 0 for an implied deployment.
     pub changed: Epoch,
+    /// The autoscaler's record.
+    #[serde(default, skip_serializing_if = "ScalingRecord::is_empty")]
+    pub scaling: ScalingRecord,
 }
 
 /// What a rollback restores. Aliases, tenants and priority are not among it, so that a rollback never widens access.
@@ -194,6 +197,7 @@ impl ClusterState {
             rollout: None,
             rollback_reason: None,
             changed: Epoch(0),
+            scaling: ScalingRecord::default(),
         })
     }
 

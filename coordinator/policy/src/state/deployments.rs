@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Epoch, ModelId, ModelSpec};
+use helixflow_model::{DeploymentSpec, Epoch, ModelId, ModelSpec};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
-    ModelKey, Rollout, RolloutPhase, RolloutStep, TargetVersion, Traffic, VersionSettings,
+    ModelKey, Rollout, RolloutPhase, RolloutStep, ScalingRecord, TargetVersion, Traffic, VersionSettings,
+    replicas_after_change,
 };
 
 type Outcome = Result<CommandOutcome, CommandRefusal>;
@@ -64,7 +65,8 @@ impl ClusterState {
         self.check_names(name, &spec.aliases)?;
         let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
         self.add_target(&key, change)?;
-        let (spec, version) = (spec.clone(), key.version);
+        let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
+        let (spec, version) = (DeploymentSpec { replicas, ..spec.clone() }, key.version);
         let mut next = Deployment {
             spec,
             version,
@@ -72,6 +74,7 @@ impl ClusterState {
             rollout: None,
             rollback_reason: None,
             changed: self.epoch,
+            scaling: ScalingRecord::default(),
         };
         if let Some(before) = before {
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
@@ -120,6 +123,7 @@ impl ClusterState {
         let old_replicas = others.map(|(_, spec)| spec.replicas).max().unwrap_or(0);
         let is_needed = deployment.spec.replicas > 0
             && (old_replicas > 0 || deployment.rollout.is_some_and(is_finishing));
+        deployment.scaling.is_yielding = false;
         let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
         if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
@@ -209,16 +213,18 @@ impl ClusterState {
         self.all_or_nothing(|draft| draft.put_deployment(name, deployment))
     }
 
-    /// Scales a version; for the current version of a deployment, the deployment.
+    /// Scales a version; for the current version of a deployment, the deployment, whose autoscaling this turns off.
     pub(super) fn scale_model(&mut self, key: ModelKey, replicas: u32) -> Outcome {
         let Some(mut deployment) =
             self.deployments.get(&key.id).filter(|known| known.version == key.version).cloned()
         else {
             return self.scale_version(key, replicas);
         };
-        if std::mem::replace(&mut deployment.spec.replicas, replicas) == replicas {
+        let was_fixed = deployment.spec.autoscaling.take().is_none();
+        if std::mem::replace(&mut deployment.spec.replicas, replicas) == replicas && was_fixed {
             return Ok(CommandOutcome::Unchanged);
         }
+        deployment.scaling.is_yielding = false;
         deployment
             .spec
             .check_limits()
@@ -228,6 +234,7 @@ impl ClusterState {
         }
         self.deployments.insert_mut(key.id.clone(), Deployment { changed: self.epoch, ..deployment });
         self.scale_version(key, replicas)
+            .map(|outcome| if was_fixed { outcome } else { CommandOutcome::Applied })
     }
 
     /// Removes a version. If a rollout leads to it, the rollout is rolled back.
@@ -269,6 +276,7 @@ fn is_finishing(rollout: Rollout) -> bool {
 fn continue_from(before: Deployment, next: &mut Deployment) {
     if before.version == next.version {
         (next.previous, next.rollout) = (before.previous, before.rollout);
+        next.scaling = before.scaling;
         return;
     }
     // A version that is still being rolled out has not proven itself.

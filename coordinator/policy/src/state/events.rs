@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterState, Command, DeploymentChange, Move, MoveReason, NodeHealth, NodeUuid, RolloutPhase,
-    RolloutStep, SharedMap, level::FLEET_OPERATIONS,
+    RolloutStep, ScalingStep, SharedMap, level::FLEET_OPERATIONS,
 };
 
 /// The number of events that the state keeps.
@@ -187,6 +187,7 @@ impl ClusterState {
                 ("ModelRemoved", model, format!("an admin removed version {version}"))
             }
             Command::StepRollout { name, step, .. } => return self.rollout_event(name, step),
+            Command::Autoscale { name, step, .. } => return self.scaling_event(name, step),
             Command::RollBack { name, reason, .. } => {
                 let why = reason.as_deref().unwrap_or("an admin requested it");
                 let event =
@@ -215,6 +216,19 @@ impl ClusterState {
             Some(_) => return None,
         };
         Some(ClusterEvent::of_model(reason, name, message))
+    }
+
+    fn scaling_event(&self, name: &ModelId, step: &ScalingStep) -> Option<ClusterEvent> {
+        let (before, ScalingStep { replicas, record, reason }) = (self.deployments.get(name)?, step);
+        if before.spec.replicas != *replicas {
+            let message = format!(
+                "the autoscaler changed the replicas from {} to {replicas}: {reason}",
+                before.spec.replicas
+            );
+            return Some(ClusterEvent::of_model("ModelAutoscaled", name, message));
+        }
+        (record.is_yielding && !before.scaling.is_yielding)
+            .then(|| ClusterEvent::of_model("ModelYielding", name, reason.clone()))
     }
 
     /// Only a change of phase is an event: the steps within a phase show as replicas that are placed and removed.
@@ -251,7 +265,10 @@ impl ClusterState {
         nodes.dedup();
         let is_routine = matches!(
             reason,
-            MoveReason::BelowTarget { .. } | MoveReason::AboveTarget { .. } | MoveReason::Superseded
+            MoveReason::BelowTarget { .. }
+                | MoveReason::AboveTarget { .. }
+                | MoveReason::Superseded
+                | MoveReason::Yielded { .. }
         );
         Some(
             ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, step.to_string()) }

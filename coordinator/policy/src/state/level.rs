@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = FLEET_OPERATIONS;
+pub const FEATURE_LEVEL: FeatureLevel = AUTOSCALING;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -28,11 +28,20 @@ const DEPLOYMENTS: FeatureLevel = FeatureLevel(7);
 const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 /// The state records events, nodes can be removed, and drains can be forced.
 pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
+/// Deployments can scale with the demand.
+const AUTOSCALING: FeatureLevel = FeatureLevel(10);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::Autoscale { .. } => AUTOSCALING,
+            Self::ApplyDeployments { changes, .. }
+                if changes.values().any(|change| change.spec.autoscaling.is_some()) =>
+            {
+                AUTOSCALING
+            }
+            Self::ApplyPlan { moves, .. } if moves.iter().any(is_yield) => AUTOSCALING,
             Self::ForceDrain { .. } | Self::RemoveNode { .. } => FLEET_OPERATIONS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(is_eviction) => FLEET_OPERATIONS,
             Self::PutKey { key, .. } if key.read_only => ACCESS_LIMITS,
@@ -83,6 +92,10 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+const fn is_yield(step: &Move) -> bool {
+    matches!(step, Move::RemoveReplica { reason: MoveReason::Yielded { .. }, .. })
 }
 
 const fn is_eviction(step: &Move) -> bool {

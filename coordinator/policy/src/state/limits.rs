@@ -54,5 +54,5 @@ pub const MAX_CONSUMERS: usize = 65_536;
 /// Maximum number of consumers in one record of their usage: it keeps a log entry under half a megabyte. The next record has the remaining
 /// ones.
 pub const MAX_USAGES: usize = 1024;
-/// Maximum length of the reason for a rollback in bytes.
+/// Maximum length of the reason for a rollback or for scaling in bytes.
 pub const MAX_REASON_BYTES: usize = 2048;

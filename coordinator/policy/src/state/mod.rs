@@ -24,6 +24,7 @@ mod proposal;
 mod quotas;
 mod records;
 mod regions;
+mod scaling;
 mod sessions;
 mod settings;
 mod stream_keys;
@@ -69,6 +70,7 @@ pub use records::{
     Shard, Voting,
 };
 pub use regions::RegionRecord;
+pub use scaling::{ScalingRecord, ScalingStep, replicas_after_change};
 pub use sessions::{CompletedWrite, SESSION_TTL, WriterSession};
 pub use settings::{OperatorSettings, TenantSettings, Traffic, VersionSettings};
 pub use stream_keys::{StreamKey, StreamSecret};
@@ -200,6 +202,7 @@ impl ClusterState {
             Command::ApplyDeployments { changes, remove } => self.apply_deployments(&changes, &remove),
             Command::StepRollout { name, expected, step } => self.step_rollout(&name, expected, step),
             Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
+            Command::Autoscale { name, expected, step } => self.autoscale(&name, expected, &step),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {
                 self.put_tenant(tenant, display_name, expected)

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{DeploymentSpec, Epoch, ModelSource, ModelSpec};
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, FeatureLevel, ModelSource, ModelSpec};
 use helixflow_policy::check::check;
 use helixflow_policy::deployment_setup::{check_names, name_version};
 use helixflow_policy::state::{
-    ClusterState, Command, CommandOutcome, CommandRefusal, DeploymentChange, TargetVersion,
+    ClusterState, Command, CommandOutcome, CommandRefusal, DeploymentChange, ScalingRecord, ScalingStep,
+    TargetVersion,
 };
 use proptest::prelude::*;
 
@@ -98,10 +99,56 @@ fn an_equal_version_is_reused_and_other_arguments_or_regions_get_a_number() {
     assert_eq!(error, "regions: no node or coordinator is in the region \"typo\": use one of a");
 }
 
+fn autoscaled(version: &str, min: u32, max: u32) -> DeploymentSpec {
+    DeploymentSpec {
+        autoscaling: Some(Autoscaling { min, max, ..Default::default() }),
+        ..settings(version, 9, 1)
+    }
+}
+
+fn autoscale(state: &ClusterState, name: &str, replicas: u32) -> Command {
+    let expected = state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed);
+    let record = ScalingRecord { start_time_ms: Some(replicas), is_yielding: replicas == 1 };
+    Command::Autoscale {
+        name: model(name),
+        expected,
+        step: ScalingStep { replicas, record, reason: String::new() },
+    }
+}
+
+#[test]
+fn an_autoscaled_deployment_keeps_its_replicas_until_an_admin_fixes_their_number() {
+    let mut state = fleet(&[server(4)]);
+    let replicas = |state: &ClusterState| state.versions(&model("m"))[0].1.replicas;
+    let scale = |state: &mut ClusterState, replicas| {
+        let command = autoscale(state, "m", replicas);
+        assert_eq!(command.level(), FeatureLevel(10));
+        apply(state, command) == CommandOutcome::Applied
+    };
+    deploy(&mut state, "m", autoscaled("1", 0, 3));
+    assert_eq!(replicas(&state), 1);
+
+    let changes = [(model("m"), change(&state, "m", autoscaled("1", 0, 3)))].into();
+    assert_eq!([4, 3].map(|replicas| scale(&mut state, replicas)), [false, true]);
+    let prepared_before = Command::ApplyDeployments { changes, remove: [].into() };
+    assert_eq!(prepared_before.level(), FeatureLevel(10));
+    assert_eq!((apply(&mut state, prepared_before), replicas(&state)), (CommandOutcome::Unchanged, 3));
+
+    deploy(&mut state, "m", autoscaled("1", 0, 2));
+    assert_eq!(replicas(&state), 2);
+    assert!(scale(&mut state, 0));
+    deploy(&mut state, "m", autoscaled("2", 0, 2));
+    assert_eq!(replicas(&state), 1);
+
+    let fix = Command::ScaleModel { model: model("m"), version: "2".to_owned(), replicas: 1 };
+    assert_eq!(apply(&mut state, fix), CommandOutcome::Applied);
+    assert!(!scale(&mut state, 2));
+}
+
 proptest! {
     #[test]
     fn any_mix_of_commands_keeps_the_invariants_and_a_refusal_changes_nothing(
-        log in prop::collection::vec((0..7, "[ab]", "[123]", 0..3_u32, "[abx]"), 0..30),
+        log in prop::collection::vec((0..9, "[ab]", "[123]", 0..3_u32, "[abx]"), 0..30),
     ) {
         let mut state = fleet(&[server(4)]);
         for (kind, name, version, replicas, alias) in log {
@@ -114,6 +161,8 @@ proptest! {
                 3 => Command::RollBack { name: id, expected, reason: (replicas == 0).then(String::new) },
                 4 => Command::ScaleModel { model: id, version, replicas },
                 5 => Command::RemoveModel { model: id, version },
+                6 => autoscale(&state, &name, replicas),
+                7 => Command::ApplyDeployments { changes: [(id, change(&state, &name, autoscaled(&version, replicas, 2)))].into(), remove: [].into() },
                 _ => add_version(ModelSpec { version, gpus: spec.template.gpus, ..crate::support::spec(&name, 1, replicas) }),
             };
             prop_assert_eq!(&round_trip(&command), &command);

@@ -9,7 +9,9 @@ use helixflow_model::{
 };
 use helixflow_policy::deployment_setup::{check_names, choices, name_version, pinned_commit, version_of};
 use helixflow_policy::model_setup::{ModelSetup, set_up};
-use helixflow_policy::state::{ClusterState, Command, CommandRefusal, DeploymentChange, TargetVersion};
+use helixflow_policy::state::{
+    ClusterState, Command, CommandRefusal, DeploymentChange, TargetVersion, replicas_after_change,
+};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
@@ -61,7 +63,8 @@ impl Resolver<'_> {
         preview(&mut draft, BTreeMap::new(), remove.clone());
         for one in wanted {
             let (version, notes) = self.version(&draft, &one).await?;
-            let Wanted { name, spec, .. } = one;
+            let Wanted { name, mut spec, .. } = one;
+            spec.replicas = replicas_after_change(state.deployment(&name).as_ref(), &spec, version.name());
             let (after, version_after) =
                 (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
             applied.push(AppliedDeployment { after, version_after, notes, ..before(state, &name) });
@@ -183,6 +186,8 @@ fn read(request: ApplyDeploymentsRequest) -> Result<Vec<Wanted>, Status> {
             spec.template.model.truncate(query);
         }
         spec.check().map_err(|error| invalid(&given, &error))?;
+        // The context is fitted for the replicas that the model always has.
+        spec.replicas = replicas_after_change(None, &spec, "");
         let local =
             versions.into_iter().take(MAX_ALTERNATIVES).map(TryInto::try_into).collect::<Result<_, _>>()?;
         all.push(Wanted {

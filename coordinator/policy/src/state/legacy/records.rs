@@ -138,6 +138,7 @@ freeze_enums! {
         ReplicaFailed { node: NodeId },
         GpusDrain { node: NodeId },
     }
-    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. } => None, };
+    to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. }
+        | Self::Yielded { .. } => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

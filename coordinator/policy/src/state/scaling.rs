@@ -1,0 +1,70 @@
+//! The replicated part of autoscaling: the leader's decisions, and what the next leader needs to know.
+
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_REASON_BYTES, ModelKey};
+
+/// The autoscaler's record of a deployment, beside its number of replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScalingRecord {
+    /// The measured time from placing a replica until it is ready, in milliseconds.
+    pub start_time_ms: Option<u32>,
+    /// Whether the last replica is to make room for another model. Gateways hold new requests, so that the running ones can end.
+    pub is_yielding: bool,
+}
+
+/// A decision of the autoscaler.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScalingStep {
+    /// The number of replicas.
+    pub replicas: u32,
+    /// The new record.
+    pub record: ScalingRecord,
+    /// The reason, for the event.
+    pub reason: String,
+}
+
+impl ScalingRecord {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Returns the number of replicas of a deployment that gets these settings and this version. With autoscaling it keeps its replicas.
+/// A new version gets at least one, so that its weights are downloaded and its errors show before a request waits for it.
+pub fn replicas_after_change(before: Option<&Deployment>, spec: &DeploymentSpec, version: &str) -> u32 {
+    let Some(limits) = spec.autoscaling else { return spec.replicas };
+    limits.clamp(before.map_or(1, |before| before.spec.replicas.max(u32::from(before.version != version))))
+}
+
+impl ClusterState {
+    /// The autoscaling settings of a model; `None` if its number of replicas is fixed.
+    pub fn autoscaling(&self, id: &ModelId) -> Option<Autoscaling> {
+        self.deployments.get(id)?.spec.autoscaling
+    }
+
+    /// Leaves [`Deployment::changed`] as it is, so that an admin's concurrent change is not refused.
+    pub(super) fn autoscale(
+        &mut self,
+        name: &ModelId,
+        expected: Epoch,
+        ScalingStep { replicas, record, reason }: &ScalingStep,
+    ) -> Result<CommandOutcome, CommandRefusal> {
+        let known =
+            self.deployments.get(name).filter(|known| known.changed == expected && known.rollout.is_none());
+        let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));
+        let (mut deployment, limits) =
+            known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
+        if limits.clamp(*replicas) != *replicas || reason.len() > MAX_REASON_BYTES {
+            return Err(CommandRefusal::InvalidField { field: Field::Deployment });
+        }
+        if (deployment.spec.replicas, deployment.scaling) == (*replicas, *record) {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        self.scale_version(ModelKey { id: name.clone(), version: deployment.version.clone() }, *replicas)?;
+        (deployment.spec.replicas, deployment.scaling) = (*replicas, *record);
+        self.deployments.insert_mut(name.clone(), deployment);
+        Ok(CommandOutcome::Applied)
+    }
+}
