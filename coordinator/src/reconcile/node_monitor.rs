@@ -142,6 +142,7 @@ impl NodeMonitor {
             gpus: reports.iter().flat_map(|(_, received)| shard_gpus(&received.report)).collect(),
             gpu_heat: reports.iter().map(|(id, received)| (id, gpu_heat(&received.report))).collect(),
             running_on: reports.iter().flat_map(|(_, received)| running_on(&received.report)).collect(),
+            ..PlacementInputs::default()
         }
     }
 }

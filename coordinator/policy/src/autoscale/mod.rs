@@ -2,18 +2,24 @@
 //!
 //! Arriving work and the measured speed of a replica give the need, which is forecast for the time at which a replica that starts
 //! now would be ready. A higher need applies at once. A lower one applies only after it has lasted for several start times.
+//!
+//! [`Autoscaler`] is that rule for one deployment. [`ScalingMonitor`] feeds it from the reports of nodes and gateways, tells
+//! placement the demand, and turns the decisions into commands.
 
 mod arrivals;
+mod monitor;
 mod need;
 mod speed;
+mod tracker;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use helixflow_model::LoadReport;
+use helixflow_model::{Autoscaling, LoadReport};
 
 use self::arrivals::Arrivals;
+pub use self::monitor::{DemandReport, GatewayDemand, ScalingMonitor};
 pub use self::need::Need;
 use self::speed::Speed;
 
@@ -24,19 +30,6 @@ const SPARE_TIME_RANGE: [Duration; 2] = [Duration::from_secs(120), Duration::fro
 const IDLE_FACTOR: u32 = 3;
 /// A replica stays unless the others could serve this multiple of the need, so that a need near a whole number changes nothing.
 const HYSTERESIS: f64 = 1.1;
-
-/// The scaling settings of a deployment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScalingRule {
-    /// The minimum number of replicas; 0 lets an idle model stop.
-    pub min: u32,
-    /// The maximum number of replicas.
-    pub max: u32,
-    /// The target for the time that 99 % of the requests wait for a place in a batch.
-    pub queue_time: Option<Duration>,
-    /// The target for the time per output token. Without it, batches may be full.
-    pub time_per_token: Option<Duration>,
-}
 
 /// The state of a deployment in one round.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +44,8 @@ pub struct Observation<'a> {
     pub finished: u64,
     /// The number of requests that gateways hold until a replica is ready.
     pub held: u32,
+    /// Whether the model is in use although no replica shows it: a gateway has seen a request, or the first replica is starting.
+    pub is_in_use: bool,
     /// The measured time from placing a replica until it is ready.
     pub start_time: Duration,
 }
@@ -101,11 +96,17 @@ pub struct Autoscaler {
     last_request: Duration,
     /// The last time at which each number of replicas was needed, within the time that spare replicas stay.
     needed_at: BTreeMap<u32, Duration>,
+    need: Option<Need>,
 }
 
 impl Autoscaler {
+    /// Returns the need at the last observation; `None` until the speed of a replica is known.
+    pub const fn need(&self) -> Option<Need> {
+        self.need
+    }
+
     /// Records an observation, and returns the new number of replicas if it must change.
-    pub fn decide(&mut self, rule: &ScalingRule, seen: &Observation<'_>) -> Option<Scaling> {
+    pub fn decide(&mut self, rule: &Autoscaling, seen: &Observation<'_>) -> Option<Scaling> {
         let sum = |count: fn(&LoadReport) -> u32| seen.loads.iter().map(count).map(u64::from).sum::<u64>();
         let waiting = sum(|load| load.queued) + u64::from(seen.held);
         let open = waiting + sum(|load| load.active);
@@ -113,7 +114,7 @@ impl Autoscaler {
             self.needed_at.insert(seen.replicas, seen.elapsed);
         }
         self.now = self.now.saturating_add(seen.elapsed);
-        if open > 0 || seen.finished > 0 {
+        if open > 0 || seen.finished > 0 || seen.is_in_use {
             self.last_request = self.now;
         }
         if seen.loads.is_empty() {
@@ -124,29 +125,32 @@ impl Autoscaler {
         }
         self.speed.record(seen);
 
-        let need =
+        self.need =
             Need::of(rule, &self.speed, self.arrivals.forecast(seen.start_time), waiting, seen.start_time);
-        let Scaling { replicas, reason } = self.follow(need, seen, waiting);
-        let allowed = replicas.min(rule.max).max(rule.min);
+        let Scaling { replicas, reason } = self.follow(rule, seen, waiting);
+        let allowed = rule.clamp(replicas);
         let is_outside = !(rule.min..=rule.max).contains(&seen.replicas);
         let reason = if is_outside && allowed != replicas { ScalingReason::Limits } else { reason };
         (allowed != seen.replicas).then_some(Scaling { replicas: allowed, reason })
     }
 
     /// Returns the number of replicas without regard to the limits.
-    fn follow(&mut self, need: Option<Need>, seen: &Observation<'_>, waiting: u64) -> Scaling {
+    fn follow(&mut self, rule: &Autoscaling, seen: &Observation<'_>, waiting: u64) -> Scaling {
         let [shortest, longest] = SPARE_TIME_RANGE;
         let spare_time = seen.start_time.saturating_mul(SPARE_START_TIMES).clamp(shortest, longest);
+        let delay = rule.scale_down_delay_s.map(|seconds| Duration::from_secs(seconds.into()));
+        let (spare_time, idle_time) =
+            (delay.unwrap_or(spare_time), delay.unwrap_or(spare_time * IDLE_FACTOR));
         let idle = self.now.saturating_sub(self.last_request);
         if seen.replicas == 0 {
             // A queue that has built up without a replica says nothing about the lasting demand.
             return Scaling { replicas: u32::from(waiting > 0), reason: ScalingReason::Wake { waiting } };
         }
-        if idle >= spare_time * IDLE_FACTOR {
+        if idle >= idle_time {
             return Scaling { replicas: 0, reason: ScalingReason::Idle(idle) };
         }
         let is_unused = idle >= spare_time;
-        let Some(need) = need else {
+        let Some(need) = self.need.filter(|_| !is_unused) else {
             // Without a measured speed, only the absence of requests is a reason for a change.
             return Scaling {
                 replicas: if is_unused { 1 } else { seen.replicas },

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use helixflow_model::Autoscaling;
+
+use super::real;
 use super::speed::Speed;
-use super::{ScalingRule, real};
 
 const DEFAULT_QUEUE_TIME: Duration = Duration::from_secs(2);
 /// With this many times the square root of the load as spare places, about 1 % of the requests wait at all (Halfin and Whitt, 1981).
@@ -17,11 +19,13 @@ const MIN_CATCH_UP: Duration = Duration::from_secs(60);
 /// The demand for a deployment, and the replicas that serve it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Need {
-    /// The forecast of the arriving work, in generated tokens per second.
-    pub tokens_per_second: f64,
+    /// The forecast of the arriving work per second.
+    pub work: f64,
+    /// The unit of work: tokens, or requests if the engine reports no tokens.
+    pub unit: &'static str,
     /// The number of requests that wait.
     pub waiting: u64,
-    /// The tokens per second of one replica, with the largest batch that meets the target.
+    /// The work per second of one replica, with the largest batch that meets the target.
     pub replica_speed: f64,
     /// The replicas for the arriving work, the queue, and a reserve for chance.
     pub replicas: f64,
@@ -30,28 +34,32 @@ pub struct Need {
 impl Need {
     /// Returns `None` until a request has finished and a replica has reported its speed.
     pub(super) fn of(
-        rule: &ScalingRule,
+        rule: &Autoscaling,
         speed: &Speed,
         requests_per_second: f64,
         waiting: u64,
         start_time: Duration,
     ) -> Option<Self> {
-        let (tokens, batch) = (speed.tokens_per_request()?, speed.batch(rule.time_per_token)?);
-        let duration = tokens * batch.seconds_per_token;
+        let millis = |millis: u32| Duration::from_millis(millis.into());
+        let batch = speed.batch(rule.time_per_token_ms.map(millis))?;
+        let duration = batch.work_per_request * batch.seconds_per_unit;
         let catch_up = real(waiting) / start_time.max(MIN_CATCH_UP).as_secs_f64() * duration;
         // By Little's law, the mean number of places in batches that are taken.
         let load = requests_per_second * duration;
-        let queue_time = rule.queue_time.unwrap_or(DEFAULT_QUEUE_TIME).as_secs_f64().max(f64::EPSILON);
-        let without_waiting = SQUARE_ROOT_FACTOR * load.sqrt();
+        let queue_time =
+            rule.queue_time_ms.map_or(DEFAULT_QUEUE_TIME, millis).as_secs_f64().max(f64::EPSILON);
+        // A small load comes from a few clients that wait for their answers, so it varies less than a Poisson process.
+        let without_waiting = (SQUARE_ROOT_FACTOR * load.sqrt()).min(load);
         // Requests do not wait while a batch has room, so a queue does not protect a target for the time per token.
-        let reserve = match rule.time_per_token {
+        let reserve = match rule.time_per_token_ms {
             Some(_) => without_waiting,
             None => without_waiting.min(TAIL_FACTOR * duration / queue_time),
         };
         Some(Self {
-            tokens_per_second: requests_per_second * tokens,
+            work: requests_per_second * batch.work_per_request,
+            unit: batch.unit,
             waiting,
-            replica_speed: batch.sequences / batch.seconds_per_token,
+            replica_speed: batch.sequences / batch.seconds_per_unit,
             replicas: (load + reserve + catch_up) / batch.sequences,
         })
     }
@@ -59,11 +67,11 @@ impl Need {
 
 impl fmt::Display for Need {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { tokens_per_second, waiting, replica_speed, replicas } = self;
+        let Self { work, unit, waiting, replica_speed, replicas } = self;
         write!(
             f,
-            "{tokens_per_second:.0} tokens/s and {waiting} waiting requests need {replicas:.1} replicas of \
-             {replica_speed:.0} tokens/s, including a reserve"
+            "{work:.0} {unit}/s and {waiting} waiting requests need {replicas:.1} replicas of \
+             {replica_speed:.0} {unit}/s, including a reserve"
         )
     }
 }

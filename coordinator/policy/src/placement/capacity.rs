@@ -1,14 +1,18 @@
 //! Free capacity during planning: the memory and the GPUs of each node, and where the shards of each model are.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, NodeId, NodeInventory, Region, ReplicaId};
+use helixflow_model::{Bytes, Fence, NodeId, NodeInventory, Region, ReplicaId};
 
-use super::{PlacementInputs, gpu_pool::GpuPool};
+use super::{ElasticDemand, PlacementInputs, gpu_pool::GpuPool};
 use crate::state::{ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard};
 
 /// Load is compared in millionths of a node's memory.
 const MILLION: u128 = 1_000_000;
+
+/// Thermal headroom is compared in steps of this many thousandths of a degree, so that noise does not override the spread over zones.
+const HEADROOM_STEP: i32 = 3000;
 
 /// A node after the moves so far.
 pub(super) struct NodeCapacity<'a> {
@@ -53,6 +57,17 @@ impl ShardsByPlace {
     /// Returns the shards in a node's region, and in its zone.
     pub(super) fn around(&self, node: &NodeCapacity<'_>) -> (usize, usize) {
         (self.regions[node.region], node.zone.map_or(0, |zone| self.zones[zone]))
+    }
+
+    /// Returns the demand in a node's region for each shard there, with this many more of them.
+    pub(super) fn demand_per_shard(
+        &self,
+        demand: &ElasticDemand,
+        node: &NodeCapacity<'_>,
+        more: usize,
+    ) -> usize {
+        let weight = demand.regions.get(&node.node.region).map_or(0, |weight| *weight as usize);
+        weight / (self.regions[node.region] + more).max(1)
     }
 }
 
@@ -230,6 +245,23 @@ impl<'a> FreeCapacity<'a> {
     ) -> ((usize, usize), usize, u128) {
         let Some(index) = replica.head().and_then(|id| self.index_of(id)) else { return ((0, 0), 0, 0) };
         (shards.around(&self.nodes[index]), shards.nodes[index], self.nodes[index].load_with(Bytes(0)))
+    }
+
+    /// The order in which autoscaling removes replicas: from the region with the least demand for each, and there the hottest. With a
+    /// minimum of several, the only replica of a region goes last, so that the model survives the loss of another region.
+    pub(super) fn dispensability(
+        &self,
+        shards: &ShardsByPlace,
+        (demand, min): (&ElasticDemand, u32),
+        id: ReplicaId,
+        replica: &Replica,
+    ) -> (bool, Reverse<(usize, i32)>) {
+        let Some(node) = replica.head().and_then(|id| self.node(id)) else { return (true, Reverse((0, 0))) };
+        let fence = Fence { replica: id, generation: replica.generation };
+        let headroom =
+            replica.shards.iter().filter_map(|shard| self.observed.headroom.get(&(fence, shard.node))).min();
+        let headroom = headroom.map_or(i32::MAX, |least| least.0.div_euclid(HEADROOM_STEP));
+        (min < 2 || shards.around(node).0 > 1, Reverse((shards.demand_per_shard(demand, node, 0), headroom)))
     }
 
     /// Counts the shards of a model in each region, zone and node.

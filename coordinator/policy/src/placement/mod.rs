@@ -3,7 +3,8 @@
 //!
 //! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory and free GPUs; `Rank` in `search`
 //! orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
-//! their activations travel from one to the next. A healthy one is never moved, but a rollout or a higher priority can displace it.
+//! their activations travel from one to the next. A healthy one is never moved, but a rollout, a higher priority or,
+//! with autoscaling, a greater need can displace it.
 //! A model with too few replicas is reported as a
 //! [`Shortfall`]. A model's requirements limit the kinds of its GPUs, hot GPUs receive no shards, and shards are moved away from
 //! draining GPUs.
@@ -23,6 +24,7 @@ mod plan;
 mod planner;
 mod preemption;
 mod search;
+mod sharing;
 
 pub use context_fit::{NoContextFits, longest_context};
 pub(crate) use context_fit::{gpu_memory_limit, longest_context_within};
@@ -32,3 +34,4 @@ pub use losses::LossLog;
 pub use obstacle::Obstacle;
 pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason};
 pub use planner::{explain, plan};
+pub use sharing::ElasticDemand;

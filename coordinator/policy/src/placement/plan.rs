@@ -5,9 +5,11 @@ use std::{
     fmt,
 };
 
-use helixflow_model::{Bytes, Epoch, Fence, GpuId, NodeId, ReplicaId, Requirements, SchedulingState, Zone};
+use helixflow_model::{
+    Bytes, Epoch, Fence, GpuId, MilliCelsius, ModelId, NodeId, ReplicaId, Requirements, SchedulingState, Zone,
+};
 
-use super::{Obstacle, ShardFailure};
+use super::{ElasticDemand, Obstacle, ShardFailure};
 use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
@@ -33,6 +35,10 @@ pub struct PlacementInputs {
     pub gpu_heat: BTreeMap<NodeId, BTreeMap<GpuId, Heat>>,
     /// The GPUs that ready shards run on.
     pub running_on: BTreeMap<(Fence, NodeId), Vec<GpuId>>,
+    /// The demand for the deployments with autoscaling, except during their rollouts.
+    pub demand: BTreeMap<ModelId, ElasticDemand>,
+    /// The thermal headroom of the shards of those deployments.
+    pub headroom: BTreeMap<(Fence, NodeId), MilliCelsius>,
 }
 
 impl PlacementInputs {
@@ -58,6 +64,10 @@ pub struct PlacementPlan {
     pub moves: Vec<Move>,
     /// The models that still have too few serving replicas after these moves.
     pub shortfalls: Vec<Shortfall>,
+    /// The models among those that will get GPUs once other models have had their turn.
+    pub awaiting_turn: BTreeSet<ModelId>,
+    /// The replicas of autoscaling that are to finish their requests before they are removed, by their models.
+    pub draining: BTreeMap<ModelId, BTreeSet<ReplicaId>>,
 }
 
 impl PlacementPlan {
@@ -209,4 +219,11 @@ pub enum ShortfallReason {
         "the maximum size of a plan or of the cluster is reached: a later plan places the rest if the cluster permits it"
     )]
     Limit,
+}
+
+impl ShortfallReason {
+    /// Whether other replicas take the room.
+    pub const fn is_scarcity(&self) -> bool {
+        matches!(self, Self::NoFurtherNode | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. })
+    }
 }

@@ -12,6 +12,7 @@ use super::{
     demand::{Demand, DrainingReplica, Urgency},
     preemption::MAX_PREEMPTIONS,
     search::Search,
+    sharing::Turns,
 };
 use crate::state::{ClusterState, MAX_MOVES, MAX_REPLICAS, ModelKey, Move, MoveReason, Replica, Shard};
 
@@ -74,6 +75,7 @@ pub(super) struct Planner<'a> {
     pub(super) replicas: usize,
     /// Why the last attempt to place a model failed.
     pub(super) unplaced: BTreeMap<&'a ModelKey, ShortfallReason>,
+    pub(super) turns: Turns,
 }
 
 impl<'a> Planner<'a> {
@@ -92,13 +94,14 @@ impl<'a> Planner<'a> {
             moves: Vec::new(),
             replicas: state.replicas().len(),
             unplaced: BTreeMap::new(),
+            turns: Turns::default(),
         }
     }
 
     fn demands(&self, conflicts: &GpuConflicts) -> Vec<Demand<'a>> {
         let mut demands: BTreeMap<&ModelKey, Demand<'a>> = BTreeMap::new();
         for (key, spec) in self.state.models() {
-            demands.insert(key, Demand::of(self.state, key, spec));
+            demands.insert(key, Demand::of(self.state, self.capacity.observed, key, spec));
         }
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };
@@ -162,17 +165,29 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Removes replicas above the target: unhealthy ones first, then those that are not ready yet, then those on the
-    /// fullest nodes, then the newest.
+    /// Removes replicas above the target: unhealthy ones first, then those that are not ready yet, then with autoscaling
+    /// those that drain, the least used and the hottest ones, then those on the fullest nodes, then the newest.
     fn remove_surplus(&mut self, demand: &mut Demand<'a>) {
+        let mut draining = Vec::new();
         while demand.remaining() > demand.target() as usize && self.moves.len() < MAX_MOVES {
             let unhealthy = demand.unhealthy.pop_last().map(|(id, (replica, _))| (id, replica));
-            let Some((id, replica)) = unhealthy.or_else(|| self.take_most_expendable(demand)) else { return };
+            let Some((id, replica)) = unhealthy.or_else(|| self.take_most_expendable(demand)) else { break };
+            if unhealthy.is_none() && !self.drain(demand, id, replica) {
+                self.capacity.release(id, replica);
+                draining.push((id, replica));
+                continue;
+            }
             self.capacity.release(id, replica);
             self.replicas = self.replicas.saturating_sub(1);
             let fence = Fence { replica: id, generation: replica.generation };
             let reason = MoveReason::AboveTarget { target: demand.target() };
             self.moves.push(Move::RemoveReplica { fence, reason });
+        }
+        // They were left out only so that each further choice sees the result of the earlier ones.
+        for (id, replica) in draining {
+            self.capacity.restore(id, replica);
+            demand.healthy.insert(id, replica);
+            demand.serving += 1;
         }
     }
 
@@ -184,7 +199,16 @@ impl<'a> Planner<'a> {
         }
         let shards = self.capacity.shards_by_place(demand.key);
         let expendability = |(id, replica): &(&ReplicaId, &&'a Replica)| {
-            (!self.is_ready(**id, replica), self.capacity.crowding(&shards, replica), **id)
+            let unused = demand
+                .elastic
+                .map(|elastic| self.capacity.dispensability(&shards, (elastic, demand.min), **id, replica));
+            (
+                !self.is_ready(**id, replica),
+                self.state.is_scaling_away(&demand.key.id, **id),
+                unused,
+                self.capacity.crowding(&shards, replica),
+                **id,
+            )
         };
         let id = demand.healthy.iter().max_by_key(expendability).map(|(id, _)| *id)?;
         demand.serving = demand.serving.saturating_sub(1);
@@ -274,7 +298,8 @@ impl<'a> Planner<'a> {
 
     fn into_plan(self, demands: &[Demand<'a>]) -> PlacementPlan {
         let shortfalls = demands.iter().filter_map(|demand| self.shortfall(demand)).collect();
-        PlacementPlan { based_on: self.state.epoch(), moves: self.moves, shortfalls }
+        let Turns { awaiting: awaiting_turn, draining, .. } = self.turns;
+        PlacementPlan { based_on: self.state.epoch(), moves: self.moves, shortfalls, awaiting_turn, draining }
     }
 
     fn blocked(&mut self, demand: &Demand<'a>) -> Option<BlockedModel> {

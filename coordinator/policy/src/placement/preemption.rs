@@ -1,13 +1,16 @@
 //! Preemption: removes replicas to make room for one that cannot be placed.
 //!
-//! A model displaces models of a lower priority. The new version of a rollout displaces only its own old versions, and no more of
-//! their replicas than may be unavailable. No replica is removed unless the other one is placed in the same plan.
+//! A model displaces models of a lower priority, and shares with autoscaled ones of its own. The new version of a rollout displaces only
+//! its own old versions, and no more of their replicas than may be unavailable. No replica is removed unless the other one is
+//! placed in the same plan.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use helixflow_model::{Fence, NodeId, ReplicaId};
 
-use super::{demand::Demand, planner::Planner, search::Search};
+use super::{demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss};
 use crate::rollout::Availability;
 use crate::state::{MAX_MOVES, MAX_REPLICAS, Move, MoveReason, Replica, RolloutPhase};
 
@@ -18,15 +21,15 @@ const MAX_VICTIMS: usize = 128;
 
 /// A replica that could be removed.
 #[derive(Clone, Copy)]
-struct Victim<'a> {
-    /// Victims of a lower tier go first: by priority, and then the only replica of a model last.
-    tier: (i32, bool),
+pub(super) struct Victim<'a> {
+    /// Victims of a lower tier go first: by priority, and then by what their model loses.
+    pub(super) tier: (i32, ReplicaLoss),
     /// The index of its demand.
-    demand: usize,
-    id: ReplicaId,
-    replica: &'a Replica,
+    pub(super) demand: usize,
+    pub(super) id: ReplicaId,
+    pub(super) replica: &'a Replica,
     /// Whether it counts against the limit of a rollout.
-    is_limited: bool,
+    pub(super) is_limited: bool,
 }
 
 /// The replicas that a model may displace.
@@ -54,11 +57,16 @@ impl<'a> Planner<'a> {
             let chosen = self
                 .victims(demands, index)
                 .and_then(|victims| Some((self.choose(&demands[index], &victims)?, victims.reason)));
+            let chosen = chosen.filter(|(victims, _)| self.take_turn(demands, &demands[index], victims));
             let Some((chosen, reason)) = chosen else {
                 hopeless.insert(index);
                 continue;
             };
             for Victim { demand, id, replica, .. } in chosen {
+                let [share, other] = [&demands[demand], &demands[index]].map(|one| (one.serving, one.need()));
+                let is_shared =
+                    reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
+                let reason = if is_shared { MoveReason::Yielded { share, other } } else { reason };
                 self.capacity.release(id, replica);
                 self.replicas = self.replicas.saturating_sub(1);
                 demands[demand].healthy.remove(&id);
@@ -78,7 +86,7 @@ impl<'a> Planner<'a> {
         let own = &demands[index];
         // A version that cannot start would displace one replica after another.
         let has_failed = self.capacity.observed.failures.iter().any(|failure| failure.model == *own.key);
-        if has_failed && self.ready_count(own) == 0 {
+        if (has_failed && self.ready_count(own) == 0) || own.serving >= own.need() {
             return None;
         }
         let deployment = self.state.deployments().get(&own.key.id);
@@ -108,7 +116,9 @@ impl<'a> Planner<'a> {
                 return None;
             }
         }
-        let candidates = self.candidates(demands, false, |other| other.priority < own.priority);
+        let mut candidates = self.candidates(demands, false, |other| other.priority < own.priority);
+        candidates.extend(self.shared_replicas(demands, own));
+        candidates.sort_by_key(|victim| victim.tier);
         Some(Victims { candidates, limit: 0, reason: MoveReason::Preempted })
     }
 
@@ -135,10 +145,13 @@ impl<'a> Planner<'a> {
                 .filter(|(_, replica)| self.capacity.observed.has_reported(replica));
             candidates.extend(known.map(|(id, replica)| {
                 let is_limited = is_rollout && self.is_ready(*id, replica);
-                let tier = if is_rollout {
-                    (i32::from(is_limited), false)
-                } else {
-                    (demand.priority, Some(id) == oldest)
+                let tier = match demand.elastic {
+                    _ if is_rollout => (i32::from(is_limited), ReplicaLoss::Share),
+                    _ if Some(id) != oldest => (demand.priority, ReplicaLoss::Share),
+                    Some(elastic) if elastic.need == 0 => {
+                        (demand.priority, ReplicaLoss::Idle(Reverse(elastic.idle)))
+                    }
+                    _ => (demand.priority, ReplicaLoss::Turn(Duration::MAX)),
                 };
                 Victim { tier, demand: index, id: *id, replica, is_limited }
             }));

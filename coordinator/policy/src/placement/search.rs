@@ -1,11 +1,11 @@
 //! The search for the nodes and the GPUs of one new replica.
 
-use std::{cell::OnceCell, collections::BTreeMap};
+use std::{cell::OnceCell, cmp::Reverse, collections::BTreeMap};
 
-use helixflow_model::{Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region};
+use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region};
 
 use super::{
-    Obstacle, ShortfallReason,
+    ElasticDemand, Obstacle, ShortfallReason,
     capacity::{FreeCapacity, NodeCapacity, ShardsByPlace},
     gpu_needs::GpuNeeds,
     gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
@@ -23,6 +23,8 @@ struct Rank {
     is_unsteady: bool,
     /// Whether the model failed recently on other GPUs of the node.
     has_failed: bool,
+    /// The demand that the replica would get in the node's region.
+    demand: Reverse<usize>,
     /// Shards of the model in the node's region, and in its zone.
     around: (usize, usize),
     has_replica: bool,
@@ -56,6 +58,8 @@ pub(super) struct Search<'a> {
     spec: &'a ModelSpec,
     settings: &'a VersionSettings,
     shards: ShardsByPlace,
+    /// The demand, if the replica follows it. Those of the minimum of autoscaling are spread like fixed ones.
+    demand: Option<&'a ElasticDemand>,
     /// By the index of the node.
     presence: Vec<Presence>,
     /// By the index of the inventory.
@@ -83,7 +87,13 @@ impl<'a> Search<'a> {
         }
         let (settings, shards) = (capacity.state.version_settings(key), capacity.shards_by_place(key));
         let needs = vec![OnceCell::new(); capacity.inventories.len()];
-        Self { capacity, key, spec, settings, shards, presence, needs }
+        let has_minimum = |limits: Autoscaling| capacity.holders(key).len() >= limits.min as usize;
+        let demand = capacity
+            .observed
+            .demand
+            .get(&key.id)
+            .filter(|_| capacity.state.autoscaling(&key.id).is_some_and(has_minimum));
+        Self { capacity, key, spec, settings, shards, demand, presence, needs }
     }
 
     /// The shards of a new replica: a single one on the best node, or several if no node has enough memory for all layers. The error
@@ -150,6 +160,7 @@ impl<'a> Search<'a> {
         Rank {
             is_unsteady: node.is_unsteady,
             has_failed: presence.failures > 0,
+            demand: self.demand_at(node),
             around: self.shards.around(node),
             has_replica: replicas > 0,
             interconnect: choice.interconnect,
@@ -160,6 +171,10 @@ impl<'a> Search<'a> {
             lacks_file: !presence.has_file,
             load: node.load_with(self.spec.memory),
         }
+    }
+
+    fn demand_at(&self, node: &NodeCapacity<'_>) -> Reverse<usize> {
+        Reverse(self.demand.map_or(0, |demand| self.shards.demand_per_shard(demand, node, 1)))
     }
 
     /// The GPUs that a live node would give a whole replica, or what keeps the node from taking one.
@@ -244,8 +259,12 @@ impl<'a> Search<'a> {
                 let needs = GpuNeeds::of_part(inventory, self.spec, memory.of(shard.layers));
                 shard.gpus = self.choose_gpus(index, &needs).ok()?.claim;
             }
-            let (in_region, in_zone) = self.shards.around(self.capacity.node(shards.first()?.node)?);
-            Some(((shards.len(), in_region, zone.is_none(), zone.map_or(0, |_| in_zone)), shards))
+            let head = self.capacity.node(shards.first()?.node)?;
+            let (in_region, in_zone) = self.shards.around(head);
+            Some((
+                (shards.len(), self.demand_at(head), in_region, zone.is_none(), zone.map_or(0, |_| in_zone)),
+                shards,
+            ))
         });
         splits.min_by_key(|(rank, _)| *rank).map(|(_, shards)| shards)
     }

@@ -89,7 +89,13 @@ impl RoutingTable {
             state.models().keys().map(|key| (key, Draft::of(state, key))).collect();
         let mut known = BTreeSet::new();
         for (id, replica) in state.replicas() {
-            in_state.entry(&replica.model).or_default().add(availability(state, reports, *id, replica));
+            let availability = match availability(state, reports, *id, replica) {
+                ReplicaAvailability::Ready(_) if state.is_scaling_away(&replica.model.id, *id) => {
+                    ReplicaAvailability::Draining
+                }
+                other => other,
+            };
+            in_state.entry(&replica.model).or_default().add(availability);
             known.insert(*id);
         }
         let mut drafts: BTreeMap<ModelKey, Draft<'_>> =

@@ -123,7 +123,7 @@ impl ClusterState {
         let old_replicas = others.map(|(_, spec)| spec.replicas).max().unwrap_or(0);
         let is_needed = deployment.spec.replicas > 0
             && (old_replicas > 0 || deployment.rollout.is_some_and(is_finishing));
-        deployment.scaling.is_yielding = false;
+        deployment.scaling.draining.clear();
         let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
         if self.versions(name).first().is_none_or(|(newest, _)| **newest != target)
@@ -224,7 +224,7 @@ impl ClusterState {
         if std::mem::replace(&mut deployment.spec.replicas, replicas) == replicas && was_fixed {
             return Ok(CommandOutcome::Unchanged);
         }
-        deployment.scaling.is_yielding = false;
+        deployment.scaling.draining.clear();
         deployment
             .spec
             .check_limits()

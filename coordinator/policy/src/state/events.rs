@@ -227,8 +227,15 @@ impl ClusterState {
             );
             return Some(ClusterEvent::of_model("ModelAutoscaled", name, message));
         }
-        (record.is_yielding && !before.scaling.is_yielding)
-            .then(|| ClusterEvent::of_model("ModelYielding", name, reason.clone()))
+        let draining: Vec<String> =
+            record.draining.difference(&before.scaling.draining).map(ToString::to_string).collect();
+        let message = format!("draining {} to make room for another model", draining.join(", "));
+        (!draining.is_empty() && record.draining.len() + *replicas as usize > self.replicas_of(name))
+            .then(|| ClusterEvent::of_model("ReplicaDraining", name, message))
+    }
+
+    fn replicas_of(&self, name: &ModelId) -> usize {
+        self.replicas.values().filter(|replica| replica.model.id == *name).count()
     }
 
     /// Only a change of phase is an event: the steps within a phase show as replicas that are placed and removed.

@@ -1,17 +1,22 @@
 //! The replicated part of autoscaling: the leader's decisions, and what the next leader needs to know.
 
-use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId};
+use std::collections::BTreeSet;
+
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_REASON_BYTES, ModelKey};
+use super::{
+    ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_REASON_BYTES, MAX_REPLICAS, ModelKey,
+};
 
 /// The autoscaler's record of a deployment, beside its number of replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingRecord {
     /// The measured time from placing a replica until it is ready, in milliseconds.
     pub start_time_ms: Option<u32>,
-    /// Whether the last replica is to make room for another model. Gateways hold new requests, so that the running ones can end.
-    pub is_yielding: bool,
+    /// The replicas that get no new requests, and are removed once their running ones have ended. Streams could move instead, but
+    /// an attached engine may not repeat their tokens, and a last replica has no successor.
+    pub draining: BTreeSet<ReplicaId>,
 }
 
 /// A decision of the autoscaler.
@@ -44,6 +49,11 @@ impl ClusterState {
         self.deployments.get(id)?.spec.autoscaling
     }
 
+    /// Whether the autoscaler drains a replica of a model.
+    pub fn is_scaling_away(&self, id: &ModelId, replica: ReplicaId) -> bool {
+        self.deployments.get(id).is_some_and(|deployment| deployment.scaling.draining.contains(&replica))
+    }
+
     /// Leaves [`Deployment::changed`] as it is, so that an admin's concurrent change is not refused.
     pub(super) fn autoscale(
         &mut self,
@@ -56,14 +66,17 @@ impl ClusterState {
         let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));
         let (mut deployment, limits) =
             known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
-        if limits.clamp(*replicas) != *replicas || reason.len() > MAX_REASON_BYTES {
+        if limits.clamp(*replicas) != *replicas
+            || reason.len() > MAX_REASON_BYTES
+            || record.draining.len() > MAX_REPLICAS
+        {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
-        if (deployment.spec.replicas, deployment.scaling) == (*replicas, *record) {
+        if (deployment.spec.replicas, &deployment.scaling) == (*replicas, record) {
             return Ok(CommandOutcome::Unchanged);
         }
         self.scale_version(ModelKey { id: name.clone(), version: deployment.version.clone() }, *replicas)?;
-        (deployment.spec.replicas, deployment.scaling) = (*replicas, *record);
+        (deployment.spec.replicas, deployment.scaling) = (*replicas, record.clone());
         self.deployments.insert_mut(name.clone(), deployment);
         Ok(CommandOutcome::Applied)
     }

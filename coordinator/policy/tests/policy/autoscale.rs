@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use helixflow_model::LoadReport;
-use helixflow_policy::autoscale::{Autoscaler, Observation, Scaling, ScalingReason, ScalingRule};
+use helixflow_model::{Autoscaling, LoadReport};
+use helixflow_policy::autoscale::{Autoscaler, Observation, Scaling, ScalingReason};
 use proptest::prelude::*;
 
 const SEQUENCES: u32 = 16;
@@ -12,7 +12,8 @@ const START_SECONDS: u32 = 30;
 const SECOND: Duration = Duration::from_secs(1);
 const STEPS_PER_SECOND: u32 = 5;
 /// Requests generate 200 tokens on average, so a replica with a full batch serves two a second.
-const RULE: ScalingRule = ScalingRule { min: 0, max: 40, queue_time: None, time_per_token: None };
+const RULE: Autoscaling =
+    Autoscaling { min: 0, max: 40, queue_time_ms: None, time_per_token_ms: None, scale_down_delay_s: None };
 
 fn seconds_per_token(batch: u32) -> f64 {
     f64::from(20_000 + 1250 * batch) / 1e6
@@ -43,7 +44,7 @@ impl Replica {
 }
 
 struct Fleet {
-    rule: ScalingRule,
+    rule: Autoscaling,
     autoscaler: Autoscaler,
     random: u64,
     now: u32,
@@ -58,7 +59,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn new(rule: ScalingRule, replicas: u32, seed: u64) -> Self {
+    fn new(rule: Autoscaling, replicas: u32, seed: u64) -> Self {
         Self {
             rule,
             autoscaler: Autoscaler::default(),
@@ -129,6 +130,7 @@ impl Fleet {
                 loads: &loads,
                 finished,
                 held: u32::try_from(self.queue.len()).unwrap_or(u32::MAX),
+                is_in_use: false,
                 start_time: SECOND * START_SECONDS,
             };
             if let Some(change) = self.autoscaler.decide(&self.rule, &seen) {
@@ -150,7 +152,7 @@ impl Fleet {
     }
 
     /// A fleet that has served a rate for ten minutes, with its counts reset.
-    fn settled(rule: ScalingRule, rate: f64, seed: u64) -> Self {
+    fn settled(rule: Autoscaling, rate: f64, seed: u64) -> Self {
         let mut fleet = Self::new(rule, 1, seed);
         fleet.run(600, rate);
         (fleet.admitted, fleet.late, fleet.changes) = (0, 0, Vec::new());
@@ -197,16 +199,16 @@ fn replicas_are_ready_before_a_rising_load_needs_them() {
 
 #[test]
 fn latency_targets_change_the_number_of_replicas() {
-    let size = |queue_time, time_per_token| {
-        Fleet::settled(ScalingRule { queue_time, time_per_token, ..RULE }, 9.0, 1).size()
+    let size = |queue_time_ms, time_per_token_ms| {
+        Fleet::settled(Autoscaling { queue_time_ms, time_per_token_ms, ..RULE }, 9.0, 1).size()
     };
     let usual = size(None, None);
-    assert!(size(Some(SECOND * 30), None) < usual);
+    assert!(size(Some(30_000), None) < usual);
     // 25 ms allow batches of four, with 0.8 requests a second.
-    let quick = size(None, Some(Duration::from_millis(25)));
+    let quick = size(None, Some(25));
     assert!((12..=20).contains(&quick), "{quick}");
     // No number of replicas reaches 1 ms.
-    assert!(size(None, Some(Duration::from_millis(1))) <= usual + 1);
+    assert!(size(None, Some(1)) <= usual + 1);
 }
 
 #[test]
@@ -242,6 +244,39 @@ fn a_new_leader_keeps_the_replicas_until_it_knows_the_demand() {
     assert!(fleet.size() <= 2, "{:?}", fleet.changes);
 }
 
+/// Returns the replicas after a minute in which one replica has had this load, and has finished two requests a second.
+fn replicas_for(load: LoadReport) -> (u32, String) {
+    let (mut autoscaler, mut replicas) = (Autoscaler::default(), 1);
+    for _ in 0..60 {
+        let seen = Observation {
+            elapsed: SECOND,
+            replicas,
+            loads: &[load],
+            finished: 2,
+            held: 0,
+            is_in_use: true,
+            start_time: SECOND,
+        };
+        replicas = autoscaler.decide(&RULE, &seen).map_or(replicas, |change| change.replicas);
+    }
+    (replicas, autoscaler.need().map(|need| need.to_string()).unwrap_or_default())
+}
+
+#[test]
+fn a_full_kv_cache_limits_the_batch_and_an_engine_without_tokens_is_measured_in_requests() {
+    let load = LoadReport {
+        active: 8,
+        busy_milli: 8000,
+        sequences: 256,
+        millitokens_per_second: 400_000,
+        ..Default::default()
+    };
+    assert_eq!(replicas_for(load).0, 1);
+    assert_eq!(replicas_for(LoadReport { kv_pages_free: 1, kv_pages_total: 100, ..load }).0, 2);
+    let (replicas, reason) = replicas_for(LoadReport { sequences: 8, millitokens_per_second: 0, ..load });
+    assert!(replicas == 2 && reason.starts_with("2 requests/s and 0 waiting"), "{replicas}: {reason}");
+}
+
 fn any_load() -> impl Strategy<Value = LoadReport> {
     let count = || prop_oneof![0..40u32, any::<u32>()];
     let speed = prop_oneof![0..1_000_000u64, any::<u64>()];
@@ -261,15 +296,15 @@ proptest! {
     #[test]
     fn any_reports_keep_the_limits_and_never_stop_a_model_with_requests(
         (min, extra, mut replicas) in (0..3u32, 1..9u32, 0..15u32),
-        target in proptest::option::of((0..3000u64).prop_map(Duration::from_millis)),
+        target in proptest::option::of(1..3000u32),
         rounds in proptest::collection::vec(
             (0..400_000u64, proptest::collection::vec(any_load(), 0..4), 0..50u64, 0..3u32, 0..2000u64), 1..30),
     ) {
-        let rule = ScalingRule { min, max: min + extra, queue_time: target, time_per_token: target };
+        let rule = Autoscaling { min, max: min + extra, queue_time_ms: target, time_per_token_ms: target, scale_down_delay_s: target };
         let mut autoscaler = Autoscaler::default();
         for (elapsed, loads, finished, held, start) in rounds {
             let (elapsed, start_time) = (Duration::from_millis(elapsed), Duration::from_secs(start));
-            let seen = Observation { elapsed, replicas, loads: &loads, finished, held, start_time };
+            let seen = Observation { elapsed, replicas, loads: &loads, finished, held, is_in_use: false, start_time };
             if let Some(change) = autoscaler.decide(&rule, &seen) {
                 prop_assert_ne!(change.replicas, replicas);
                 prop_assert!(!change.reason.to_string().contains("NaN"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, FeatureLevel, ModelSource, ModelSpec};
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, FeatureLevel, ModelSource, ModelSpec, ReplicaId};
 use helixflow_policy::check::check;
 use helixflow_policy::deployment_setup::{check_names, name_version};
 use helixflow_policy::state::{
@@ -108,7 +108,7 @@ fn autoscaled(version: &str, min: u32, max: u32) -> DeploymentSpec {
 
 fn autoscale(state: &ClusterState, name: &str, replicas: u32) -> Command {
     let expected = state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed);
-    let record = ScalingRecord { start_time_ms: Some(replicas), is_yielding: replicas == 1 };
+    let record = ScalingRecord { start_time_ms: Some(replicas), draining: [ReplicaId(1)].into() };
     Command::Autoscale {
         name: model(name),
         expected,

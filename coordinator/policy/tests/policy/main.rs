@@ -31,6 +31,8 @@ mod rollout_fleet;
 mod rollouts;
 mod route;
 mod route_heat;
+mod scaling;
+mod scaling_fleet;
 mod sessions;
 mod settings;
 mod stream_keys;

@@ -1,0 +1,175 @@
+//! The leader's observations of the deployments with autoscaling: soft state, which starts empty after an election.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use helixflow_model::{CoordinatorId, Fence, MilliCelsius, ModelId, NodeReport, ShardReport};
+
+use super::tracker::{Sample, Tracker};
+use crate::placement::{PlacementInputs, PlacementPlan, Shortfall};
+use crate::state::{ClusterState, Command, Replica};
+
+/// A gateway that has not reported for this long holds no requests.
+const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// The requests for one model at one gateway.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GatewayDemand {
+    /// The requests that have arrived since the previous report.
+    pub arrived: u64,
+    /// The requests that wait until a replica is ready.
+    pub held: u32,
+    /// How long the first of those has waited.
+    pub longest_wait: Duration,
+}
+
+/// The requests at one gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DemandReport {
+    /// The gateway's coordinator.
+    pub coordinator: CoordinatorId,
+    /// Models without requests are absent.
+    pub models: BTreeMap<ModelId, GatewayDemand>,
+}
+
+/// Observes all deployments with autoscaling. Each round calls [`Self::observe`], plans placement, and calls [`Self::steps`]. Times
+/// count from an origin that the caller chooses once.
+#[derive(Clone, Debug, Default)]
+pub struct ScalingMonitor {
+    trackers: BTreeMap<ModelId, Tracker>,
+    /// The latest report of each gateway with its time, and with the arrivals that no round has counted yet.
+    gateways: BTreeMap<CoordinatorId, (Duration, BTreeMap<ModelId, GatewayDemand>)>,
+}
+
+impl ScalingMonitor {
+    /// Records the report of a gateway.
+    pub fn record(&mut self, DemandReport { coordinator, mut models }: DemandReport, now: Duration) {
+        let (_, earlier) = self.gateways.remove(&coordinator).unwrap_or_default();
+        for (name, GatewayDemand { arrived, .. }) in
+            earlier.into_iter().filter(|(_, known)| known.arrived > 0)
+        {
+            let demand = models.entry(name).or_default();
+            demand.arrived = demand.arrived.saturating_add(arrived);
+        }
+        self.gateways.insert(coordinator, (now, models));
+    }
+
+    /// Measures the demand, and adds it to the inputs of placement. A deployment is left alone during its rollout.
+    pub fn observe<'r>(
+        &mut self,
+        state: &ClusterState,
+        inputs: &mut PlacementInputs,
+        reports: impl Iterator<Item = &'r NodeReport>,
+        now: Duration,
+    ) {
+        let scaled = || {
+            state
+                .deployments()
+                .iter()
+                .filter(|(_, one)| one.spec.autoscaling.is_some() && one.rollout.is_none())
+        };
+        let mut samples: BTreeMap<&ModelId, Sample<'_>> =
+            scaled().map(|(name, _)| (name, Sample::default())).collect();
+        self.take_requests(state, &mut samples, now);
+        if !samples.is_empty() {
+            add_replicas(state, inputs, reports, &mut samples);
+        }
+        let mut known = std::mem::take(&mut self.trackers);
+        for ((name, deployment), sample) in scaled().zip(samples.into_values()) {
+            let tracker = known.remove(name).filter(|tracker| tracker.changed == deployment.changed);
+            let mut tracker = tracker.unwrap_or_else(|| Tracker::new(deployment, &sample, now));
+            inputs.demand.insert(name.clone(), tracker.observe(deployment, &sample, now));
+            self.trackers.insert(name.clone(), tracker);
+        }
+    }
+
+    fn take_requests(
+        &mut self,
+        state: &ClusterState,
+        samples: &mut BTreeMap<&ModelId, Sample<'_>>,
+        now: Duration,
+    ) {
+        self.gateways.retain(|_, (at, _)| now.saturating_sub(*at) < REPORT_LIFETIME);
+        for (id, (at, models)) in &mut self.gateways {
+            let Some(coordinator) = state.coordinators().get(id) else { continue };
+            for (name, demand) in models {
+                let arrived = std::mem::take(&mut demand.arrived);
+                let Some(sample) = samples.get_mut(name) else { continue };
+                sample.arrivals.extend((arrived > 0).then(|| (coordinator.region.clone(), arrived)));
+                sample.held = sample.held.saturating_add(demand.held);
+                let waited = demand.longest_wait.saturating_add(now.saturating_sub(*at));
+                sample.waited = sample.waited.max((demand.held > 0).then_some(waited));
+            }
+        }
+    }
+
+    /// Returns the commands that scale deployments. `plan` was made from the same state and from the inputs of the last observation.
+    pub fn steps(&mut self, state: &ClusterState, plan: &PlacementPlan, now: Duration) -> Vec<Command> {
+        let is_waiting = |shortfall: &&Shortfall| {
+            shortfall.reason.is_scarcity()
+                && self.trackers.get(&shortfall.model.id).is_some_and(Tracker::has_held_requests)
+        };
+        let waiting: Vec<&ModelId> =
+            plan.shortfalls.iter().filter(is_waiting).map(|one| &one.model.id).collect();
+        let step = |(name, tracker): (&ModelId, &mut Tracker)| {
+            let (deployment, others_wait) =
+                (state.deployments().get(name)?, waiting.iter().any(|other| *other != name));
+            let step = tracker.step(name, deployment, plan, others_wait, now)?;
+            Some(Command::Autoscale { name: name.clone(), expected: deployment.changed, step })
+        };
+        self.trackers.iter_mut().filter_map(step).collect()
+    }
+
+    /// Returns why models cannot start, so that their requests need not wait.
+    pub fn errors(&self) -> BTreeMap<ModelId, String> {
+        self.trackers
+            .iter()
+            .filter_map(|(name, tracker)| Some((name.clone(), tracker.error.clone()?)))
+            .collect()
+    }
+
+    /// Describes the replicas and the demand of each deployment in a sentence.
+    pub fn describe(&self, state: &ClusterState) -> Vec<String> {
+        let describe = |(name, tracker): (&ModelId, &Tracker)| {
+            Some(format!("{name} {}", tracker.describe(state.deployments().get(name)?)))
+        };
+        self.trackers.iter().filter_map(describe).collect()
+    }
+}
+
+/// Adds the replicas to the samples, and their thermal headroom to the inputs.
+fn add_replicas<'r>(
+    state: &ClusterState,
+    inputs: &mut PlacementInputs,
+    reports: impl Iterator<Item = &'r NodeReport>,
+    samples: &mut BTreeMap<&ModelId, Sample<'r>>,
+) {
+    for (id, replica) in state.replicas() {
+        let Some(sample) = samples.get_mut(&replica.model.id) else { continue };
+        let fence = Fence { replica: *id, generation: replica.generation };
+        sample.placed.insert(fence, inputs.is_serving(*id, replica));
+    }
+    for failure in &inputs.failures {
+        let is_current = state
+            .deployments()
+            .get(&failure.model.id)
+            .is_some_and(|known| known.version == failure.model.version);
+        if let Some(sample) = samples.get_mut(&failure.model.id).filter(|_| is_current) {
+            sample.failures += 1;
+        }
+    }
+    for report in reports.filter(|report| inputs.live.contains(&report.node)) {
+        for shard in &report.replicas {
+            let Some(sample) = samples.get_mut(&shard.model) else { continue };
+            let head = state.replicas().get(&shard.fence.replica).and_then(Replica::head);
+            sample.add(shard, head.is_none_or(|head| head == report.node));
+            inputs.headroom.extend(headroom(report, shard).map(|least| ((shard.fence, report.node), least)));
+        }
+    }
+}
+
+/// Returns the least headroom of a shard's GPUs; of all GPUs for a shard that names none.
+fn headroom(report: &NodeReport, shard: &ShardReport) -> Option<MilliCelsius> {
+    let gpus = report.gpus.iter().filter(|gpu| shard.gpus.is_empty() || shard.gpus.contains(&gpu.info.gpu));
+    gpus.filter_map(|gpu| gpu.assessment.headroom).min()
+}

@@ -1,0 +1,272 @@
+//! The observations of one deployment: its requests, its start time, its turn on scarce GPUs, and why it cannot start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use helixflow_model::{Epoch, Fence, LoadReport, ModelId, Region, ReplicaId, ShardPhase, ShardReport};
+
+use super::{Autoscaler, Observation, Scaling, real, whole};
+use crate::placement::{ElasticDemand, PlacementPlan, Shortfall};
+use crate::state::{Deployment, ScalingRecord, ScalingStep};
+
+/// The assumed start time until one is measured.
+const DEFAULT_START_TIME: Duration = Duration::from_secs(60);
+/// A model keeps its last replica for its start time, within this range, so that GPUs spend about as long serving as loading.
+const TURN_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(120)];
+/// A model without requests for this long does not need its last replica.
+const MIN_IDLE: Duration = Duration::from_secs(5);
+/// The time in which every gateway learns that a replica drains, and the replica reports the requests that were on their way.
+const MIN_DRAIN: Duration = Duration::from_secs(2);
+/// Streams that take longer fail over.
+const MAX_DRAIN: Duration = Duration::from_secs(300);
+/// An obstacle is reported to clients once it has lasted this long: a new leader has yet to hear from the nodes.
+const MIN_BLOCKED: Duration = Duration::from_secs(3);
+/// After this many failed replicas, requests do not wait for the next attempt.
+const MAX_FAILURES: u32 = 2;
+/// The time constant of the demand in each region, in seconds.
+const REGION_PERIOD: f64 = 120.0;
+
+/// What nodes and gateways report of a deployment in one round.
+#[derive(Debug, Default)]
+pub(super) struct Sample<'a> {
+    /// The replicas in the state, and whether each is ready.
+    pub(super) placed: BTreeMap<Fence, bool>,
+    /// The number of recent failures.
+    pub(super) failures: u32,
+    pub(super) arrivals: Vec<(Region, u64)>,
+    pub(super) held: u32,
+    pub(super) waited: Option<Duration>,
+    loads: Vec<LoadReport>,
+    /// The replicas that have requests.
+    busy: BTreeSet<ReplicaId>,
+    /// The requests that each replica has finished.
+    finished: BTreeMap<Fence, u64>,
+    is_loading: bool,
+    /// The error of a failed replica.
+    failure: Option<&'a str>,
+}
+
+impl<'a> Sample<'a> {
+    /// Only the first shard of a replica receives requests.
+    pub(super) fn add(&mut self, shard: &'a ShardReport, is_head: bool) {
+        match shard.phase {
+            ShardPhase::Ready | ShardPhase::Draining if is_head => {
+                self.loads.push(shard.load);
+                self.busy
+                    .extend((shard.load.active > 0 || shard.load.queued > 0).then_some(shard.fence.replica));
+                self.finished
+                    .insert(shard.fence, shard.requests.succeeded.saturating_add(shard.requests.failed));
+            }
+            ShardPhase::Ready | ShardPhase::Draining => {}
+            ShardPhase::Fetching | ShardPhase::Loading => self.is_loading = true,
+            ShardPhase::Failed => self.failure = Some(&shard.detail),
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.placed.values().any(|is_ready| *is_ready)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tracker {
+    /// The change of the deployment that the observations belong to.
+    pub(super) changed: Epoch,
+    /// Why the model cannot start.
+    pub(super) error: Option<String>,
+    autoscaler: Autoscaler,
+    began: Duration,
+    observed: Duration,
+    last_request: Option<Duration>,
+    finished: BTreeMap<Fence, u64>,
+    /// When each replica was placed; `None` once it is ready, or if it was placed before the observations began.
+    starting: BTreeMap<Fence, Option<Duration>>,
+    start_time: Option<Duration>,
+    ready_since: Option<Duration>,
+    draining_since: BTreeMap<ReplicaId, Duration>,
+    blocked_since: Option<Duration>,
+    regions: BTreeMap<Region, f64>,
+    failures: u32,
+    last_failure: Option<String>,
+    has_failed_replica: bool,
+    /// The results of the last observation.
+    demand: ElasticDemand,
+    decision: Option<Scaling>,
+}
+
+impl Tracker {
+    pub(super) fn new(deployment: &Deployment, sample: &Sample<'_>, now: Duration) -> Self {
+        Self {
+            changed: deployment.changed,
+            began: now,
+            observed: now,
+            starting: sample.placed.keys().map(|fence| (*fence, None)).collect(),
+            start_time: deployment.scaling.start_time_ms.map(|millis| Duration::from_millis(millis.into())),
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn has_held_requests(&self) -> bool {
+        self.demand.waited.is_some()
+    }
+
+    /// Decides on the number of replicas, and returns the demand for placement.
+    pub(super) fn observe(
+        &mut self,
+        deployment: &Deployment,
+        sample: &Sample<'_>,
+        now: Duration,
+    ) -> ElasticDemand {
+        let (rule, replicas) = (deployment.spec.autoscaling.unwrap_or_default(), deployment.spec.replicas);
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.observed, now));
+        let finished = self.count_requests(sample, elapsed);
+        let has_requests =
+            finished > 0 || sample.held > 0 || !sample.busy.is_empty() || !sample.arrivals.is_empty();
+        self.last_request = has_requests.then_some(now).or(self.last_request);
+        self.follow_replicas(sample, now);
+
+        let start_time = self.start_time.unwrap_or(DEFAULT_START_TIME);
+        let is_in_use = has_requests || (sample.is_loading && !sample.is_ready());
+        let seen = Observation {
+            elapsed,
+            replicas,
+            loads: &sample.loads,
+            finished,
+            held: sample.held,
+            is_in_use,
+            start_time,
+        };
+        self.decision = self.autoscaler.decide(&rule, &seen);
+
+        let is_active = self.last_request.is_some_and(|at| now.saturating_sub(at) < MIN_IDLE);
+        let need = self
+            .autoscaler
+            .need()
+            .map_or(if is_active { replicas.max(1) } else { 0 }, |need| whole(need.replicas));
+        let [shortest, longest] = TURN_RANGE;
+        let turn_ends =
+            self.ready_since.map_or(Duration::MAX, |since| since + start_time.clamp(shortest, longest));
+        self.demand = ElasticDemand {
+            need: rule.clamp(if need > 1 || is_active { need } else { 0 }),
+            waited: sample.waited,
+            idle: now.saturating_sub(self.last_request.unwrap_or(self.began)),
+            turn_ends,
+            has_had_turn: now >= turn_ends,
+            drained: self.drained(deployment, sample, now),
+            regions: self
+                .regions
+                .iter()
+                .map(|(region, weight)| (region.clone(), whole(weight * 1000.0)))
+                .collect(),
+        };
+        self.demand.clone()
+    }
+
+    fn drained(
+        &mut self,
+        deployment: &Deployment,
+        sample: &Sample<'_>,
+        now: Duration,
+    ) -> BTreeSet<ReplicaId> {
+        let since = |id: &ReplicaId| (*id, self.draining_since.get(id).copied().unwrap_or(now));
+        self.draining_since = deployment.scaling.draining.iter().map(since).collect();
+        let is_drained = |(id, since): &(&ReplicaId, &Duration)| {
+            now.saturating_sub(**since) >= if sample.busy.contains(id) { MAX_DRAIN } else { MIN_DRAIN }
+        };
+        self.draining_since.iter().filter(is_drained).map(|(id, _)| *id).collect()
+    }
+
+    /// Adds the arrivals to their regions, and returns the number of requests that have finished since the last round.
+    fn count_requests(&mut self, sample: &Sample<'_>, elapsed: Duration) -> u64 {
+        self.regions.retain(|_, weight| {
+            *weight *= REGION_PERIOD / (REGION_PERIOD + elapsed.as_secs_f64());
+            *weight > 0.001
+        });
+        for (region, arrived) in &sample.arrivals {
+            *self.regions.entry(region.clone()).or_default() += real(*arrived);
+        }
+        let before = std::mem::replace(&mut self.finished, sample.finished.clone());
+        let growth = |(fence, count): (&Fence, &u64)| Some(count.saturating_sub(*before.get(fence)?));
+        sample.finished.iter().filter_map(growth).fold(0, u64::saturating_add)
+    }
+
+    fn follow_replicas(&mut self, sample: &Sample<'_>, now: Duration) {
+        self.starting.retain(|fence, _| sample.placed.contains_key(fence));
+        for (fence, is_ready) in &sample.placed {
+            let placed_at = self.starting.entry(*fence).or_insert(Some(now));
+            self.start_time =
+                placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)).or(self.start_time);
+        }
+        self.ready_since = sample.is_ready().then(|| self.ready_since.unwrap_or(now));
+        let earlier = self.last_failure.take().filter(|_| sample.failures > 0);
+        self.last_failure = sample.failure.map(str::to_owned).or(earlier);
+        (self.failures, self.has_failed_replica) = (sample.failures, sample.failure.is_some());
+    }
+
+    /// Returns the change of the deployment, if there is one. With `others_wait`, another model's requests wait for GPUs.
+    pub(super) fn step(
+        &mut self,
+        name: &ModelId,
+        deployment: &Deployment,
+        plan: &PlacementPlan,
+        others_wait: bool,
+        now: Duration,
+    ) -> Option<ScalingStep> {
+        let shortfall = plan.shortfalls.iter().find(|shortfall| shortfall.model.id == *name);
+        self.find_error(shortfall.filter(|_| !plan.awaiting_turn.contains(name)), now);
+        let decided = self.decision.map(|Scaling { replicas, reason }| (replicas, reason.to_string()));
+        let limits = deployment.spec.autoscaling?;
+        let given_up = shortfall.and_then(|shortfall| self.give_up(shortfall, others_wait));
+        let given_up = given_up.filter(|(replicas, _)| limits.clamp(*replicas) == *replicas);
+        let (replicas, reason) = given_up.or(decided).unwrap_or((deployment.spec.replicas, String::new()));
+        let start_time_ms = self.start_time.map(|time| u32::try_from(time.as_millis()).unwrap_or(u32::MAX));
+        let record =
+            ScalingRecord { start_time_ms, draining: plan.draining.get(name).cloned().unwrap_or_default() };
+        ((replicas, &record) != (deployment.spec.replicas, &deployment.scaling)).then_some(ScalingStep {
+            replicas,
+            record,
+            reason,
+        })
+    }
+
+    /// Returns fewer replicas if the missing ones are not worth waiting for.
+    fn give_up(&self, shortfall: &Shortfall, others_wait: bool) -> Option<(u32, String)> {
+        let (placed, need) = (shortfall.desired.saturating_sub(shortfall.missing), self.demand.need);
+        if self.has_failed_replica && others_wait {
+            return Some((placed, "a replica has failed, and another model waits for its GPUs".to_owned()));
+        }
+        let reason = || format!("the model needs {need}, and there is no room for a spare replica");
+        (shortfall.reason.is_scarcity() && need <= placed && !self.has_failed_replica)
+            .then(|| (placed, reason()))
+    }
+
+    fn find_error(&mut self, shortfall: Option<&Shortfall>, now: Duration) {
+        let blocked = shortfall.filter(|shortfall| shortfall.missing >= shortfall.desired);
+        self.blocked_since = blocked.map(|_| self.blocked_since.unwrap_or(now));
+        let lasting = blocked
+            .filter(|_| self.blocked_since.is_some_and(|since| now.saturating_sub(since) >= MIN_BLOCKED));
+        let is_hopeless = lasting.is_some() || self.failures >= MAX_FAILURES;
+        let error =
+            self.last_failure.clone().or_else(|| lasting.map(|shortfall| shortfall.reason.to_string()));
+        self.error = error.filter(|_| is_hopeless && self.ready_since.is_none());
+    }
+
+    pub(super) fn describe(&self, deployment: &Deployment) -> String {
+        let (limits, replicas) = (deployment.spec.autoscaling.unwrap_or_default(), deployment.spec.replicas);
+        let demand = match (self.demand.waited, self.autoscaler.need()) {
+            (Some(time), _) => format!("requests have waited for a replica for {} s", time.as_secs()),
+            _ if self.demand.idle >= MIN_IDLE => {
+                format!("it has had no request for {} s", self.demand.idle.as_secs())
+            }
+            (None, Some(need)) => need.to_string(),
+            (None, None) => "its speed is not measured yet".to_owned(),
+        };
+        let start = self.start_time.map(|time| format!("; a replica starts in {:.1} s", time.as_secs_f64()));
+        format!(
+            "has {replicas} of {} to {} replicas: {demand}{}",
+            limits.min,
+            limits.max,
+            start.unwrap_or_default()
+        )
+    }
+}
