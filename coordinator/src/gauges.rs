@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 pub(crate) use self::help::HELP;
 use crate::reconcile::LastPlan;
-use helixflow_gateway::RoutingView;
 use helixflow_gateway::telemetry::NodeReports;
+use helixflow_gateway::{RoutingView, WakeQueue};
 use helixflow_raft::{RaftRole, RaftStatus};
 
 /// The values of the label `health`: those of `helixflow status`, and `retired` for a lost node that an operator has drained.
@@ -38,6 +38,7 @@ const REGION_STATUSES: [RegionStatus; 5] = [
 #[derive(Clone)]
 pub(crate) struct Gauges {
     pub(crate) routing: RoutingView,
+    pub(crate) wake_queue: Arc<WakeQueue>,
     pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
     pub(crate) planned: watch::Receiver<Option<LastPlan>>,
     /// The time without a report after which a node counts as silent.
@@ -64,6 +65,8 @@ impl Gauges {
                 let requests: u32 =
                     table.ready(id).map(|ready| in_flight(ready.fence.replica).requests).sum();
                 gauge!("helixflow_gateway_active_requests", "model" => id.to_string()).set(requests);
+                gauge!("helixflow_gateway_held_requests", "model" => id.to_string())
+                    .set(self.wake_queue.held(id) as f64);
             }
         });
         // The last plan has its shortfalls only as sentences, so the rare plan that has any is made again.

@@ -33,7 +33,7 @@ use helixflow_raft::Handle;
 use helixflow_records::Recorder;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -54,7 +54,7 @@ use crate::offload::Offloaded;
 use crate::operations::{self, LogRelay, StorageMonitor};
 use crate::ports::Addresses;
 use crate::quotas::QuotaLedger;
-use crate::reconcile::{LastPlan, Reconciler};
+use crate::reconcile::{MAX_DEMAND_REPORTS, Reconciler};
 use crate::records::{Audited, Auditor};
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
@@ -258,10 +258,12 @@ impl Tasks {
         self.run_until_stopped(telemetry::forget_removed(telemetry.clone(), self.raft.state()));
         let random = Arc::clone(&self.env.random);
         let (liveness, is_reporter) = self.exchange_digests(&telemetry);
-        let (last_plan, planned) = watch::channel(None);
+        let ((last_plan, planned), (to_leader, demand)) =
+            (watch::channel(None), mpsc::channel(MAX_DEMAND_REPORTS));
         let reconciler = Reconciler {
             raft: self.raft.clone(),
             reports: telemetry.watch(),
+            demand,
             is_reporter,
             liveness: liveness.clone(),
             others: Others { env: self.env.clone(), hello: Hello::new(self.config.cluster.clone()) },
@@ -273,18 +275,31 @@ impl Tasks {
         let stores = self.open_stores()?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
+        let plan = LeaderPlan::new(
+            self.raft.clone(),
+            planned.clone(),
+            to_leader,
+            &self.env,
+            self.config.cluster.clone(),
+        );
+        self.run_until_stopped(cluster::report_demand(plan.clone(), gateway.wake_queue()));
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let routes = self.add_record_routes(members, &auditor, stores, threads);
-        let (other_routes, cluster) =
-            self.add_operator_routes(routes, &telemetry, planned.clone(), trust, &auditor);
+        let (other_routes, cluster) = self.add_operator_routes(routes, &telemetry, plan, trust, &auditor);
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
         }
         let (lease, started) = (self.config.timings.node_lease, Instant::now());
-        let gauges =
-            Gauges { routing: gateway.routing(), reports: telemetry.watch(), planned, lease, started };
+        let gauges = Gauges {
+            routing: gateway.routing(),
+            wake_queue: gateway.wake_queue(),
+            reports: telemetry.watch(),
+            planned,
+            lease,
+            started,
+        };
         let views = (gauges, gateway.requests());
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
@@ -423,12 +438,10 @@ impl Tasks {
         &mut self,
         routes: Routes,
         telemetry: &Telemetry,
-        planned: watch::Receiver<Option<LastPlan>>,
+        leader_plan: LeaderPlan,
         trust: watch::Receiver<TrustUpdate>,
         auditor: &Arc<Auditor>,
     ) -> (Routes, Routes) {
-        let name = self.config.cluster.clone();
-        let leader_plan = LeaderPlan::new(self.raft.clone(), planned, &self.env, name);
         let operations = self.operations_service();
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),

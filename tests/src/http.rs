@@ -23,7 +23,7 @@ pub fn get(address: &str, path: &str) -> Result<(u16, String)> {
 /// # Errors
 /// As [`get`].
 pub fn put_json(address: &str, path: &str, json: &str) -> Result<(u16, String)> {
-    send_json("PUT", address, path, json)
+    send(address, json_request("PUT", address, path, json))
 }
 
 /// Sends `POST http://address/path` with this JSON and returns the status code and the body.
@@ -31,7 +31,15 @@ pub fn put_json(address: &str, path: &str, json: &str) -> Result<(u16, String)> 
 /// # Errors
 /// As [`get`].
 pub fn post_json(address: &str, path: &str, json: &str) -> Result<(u16, String)> {
-    send_json("POST", address, path, json)
+    post_json_within(TIMEOUT, address, path, json)
+}
+
+/// Like [`post_json`], for a request that may wait until its model has started.
+///
+/// # Errors
+/// As [`get`].
+pub fn post_json_within(limit: Duration, address: &str, path: &str, json: &str) -> Result<(u16, String)> {
+    send_within(limit, address, json_request("POST", address, path, json).as_bytes())
 }
 
 /// Whether a port accepts connections.
@@ -58,14 +66,18 @@ pub fn post_form(address: &str, path: &str, fields: &[(&str, &[u8])]) -> Result<
     send(address, [head.into_bytes(), body].concat())
 }
 
-fn send_json(method: &str, address: &str, path: &str, json: &str) -> Result<(u16, String)> {
+fn json_request(method: &str, address: &str, path: &str, json: &str) -> String {
     let head = "Content-Type: application/json\r\nContent-Length";
     let length = json.len();
-    send(address, format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n{head}: {length}\r\n\r\n{json}"))
+    format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n{head}: {length}\r\n\r\n{json}")
 }
 
 fn send(address: &str, request: impl AsRef<[u8]>) -> Result<(u16, String)> {
-    let (head, body) = exchange_bytes(address, request.as_ref())?;
+    send_within(TIMEOUT, address, request.as_ref())
+}
+
+fn send_within(limit: Duration, address: &str, request: &[u8]) -> Result<(u16, String)> {
+    let (head, body) = exchange_bytes(limit, address, request)?;
     let code = head.split(' ').nth(1).context("no status line")?.parse().context("no status code")?;
     Ok((code, body))
 }
@@ -75,12 +87,12 @@ fn send(address: &str, request: impl AsRef<[u8]>) -> Result<(u16, String)> {
 /// # Errors
 /// As [`get`].
 pub fn exchange(address: &str, request: &str) -> Result<(String, String)> {
-    exchange_bytes(address, request.as_bytes())
+    exchange_bytes(TIMEOUT, address, request.as_bytes())
 }
 
-fn exchange_bytes(address: &str, request: &[u8]) -> Result<(String, String)> {
+fn exchange_bytes(limit: Duration, address: &str, request: &[u8]) -> Result<(String, String)> {
     let mut stream = TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(limit))?;
     // With HTTP/1.0 the body is not chunked and the server closes the connection after it.
     // A server may refuse a request before it has read all of it.
     let sent = stream.write_all(request);

@@ -37,6 +37,7 @@ use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use super::upstream::MAX_STREAMS;
 use super::usage::{RequestUsage, usage_id};
+use super::wake::WakeQueue;
 use crate::quotas::{Admission, Arrival, Quotas};
 use crate::request_error::RequestError;
 
@@ -77,7 +78,8 @@ pub(super) struct Dispatch {
     pub(super) images: Arc<ImageLoader>,
     /// How long a request may wait for its first token.
     pub(super) queue_timeout: Option<Duration>,
-    stop: CancellationToken,
+    pub(super) wake_queue: Arc<WakeQueue>,
+    pub(super) stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
 }
@@ -117,6 +119,7 @@ impl Dispatch {
             cache: None,
             images: Arc::default(),
             queue_timeout: None,
+            wake_queue: Arc::default(),
             stop,
             thread: 0,
         }

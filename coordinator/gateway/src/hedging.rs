@@ -14,7 +14,7 @@ use helixflow_policy::routing::{
 use helixflow_proto::context::{CallContext, Priority};
 use helixflow_proto::error::Reason;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use super::channels::NodeChannel;
@@ -38,6 +38,8 @@ const HEDGE_DELAY_FOR_PREPARATION: Duration = Duration::from_secs(3);
 const MIN_FAILURE_TIME: Duration = Duration::from_secs(1);
 /// A request is refused if the queue takes this many times as long as its deadline leaves.
 const QUEUE_MARGIN: u32 = 3;
+/// A held request whose replica is full tries again after this time, or up to twice as long.
+const FULL_QUEUE_PAUSE_MS: u64 = 250;
 /// Deadlines are sent in whole milliseconds, so the node may see one pass earlier by this much.
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(1);
 
@@ -111,8 +113,59 @@ where
         Self { tried: Mutex::new(replicas.to_vec()), ..self }
     }
 
-    /// Calls replicas until one accepts the request.
+    /// Calls replicas until one accepts the request. With autoscaling, it waits for a replica if there is none.
     pub(super) async fn run(&self) -> Result<T, RequestError> {
+        if self.dispatch.current.load().wakes(self.target) {
+            // Boxed, because the future of every request would have room for it.
+            return Box::pin(self.run_or_hold()).await;
+        }
+        self.try_replicas().await
+    }
+
+    async fn run_or_hold(&self) -> Result<T, RequestError> {
+        let (Dispatch { current, wake_queue, random, stop, .. }, model) = (self.dispatch, &self.target.model);
+        if self.tried.lock().is_empty() {
+            wake_queue.count_arrival(model);
+        }
+        let has_no_replica = || current.load().table.ready(model).next().is_none();
+        let mut held = None;
+        loop {
+            let (replaced, had_no_replica) = (current.replaced(), has_no_replica());
+            let error = match self.try_replicas().await {
+                Err(error) if is_retryable(&error) && current.load().wakes(self.target) => error,
+                outcome => return outcome,
+            };
+            // All held requests reach the first replica at once, and those that do not fit keep their place.
+            let is_full = held.is_some() && error.reason == Reason::QueueFull;
+            if !is_full && !had_no_replica && !has_no_replica() {
+                return Err(error);
+            }
+            let place = match &held {
+                Some(place) => place,
+                None => {
+                    self.record(|| {
+                        Step::Told("the model has no ready replica: waiting until one has started".to_owned())
+                    });
+                    held.insert(wake_queue.hold(model, &self.context.tenant)?)
+                }
+            };
+            let next_try = async {
+                if is_full {
+                    sleep(Duration::from_millis(
+                        FULL_QUEUE_PAUSE_MS + random.next_u64() % FULL_QUEUE_PAUSE_MS,
+                    ))
+                    .await;
+                } else {
+                    replaced.await;
+                }
+            };
+            place.wait(next_try, self.context, stop).await?;
+            self.tried.lock().clear();
+            self.attempts.store(0, Relaxed);
+        }
+    }
+
+    async fn try_replicas(&self) -> Result<T, RequestError> {
         let mut refusal: Option<RequestError> = None;
         while self.attempts.load(Relaxed) < MAX_ATTEMPTS {
             let replaced = self.dispatch.current.replaced();
@@ -230,7 +283,7 @@ where
 
     /// Tries other replicas while the first call waits.
     fn hedge(&self) -> BoxFuture<'_, Result<T, RequestError>> {
-        Box::pin(self.run())
+        Box::pin(self.try_replicas())
     }
 
     /// Returns what a silent replica answers, or what the others do.

@@ -70,6 +70,12 @@ impl Inference {
         self.dispatch.generate(request, Transcript::new(choices), arrival).await
     }
 
+    /// Whether a request may have to wait until its model has started.
+    pub(super) fn may_wake(&self, model: &ModelName, context: &CallContext) -> bool {
+        let snapshot = self.dispatch.current.load();
+        model.resolve(&snapshot, &context.tenant).is_ok_and(|target| snapshot.wakes(&target))
+    }
+
     /// Returns the model of a prompt, and loads its images.
     async fn resolve(
         &self,

@@ -17,6 +17,7 @@
 //! stored_responses            the responses that `previous_response_id` refers to
 //! model_name                  resolves an id or an alias to a model
 //! quotas                      admits a request within the rate limits of its tenant
+//! wake                        holds requests until their model has started
 //! telemetry                   the latest report of each node
 //! request_log                 what was decided for the latest requests
 //! meter, usage, footprint     a request's metrics, its record, and its regions and energy
@@ -89,6 +90,7 @@ mod transcription;
 mod unread_body;
 mod upstream;
 mod usage;
+mod wake;
 mod when_woken;
 mod working_replica;
 
@@ -146,6 +148,7 @@ pub use server::WINDOW;
 pub use snapshot::RoutingView;
 pub use upstream::MAX_THREADS;
 pub use usage::{permitted_regions, shorten};
+pub use wake::WakeQueue;
 
 /// The connections that one thread accepts.
 type Connections = BoxStream<'static, io::Result<Connection>>;
@@ -244,6 +247,11 @@ impl Gateway {
     /// Returns a view of the routing table.
     pub fn routing(&self) -> RoutingView {
         RoutingView::of(&self.current)
+    }
+
+    /// Returns its requests for the models with autoscaling.
+    pub fn wake_queue(&self) -> Arc<WakeQueue> {
+        Arc::clone(&self.dispatch.wake_queue)
     }
 
     /// Returns the requests that it serves.

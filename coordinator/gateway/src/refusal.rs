@@ -1,6 +1,6 @@
 //! Client-facing request errors, and which of them can be retried on another replica.
 
-use helixflow_model::NodeId;
+use helixflow_model::{ModelId, NodeId};
 use helixflow_policy::routing::NoReplica;
 use helixflow_proto::error::{Reason, status};
 use tonic::{Code, Status};
@@ -29,6 +29,14 @@ pub(super) fn no_replica(why: &NoReplica) -> RequestError {
         | NoReplica::AllTried { .. } => Reason::NoReplica,
     };
     RequestError::new(reason, why.to_string())
+}
+
+/// Returns the error of a request for a model whose fixed number of replicas is 0.
+pub(super) fn scaled_to_zero(model: &ModelId) -> RequestError {
+    let text = format!(
+        "model {model} is scaled to 0 replicas: `helixflow model scale {model} 1` starts it, and with `--min 0 --max 1` requests do"
+    );
+    RequestError::new(Reason::NoReplica, text)
 }
 
 /// Returns the error of a request whose node does not answer, or whose stream broke off.
@@ -97,8 +105,6 @@ pub(super) fn most_specific(one: RequestError, other: RequestError) -> RequestEr
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::ModelId;
-
     use super::*;
 
     #[test]

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::channels::{Channels, NodeChannel, RegionGateways};
 use super::circuit_breaker::CircuitBreaker;
+use super::client_request::Target;
 use super::footprint::Footprint;
 use super::refusal;
 use super::upstream::Upstream;
@@ -241,9 +242,29 @@ impl Snapshot {
         self.state.identity().map_or(0, |identity| identity.incarnation.0)
     }
 
-    /// Whether requests can be answered: this coordinator belongs to a cluster and a ready replica has reported lately.
+    /// Whether requests can be answered: this coordinator belongs to a cluster, and a ready replica has reported lately or a
+    /// request would start one.
     pub(super) fn is_ready(&self) -> bool {
-        self.incarnation() > 0 && self.table.candidates().any(|candidate| candidate.age <= MAX_REPORT_AGE)
+        let may_sleep = |model| self.state.autoscaling(model).is_some_and(|limits| limits.min == 0);
+        self.incarnation() > 0
+            && (self.table.candidates().any(|candidate| candidate.age <= MAX_REPORT_AGE)
+                || self.state.deployments().keys().any(may_sleep))
+    }
+
+    /// Whether a request waits for a replica if there is none.
+    pub(super) fn wakes(&self, target: &Target) -> bool {
+        self.wakes_version(&target.model, target.version.as_deref())
+    }
+
+    fn wakes_version(&self, model: &ModelId, version: Option<&str>) -> bool {
+        let deployment = self.state.deployments().get(model).filter(|known| known.spec.autoscaling.is_some());
+        deployment.is_some_and(|known| version.is_none_or(|version| version == known.version))
+    }
+
+    /// Whether a version has a ready replica, or a request would wait for one.
+    pub(super) fn accepts_requests(&self, served: &ServedVersion<'_>) -> bool {
+        served.ready > 0
+            || (served.failure.is_none() && self.wakes_version(served.model, Some(served.version)))
     }
 
     /// Returns every version of the models that a tenant may use.
@@ -331,7 +352,11 @@ impl Snapshot {
 
     /// Returns the error of a request that no replica can take.
     pub(super) fn no_replica_error(&self, why: &NoReplica) -> RequestError {
-        self.without_cluster_error().unwrap_or_else(|| refusal::no_replica(why))
+        let is_stopped = |model| self.state.versions(model).iter().all(|(_, spec)| spec.replicas == 0);
+        self.without_cluster_error().unwrap_or_else(|| match why {
+            NoReplica::NoneReady { model } if is_stopped(model) => refusal::scaled_to_zero(model),
+            _ => refusal::no_replica(why),
+        })
     }
 
     /// Returns the error of every request while this coordinator belongs to no cluster.

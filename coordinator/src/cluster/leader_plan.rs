@@ -1,12 +1,14 @@
 //! Access to the leader's placement plan from any coordinator: what the last plan could not place, and a dry run of given
 //! changes. Only the leader plans, so the other coordinators ask it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_env::{Env, Network};
 use helixflow_model::{ClusterId, CoordinatorId};
+use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::placement::{BlockedModel, PlacementInputs, explain};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome};
 use helixflow_proto::context::{CallContext, attach};
@@ -19,13 +21,13 @@ use helixflow_proto::v1::{
     PlanResponse, ReportDemandRequest, ReportDemandResponse,
 };
 use helixflow_raft::{Handle, RaftRole};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::changes;
 use super::writes::{deadline_within, refusal_status};
+use super::{changes, demand};
 use crate::reconcile::LastPlan;
 
 /// Time limit for the leader's answer: a connection and a call between far regions.
@@ -41,25 +43,27 @@ const MAX_EXPLAINED: usize = 16;
 pub(crate) struct LeaderPlan {
     pub(super) raft: Handle,
     last: watch::Receiver<Option<LastPlan>>,
+    demand: mpsc::Sender<DemandReport>,
     network: Arc<dyn Network>,
     hello: Hello,
 }
 
 /// Where the leader's plan is.
-enum Leader {
+pub(super) enum Leader {
     This,
     Other(CoordinatorId, Box<PlacementServiceClient<HelloClient<Channel>>>),
 }
 
 impl LeaderPlan {
-    /// `last` receives this coordinator's own plans.
+    /// `last` receives this coordinator's own plans, and `demand` leads to its reconcile loop.
     pub(crate) fn new(
         raft: Handle,
         last: watch::Receiver<Option<LastPlan>>,
+        demand: mpsc::Sender<DemandReport>,
         env: &Env,
         cluster: ClusterId,
     ) -> Self {
-        Self { raft, last, network: Arc::clone(&env.network), hello: Hello::new(cluster) }
+        Self { raft, last, demand, network: Arc::clone(&env.network), hello: Hello::new(cluster) }
     }
 
     /// Returns the shortfalls of the leader's last plan, or why they are unknown.
@@ -117,7 +121,20 @@ impl LeaderPlan {
         }
     }
 
-    fn leader(&self) -> Result<Leader, String> {
+    /// Passes a gateway's report to the reconcile loop, and returns why models of the report cannot start.
+    pub(super) fn receive_demand(&self, report: DemandReport) -> BTreeMap<String, String> {
+        let last = self.last.borrow();
+        let errors = last
+            .iter()
+            .flat_map(|last| &last.start_errors)
+            .filter(|(model, _)| report.models.contains_key(*model));
+        let errors = errors.map(|(model, error)| (model.to_string(), error.clone())).collect();
+        // If the loop is behind, the gateway's next report names its held requests again.
+        let _ = self.demand.try_send(report);
+        errors
+    }
+
+    pub(super) fn leader(&self) -> Result<Leader, String> {
         let raft = self.raft.status();
         let leader = raft.leader.ok_or("no leader is known: ask again after the election")?;
         if leader == raft.id {
@@ -143,16 +160,18 @@ impl LeaderPlan {
     }
 
     async fn plan_here(&self, commands: Vec<Command>, deadline: Instant) -> Result<PlanResponse, Status> {
-        let LastPlan { inputs, .. } =
+        let LastPlan { inputs, autoscaling, .. } =
             self.last(deadline).await.map_err(|error| status(Reason::NoQuorum, error))?;
         let mut state = ClusterState::clone(&self.raft.state().borrow());
+        // The figures describe the present deployments.
+        let autoscaling = if commands.is_empty() { autoscaling } else { Vec::new() };
         for command in commands {
             let next = state.epoch().0.saturating_add(1);
             if let CommandOutcome::Refused { reason } = state.apply(next, command) {
                 return Err(refusal_status(&reason));
             }
         }
-        Ok(response(&state, &inputs))
+        Ok(PlanResponse { autoscaling, ..response(&state, &inputs) })
     }
 
     fn check_leads(&self) -> Result<(), Status> {
@@ -197,10 +216,12 @@ impl PlacementService for LeaderPlan {
 
     async fn report_demand(
         &self,
-        _: Request<ReportDemandRequest>,
+        request: Request<ReportDemandRequest>,
     ) -> Result<Response<ReportDemandResponse>, Status> {
         self.check_leads()?;
-        Ok(Response::new(ReportDemandResponse::default()))
+        Ok(Response::new(ReportDemandResponse {
+            errors: self.receive_demand(demand::from_wire(request.into_inner())),
+        }))
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod backup;
 mod changes;
+mod demand;
 mod deployments;
 mod freshness;
 mod leader_plan;
@@ -20,6 +21,7 @@ mod warnings;
 mod watch;
 mod writes;
 
+pub(crate) use demand::report_demand;
 pub(crate) use deployments::Deployments;
 pub(crate) use leader_plan::LeaderPlan;
 pub(crate) use service::Service;

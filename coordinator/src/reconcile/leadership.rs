@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::CoordinatorId;
+use helixflow_policy::autoscale::{DemandReport, ScalingMonitor};
 use helixflow_policy::failover::{GroupView, VoterView, successor};
 use helixflow_raft::{GroupStatus, MembershipChange};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{ReplicatedLog, Round};
@@ -16,6 +18,8 @@ pub(super) struct Leadership {
     pub(super) id: CoordinatorId,
     /// When it began to lead.
     pub(super) began: Instant,
+    /// The observations for autoscaling, whose times count from `began`.
+    pub(super) scaling: ScalingMonitor,
     /// When it began to lead, or last tried to transfer leadership.
     settled: Instant,
     /// Whether the voters were in a joint configuration in the last round. If they still are, the next round finishes the
@@ -25,7 +29,14 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub(super) fn start(id: CoordinatorId, now: Instant) -> Self {
-        Self { id, began: now, settled: now, was_joint: false }
+        Self { id, began: now, scaling: ScalingMonitor::default(), settled: now, was_joint: false }
+    }
+
+    /// Records the reports of gateways that have arrived since the last round.
+    pub(super) fn record_demand(&mut self, reports: &mut mpsc::Receiver<DemandReport>, now: Instant) {
+        while let Ok(report) = reports.try_recv() {
+            self.scaling.record(report, now.saturating_duration_since(self.began));
+        }
     }
 
     /// Reads the status of the group once and makes the steps that are due.

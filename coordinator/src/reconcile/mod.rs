@@ -1,6 +1,6 @@
 //! The reconcile loop compares the desired state with what nodes report and proposes the changes that close the gap.
 //!
-//! The regional reporter judges the health of its region's nodes; the leader plans placement, advances rollouts and moves
+//! The regional reporter judges the health of its region's nodes; the leader plans placement, advances rollouts, scales deployments and moves
 //! leadership to the preferred region. Pure functions of `helixflow-policy` decide; this shell observes, proposes and logs. It runs where the
 //! reports arrive and not on Raft's runtime: a stall that delays reports delays the judge as well, and a judge whose round
 //! is late judges no node.
@@ -10,13 +10,15 @@ mod node_monitor;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use helixflow_env::Randomness;
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{RequestId, UnixMillis};
+use helixflow_model::{ModelId, RequestId, UnixMillis};
+use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::failover::{HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, judge, judge_regions};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, StreamSecret};
@@ -25,7 +27,7 @@ use helixflow_raft::{
     AppliedWrite, GroupStatus, Handle, MembershipChange, MembershipChangeError, ProposeError, RaftRole,
     RaftStatus,
 };
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
 
@@ -41,6 +43,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for all writes of a round together. Without it they would wait for the end of a slow election, and a round
 /// that late makes the judge start over: every dead node would be noticed a whole lease later.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most reports of gateways that wait for the next round.
+pub(crate) const MAX_DEMAND_REPORTS: usize = 1024;
 
 const _: () = assert!(
     MAX_INTERVAL.as_millis()
@@ -100,12 +105,18 @@ pub(crate) struct LastPlan {
     pub(crate) inputs: PlacementInputs,
     /// What it could not place, one sentence each.
     pub(crate) shortfalls: Vec<String>,
+    /// The replicas and the demand of each deployment with autoscaling, one sentence each.
+    pub(crate) autoscaling: Vec<String>,
+    /// Why such deployments cannot start.
+    pub(crate) start_errors: BTreeMap<ModelId, String>,
 }
 
 /// The reconcile loop.
 pub(crate) struct Reconciler<L> {
     pub(crate) raft: L,
     pub(crate) reports: watch::Receiver<Arc<NodeReports>>,
+    /// The requests at the gateways.
+    pub(crate) demand: mpsc::Receiver<DemandReport>,
     /// Whether this coordinator is the regional reporter.
     pub(crate) is_reporter: watch::Receiver<bool>,
     /// The contact with the other regions.
@@ -122,7 +133,7 @@ pub(crate) struct Reconciler<L> {
 
 impl<L: ReplicatedLog> Reconciler<L> {
     /// Runs rounds for as long as it is polled, whenever this coordinator leads or is the regional reporter.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let mut state = self.raft.state();
         let mut monitor: Option<NodeMonitor> = None;
         let mut leadership: Option<Leadership> = None;
@@ -135,7 +146,11 @@ impl<L: ReplicatedLog> Reconciler<L> {
             let state = Arc::clone(&state.borrow_and_update());
             let status = self.raft.status();
             let leads = status.role == RaftRole::Leader && state.identity().is_some();
-            if !leads {
+            if leads {
+                leadership
+                    .get_or_insert_with(|| Leadership::start(status.id, now))
+                    .record_demand(&mut self.demand, now);
+            } else {
                 leadership = None;
                 self.last_plan.send_if_modified(|last| last.take().is_some());
             }
@@ -174,9 +189,7 @@ impl<L: ReplicatedLog> Reconciler<L> {
                     u64::try_from(self.others.env.wall_clock.now_unix_ms()).unwrap_or_default(),
                 ),
             };
-            let leadership =
-                leads.then(|| leadership.get_or_insert_with(|| Leadership::start(status.id, now)));
-            round.run(&scope, monitor, leadership, &self.last_plan).instrument(span).await;
+            round.run(&scope, monitor, leadership.as_mut(), &self.last_plan).instrument(span).await;
         }
     }
 }
@@ -208,7 +221,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
         let Some(leadership) = leadership else { return };
         let are_regions_current = self.judge_regions(leadership).await;
         if is_health_current && are_regions_current {
-            self.place_replicas(monitor, last_plan).await;
+            self.place_replicas(monitor, leadership, last_plan).await;
         }
         if let Some(after) = self.state.due_stream_key() {
             self.propose(Command::AddStreamKey { secret: self.draw_secret(), after }).await;
@@ -260,14 +273,29 @@ impl<L: ReplicatedLog> Round<'_, L> {
         are_current
     }
 
-    /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts.
-    async fn place_replicas(&self, monitor: &mut NodeMonitor, last_plan: &watch::Sender<Option<LastPlan>>) {
-        let inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
+    /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts and of autoscaling.
+    async fn place_replicas(
+        &self,
+        monitor: &mut NodeMonitor,
+        leadership: &mut Leadership,
+        last_plan: &watch::Sender<Option<LastPlan>>,
+    ) {
+        let (led_for, scaling) =
+            (self.now.saturating_duration_since(leadership.began), &mut leadership.scaling);
+        let mut inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
+        scaling.observe(
+            self.state,
+            &mut inputs,
+            self.reports.iter().map(|(_, received)| received.report.as_ref()),
+            led_for,
+        );
         let plan = plan(self.state, &inputs);
         log_moves(&plan);
-        let steps = monitor.rollout_steps(self.state, (&inputs, &plan), self.reports, self.now);
+        let mut steps = monitor.rollout_steps(self.state, (&inputs, &plan), self.reports, self.now);
+        steps.extend(scaling.steps(self.state, &plan, led_for));
         let shortfalls = plan.shortfalls.iter().map(ToString::to_string).collect();
-        last_plan.send_replace(Some(LastPlan { inputs, shortfalls }));
+        let (autoscaling, start_errors) = (scaling.describe(self.state), scaling.errors());
+        last_plan.send_replace(Some(LastPlan { inputs, shortfalls, autoscaling, start_errors }));
         if let Some(command) = plan.into_command() {
             self.propose(command).await;
         }
@@ -305,6 +333,9 @@ fn log_step(command: &Command) {
     match command {
         Command::StepRollout { name, step, .. } => {
             tracing::info!(model = %name, phase = ?step.phase, versions = ?step.versions, "rollout advances");
+        }
+        Command::Autoscale { name, step, .. } if !step.reason.is_empty() => {
+            tracing::info!(model = %name, replicas = step.replicas, reason = step.reason, "model is scaled");
         }
         Command::RollBack { name, reason, .. } => {
             tracing::warn!(model = %name, reason, "rollout is rolled back");

@@ -18,7 +18,7 @@ use helixflow_raft::{
     AppliedWrite, GroupStatus, MembershipChange, MembershipChangeError, ProposeError, RaftRole, RaftStatus,
     WRITE_DEADLINE,
 };
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Reconciler, ReplicatedLog};
@@ -113,6 +113,7 @@ async fn is_detected_after_election(ignores_deadlines: bool) -> bool {
     let reconciler = Reconciler {
         raft: SlowElection { state: states.clone(), elected, ignores_deadlines },
         reports: telemetry.watch(),
+        demand: mpsc::channel(1).1,
         is_reporter: watch::channel(true).1,
         liveness: PeerLiveness::default(),
         others: Others {

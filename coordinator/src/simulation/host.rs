@@ -21,7 +21,7 @@ use helixflow_raft::simulation::{self, Bug, UnsyncedDisk, set_clock};
 use helixflow_raft::{Handle, LogSizes, RaftRole, RaftSetup, RaftStatus};
 use parking_lot::Mutex;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server as Port;
@@ -212,7 +212,7 @@ fn service(handle: &Handle, env: &Env) -> cluster::Service {
     cluster::Service::new(
         cluster_id(),
         Telemetry::default(),
-        cluster::LeaderPlan::new(handle.clone(), planned, env, cluster_id()),
+        cluster::LeaderPlan::new(handle.clone(), planned, mpsc::channel(1).0, env, cluster_id()),
         watch::channel(None).1,
         timings().node_lease,
         Arc::clone(&env.wall_clock),

@@ -65,6 +65,7 @@ mod reasoning_and_calls_are_parsed;
 mod records_survive_lost_databases;
 mod regions_are_lost_and_return;
 mod removed_coordinators_are_not_restarted;
+mod replicas_follow_the_demand;
 mod replicas_own_their_gpus;
 mod requests_and_actions_are_recorded;
 mod requests_go_on_without_leader_or_quorum;

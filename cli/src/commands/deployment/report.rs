@@ -84,3 +84,11 @@ pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
     );
     (status.rollout() != RolloutPhase::Unspecified).then_some(line)
 }
+
+/// Describes the autoscaling of a deployment; `None` if it has none.
+pub(crate) fn autoscaling_line(status: &DeploymentStatus) -> Option<String> {
+    let deployment = status.deployment.as_ref()?;
+    let (name, limits) = (&deployment.name, deployment.autoscaling?);
+    let state = if deployment.replicas() == 0 { ", and starts with its next request" } else { "" };
+    Some(format!("{name} scales between {} and {} replicas{state}", limits.min, limits.max))
+}

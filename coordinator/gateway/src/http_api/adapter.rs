@@ -40,9 +40,13 @@ impl Chat {
         let schema = chat::prepare(&mut input, ignored)?;
         let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
         let prompt = ClientPrompt { seed, schema, ..prompt };
-        let relay = inference.run(prompt, context).await?;
-        let quota_headers = relay.quota_headers().into_headers();
-        let deltas = deltas::events(relay);
+        let may_wake = is_stream && inference.may_wake(&prompt.model, context);
+        let (inference, context) = (inference.clone(), context.clone());
+        let request = async move {
+            let relay = inference.run(prompt, &context).await?;
+            Ok((relay.quota_headers().into_headers(), deltas::events(relay)))
+        };
+        let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;
         let response = if is_stream {
             events::respond(deltas, adapter)
         } else {

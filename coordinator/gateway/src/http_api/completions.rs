@@ -171,15 +171,23 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let choices = options.choices();
     let (prompts, echo) = request.into_prompts(options, &ignored)?;
-    let echoed = prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &context));
-    let echoed = try_join_all(echoed).await?;
-    let relays = try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
-    let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
-    let mut messages = join(relays, choices);
-    if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
-        let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
-        messages = messages.map(add).try_flatten().boxed();
-    }
+    let may_wake =
+        is_stream && prompts.first().is_some_and(|prompt| api.inference.may_wake(&prompt.model, &context));
+    let request = async move {
+        let echoed =
+            prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &context));
+        let echoed = try_join_all(echoed).await?;
+        let relays =
+            try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
+        let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
+        let mut messages = join(relays, choices);
+        if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
+            let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
+            messages = messages.map(add).try_flatten().boxed();
+        }
+        Ok((quota_headers, messages))
+    };
+    let (quota_headers, messages) = events::start(may_wake, Box::pin(request)).await?;
     let reply = if is_stream {
         events::respond(messages, CompletionEvents::new(stream_options.include_usage))
     } else {

@@ -3,19 +3,25 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::http::{HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures::{Stream, StreamExt, stream};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use helixflow_proto::error::Reason;
 use serde::Serialize;
 use serde_json::Value;
+use tokio::time::timeout;
+use tracing::Instrument;
 
 use super::error::ApiError;
 use crate::request_error::RequestError;
 
 /// The pause after which a comment shows that the connection lives: proxies close silent ones, mostly after a minute.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// How long the headers of a stream wait for its model to start. Until then, an error still gets its own status code.
+const HEADER_DELAY: Duration = Duration::from_secs(10);
 /// Asks proxies such as nginx to pass each event on at once.
 const NO_BUFFERING: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
@@ -32,6 +38,26 @@ pub(super) trait Convert<Item>: Send + 'static {
     /// Returns the last events of a stream that has failed.
     fn fail(&mut self, error: RequestError) -> Vec<Event> {
         vec![failure(error)]
+    }
+}
+
+/// The rate limit headers of a response, and its items.
+pub(super) type Started<Item> = (HeaderMap, BoxStream<'static, Result<Item, RequestError>>);
+
+/// Starts a request. With `may_wake`, a slow start continues within the stream, so that the client gets keep-alives meanwhile.
+pub(super) async fn start<Item: Send + 'static>(
+    may_wake: bool,
+    request: BoxFuture<'static, Result<Started<Item>, RequestError>>,
+) -> Result<Started<Item>, RequestError> {
+    if !may_wake {
+        return request.await;
+    }
+    let mut request = request.in_current_span();
+    match timeout(HEADER_DELAY, &mut request).await {
+        Ok(started) => started,
+        Err(_) => {
+            Ok((HeaderMap::new(), stream::once(request).map_ok(|(_, items)| items).try_flatten().boxed()))
+        }
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) fn ready(
     request: ModelReadyRequest,
 ) -> ModelReadyResponse {
     let served = find(snapshot, tenant, request.name, request.version).unwrap_or_default();
-    ModelReadyResponse { ready: served.iter().any(|version| version.ready > 0) }
+    ModelReadyResponse { ready: served.iter().any(|version| snapshot.accepts_requests(version)) }
 }
 
 pub(super) fn model(
@@ -77,14 +77,17 @@ pub(super) fn index(snapshot: &Snapshot, tenant: &TenantId, only_ready: bool) ->
     let entry = |served: ServedVersion<'_>| ModelIndex {
         name: served.model.to_string(),
         version: served.version.to_owned(),
-        state: if served.ready > 0 { "READY" } else { "UNAVAILABLE" }.to_owned(),
+        state: if snapshot.accepts_requests(&served) { "READY" } else { "UNAVAILABLE" }.to_owned(),
         reason: match served.failure {
-            _ if served.ready > 0 => String::new(),
+            _ if snapshot.accepts_requests(&served) => String::new(),
             failure => failure.unwrap_or("no replica is ready").to_owned(),
         },
     };
-    let models =
-        snapshot.served_to(tenant).filter(|served| !only_ready || served.ready > 0).map(entry).collect();
+    let models = snapshot
+        .served_to(tenant)
+        .filter(|served| !only_ready || snapshot.accepts_requests(served))
+        .map(entry)
+        .collect();
     RepositoryIndexResponse { models }
 }
 

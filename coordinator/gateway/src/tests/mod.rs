@@ -21,6 +21,7 @@ mod resume;
 mod slow_clients;
 mod transcriptions;
 mod usage;
+mod wake;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +63,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::{Layer, ServiceExt};
 
-use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference};
+use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference, WakeQueue};
 use crate::quotas::Quotas;
 use crate::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
@@ -79,6 +80,7 @@ struct TestGateway {
     telemetry: Telemetry,
     stop: CancellationToken,
     requests: ActiveRequests,
+    wake_queue: Arc<WakeQueue>,
     server: JoinHandle<()>,
     env: Env,
     address: String,
@@ -153,6 +155,7 @@ impl TestGateway {
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
         let (requests, http) = (gateway.requests(), http_router(&gateway, &env));
         let (address, server) = serve(&env, &gateway).await;
+        let wake_queue = gateway.wake_queue();
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
         Self {
@@ -161,6 +164,7 @@ impl TestGateway {
             telemetry,
             stop,
             requests,
+            wake_queue,
             server,
             env,
             address,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::real;
 
-/// The time constants in seconds. The shortest detects a burst, the middle one gives the rate, and the longest shows a trend.
+/// The time constants in seconds. The shortest detects a sudden change, the middle one gives the rate, and the longest shows a trend.
 const PERIODS: [f64; 3] = [8.0, 60.0, 240.0];
 /// A difference below this many standard deviations of a Poisson process is noise. The test is repeated in every round.
 const SIGNIFICANCE: f64 = 4.0;
@@ -44,6 +44,11 @@ impl Arrivals {
         }
     }
 
+    /// Leaves out the time until the next observation.
+    pub(super) const fn pause(&mut self) {
+        self.open = None;
+    }
+
     /// Returns the expected requests per second after `horizon`. A falling trend is not extrapolated.
     pub(super) fn forecast(&self, horizon: Duration) -> f64 {
         let [short, middle, long] = PERIODS;
@@ -51,10 +56,11 @@ impl Arrivals {
         let [burst, rate, past] =
             self.rates.map(|rate| (rate.numerator / rate.denominator.max(short)).max(0.0));
         let noise = (rate.max(1.0 / short) / (2.0 * short)).sqrt();
-        let level = if burst - rate > SIGNIFICANCE * noise { burst } else { rate };
+        let level = if (burst - rate).abs() > SIGNIFICANCE * noise { burst } else { rate };
         // An average lags a ramp by its period. After a step, the two shorter averages soon agree, and the trend ends.
         let slope =
             ((burst - rate) / (middle - short)).min(EARLY_TREND * (rate - past) / (long - middle)).max(0.0);
-        level.max(slope.mul_add(middle + horizon.as_secs_f64(), rate).min(2.0 * burst))
+        let trend = slope.mul_add(middle + horizon.as_secs_f64(), rate).min(2.0 * burst);
+        if slope > 0.0 { level.max(trend) } else { level }
     }
 }

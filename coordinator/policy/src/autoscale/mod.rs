@@ -28,6 +28,8 @@ const SPARE_START_TIMES: u32 = 4;
 const SPARE_TIME_RANGE: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(900)];
 /// The last replica stays longer than a spare one, because the next request would wait for the whole start.
 const IDLE_FACTOR: u32 = 3;
+/// Held requests show in the reports of gateways and of replicas for this long after they were released.
+const RELEASE_TIME: Duration = Duration::from_secs(2);
 /// A replica stays unless the others could serve this multiple of the need, so that a need near a whole number changes nothing.
 const HYSTERESIS: f64 = 1.1;
 
@@ -94,6 +96,7 @@ pub struct Autoscaler {
     arrivals: Arrivals,
     speed: Speed,
     last_request: Duration,
+    last_held: Option<Duration>,
     /// The last time at which each number of replicas was needed, within the time that spare replicas stay.
     needed_at: BTreeMap<u32, Duration>,
     need: Option<Need>,
@@ -108,7 +111,7 @@ impl Autoscaler {
     /// Records an observation, and returns the new number of replicas if it must change.
     pub fn decide(&mut self, rule: &Autoscaling, seen: &Observation<'_>) -> Option<Scaling> {
         let sum = |count: fn(&LoadReport) -> u32| seen.loads.iter().map(count).map(u64::from).sum::<u64>();
-        let waiting = sum(|load| load.queued) + u64::from(seen.held);
+        let waiting = sum(|load| load.queued).max(seen.held.into());
         let open = waiting + sum(|load| load.active);
         if self.now.is_zero() {
             self.needed_at.insert(seen.replicas, seen.elapsed);
@@ -117,9 +120,12 @@ impl Autoscaler {
         if open > 0 || seen.finished > 0 || seen.is_in_use {
             self.last_request = self.now;
         }
+        self.last_held = (seen.held > 0).then_some(self.now).or(self.last_held);
         if seen.loads.is_empty() {
             // Requests that wake a model count as its queue. Whether they keep coming shows once a replica serves them.
             self.arrivals = Arrivals::default();
+        } else if self.last_held.is_some_and(|at| self.now.saturating_sub(at) < RELEASE_TIME) {
+            self.arrivals.pause();
         } else {
             self.arrivals.record(seen.elapsed, seen.finished, open);
         }

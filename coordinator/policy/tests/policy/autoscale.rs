@@ -122,14 +122,18 @@ impl Fleet {
             let finished = (0..STEPS_PER_SECOND).map(|_| self.step(rate)).sum();
             self.now += 1;
             self.replicas.retain(|replica| !replica.is_draining || replica.active() > 0);
-            let loads: Vec<_> =
+            let mut loads: Vec<_> =
                 self.replicas.iter().filter(|it| it.ready_at <= self.now).map(Replica::load).collect();
+            let mut held = u32::try_from(self.queue.len()).unwrap_or(u32::MAX);
+            if let Some(first) = loads.first_mut() {
+                first.queued = std::mem::take(&mut held);
+            }
             let seen = Observation {
                 elapsed: SECOND,
                 replicas: self.size(),
                 loads: &loads,
                 finished,
-                held: u32::try_from(self.queue.len()).unwrap_or(u32::MAX),
+                held,
                 is_in_use: false,
                 start_time: SECOND * START_SECONDS,
             };
@@ -225,6 +229,26 @@ fn an_idle_model_stops_and_a_hundred_requests_wake_one_replica() {
     fleet.run(300, 0.0);
     assert_eq!(fleet.changes, [Scaling { replicas: 1, reason: ScalingReason::Wake { waiting: 100 } }]);
     assert!(fleet.queue.is_empty());
+}
+
+#[test]
+fn released_requests_that_both_gateway_and_replica_report_are_no_burst() {
+    let mut autoscaler = Fleet::settled(RULE, 0.5, 1).autoscaler;
+    let full =
+        [LoadReport { queued: 84, ..Replica { tokens_left: vec![1.0; 16], ..Replica::default() }.load() }];
+    let (idle, none) = ([LoadReport::default()], []);
+    for (loads, held) in [(&none[..], 100), (&idle, 100), (&full, 100), (&full, 0), (&full, 0), (&full, 0)] {
+        let seen = Observation {
+            elapsed: SECOND,
+            replicas: 1,
+            loads,
+            finished: 0,
+            held,
+            is_in_use: true,
+            start_time: SECOND,
+        };
+        assert_eq!(autoscaler.decide(&RULE, &seen), None);
+    }
 }
 
 #[test]

@@ -1,0 +1,204 @@
+//! Autoscaling with real processes: replicas come and go with the load, and requests wake models that take turns on few GPUs.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError, RwLock};
+use std::thread::{scope, sleep};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use helixflow_tests::cluster::{TestCluster, write_tiny_model};
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::{http, python, workspace_root};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+struct Fleet {
+    cluster: TestCluster,
+    model: String,
+    _folder: TempDir,
+}
+
+impl Fleet {
+    /// Starts one node with the engines `works` and `crashes`.
+    fn start(coordinators: u32, gpus: u32) -> Result<Self> {
+        let (folder, python) = (tempfile::tempdir()?, python()?);
+        let script = workspace_root().join("tests/scripts/stand_in_engine.py");
+        let engine = |name: &str, flag: &str| {
+            let command = json!([python, script, "{port}", folder.path(), "4", "vllm", flag]);
+            json!({ "name": name, "dialect": "completions", "sequences": 4, "command": command })
+        };
+        let file = folder.path().join("engine.toml");
+        fs::write(
+            &file,
+            toml::to_string(&json!({ "engines": [engine("works", "-"), engine("crashes", "--crash")] }))?,
+        )?;
+        let options = [
+            format!("--coordinators={coordinators}"),
+            format!("--gpus={gpus}"),
+            format!("--engine={}", file.display()),
+        ];
+        let cluster = TestCluster::start_tiny(&[&options[0], &options[1], &options[2], "--nodes=1"])?;
+        Ok(Self { cluster, model: write_tiny_model(folder.path())?, _folder: folder })
+    }
+
+    fn apply(&self, names: &[&str], autoscaling: &Value) -> Result<String> {
+        let entry = |name: &&str| {
+            (
+                (*name).to_owned(),
+                json!({ "model": self.model, "engine": "works", "autoscaling": autoscaling }),
+            )
+        };
+        let file = json!({ "deployments": names.iter().map(entry).collect::<serde_json::Map<_, _>>() });
+        stdout_of(self.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file.to_string())?)
+    }
+
+    fn api(&self, coordinator: u64) -> Result<String> {
+        self.cluster.process(&format!("coordinator-{coordinator}"))?.api.context("an HTTP API")
+    }
+
+    /// Waits until the node runs a number of replicas of `m` that is accepted.
+    fn wait_for_replicas(&self, accepts: impl Fn(usize) -> bool) -> Result<()> {
+        self.cluster.wait_for("the replicas", |cluster| {
+            let status = cluster.status().unwrap_or_default();
+            let Some(replicas) = status["nodes"][0]["replicas"].as_array() else { return false };
+            let phases: Vec<_> =
+                replicas.iter().filter(|one| one["model"] == "m").map(|one| &one["phase"]).collect();
+            phases.iter().all(|phase| *phase == "ready") && accepts(phases.len())
+        })
+    }
+
+    /// Moves the clients to a follower, since HTTP requests end with their gateway, and kills the leader.
+    fn kill_leader(&self, api: &RwLock<String>) -> Result<()> {
+        let leader = || self.cluster.status().ok()?["leader"].as_u64();
+        self.cluster.wait_for("a leader", |_| leader().is_some())?;
+        let leader = leader().context("a leader")?;
+        let follower = self.api(leader % 3 + 1)?;
+        self.cluster.wait_for("a gateway", |_| ask(&follower, "m", 1).0 == 200)?;
+        *api.write().unwrap_or_else(PoisonError::into_inner) = follower;
+        self.cluster.kill(&format!("coordinator-{leader}")).map(drop)
+    }
+}
+
+fn ask(api: &str, model: &str, tokens: u32) -> (u16, String) {
+    let request = json!({ "model": model, "prompt": "a", "max_tokens": tokens });
+    http::post_json_within(Duration::from_secs(180), api, "/v1/completions", &request.to_string())
+        .unwrap_or_else(|error| (0, format!("{error:#}")))
+}
+
+#[test]
+fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_killed() -> Result<()> {
+    let fleet = Fleet::start(3, 4)?;
+    fleet.apply(&["m"], &json!({ "max": 4, "scale_down_delay_s": 3 }))?;
+    let (api, clients, failures) = (RwLock::new(fleet.api(1)?), AtomicUsize::new(2), Mutex::new(Vec::new()));
+    let client = |number: usize| {
+        while clients.load(Relaxed) > 0 {
+            if number >= clients.load(Relaxed) {
+                sleep(Duration::from_millis(50));
+                continue;
+            }
+            let answer = ask(&api.read().unwrap(), "m", 40);
+            failures.lock().unwrap().extend((answer.0 != 200).then_some(answer));
+        }
+    };
+    let plan = |cluster: &TestCluster| cluster.run(&["plan"]).and_then(stdout_of).unwrap_or_default();
+    scope(|scope| {
+        (0..10).for_each(|number| drop(scope.spawn(move || client(number))));
+        let steps = || {
+            fleet.cluster.wait_for("a measured demand", |cluster| {
+                let plan = plan(cluster);
+                plan.contains("m has 1 of 1 to 4 replicas: ") && plan.contains("tokens/s")
+            })?;
+            clients.store(10, Relaxed);
+            fleet.kill_leader(&api)?;
+            fleet.wait_for_replicas(|count| count >= 3)?;
+            clients.store(2, Relaxed);
+            fleet.kill_leader(&api)?;
+            fleet.wait_for_replicas(|count| count == 1)
+        };
+        let result = steps();
+        clients.store(0, Relaxed);
+        result.with_context(|| plan(&fleet.cluster))
+    })?;
+    assert_eq!(*failures.lock().unwrap(), []);
+    let events = stdout_of(fleet.cluster.run(&["events"])?)?;
+    assert!(events.contains("the autoscaler changed the replicas from 1 to"), "{events}");
+    Ok(())
+}
+
+#[test]
+fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
+    let fleet = Fleet::start(1, 2)?;
+    let (api, run) = (fleet.api(1)?, |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?));
+    let limits = json!({ "min": 0, "max": 2, "scale_down_delay_s": 2 });
+    fleet.apply(&["m"], &limits)?;
+    fleet.wait_for_replicas(|count| count == 0)?;
+    assert!(fleet.apply(&["m"], &limits)?.contains("m unchanged"));
+    assert!(
+        run(&["model", "list", "--served"])?
+            .contains("m scales between 0 and 2 replicas, and starts with its next request")
+    );
+
+    let answers = scope(|scope| {
+        let clients: Vec<_> = (0..100).map(|_| scope.spawn(|| ask(&api, "m", 10))).collect();
+        clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .filter(|answer| answer.0 != 200)
+            .collect::<Vec<_>>()
+    });
+    assert_eq!(answers, []);
+    fleet.wait_for_replicas(|count| count == 0)?;
+    let events = run(&["events"])?;
+    assert_eq!(events.matches("place m version").count(), 2, "{events}");
+
+    assert!(run(&["model", "scale", "m", "0"])?.contains("autoscaling is off"));
+    fleet.cluster.wait_for("a refusal", |_| ask(&api, "m", 1).1.contains("is scaled to 0 replicas"))?;
+    assert!(run(&["model", "scale", "m", "--min=0", "--max=1"])?.contains("between 0 and 1"));
+    fleet.cluster.wait_for("an answer", |_| ask(&api, "m", 1).0 == 200)
+}
+
+#[test]
+fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
+    let (fleet, names) = (Fleet::start(1, 2)?, ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"]);
+    fleet.apply(&names, &json!({ "min": 0, "max": 1 }))?;
+    let (api, answered, failures) = (fleet.api(1)?, Mutex::new(BTreeSet::new()), Mutex::new(Vec::new()));
+    let is_over = || answered.lock().unwrap().len() == names.len() || !failures.lock().unwrap().is_empty();
+    // No client pauses, so a model gets a GPU only by ending another one's turn.
+    let client = |name: &'static str| {
+        while !is_over() {
+            match ask(&api, name, 40) {
+                (200, _) => drop(answered.lock().unwrap().insert(name)),
+                failure if !is_over() => failures.lock().unwrap().push(failure),
+                _ => {}
+            }
+        }
+    };
+    scope(|scope| {
+        names.into_iter().for_each(|name| drop(scope.spawn(move || client(name))));
+        let result = fleet.cluster.wait_for("an answer of each model", |_| is_over());
+        // This ends the requests that wait for their next turn.
+        fleet.cluster.kill("coordinator-1").and(result)
+    })?;
+    assert_eq!(*failures.lock().unwrap(), []);
+    Ok(())
+}
+
+#[test]
+fn requests_for_a_model_that_never_starts_get_its_error() -> Result<()> {
+    let fleet = Fleet::start(1, 1)?;
+    let options = ["--name=m", "--engine=crashes", "--min-replicas=0", "--max-replicas=1"];
+    stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
+    let api = fleet.api(1)?;
+    fleet
+        .cluster
+        .wait_for("the model", |_| http::get(&api, "/v1/models/m").is_ok_and(|answer| answer.0 == 200))?;
+    let (status, error) = ask(&api, "m", 1);
+    assert!(
+        status == 503 && error.contains("model m cannot start") && error.contains("CUDA out of memory"),
+        "{error}"
+    );
+    Ok(())
+}
