@@ -7,7 +7,8 @@
 //! injection     faults of a process's network, disk and clock, for both
 //! kill_each     kills each process in turn
 //! load          closed-loop clients with repeatable prompts
-//! heat, route   studies on a simulated fleet
+//! heat, route,
+//! scale         studies on a simulated fleet
 //! ```
 //!
 //! [`benchmark`] measures any running cluster and breaks nothing. An experiment touches only the processes of the cluster in the given
@@ -23,6 +24,7 @@ pub mod kill_each;
 pub mod load;
 mod parallel;
 pub mod route;
+pub mod scale;
 #[cfg(all(feature = "simulation", tokio_unstable))]
 pub mod simulation;
 pub mod target;

@@ -13,7 +13,7 @@ mod study;
 mod trace;
 mod workloads;
 
-pub use helixflow_simulator::Balancer;
+pub use helixflow_simulator::{Balancer, TracedRequest};
 pub use study::{PolicyTimes, RouteOptions, RouteStudy, WorkloadResults, route_study};
 pub use trace::{InvalidTrace, read_trace};
 pub use workloads::{WorkloadRequests, own_workloads};

@@ -117,12 +117,13 @@ groups:
         annotations:
           summary: '{{ $value }} nodes of {{ $labels.region }} report, but cannot be connected to.'
           description: They get no replicas. `helixflow status` names them; check grpc.advertise and the firewall.
-      # A new model that is still being fetched has never been ready, and wakes nobody.
+      # A new model that is still being fetched has never been ready, and wakes nobody. Nor does one that starts on request.
       - alert: HelixFlowModelUnavailable
         expr: >-
           sum by (cluster, model) (model:helixflow_model_ready_replicas:current) == 0
           and sum by (cluster, model) (model:helixflow_model_desired_replicas:current) > 0
           and sum by (cluster, model) (max_over_time(model:helixflow_model_ready_replicas:current[1d])) > 0
+          unless max by (cluster, model) (helixflow_model_min_replicas) == 0
         for: 1m
         labels: {severity: critical}
         annotations:

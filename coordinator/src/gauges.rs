@@ -166,6 +166,9 @@ fn set_models(state: &ClusterState, table: &RoutingTable) {
         let ready = ready.get(&(id, version.as_str())).copied().unwrap_or(0);
         gauge!("helixflow_model_desired_replicas", &labels).set(spec.replicas);
         gauge!("helixflow_model_ready_replicas", &labels).set(ready as f64);
+        if let Some(limits) = state.autoscaling(id) {
+            gauge!("helixflow_model_min_replicas", "model" => id.to_string()).set(limits.min);
+        }
     }
 }
 

@@ -202,6 +202,9 @@ tests:
       - {series: 'helixflow_model_ready_replicas{cluster="c", instance="a", model="m", version="1"}', values: 2x4 0x15}
       - {series: 'helixflow_model_desired_replicas{cluster="c", instance="a", model="new", version="1"}', values: 1x20}
       - {series: 'helixflow_model_ready_replicas{cluster="c", instance="a", model="new", version="1"}', values: 0x20}
+      - {series: 'helixflow_model_desired_replicas{cluster="c", instance="a", model="waking", version="1"}', values: 1x20}
+      - {series: 'helixflow_model_ready_replicas{cluster="c", instance="a", model="waking", version="1"}', values: 1x4 0x15}
+      - {series: 'helixflow_model_min_replicas{cluster="c", instance="a", model="waking"}', values: 0x20}
       - {series: 'helixflow_model_desired_replicas{cluster="c", instance="a", model="off", version="1"}', values: 1x4 0x15}
       - {series: 'helixflow_model_ready_replicas{cluster="c", instance="a", model="off", version="1"}', values: 1x4 0x15}
       - {series: 'helixflow_model_desired_replicas{cluster="c", instance="a", model="next", version="1"}', values: 1x4 0x15}

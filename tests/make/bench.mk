@@ -1,6 +1,6 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
-.PHONY: bench-gpu heat route bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
+.PHONY: bench-gpu heat route scale bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
         bench-speculation bench-start bench-placement bench-pipeline bench-telemetry
 
 BENCH := $(CARGO_TARGET_DIR)/bench
@@ -25,6 +25,10 @@ heat: release ## Compare thermal policies on a simulated fleet (up to an hour; A
 # Sizes, speeds, gateways and ages of reports: 36 fleets.
 route: release ## Compare routing policies on simulated fleets of 8 to 1,000 replicas
 	$(RELEASE) chaos route --replicas 8,64,1000 --speeds equal,unequal --gateways 1,4 --report-age 0,1,5 $(ARGS)
+
+# The autoscaler's constants were chosen with the seeds 1 to 3.
+scale: release ## Compare autoscaling rules on simulated days
+	$(RELEASE) chaos scale --seed 101,102,103 $(ARGS)
 
 bench-simulator: model ## Measure the error of the heat study's engine model against the real engine
 	mkdir -p $(BENCH)

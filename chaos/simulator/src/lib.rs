@@ -11,6 +11,7 @@ mod policy;
 mod production;
 mod random;
 mod route;
+mod scale;
 mod scenario;
 mod serving;
 mod token_rate;
@@ -26,6 +27,7 @@ pub use route::{
     AGENTS, Balancer, CHATS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS, TracedRequest,
     ideal_hit_ratio, route, unrelated,
 };
+pub use scale::{DemandPattern, ModelRequest, ScaleOutcome, Scaler, compare_scalers};
 pub use scenario::{
     FanFailure, Inlet, InvalidScenario, Lengths, OfferedLoad, Peak, ProductName, Requests, Scenario,
     WarmerRows,

@@ -19,6 +19,8 @@ pub(crate) enum Stream {
     BeginningLengths,
     Pauses,
     Turns,
+    Bursts,
+    Sessions,
 }
 
 /// The step of SplitMix64: the fraction of the golden ratio.

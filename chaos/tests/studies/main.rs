@@ -1,4 +1,5 @@
-//! The studies of heat and routing on a simulated fleet.
+//! The studies of heat, routing and autoscaling on a simulated fleet.
 
 mod heat;
 mod route;
+mod scale;

@@ -7,6 +7,7 @@ mod named_cluster;
 mod own_cluster;
 mod report;
 mod route;
+mod scale;
 mod simulate;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +54,8 @@ pub(crate) enum Command {
     Heat(heat::HeatArgs),
     /// Compare routing policies in a simulated fleet, on synthetic workloads or on a request trace
     Route(route::RouteArgs),
+    /// Compare autoscaling rules in a simulated fleet; fails if the HPA or Knative is both faster and cheaper than HelixFlow
+    Scale(scale::ScaleArgs),
 }
 
 /// Options of `chaos kill-each`.
@@ -91,6 +94,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::KillEach(args) => run_kill_each(&args),
         Command::Heat(args) => heat::run(&args),
         Command::Route(args) => route::run(&args),
+        Command::Scale(args) => scale::run(&args),
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_duplicate_nodes", "Nodes whose identity a second machine claims."),
     ("helixflow_region_status", "1 for the present status of a region, 0 for the others."),
     ("helixflow_region_set_by_operator", "1 if an admin has set the status of the region."),
+    ("helixflow_model_min_replicas", "The minimum of replicas of a model with autoscaling."),
     ("helixflow_model_desired_replicas", "Replicas that a version of a model should have."),
     ("helixflow_model_ready_replicas", "Replicas to which this gateway can send requests."),
     ("helixflow_model_shortfall_replicas", "Replicas that the leader cannot place, by the reason."),

@@ -1,12 +1,13 @@
 //! `helixflow chaos route`: runs the routing study in a simulated fleet. It does not touch any cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::ValueHint;
 use helixflow_chaos::route::{
-    Balancer, PolicyTimes, RouteOptions, RouteStudy, WorkloadRequests, own_workloads, read_trace, route_study,
+    Balancer, PolicyTimes, RouteOptions, RouteStudy, TracedRequest, WorkloadRequests, own_workloads,
+    read_trace, route_study,
 };
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
@@ -68,19 +69,21 @@ fn report_age(text: &str) -> Result<f64, String> {
     seconds.ok_or_else(|| format!("give seconds from 0 to {MAX_AGE_SECONDS}"))
 }
 
-fn speed(text: &str) -> Result<f64, String> {
+pub(super) fn speed(text: &str) -> Result<f64, String> {
     let factor = text.parse().ok().filter(|speed| (1.0 / MAX_SPEED..=MAX_SPEED).contains(speed));
     factor.ok_or_else(|| format!("give a factor from {} to {MAX_SPEED}", 1.0 / MAX_SPEED))
+}
+
+pub(super) fn load_trace(path: &Path, speed: f64) -> anyhow::Result<Vec<TracedRequest>> {
+    let bytes = Env::real().disk.read(path);
+    let bytes = bytes.with_context(|| format!("cannot read {}: give the path of a trace", path.display()))?;
+    read_trace(&bytes, speed).with_context(|| format!("cannot use {}", path.display()))
 }
 
 /// Runs the study for each fleet.
 pub(crate) fn run(args: &RouteArgs) -> anyhow::Result<ExitCode> {
     let trace = args.trace.as_ref().map(|path| {
-        let bytes = Env::real().disk.read(path);
-        let bytes =
-            bytes.with_context(|| format!("cannot read {}: give the path of a trace", path.display()))?;
-        let requests =
-            read_trace(&bytes, args.speed).with_context(|| format!("cannot use {}", path.display()))?;
+        let requests = load_trace(path, args.speed)?;
         anyhow::Ok(vec![WorkloadRequests { name: "trace".to_owned(), requests, warm_up: 0.0 }])
     });
     let trace = trace.transpose()?;

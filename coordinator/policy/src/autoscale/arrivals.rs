@@ -10,6 +10,8 @@ const PERIODS: [f64; 3] = [8.0, 60.0, 240.0];
 const SIGNIFICANCE: f64 = 4.0;
 /// In the first minutes of a ramp, the longer averages show only a part of its slope.
 const EARLY_TREND: f64 = 2.0;
+/// A trend is extrapolated to at most this multiple of the present rate, because a step looks like a steep ramp at first.
+const MAX_GROWTH: f64 = 1.2;
 
 /// An exponentially weighted ratio of two sums, which needs no initial value.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,7 +62,7 @@ impl Arrivals {
         // An average lags a ramp by its period. After a step, the two shorter averages soon agree, and the trend ends.
         let slope =
             ((burst - rate) / (middle - short)).min(EARLY_TREND * (rate - past) / (long - middle)).max(0.0);
-        let trend = slope.mul_add(middle + horizon.as_secs_f64(), rate).min(2.0 * burst);
+        let trend = slope.mul_add(middle + horizon.as_secs_f64(), rate).min(MAX_GROWTH * burst);
         if slope > 0.0 { level.max(trend) } else { level }
     }
 }

@@ -1,0 +1,268 @@
+//! The replicas that the leader has placed, and the gateway that routes or holds their requests.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_control::LoadEstimate;
+use helixflow_model::{
+    Bytes, Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ReplicaId, RequestCounts,
+    ShardPhase, ShardReport,
+};
+use helixflow_policy::autoscale::GatewayDemand;
+use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
+use helixflow_policy::state::Replica;
+
+use super::leader::SimulatedLeader;
+use super::{ModelRequest, ScaleOutcome, is_within_target};
+use crate::random::{Stream, bits};
+use crate::token_rate::TokenRate;
+use crate::{EngineSpec, SimulatedEngine, SimulatedRequest};
+
+/// The replicas that a request tries, and the seconds for which it is held, as in the gateway.
+const MAX_ATTEMPTS: usize = 4;
+const MAX_WAIT: f64 = 600.0;
+
+/// The requests of a model, as other autoscalers see them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ModelLoad {
+    /// The number of ready replicas.
+    pub(super) ready: u32,
+    /// The requests outside a batch, and all that have not ended.
+    pub(super) waiting: u32,
+    pub(super) open: u32,
+}
+
+struct Engine {
+    model: usize,
+    engine: SimulatedEngine,
+    ready_at: u32,
+    rate: TokenRate,
+    estimate: LoadEstimate,
+    node: NodeId,
+    /// The latest report.
+    shard: ShardReport,
+}
+
+pub(super) struct ElasticFleet<'a> {
+    spec: &'a EngineSpec,
+    start_seconds: u32,
+    engines: BTreeMap<ReplicaId, Engine>,
+    reports: BTreeMap<NodeId, TimedReport>,
+    /// For each model: the requests that wait for a replica, and the arrivals that the leader does not know yet.
+    held: Vec<VecDeque<SimulatedRequest>>,
+    arrived: Vec<u64>,
+    picks: u64,
+    pub(super) outcome: ScaleOutcome,
+}
+
+impl Engine {
+    fn new(
+        leader: &SimulatedLeader,
+        (id, replica): (ReplicaId, &Replica),
+        spec: &EngineSpec,
+        ready_at: u32,
+    ) -> Self {
+        let shard = ShardReport {
+            fence: Fence { replica: id, generation: replica.generation },
+            epoch: replica.placed,
+            model: replica.model.id.clone(),
+            version: replica.model.version.clone(),
+            phase: ShardPhase::Loading,
+            detail: String::new(),
+            numerics: NumericsClass(String::new()),
+            load: LoadReport::default(),
+            gpus: Vec::new(),
+            takes_chat_input: true,
+            requests: RequestCounts::default(),
+            failures: Default::default(),
+        };
+        Self {
+            model: leader.models.iter().position(|name| *name == replica.model.id).unwrap_or_default(),
+            engine: SimulatedEngine::new(spec, ready_at.into()),
+            ready_at,
+            rate: TokenRate::default(),
+            estimate: LoadEstimate::default(),
+            node: replica.head().unwrap_or(NodeId(0)),
+            shard,
+        }
+    }
+
+    fn advance(&mut self, spec: &EngineSpec, until: f64, outcome: &mut ScaleOutcome) {
+        self.engine.advance(spec, until, 1.0, &mut |one| {
+            self.shard.requests.succeeded += 1;
+            outcome.within_target += u64::from(is_within_target(&one));
+        });
+    }
+
+    fn in_flight(&self, spec: &EngineSpec) -> InFlight {
+        InFlight {
+            requests: self.engine.open_requests() as u32,
+            awaiting_first_token: self.engine.without_first_token(),
+            prompt_tokens: self.engine.load(spec).prefill_backlog,
+            is_silent: false,
+        }
+    }
+}
+
+impl<'a> ElasticFleet<'a> {
+    /// The replicas that are placed already are ready.
+    pub(super) fn new(spec: &'a EngineSpec, leader: &SimulatedLeader, start_seconds: u32) -> Self {
+        let engine =
+            |(id, replica): (&ReplicaId, &Replica)| (*id, Engine::new(leader, (*id, replica), spec, 0));
+        let mut fleet = Self {
+            spec,
+            start_seconds,
+            engines: leader.state.replicas().iter().map(engine).collect(),
+            reports: BTreeMap::new(),
+            held: vec![VecDeque::new(); leader.models.len()],
+            arrived: vec![0; leader.models.len()],
+            picks: 0,
+            outcome: ScaleOutcome::default(),
+        };
+        fleet.report(leader, 0);
+        fleet
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        (0..self.held.len()).any(|model| self.load(model).open > 0)
+    }
+
+    pub(super) fn load(&self, model: usize) -> ModelLoad {
+        let held = self.held[model].len() as u32;
+        let mut load = ModelLoad { ready: 0, waiting: held, open: held };
+        for Engine { shard, .. } in self.engines.values().filter(|engine| engine.model == model) {
+            load.ready += u32::from(shard.phase == ShardPhase::Ready);
+            load.waiting += shard.load.queued;
+            load.open += shard.load.queued + shard.load.active;
+        }
+        load
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = &TimedReport> + Clone {
+        self.reports.values()
+    }
+
+    pub(super) fn take_demand(
+        &mut self,
+        leader: &SimulatedLeader,
+        second: u32,
+    ) -> BTreeMap<ModelId, GatewayDemand> {
+        let mut models = BTreeMap::new();
+        for ((name, held), arrived) in leader.models.iter().zip(&self.held).zip(&mut self.arrived) {
+            if *arrived > 0 || !held.is_empty() {
+                let waited = held.front().map_or(0.0, |first| f64::from(second) - first.arrival);
+                let (arrived, held) = (std::mem::take(arrived), held.len() as u32);
+                models.insert(
+                    name.clone(),
+                    GatewayDemand { arrived, held, longest_wait: Duration::from_secs_f64(waited.max(0.0)) },
+                );
+            }
+        }
+        models
+    }
+
+    /// Follows the state, serves the requests of one second, and reports. GPUs count only if `is_measured`.
+    pub(super) fn run_second(
+        &mut self,
+        leader: &SimulatedLeader,
+        second: u32,
+        arrivals: &[ModelRequest],
+        is_measured: bool,
+    ) {
+        let (placed, now) = (leader.state.replicas(), f64::from(second));
+        self.engines.retain(|id, engine| placed.contains_key(id) || engine.engine.open_requests() > 0);
+        for (id, replica) in placed {
+            self.engines.entry(*id).or_insert_with(|| {
+                self.outcome.starts += 1;
+                Engine::new(leader, (*id, replica), self.spec, second + self.start_seconds)
+            });
+        }
+        self.outcome.gpu_seconds += u64::from(is_measured) * self.engines.len() as u64;
+        if !arrivals.is_empty() || self.held.iter().any(|held| !held.is_empty()) {
+            let own = |id, _| self.engines.get(&id).map_or(0, |engine| engine.engine.open_requests() as u32);
+            let table = RoutingTable::build(&leader.state, &self.reports, own);
+            for model in 0..self.held.len() {
+                while let Some(&request) = self.held[model].front()
+                    && (now - request.arrival > MAX_WAIT
+                        || self.submit(leader, &table, ModelRequest { model, request }, now))
+                {
+                    self.held[model].pop_front();
+                }
+            }
+            for one in arrivals {
+                self.arrived[one.model] += 1;
+                if table.ready(&leader.models[one.model]).next().is_none() {
+                    self.held[one.model].push_back(one.request);
+                } else {
+                    self.submit(leader, &table, *one, one.request.arrival);
+                }
+            }
+        }
+        self.engines.values_mut().for_each(|engine| engine.advance(self.spec, now + 1.0, &mut self.outcome));
+        self.report(leader, second + 1);
+    }
+
+    /// Returns false if the request may succeed later.
+    fn submit(
+        &mut self,
+        leader: &SimulatedLeader,
+        table: &RoutingTable,
+        ModelRequest { model, request }: ModelRequest,
+        now: f64,
+    ) -> bool {
+        for engine in self.engines.values_mut().filter(|engine| engine.model == model) {
+            engine.advance(self.spec, now, &mut self.outcome);
+        }
+        let mut tried = Vec::new();
+        while tried.len() < MAX_ATTEMPTS {
+            self.picks += 1;
+            let (random, prefix) = (bits(0, Stream::Picks, self.picks), KnownPrefix::default());
+            let context =
+                PickContext { region: &leader.region, permitted: None, exclude: &tried, prefix, random };
+            let in_flight =
+                |id| self.engines.get(&id).map(|engine| engine.in_flight(self.spec)).unwrap_or_default();
+            let Ok(picked) = pick(table, &leader.models[model], None, &context, in_flight) else { break };
+            let id = picked.candidate.fence.replica;
+            let Some(Engine { engine, .. }) = self.engines.get_mut(&id) else { break };
+            // A request that an idle replica refuses is too long for any.
+            if engine.submit(self.spec, request) || engine.open_requests() == 0 {
+                return true;
+            }
+            tried.push(id);
+        }
+        false
+    }
+
+    fn report(&mut self, leader: &SimulatedLeader, second: u32) {
+        self.reports.clear();
+        for (id, Engine { engine, ready_at, rate, estimate, node, shard, .. }) in &mut self.engines {
+            if second >= *ready_at {
+                rate.update(engine.tokens(), engine.take_activity().busy);
+                let load = LoadReport { millitokens_per_second: rate.smoothed(), ..engine.load(self.spec) };
+                shard.load = estimate.update(load, Duration::from_secs(second.into()));
+                shard.phase = if leader.state.replicas().contains_key(id) {
+                    ShardPhase::Ready
+                } else {
+                    ShardPhase::Draining
+                };
+            }
+            let timed = self.reports.entry(*node).or_insert_with(|| {
+                let report = NodeReport {
+                    node: *node,
+                    region: leader.region.clone(),
+                    zone: None,
+                    advertise: String::new(),
+                    sequence: second.into(),
+                    age: Duration::ZERO,
+                    weight_rate: Bytes(0),
+                    gpus: Vec::new(),
+                    replicas: Vec::new(),
+                    process: Default::default(),
+                };
+                TimedReport { report: Arc::new(report), age: Duration::ZERO }
+            });
+            Arc::make_mut(&mut timed.report).replicas.push(shard.clone());
+        }
+    }
+}
