@@ -198,7 +198,7 @@ impl Tracker {
                 placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)).or(self.start_time);
         }
         self.ready_since = sample.is_ready().then(|| self.ready_since.unwrap_or(now));
-        let earlier = self.last_failure.take().filter(|_| sample.failures > 0);
+        let earlier = self.last_failure.take().filter(|_| sample.failures > 0 && !sample.is_ready());
         self.last_failure = sample.failure.map(str::to_owned).or(earlier);
         (self.failures, self.has_failed_replica) = (sample.failures, sample.failure.is_some());
     }

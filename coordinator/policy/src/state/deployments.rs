@@ -6,8 +6,8 @@ use helixflow_model::{DeploymentSpec, Epoch, ModelId, ModelSpec};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
-    ModelKey, Rollout, RolloutPhase, RolloutStep, ScalingRecord, TargetVersion, Traffic, VersionSettings,
-    replicas_after_change,
+    ModelKey, Revision, Rollout, RolloutPhase, RolloutStep, ScalingRecord, TargetVersion, Traffic,
+    VersionSettings, replicas_after_change,
 };
 
 type Outcome = Result<CommandOutcome, CommandRefusal>;
@@ -203,7 +203,9 @@ impl ClusterState {
             .previous
             .take()
             .ok_or_else(|| CommandRefusal::NoPreviousVersion { name: name.clone() })?;
-        deployment.restore(previous);
+        // The earlier number of replicas was chosen for the demand of that time.
+        let replicas = deployment.spec.autoscaling.map_or(previous.replicas, |_| left.replicas);
+        deployment.restore(Revision { replicas, ..previous });
         // A version that failed loses its requests at once, and is not worth returning to.
         let phase = if reason.is_some() { RolloutPhase::Draining } else { RolloutPhase::Replacing };
         deployment.rollout = Some(Rollout { phase, old_replicas: left.replicas, is_rollback: true });

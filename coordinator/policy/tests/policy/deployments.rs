@@ -140,6 +140,12 @@ fn an_autoscaled_deployment_keeps_its_replicas_until_an_admin_fixes_their_number
     deploy(&mut state, "m", autoscaled("2", 0, 2));
     assert_eq!(replicas(&state), 1);
 
+    let mut rolled_back = state.clone();
+    assert!(scale(&mut rolled_back, 2));
+    let expected = rolled_back.deployments()[&model("m")].changed;
+    apply(&mut rolled_back, Command::RollBack { name: model("m"), expected, reason: None });
+    assert_eq!(rolled_back.deployments()[&model("m")].spec.replicas, 2);
+
     let fix = Command::ScaleModel { model: model("m"), version: "2".to_owned(), replicas: 1 };
     assert_eq!(apply(&mut state, fix), CommandOutcome::Applied);
     assert!(!scale(&mut state, 2));

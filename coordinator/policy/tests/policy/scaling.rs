@@ -140,6 +140,15 @@ fn requests_for_a_model_that_cannot_start_get_the_reason_and_its_gpu_goes_to_ano
     assert!(fleet.clients["m"].error.as_ref().unwrap().starts_with("no node has a free GPU"));
 }
 
+#[test]
+fn failures_before_a_successful_start_do_not_fail_the_requests_of_the_next_one() {
+    let mut fleet = ScalingFleet::with_nodes(&[1, 1, 1]);
+    fleet.deploy("flaky", autoscaled(0, 1, 1));
+    assert_eq!([fleet.run(30), fleet.run(400)], ["1 flaky", ""]);
+    fleet.load("flaky", 1);
+    assert_eq!((fleet.run(10).as_str(), &fleet.clients["flaky"].error), ("1 flaky", &None));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 

@@ -31,6 +31,7 @@ pub(crate) fn autoscaled(min: u32, max: u32, gpus: u32) -> DeploymentSpec {
 #[derive(Default)]
 struct Engine {
     age: u32,
+    fails: bool,
     /// The remaining ticks of each request; the first few are in the batch.
     requests: Vec<u32>,
     finished: u64,
@@ -61,9 +62,13 @@ pub(crate) struct ScalingFleet {
 }
 
 impl ScalingFleet {
-    /// One node. Models named `crashes…` fail to start.
     pub(crate) fn new(gpus: u32) -> Self {
-        let mut state = fleet(&[server(gpus)]);
+        Self::with_nodes(&[gpus])
+    }
+
+    /// Models named `crashes…` fail to start, and `flaky` does so at its first two attempts.
+    pub(crate) fn with_nodes(gpus: &[u32]) -> Self {
+        let mut state = fleet(&gpus.iter().copied().map(server).collect::<Vec<_>>());
         register(&mut state, 1, "a");
         Self { state, ..Self::default() }
     }
@@ -90,10 +95,10 @@ impl ScalingFleet {
         self.state.events().values().map(|event| event.message.as_str()).collect()
     }
 
-    fn phase(name: &str, engine: &Engine) -> ShardPhase {
+    fn phase(engine: &Engine) -> ShardPhase {
         match engine.age >= START_TICKS {
             false => ShardPhase::Loading,
-            true if name.starts_with("crashes") => ShardPhase::Failed,
+            true if engine.fails => ShardPhase::Failed,
             true => ShardPhase::Ready,
         }
     }
@@ -104,6 +109,8 @@ impl ScalingFleet {
             let fence = Fence { replica: *id, generation: replica.generation };
             let (name, mut engine) =
                 before.remove(&fence).unwrap_or_else(|| (replica.model.id.to_string(), Engine::default()));
+            engine.fails = name.starts_with("crashes")
+                || (name == "flaky" && fence.replica.0 == 1 && fence.generation.0 <= 2);
             let open = engine.requests.len();
             engine.requests.iter_mut().take(SEQUENCES as usize).for_each(|ticks| *ticks -= 1);
             engine.requests.retain(|ticks| *ticks > 0);
@@ -118,7 +125,7 @@ impl ScalingFleet {
         let (mut models, errors) = (BTreeMap::new(), self.monitor.errors());
         for (name, clients) in &mut self.clients {
             let is_ready = |(_, (model, engine)): &(&Fence, &mut (String, Engine))| {
-                model == name && Self::phase(name, engine) == ShardPhase::Ready
+                model == name && Self::phase(engine) == ShardPhase::Ready
             };
             let mut engines: Vec<_> = self
                 .engines
@@ -152,7 +159,7 @@ impl ScalingFleet {
     }
 
     fn shard(&self, fence: Fence, replica: &Replica) -> ShardReport {
-        let (name, engine) = &self.engines[&fence];
+        let (_, engine) = &self.engines[&fence];
         let open = engine.requests.len() as u32;
         let active = open.min(SEQUENCES);
         let load = LoadReport {
@@ -168,14 +175,14 @@ impl ScalingFleet {
             epoch: Epoch(1),
             model: replica.model.id.clone(),
             version: replica.model.version.clone(),
-            phase: Self::phase(name, engine),
+            phase: Self::phase(engine),
             detail: "out of memory".to_owned(),
             numerics: NumericsClass(String::new()),
             load,
             gpus: replica.shards[0]
                 .gpus
                 .set
-                .ids(&self.state.nodes()[&NodeId(1)].inventory)
+                .ids(&self.state.nodes()[&replica.shards[0].node].inventory)
                 .cloned()
                 .collect(),
             takes_chat_input: true,
@@ -184,14 +191,10 @@ impl ScalingFleet {
         }
     }
 
-    fn tick(&mut self) {
-        self.now += TICK;
-        self.run_engines();
-        let demand = self.run_gateway();
-        self.monitor.record(demand, self.now);
-        let replicas = self.state.replicas().iter();
-        let report = NodeReport {
-            node: NodeId(1),
+    fn report(&self, node: NodeId) -> NodeReport {
+        let replicas = self.state.replicas().iter().filter(|(_, replica)| replica.runs_on(node));
+        NodeReport {
+            node,
             region: region("a"),
             zone: None,
             advertise: String::new(),
@@ -205,16 +208,26 @@ impl ScalingFleet {
                 })
                 .collect(),
             process: Default::default(),
-        };
-        self.failures.record(&report, self.now);
-        let ready = report.replicas.iter().filter(|shard| shard.phase == ShardPhase::Ready);
+        }
+    }
+
+    fn tick(&mut self) {
+        self.now += TICK;
+        self.run_engines();
+        let demand = self.run_gateway();
+        self.monitor.record(demand, self.now);
+        let reports: Vec<_> = self.state.nodes().keys().map(|node| self.report(*node)).collect();
+        reports.iter().for_each(|report| self.failures.record(report, self.now));
+        let shards =
+            reports.iter().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
+        let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
         let mut inputs = PlacementInputs {
-            live: [report.node].into(),
-            ready: ready.map(|shard| (shard.fence, report.node)).collect(),
+            live: self.state.nodes().keys().copied().collect(),
+            ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
             failures: self.failures.recent(self.now),
             ..Default::default()
         };
-        self.monitor.observe(&self.state, &mut inputs, [&report].into_iter(), self.now);
+        self.monitor.observe(&self.state, &mut inputs, reports.iter(), self.now);
         let planned = plan(&self.state, &inputs);
         let steps = self.monitor.steps(&self.state, &planned, self.now);
         for command in planned.into_command().into_iter().chain(steps) {
