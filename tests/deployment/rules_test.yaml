@@ -233,6 +233,7 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", model="m", version="1", severity="warning"}', value: 1}
           - {labels: '{cluster="c", model="new", version="1", severity="warning"}', value: 1}
+          - {labels: '{cluster="c", model="waking", version="1", severity="warning"}', value: 1}
 
   - name: late first tokens burn the budget fast at 20 %, slowly at 10 %, and not at 1 %, when idle or with a few requests
     interval: 1m

@@ -347,8 +347,9 @@ def test_exactly_the_documented_metrics_are_exported_each_with_help(watched: Wat
     text = "".join(fetch(p["http"], "/metrics") for name, p in watched.processes().items() if name != DEAD)
     exported = set(re.findall(r"^# TYPE (\w+)", text, re.MULTILINE))
     assert set(re.findall(r"^# HELP (\w+) \w", text, re.MULTILINE)) == exported
-    # This cluster has no Redis, and an H100 has no fan of its own.
+    # This cluster has no Redis and no autoscaling, and an H100 has no fan of its own.
     absent = {"helixflow_redis_up", "helixflow_redis_failures_total", "helixflow_gpu_fan_ratio"}
+    absent |= {"helixflow_model_min_replicas"}
     # Nor has it a database, backups or a semantic cache, and nobody floods it with actions.
     absent |= {f"helixflow_records_{name}" for name in ("waiting_bytes", "database", "unrecorded_refusals_total")}
     absent |= {"helixflow_backup_timestamp_seconds", "helixflow_backup_errors_total"}

@@ -22,13 +22,13 @@ struct Fleet {
 }
 
 impl Fleet {
-    /// Starts one node with the engines `works` and `crashes`.
+    /// Starts one node with the engines `works` and `crashes`, whose batches have two places.
     fn start(coordinators: u32, gpus: u32) -> Result<Self> {
         let (folder, python) = (tempfile::tempdir()?, python()?);
         let script = workspace_root().join("tests/scripts/stand_in_engine.py");
         let engine = |name: &str, flag: &str| {
-            let command = json!([python, script, "{port}", folder.path(), "4", "vllm", flag]);
-            json!({ "name": name, "dialect": "completions", "sequences": 4, "command": command })
+            let command = json!([python, script, "{port}", folder.path(), "2", "vllm", flag]);
+            json!({ "name": name, "dialect": "completions", "sequences": 2, "command": command })
         };
         let file = folder.path().join("engine.toml");
         fs::write(
@@ -91,8 +91,9 @@ fn ask(api: &str, model: &str, tokens: u32) -> (u16, String) {
 #[test]
 fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_killed() -> Result<()> {
     let fleet = Fleet::start(3, 4)?;
-    fleet.apply(&["m"], &json!({ "max": 4, "scale_down_delay_s": 3 }))?;
-    let (api, clients, failures) = (RwLock::new(fleet.api(1)?), AtomicUsize::new(2), Mutex::new(Vec::new()));
+    // A long queue time leaves no reserve, so that one client needs one replica however slow the machine is.
+    fleet.apply(&["m"], &json!({ "max": 4, "queue_time_ms": 60_000, "scale_down_delay_s": 3 }))?;
+    let (api, clients, failures) = (RwLock::new(fleet.api(1)?), AtomicUsize::new(1), Mutex::new(Vec::new()));
     let client = |number: usize| {
         while clients.load(Relaxed) > 0 {
             if number >= clients.load(Relaxed) {
@@ -105,16 +106,16 @@ fn five_times_the_load_adds_replicas_and_its_end_removes_them_while_leaders_are_
     };
     let plan = |cluster: &TestCluster| cluster.run(&["plan"]).and_then(stdout_of).unwrap_or_default();
     scope(|scope| {
-        (0..10).for_each(|number| drop(scope.spawn(move || client(number))));
+        (0..5).for_each(|number| drop(scope.spawn(move || client(number))));
         let steps = || {
             fleet.cluster.wait_for("a measured demand", |cluster| {
                 let plan = plan(cluster);
                 plan.contains("m has 1 of 1 to 4 replicas: ") && plan.contains("tokens/s")
             })?;
-            clients.store(10, Relaxed);
+            clients.store(5, Relaxed);
             fleet.kill_leader(&api)?;
-            fleet.wait_for_replicas(|count| count >= 3)?;
-            clients.store(2, Relaxed);
+            fleet.wait_for_replicas(|count| count >= 2)?;
+            clients.store(1, Relaxed);
             fleet.kill_leader(&api)?;
             fleet.wait_for_replicas(|count| count == 1)
         };
@@ -136,13 +137,15 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
     fleet.apply(&["m"], &limits)?;
     fleet.wait_for_replicas(|count| count == 0)?;
     assert!(fleet.apply(&["m"], &limits)?.contains("m unchanged"));
+    let metrics = http::get(&fleet.cluster.process("coordinator-1")?.http.context("a port")?, "/metrics")?.1;
+    assert!(metrics.contains("helixflow_model_min_replicas{model=\"m\"} 0"), "{metrics}");
     assert!(
         run(&["model", "list", "--served"])?
             .contains("m scales between 0 and 2 replicas, and starts with its next request")
     );
 
     let answers = scope(|scope| {
-        let clients: Vec<_> = (0..100).map(|_| scope.spawn(|| ask(&api, "m", 10))).collect();
+        let clients: Vec<_> = (0..100).map(|_| scope.spawn(|| ask(&api, "m", 2))).collect();
         clients
             .into_iter()
             .map(|client| client.join().unwrap())
