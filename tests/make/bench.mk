@@ -18,7 +18,7 @@ bench-gpu: ## Compare a GPU's speed with llama.cpp's: make bench-gpu DEVICE=cuda
 
 HEAT := $(CARGO_TARGET_DIR)/heat
 
-heat: release ## Compare thermal policies on a simulated fleet (up to an hour; ARGS=--quick for a minute)
+heat: release ## Compare thermal policies on a simulated fleet (over an hour; ARGS=--quick for a minute)
 	mkdir -p $(BENCH)
 	$(RELEASE) chaos heat --output $(HEAT) --rows $(BENCH) $(ARGS)
 
