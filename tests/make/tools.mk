@@ -26,7 +26,7 @@ model: $(MODEL) ## Fetch version 1 of the default model for the tests
 tools: $(VENV)/installed $(addprefix $(BIN)/,kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
 	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul
 
-stores: $(BIN)/postgres $(BIN)/rclone ## Install PostgreSQL and an S3 server
+stores: $(addprefix $(BIN)/,postgres pgbouncer rclone) ## Install PostgreSQL, PgBouncer and an S3 server
 
 deployment-tools: $(DEPLOYMENT)/installed $(SCHEMAS)/installed $(TOOLS)/cloud-init/installed \
     $(addprefix $(BIN)/,alertmanager curl envoy helm jq terraform tflint) ## Install the programs that the tests of deployments use
@@ -118,7 +118,7 @@ $(BIN)/systemd-analyze:
 	$(FROM_DEBIAN) systemd systemd-analyze
 $(BIN)/kill:
 	$(FROM_DEBIAN) procps kill
-$(addprefix $(BIN)/,curl haproxy jq openssl strace):
+$(addprefix $(BIN)/,curl haproxy jq openssl pgbouncer strace):
 	$(FROM_DEBIAN) $(@F) $(@F)
 
 # Only these packages are unpacked: their dependencies are scripts and web pages that the tests do not use.

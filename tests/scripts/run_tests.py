@@ -40,6 +40,7 @@ PROGRAMS = [
         FROM_DEBIAN.format("postgresql"),
         [ERASURE, "databases_agree_on_records::", "records_survive_lost_databases::", "each_policy_fails"],
     ),
+    Program("bin/pgbouncer", FROM_DEBIAN.format("pgbouncer"), ["through_pgbouncer"]),
     Program("bin/rclone", FROM_CONDA.format("rclone"), [ERASURE, "checkpoints_are_kept_in_an_object_store::"]),
     Program("bin/redis-server", FROM_DEBIAN.format("redis-server"), [ERASURE, "with_sentinels", "a_redis_cluster"]),
     Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), ["the_units_are_sound"]),

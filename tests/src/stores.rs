@@ -1,6 +1,8 @@
 //! Real servers for a test: PostgreSQL, S3 as rclone serves it, Redis and Qdrant. Each has a temporary folder and a port of this machine.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
+mod pooler;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -13,6 +15,7 @@ use tempfile::TempDir;
 use crate::cluster::TIMEOUT;
 use crate::program::{TestProcess, stdout_of};
 use crate::{http, python, tool, workspace_root};
+pub use pooler::TestPooler;
 
 /// The password of all users of a [`TestDatabase`].
 pub const PASSWORD: &str = "it's a \\ password";

@@ -1,6 +1,8 @@
 //! Record storage on real PostgreSQL servers: migrations, partitions and retention, keys, TLS, and the rule for two regions.
 #![expect(clippy::disallowed_methods, reason = "a test changes real files")]
 
+mod managed_services;
+
 use std::process::Command;
 
 use anyhow::{Context, Result};

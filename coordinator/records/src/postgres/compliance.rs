@@ -3,14 +3,16 @@
 //! An erasure inserts an anonymous copy of each row that counts as further than any entry with a name. So it replaces the row here and in every database that
 //! it is replicated to, and an original that is still on its way, from a file or from another region, is dropped when it arrives.
 
+use futures::TryStreamExt;
 use helixflow_env::Disk;
 use helixflow_model::TenantId;
 use serde::Serialize;
 use tokio_postgres::config::SslMode;
+use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
 use super::tables::{BATCH_ROWS, TABLES, Table};
-use super::{Database, DatabaseError, in_time, is_local, parse_url};
+use super::{Database, DatabaseError, is_local, parse_url};
 use crate::entry::ANONYMOUS;
 use crate::{DatabaseConfig, PostgresConfig};
 
@@ -23,30 +25,34 @@ pub async fn find_tenant(
     erases: bool,
 ) -> Result<u64, DatabaseError> {
     let keys = EncryptionKeys::read(config, disk)?;
-    let Database { client, _connection } = Database::open(config, database, disk).await?;
-    let (mut count, mut unknown_key) = (0, None);
+    let reader = Database::open(config, database, disk).await?;
+    // The reader's connection is busy until its last row, and a tenant's rows may not fit into memory.
+    let mut writer = if erases { Some(Database::open(config, database, disk).await?) } else { None };
+    let (secrets, mut count, mut unknown_key) = (keys.to_json(), 0, None);
     for Table { name, anonymous, .. } in &TABLES {
         let find = format!(
-            "CREATE TEMPORARY TABLE own_{name} AS SELECT (row_number() OVER () - 1) / {BATCH_ROWS} AS batch, id, began
+            "SELECT json_build_object('id', id, 'began', began)::text
              FROM helixflow.{name} WHERE helixflow.decrypt(tenant, $1::text::jsonb ->> encryption_key) = $2::text"
         );
-        let rows = client.execute(&find, &[&keys.to_json(), &tenant.as_str()]).await?;
-        count += rows;
-        if erases {
-            client.batch_execute(&format!("CREATE INDEX ON own_{name} (batch); ANALYZE own_{name}")).await?;
-            let replace = format!(
-                "INSERT INTO helixflow.{name} SELECT copy.* FROM helixflow.{name} AS original JOIN own_{name} USING (id, began),
-                 jsonb_populate_record(original, '{anonymous}'::jsonb || jsonb_build_object('progress', original.progress | {ANONYMOUS})) AS copy
-                 WHERE batch = $1"
-            );
-            for batch in 0..rows.div_ceil(BATCH_ROWS as u64) {
-                in_time(client.execute(&replace, &[&(batch as i64)])).await?;
+        let replace = format!(
+            "INSERT INTO helixflow.{name} SELECT copy.* FROM helixflow.{name} AS original
+             JOIN jsonb_to_recordset($1::text::jsonb) AS own (id uuid, began timestamptz) USING (id, began),
+             jsonb_populate_record(original, '{anonymous}'::jsonb || jsonb_build_object('progress', original.progress | {ANONYMOUS})) AS copy"
+        );
+        let rows = reader.scan(&find, &[(&secrets, Type::TEXT), (&tenant.as_str(), Type::TEXT)]).await?;
+        let mut batches = rows.try_chunks(BATCH_ROWS).map_err(|error| error.1);
+        while let Some(batch) = batches.try_next().await? {
+            count += batch.len() as u64;
+            if let Some(writer) = &mut writer {
+                let own: Result<Vec<&str>, _> = batch.iter().map(|row| row.try_get(0)).collect();
+                writer.execute(&replace, &[(&format!("[{}]", own?.join(",")), Type::TEXT)]).await?;
             }
         }
         let unreadable = format!(
             "SELECT encryption_key FROM helixflow.{name} WHERE encryption_key <> ALL ($1) AND tenant IS NOT NULL LIMIT 1"
         );
-        unknown_key = unknown_key.or(client.query_opt(&unreadable, &[&keys.ids()]).await?);
+        let mut rows = reader.scan(&unreadable, &[(&keys.ids(), Type::TEXT_ARRAY)]).await?;
+        unknown_key = unknown_key.or(rows.try_next().await?);
     }
     match unknown_key {
         Some(row) => Err(DatabaseError::UnknownKey(row.try_get(0)?)),
@@ -69,11 +75,11 @@ pub async fn ages(
     database: &DatabaseConfig,
     disk: &dyn Disk,
 ) -> Result<DatabaseAges, DatabaseError> {
-    let (keys, connection) =
+    let (keys, mut connection) =
         (EncryptionKeys::read(config, disk)?, Database::open(config, database, disk).await?);
     let ages = "SELECT (extract(epoch FROM least((SELECT min(began) FROM helixflow.usage), (SELECT min(began) FROM helixflow.audit))) * 1000)::bigint,
                        (SELECT (extract(epoch FROM first_used) * 1000)::bigint FROM helixflow.encryption_keys WHERE id = $1)";
-    let row = in_time(connection.client.query_one(ages, &[&keys.current])).await?;
+    let row = connection.query_one(ages, &[(&keys.current, Type::TEXT)]).await?;
     Ok(DatabaseAges { oldest_unix_ms: row.try_get(0)?, key_since_unix_ms: row.try_get(1)? })
 }
 

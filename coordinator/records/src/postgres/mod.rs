@@ -4,6 +4,7 @@
 //! encrypts anew by itself.
 
 mod compliance;
+mod connection;
 mod keys;
 mod replication;
 mod shipper;
@@ -12,29 +13,24 @@ mod tables;
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use helixflow_env::config::ConfigError;
 use helixflow_env::net::{TlsError, tls_with_authorities};
 use helixflow_env::{Disk, config};
 use helixflow_model::Region;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::{Client, Config};
+use tokio_postgres::types::Type;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{DatabaseConfig, PostgresConfig};
 pub use compliance::{DatabaseAges, ages, find_tenant, protection};
+use connection::{Database, in_time};
 use keys::EncryptionKeys;
 pub use replication::{Administrator, DatabaseStatus, replicate, status};
 pub(crate) use shipper::Shipper;
 pub use tables::read;
 
-/// For a connection to another region, with TLS and the password.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a batch, which takes a fraction of a second.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The changes of the schema in their order. One that was released never changes.
 const MIGRATIONS: [&str; 2] =
     [include_str!("migrations/1_tables.sql"), include_str!("migrations/2_partitions.sql")];
@@ -69,6 +65,9 @@ pub enum DatabaseError {
     /// The server is silent.
     #[error("it does not answer in time")]
     Timeout,
+    /// A query that always has a result has returned none.
+    #[error("it has returned no row: check that the url names a PostgreSQL server")]
+    NoRow,
     /// A later release has changed the schema.
     #[error("its schema has version {0}, and this build knows only {known}: update HelixFlow", known = MIGRATIONS.len())]
     NewerSchema(i64),
@@ -150,12 +149,6 @@ pub fn check_files(config: &PostgresConfig, disk: &dyn Disk) -> Result<(), Datab
     credentials(config, disk).map(drop)
 }
 
-/// A connection, which ends when this is dropped.
-struct Database {
-    client: Client,
-    _connection: JoinSet<Result<(), tokio_postgres::Error>>,
-}
-
 impl Database {
     /// Connects as the address says, and brings the schema up to date.
     async fn open(
@@ -173,47 +166,28 @@ impl Database {
         Ok(database)
     }
 
-    async fn connect(mut server: Config, tls: MakeRustlsConnect) -> Result<Self, DatabaseError> {
-        server
-            .application_name("helixflow")
-            .keepalives_idle(STATEMENT_TIMEOUT)
-            .tcp_user_timeout(STATEMENT_TIMEOUT);
-        let connected = timeout(CONNECT_TIMEOUT, server.connect(tls)).await;
-        let (client, connection) = connected.map_err(|_| DatabaseError::Timeout)??;
-        let mut task = JoinSet::new();
-        task.spawn(connection);
-        // The trigger must see what others have committed. A transaction of a process that is cut off must not keep its locks, and
-        // a statement that was given up must not keep waiting for one.
-        let settings = "SET default_transaction_isolation = 'read committed'; SET idle_in_transaction_session_timeout = '20s'; \
-                        SET lock_timeout = '10s'; SET client_min_messages = warning";
-        in_time(client.batch_execute(settings)).await?;
-        Ok(Self { client, _connection: task })
-    }
-
     /// Applies the missing migrations, all or none. Of coordinators that start together, one does it.
     async fn migrate(&mut self) -> Result<(), DatabaseError> {
-        let transaction = self.client.transaction().await?;
+        let transaction = self.begin().await?;
         let prepare = "SELECT pg_advisory_xact_lock(hashtext('helixflow.migrations'));
             CREATE SCHEMA IF NOT EXISTS helixflow;
             CREATE TABLE IF NOT EXISTS helixflow.migrations (version bigint PRIMARY KEY, applied timestamptz NOT NULL DEFAULT now())";
         transaction.batch_execute(prepare).await?;
-        let applied: i64 =
-            transaction.query_one("SELECT count(*) FROM helixflow.migrations", &[]).await?.try_get(0)?;
+        let applied: i64 = transaction
+            .query_typed_one("SELECT count(*) FROM helixflow.migrations", &[])
+            .await?
+            .try_get(0)?;
         if applied > MIGRATIONS.len() as i64 {
             return Err(DatabaseError::NewerSchema(applied));
         }
         for (version, migration) in (1_i64..).zip(MIGRATIONS).filter(|(version, _)| *version > applied) {
             transaction.batch_execute(migration).await?;
-            transaction.execute("INSERT INTO helixflow.migrations VALUES ($1)", &[&version]).await?;
+            transaction
+                .execute_typed("INSERT INTO helixflow.migrations VALUES ($1)", &[(&version, Type::INT8)])
+                .await?;
         }
         Ok(transaction.commit().await?)
     }
-}
-
-async fn in_time<T, E: Into<DatabaseError>>(
-    work: impl Future<Output = Result<T, E>>,
-) -> Result<T, DatabaseError> {
-    timeout(STATEMENT_TIMEOUT, work).await.map_err(|_| DatabaseError::Timeout)?.map_err(Into::into)
 }
 
 /// Names the database in its errors.

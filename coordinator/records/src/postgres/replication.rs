@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use futures::TryStreamExt;
 use helixflow_env::Disk;
 use helixflow_model::Region;
 use serde::Serialize;
+use tokio::sync::Mutex;
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
 use super::{Database, DatabaseError, credentials, in_time, name_errors, parse_url};
@@ -15,6 +18,11 @@ use crate::{DatabaseConfig, PostgresConfig};
 
 /// So many characters of a region are in a name, which has at most 63.
 const NAME_CHARACTERS: usize = 32;
+
+/// A statement with the password must not be logged. Not every administrator may set this.
+const QUIET: &str = "DO $$ BEGIN
+    SET LOCAL log_min_error_statement = panic; SET LOCAL log_statement = none; SET LOCAL log_min_duration_statement = -1;
+    EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
 /// A user of all databases who may set up replication. The databases call each other as this user.
 pub struct Administrator {
@@ -28,7 +36,7 @@ pub struct Administrator {
 struct Peer<'a> {
     config: &'a DatabaseConfig,
     server: Config,
-    database: Database,
+    database: Mutex<Database>,
 }
 
 /// Lets each database receive the records of all others. It repairs what is missing, also after a database was created anew, and
@@ -61,9 +69,9 @@ impl<'a> Peer<'a> {
         disk: &dyn Disk,
     ) -> Result<Self, DatabaseError> {
         // The tables belong to the coordinators' user.
-        let own = Database::open(postgres, config, disk).await?;
+        let mut own = Database::open(postgres, config, disk).await?;
         let settings = "SELECT current_database()::text, current_setting('wal_level') = 'logical'";
-        let settings = in_time(own.client.query_one(settings, &[])).await?;
+        let settings = own.query_one(settings, &[]).await?;
         if !settings.try_get::<_, bool>(1)? {
             return Err(DatabaseError::WalLevel);
         }
@@ -71,18 +79,22 @@ impl<'a> Peer<'a> {
         server.dbname(settings.try_get::<_, String>(0)?).user(&administrator.user);
         server.password(administrator.password.as_deref().unwrap_or_default());
         let database = Database::connect(server.clone(), credentials(postgres, disk)?.1).await?;
-        // A statement with the password must not be logged. Not every administrator may set this.
-        let quiet = "SET log_min_error_statement = panic; SET log_statement = none; SET log_min_duration_statement = -1";
-        let _ = in_time(database.client.batch_execute(quiet)).await;
-        Ok(Self { config, server, database })
+        Ok(Self { config, server, database: Mutex::new(database) })
     }
 
     async fn run(&self, statement: &str) -> Result<(), DatabaseError> {
-        in_time(self.database.client.batch_execute(statement)).await.map_err(name_errors(self.config))
+        let mut database = self.database.lock().await;
+        let run = async {
+            let transaction = database.begin().await?;
+            transaction.batch_execute(QUIET).await?;
+            transaction.batch_execute(statement).await?;
+            Ok(transaction.commit().await?)
+        };
+        in_time(run).await.map_err(name_errors(self.config))
     }
 
     async fn has(&self, rows: &str) -> Result<bool, DatabaseError> {
-        let found = in_time(self.database.client.query(&format!("SELECT FROM {rows}"), &[])).await;
+        let found = self.database.lock().await.query(&format!("SELECT FROM {rows}"), &[]).await;
         Ok(!found.map_err(name_errors(self.config))?.is_empty())
     }
 
@@ -174,12 +186,13 @@ pub async fn status(
     disk: &dyn Disk,
 ) -> Result<DatabaseStatus, DatabaseError> {
     let keys = EncryptionKeys::read(config, disk)?;
-    let connection = Database::open(config, database, disk).await?;
+    let mut connection = Database::open(config, database, disk).await?;
     let mut status =
         DatabaseStatus { usage: 0, audit: 0, earlier_keys: BTreeMap::new(), lag_bytes: BTreeMap::new() };
     for (table, total) in [("usage", &mut status.usage), ("audit", &mut status.audit)] {
         let count = format!("SELECT encryption_key, count(*) FROM helixflow.{table} GROUP BY 1");
-        for row in connection.client.query(&count, &[]).await? {
+        let mut counts = connection.scan(&count, &[]).await?;
+        while let Some(row) = counts.try_next().await? {
             let (key, rows): (String, i64) = (row.try_get(0)?, row.try_get(1)?);
             *total += rows;
             if key != keys.current {
@@ -190,7 +203,7 @@ pub async fn status(
     let lag = "SELECT (pg_current_wal_lsn() - confirmed_flush_lsn)::bigint FROM pg_replication_slots WHERE slot_name::text = $1 AND active";
     for other in config.databases.iter().filter(|other| other.region != database.region) {
         let name = channel_name(&database.region, &other.region);
-        let row = in_time(connection.client.query_opt(lag, &[&name])).await?;
+        let row = connection.query(lag, &[(&name, Type::TEXT)]).await?.pop();
         status.lag_bytes.insert(other.region.clone(), row.and_then(|row| row.try_get(0).ok()));
     }
     Ok(status)

@@ -145,7 +145,7 @@ impl Shipper {
     /// Returns whether more is left to do. A failure keeps no entry from being sent.
     async fn maintain(&mut self, keys: &EncryptionKeys) -> bool {
         let is_due = Instant::now() >= self.maintenance.0 || self.maintenance.1 != keys.ids();
-        let Some((_, database)) = self.connected.as_ref().filter(|_| is_due) else { return false };
+        let Some((_, database)) = self.connected.as_mut().filter(|_| is_due) else { return false };
         let has_more = database.maintain(self.retention, keys).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "database maintenance (partitions, retention, key rotation) is postponed");
             false
@@ -162,7 +162,7 @@ impl Shipper {
         path: &Path,
         keys: &EncryptionKeys,
     ) -> Result<(), DatabaseError> {
-        let Some((place, database)) = &self.connected else { return Ok(()) };
+        let Some((place, database)) = &mut self.connected else { return Ok(()) };
         let _shipment = log.shipment.lock().await;
         let mut sent = self.sent.get(path).copied().unwrap_or_default();
         sent.is_complete = !log.is_open(path);

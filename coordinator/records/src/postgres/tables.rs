@@ -8,10 +8,11 @@ use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use serde::Serialize;
 use tokio::time::timeout;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::Type;
 
+use super::connection::Parameters;
 use super::keys::EncryptionKeys;
-use super::{Database, DatabaseError, in_time, name_errors};
+use super::{Database, DatabaseError, name_errors};
 use crate::entry::{matches, progress};
 use crate::{DatabaseConfig, Entries, PostgresConfig};
 
@@ -130,7 +131,7 @@ fn timestamp(unix_ms: &str) -> String {
 impl Database {
     /// Writes entries, which may be there already.
     pub(super) async fn insert(
-        &self,
+        &mut self,
         entries: &[&RecordEntry],
         keys: &EncryptionKeys,
     ) -> Result<(), DatabaseError> {
@@ -139,8 +140,10 @@ impl Database {
             let rows: Vec<_> = own.map(|entry| NewRow { entry, progress: progress(entry) }).collect();
             for batch in rows.chunks(BATCH_ROWS) {
                 let json = without_nul(&serde_json::json!(batch).to_string());
-                in_time(self.client.execute(&table.insert(), &[&json, &keys.to_json(), &keys.current]))
-                    .await?;
+                let secrets = keys.to_json();
+                let parameters: Parameters<'_> =
+                    &[(&json, Type::TEXT), (&secrets, Type::TEXT), (&keys.current, Type::TEXT)];
+                self.execute(&table.insert(), parameters).await?;
             }
         }
         Ok(())
@@ -148,7 +151,7 @@ impl Database {
 
     /// Keeps the partitions, removes some rows that have expired, and encrypts some with the current key. Returns whether more are left.
     pub(super) async fn maintain(
-        &self,
+        &mut self,
         retention: Duration,
         keys: &EncryptionKeys,
     ) -> Result<bool, DatabaseError> {
@@ -157,29 +160,32 @@ impl Database {
         let mut most = 0;
         for table @ Table { name, .. } in &TABLES {
             let partitions = format!("SELECT helixflow.keep_partitions('{name}', {expired})");
-            in_time(self.client.batch_execute(&partitions)).await?;
+            self.execute(&partitions, &[]).await?;
             let remove = format!(
                 "DELETE FROM helixflow.{name} WHERE {}",
                 table.some_rows(&format!("began < {expired}"))
             );
-            most = most.max(in_time(self.client.execute(&remove, &[])).await?);
+            most = most.max(self.execute(&remove, &[]).await?);
             if !earlier.is_empty() {
                 let (statement, secrets) = (table.encrypt_anew(), keys.to_json());
-                most = most.max(
-                    in_time(self.client.execute(&statement, &[&secrets, &keys.current, &earlier])).await?,
-                );
+                let parameters: Parameters<'_> =
+                    &[(&secrets, Type::TEXT), (&keys.current, Type::TEXT), (&earlier, Type::TEXT_ARRAY)];
+                most = most.max(self.execute(&statement, parameters).await?);
             }
         }
         Ok(most >= BATCH_ROWS as u64)
     }
 
     /// Notes the current key, and returns the ids of those that did not come after it.
-    async fn earlier_keys(&self, keys: &EncryptionKeys) -> Result<Vec<String>, DatabaseError> {
+    async fn earlier_keys(&mut self, keys: &EncryptionKeys) -> Result<Vec<String>, DatabaseError> {
         let note = "INSERT INTO helixflow.encryption_keys VALUES ($1) ON CONFLICT DO NOTHING";
-        in_time(self.client.execute(note, &[&keys.current])).await?;
+        self.execute(note, &[(&keys.current, Type::TEXT)]).await?;
         let earlier = "SELECT array(SELECT unnest($2::text[]) EXCEPT SELECT id FROM helixflow.encryption_keys
                        WHERE first_used >= (SELECT first_used FROM helixflow.encryption_keys WHERE id = $1))";
-        Ok(in_time(self.client.query_one(earlier, &[&keys.current, &keys.ids()])).await?.try_get(0)?)
+        Ok(self
+            .query_one(earlier, &[(&keys.current, Type::TEXT), (&keys.ids(), Type::TEXT_ARRAY)])
+            .await?
+            .try_get(0)?)
     }
 }
 
@@ -202,9 +208,10 @@ pub fn read(
         let connection = Database::open(&config, &database, env.disk.as_ref()).await?;
         let statement = TABLES[usize::from(request.kind() == RecordKind::Audit)].select();
         let (secrets, until) = (keys.to_json(), request.until_unix_ms.unwrap_or(i64::MAX));
-        let parameters: [&(dyn ToSql + Sync); 3] = [&secrets, &request.since_unix_ms, &until];
-        let rows = timeout(READ_TIMEOUT, connection.client.query_raw(&statement, parameters)).await;
-        let rows = Box::pin(rows.map_err(|_| DatabaseError::Timeout)??);
+        let parameters: Parameters<'_> =
+            &[(&secrets, Type::TEXT), (&request.since_unix_ms, Type::INT8), (&until, Type::INT8)];
+        let rows = timeout(READ_TIMEOUT, connection.scan(&statement, parameters)).await;
+        let rows = rows.map_err(|_| DatabaseError::Timeout)??;
         let rows = stream::try_unfold((rows, connection), |(mut rows, connection)| async {
             let row =
                 timeout(READ_TIMEOUT, rows.next()).await.map_err(|_| DatabaseError::Timeout)?.transpose()?;

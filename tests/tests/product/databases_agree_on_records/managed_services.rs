@@ -1,0 +1,39 @@
+//! PostgreSQL as managed services offer it: behind a pooler, with a certificate that has no host name, and without a superuser.
+
+use helixflow_records::postgres::ages;
+use helixflow_tests::stores::TestPooler;
+
+use super::*;
+
+#[test]
+fn records_are_written_read_and_erased_through_pgbouncer_and_leave_no_session_state() -> Result<()> {
+    let database = TestDatabase::create()?;
+    let pooler = TestPooler::start(&database)?;
+    let writer = Writer::start("eu", &[("eu", pooler.url())])?;
+    writer.append("a", ends("ok", 1));
+    writer.append("b", |entry| entry.tenant = "globex".to_owned());
+    wait_for_rows(&database, "a ok 1, b unfinished 0")?;
+    assert!(matches!(&writer.read()[..], [Ok(_), Ok(_)]), "{:?}", writer.read());
+    assert_eq!(writer.earlier_keys(), Ok(0));
+
+    // An erasure has several batches.
+    database.query(
+        "INSERT INTO helixflow.usage SELECT copy.* FROM helixflow.usage AS original, generate_series(1, 2100) AS number,
+         jsonb_populate_record(original, jsonb_build_object('id', md5(number::text))) AS copy WHERE original.request_id = 'a'",
+    )?;
+    let (config, disk, tenant) = (&writer.config, Env::real().disk, "acme".parse()?);
+    let find = |erases| {
+        writer.runtime.block_on(find_tenant(config, &config.databases[0], disk.as_ref(), &tenant, erases))
+    };
+    assert_eq!([find(false)?, find(true)?, find(false)?], [2101, 2101, 0]);
+    assert_eq!(database.query("SELECT count(*), count(tenant) FROM helixflow.usage")?, "2102|1");
+    let ages = writer.runtime.block_on(ages(config, &config.databases[0], disk.as_ref()))?;
+    assert!(ages.oldest_unix_ms.is_some() && ages.key_since_unix_ms.is_some());
+
+    drop(writer);
+    // PgBouncer sets the first itself, and the server resets the second for each transaction.
+    let state = "SELECT name FROM pg_settings WHERE source = 'session' AND name NOT IN ('application_name', 'transaction_isolation')
+                 UNION SELECT name FROM pg_prepared_statements UNION SELECT relname FROM pg_class WHERE relpersistence = 't'";
+    assert_eq!(pooler.query_each(state)?.concat(), "");
+    Ok(())
+}
