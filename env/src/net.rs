@@ -40,7 +40,9 @@ pub use http_client::{HttpBody, HttpClient, HttpError, read_body};
 pub use memory::MemoryNetwork;
 pub use ports::pick_free_ports;
 pub use tcp::{Tcp, TcpFrom};
-pub use tls::{ClientTls, Revocations, Tls, TlsConfig, TlsError, public_tls, tls_with_authorities};
+pub use tls::{
+    ClientTls, Revocations, Tls, TlsConfig, TlsError, tls_with_authorities, tls_without_name_check,
+};
 pub(crate) use tls::{Encrypted, TlsMode};
 
 use crate::limits::open_file_limit;

@@ -1,6 +1,7 @@
 //! Real servers for a test: PostgreSQL, S3 as rclone serves it, Redis and Qdrant. Each has a temporary folder and a port of this machine.
 #![expect(clippy::disallowed_methods, reason = "a test controls real processes in real time")]
 
+mod authority;
 mod pooler;
 
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use tempfile::TempDir;
 use crate::cluster::TIMEOUT;
 use crate::program::{TestProcess, stdout_of};
 use crate::{http, python, tool, workspace_root};
+pub use authority::issue_certificate;
 pub use pooler::TestPooler;
 
 /// The password of all users of a [`TestDatabase`].
@@ -110,6 +112,18 @@ impl TestDatabase {
         server.args(["--wal_level=logical", "--wal_retrieve_retry_interval=500ms", "--fsync=off"]);
         self.server = Some(TestProcess::start(server.stdout(Stdio::null()).stderr(log))?);
         wait_until("PostgreSQL", || self.administer("SELECT 1").is_ok()).with_context(|| self.log())
+    }
+
+    /// Restarts it with TLS and a certificate for these names, and returns the path of its CA.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn enable_tls(&mut self, names: Option<&str>) -> Result<PathBuf> {
+        issue_certificate(&self.data(), names)?;
+        self.administer("ALTER SYSTEM SET ssl = on")?;
+        self.crash()?;
+        self.start()?;
+        Ok(self.data().join("ca.crt"))
     }
 
     /// Ends all its processes at once, without a checkpoint.

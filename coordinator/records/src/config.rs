@@ -59,7 +59,7 @@ pub struct PostgresConfig {
 pub struct DatabaseConfig {
     /// The region of the database.
     pub region: Region,
-    /// `postgres://USER@HOST:PORT/DATABASE`.
+    /// `postgres://USER@HOST:PORT/DATABASE`, optionally with `sslmode` and `sslrootcert`.
     pub url: String,
 }
 

@@ -16,7 +16,7 @@ use reqwest::{NoProxy, Proxy};
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore};
 
-use super::public_tls;
+use super::{TlsError, tls_with_authorities};
 
 pub use reqwest::Body as HttpBody;
 
@@ -34,25 +34,41 @@ pub struct HttpClient(reqwest::Client);
 impl HttpClient {
     /// Returns a client that trusts Mozilla's root certificates, and those in the file that `SSL_CERT_FILE` names.
     pub fn with_public_roots(connect_timeout: Duration) -> io::Result<Self> {
-        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, None)
+        Self::with_authorities(connect_timeout, None, None)
     }
 
     /// Returns a client with the public roots that sends HTTPS requests through this proxy, except to the hosts in `NO_PROXY`.
     pub fn with_proxy(connect_timeout: Duration, proxy: &str) -> io::Result<Self> {
-        // The error of the library may contain the proxy's password.
-        let proxy = Proxy::https(proxy).map_err(|_| io::Error::other("the proxy's address is not a URL"))?;
-        let proxy = proxy.no_proxy(NoProxy::from_env());
-        Self::new(public_tls().map_err(io::Error::other)?, connect_timeout, Some(proxy))
+        Self::with_authorities(connect_timeout, None, Some(proxy))
     }
 
-    /// Returns a client with the public roots that uses the proxy in `https_proxy` or `HTTPS_PROXY`, if there is one.
+    /// Returns a client with the public roots that uses the proxy of the environment, if there is one.
     pub fn from_environment(connect_timeout: Duration) -> io::Result<Self> {
-        let mut proxies =
-            ["https_proxy", "HTTPS_PROXY"].into_iter().filter_map(|name| std::env::var(name).ok());
-        match proxies.find(|proxy| !proxy.trim().is_empty()) {
-            Some(proxy) => Self::with_proxy(connect_timeout, proxy.trim()),
-            None => Self::with_public_roots(connect_timeout),
-        }
+        Self::with_authorities(connect_timeout, None, Self::environment_proxy().as_deref())
+    }
+
+    /// Returns the proxy in `https_proxy` or `HTTPS_PROXY`.
+    pub fn environment_proxy() -> Option<String> {
+        let proxies = ["https_proxy", "HTTPS_PROXY"].into_iter().filter_map(|name| std::env::var(name).ok());
+        proxies.map(|proxy| proxy.trim().to_owned()).find(|proxy| !proxy.is_empty())
+    }
+
+    /// Returns a client that trusts only the CAs in this PEM text, or else the public roots.
+    pub fn with_authorities(
+        connect_timeout: Duration,
+        authorities: Option<&str>,
+        proxy: Option<&str>,
+    ) -> io::Result<Self> {
+        let tls = tls_with_authorities(authorities).map_err(|error| match error {
+            TlsError::NoAuthority => io::Error::other("the CA file has no certificate in PEM"),
+            other => io::Error::other(other),
+        })?;
+        // The error of the library may contain the proxy's password.
+        let proxy = proxy
+            .map(Proxy::https)
+            .transpose()
+            .map_err(|_| io::Error::other("the proxy's address is not a URL"))?;
+        Self::new(tls, connect_timeout, proxy.map(|proxy| proxy.no_proxy(NoProxy::from_env())))
     }
 
     /// Returns a client for `http://` URLs, which trusts no certificate.

@@ -31,7 +31,7 @@ use super::{Connection, Listener, Network};
 use crate::Disk;
 use crate::certificates::fingerprints;
 use crate::config;
-pub use client::{ClientTls, public_tls, tls_with_authorities};
+pub use client::{ClientTls, tls_with_authorities, tls_without_name_check};
 use credentials::Credentials;
 pub use credentials::TlsError;
 

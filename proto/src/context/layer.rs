@@ -113,7 +113,8 @@ impl ContextLayer {
 /// Refuses a caller with a credential that is not valid, unless it needs none: some programs cannot do without.
 fn check_credential(client: Option<ClientIdentity>, peer: &Peer) -> Result<Option<ClientIdentity>, Status> {
     if client.is_none() && !matches!(peer, Peer::Unchecked | Peer::Local { .. }) {
-        let problem = "the API key or access token is not valid: create a key with `helixflow key create`";
+        let problem = "the API key or access token is not valid: create a key with `helixflow key create`, or look in the \
+                       coordinator's log for why the token was refused";
         return Err(status(Reason::Unauthenticated, problem));
     }
     Ok(client)

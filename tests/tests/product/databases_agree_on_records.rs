@@ -3,8 +3,6 @@
 
 mod managed_services;
 
-use std::process::Command;
-
 use anyhow::{Context, Result};
 use futures::StreamExt;
 use helixflow_env::Env;
@@ -13,7 +11,6 @@ use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use helixflow_records::entry::record_id;
 use helixflow_records::postgres::{Administrator, find_tenant, replicate, status};
 use helixflow_records::{PostgresConfig, Recorder, RecordsConfig};
-use helixflow_tests::program::stdout_of;
 use helixflow_tests::stores::{PASSWORD, TestDatabase, postgres_table, wait_until};
 use helixflow_tests::workspace_root;
 use tempfile::TempDir;
@@ -174,47 +171,6 @@ fn entries_wait_for_a_database_come_back_whole_and_follow_a_new_key() -> Result<
     );
     assert!(
         database.query(&format!("SELECT helixflow.decrypt(tenant, '{KEY}') FROM helixflow.usage")).is_err()
-    );
-    Ok(())
-}
-
-#[test]
-fn a_server_with_tls_is_used_only_if_its_authority_is_known() -> Result<()> {
-    let mut database = TestDatabase::create()?;
-    let mut openssl = Command::new("openssl");
-    openssl.args([
-        "req",
-        "-x509",
-        "-newkey",
-        "ec",
-        "-pkeyopt",
-        "ec_paramgen_curve:P-256",
-        "-nodes",
-        "-subj",
-        "/CN=database",
-    ]);
-    openssl.args([
-        "-addext",
-        "subjectAltName=IP:127.0.0.1",
-        "-addext",
-        "basicConstraints=CA:FALSE",
-        "-keyout",
-        "server.key",
-        "-out",
-        "server.crt",
-    ]);
-    let data = database.folder().join("data");
-    stdout_of(openssl.current_dir(&data).output()?)?;
-    let databases = [("eu", format!("{}?sslmode=verify-full", database.url()))];
-    let knowing = Writer::new("eu", &databases, |config| config.authorities = Some(data.join("server.crt")))?;
-    assert!(knowing.earlier_keys().is_err_and(|error| error.contains("TLS")));
-    database.administer("ALTER SYSTEM SET ssl = on")?;
-    database.crash().and_then(|()| database.start())?;
-    assert_eq!(knowing.earlier_keys(), Ok(0));
-    assert!(
-        Writer::new("eu", &databases, |_| ())?
-            .earlier_keys()
-            .is_err_and(|error| error.contains("UnknownIssuer"))
     );
     Ok(())
 }

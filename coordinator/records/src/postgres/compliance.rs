@@ -7,12 +7,11 @@ use futures::TryStreamExt;
 use helixflow_env::Disk;
 use helixflow_model::TenantId;
 use serde::Serialize;
-use tokio_postgres::config::SslMode;
 use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
 use super::tables::{BATCH_ROWS, TABLES, Table};
-use super::{Database, DatabaseError, is_local, parse_url};
+use super::{Database, DatabaseAddress, DatabaseError};
 use crate::entry::ANONYMOUS;
 use crate::{DatabaseConfig, PostgresConfig};
 
@@ -85,6 +84,5 @@ pub async fn ages(
 
 /// Returns whether the connection to an address is encrypted, and whether it stays on this machine.
 pub fn protection(url: &str) -> (bool, bool) {
-    parse_url(url)
-        .map_or((false, false), |server| (server.get_ssl_mode() == SslMode::Require, is_local(&server)))
+    DatabaseAddress::parse(url).map_or((false, false), |address| (address.is_encrypted(), address.is_local()))
 }

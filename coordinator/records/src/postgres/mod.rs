@@ -3,6 +3,7 @@
 //! The rule that merges entries is a trigger, in `migrations/1_tables.sql`. Only inserts are replicated: each database removes and
 //! encrypts anew by itself.
 
+mod address;
 mod compliance;
 mod connection;
 mod keys;
@@ -15,15 +16,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use helixflow_env::config::ConfigError;
-use helixflow_env::net::{TlsError, tls_with_authorities};
+use helixflow_env::net::{tls_with_authorities, tls_without_name_check};
 use helixflow_env::{Disk, config};
 use helixflow_model::Region;
-use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::types::Type;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{DatabaseConfig, PostgresConfig};
+use address::DatabaseAddress;
 pub use compliance::{DatabaseAges, ages, find_tenant, protection};
 use connection::{Database, in_time};
 use keys::EncryptionKeys;
@@ -54,11 +54,11 @@ pub enum DatabaseError {
     )]
     Keys,
     /// The CAs cannot be used.
-    #[error("records.postgres.authorities cannot be used")]
-    Authorities(#[from] TlsError),
-    /// The address cannot be read.
-    #[error("write the url as postgres://USER@HOST:PORT/DATABASE")]
-    Url,
+    #[error("records.postgres.authorities or sslrootcert: {0} has no CA certificate in PEM")]
+    Authorities(PathBuf),
+    /// The address cannot be read, for this reason.
+    #[error("{0}: write the url as postgres://USER@HOST:PORT/DATABASE")]
+    Url(String),
     /// The server cannot be reached, or refuses a statement.
     #[error("{}", with_causes(.0))]
     Server(tokio_postgres::Error),
@@ -94,7 +94,13 @@ fn with_causes(error: &tokio_postgres::Error) -> String {
         return refusal.message().to_owned();
     }
     let causes = std::iter::successors(Some(error as &dyn Error), |cause| (*cause).source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    let text = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    if text.contains("not valid for name") {
+        return format!(
+            "{text}; if the server has a CA of its own, name it in `authorities` and end the url with ?sslmode=verify-ca"
+        );
+    }
+    text
 }
 
 fn read_text(disk: &dyn Disk, key: &'static str, path: &Path) -> Result<String, DatabaseError> {
@@ -103,50 +109,43 @@ fn read_text(disk: &dyn Disk, key: &'static str, path: &Path) -> Result<String, 
 }
 
 pub(crate) fn check_url(DatabaseConfig { region, url }: &DatabaseConfig) -> Result<(), ConfigError> {
-    parse_url(url).map(drop).ok_or_else(|| ConfigError::Value {
+    DatabaseAddress::parse(url).map(drop).map_err(|error| ConfigError::Value {
         key: "records.postgres.databases",
-        problem: format!("write the url of {region} as postgres://USER@HOST:PORT/DATABASE"),
+        problem: format!("the url of {region}: {error}"),
     })
 }
 
-/// Reads an address. The keys cross the connection, so one to another machine is encrypted unless the address forbids it. The server's
-/// certificate and name are always verified.
-pub(crate) fn parse_url(url: &str) -> Option<Config> {
-    let url =
-        url.replace("sslmode=verify-full", "sslmode=require").replace("sslmode=verify-ca", "sslmode=require");
-    let mut server: Config = url.parse().ok().filter(|server: &Config| !server.get_hosts().is_empty())?;
-    if server.get_ssl_mode() == SslMode::Prefer {
-        server.ssl_mode(if is_local(&server) { SslMode::Disable } else { SslMode::Require });
-    }
-    Some(server)
+fn read_password(config: &PostgresConfig, disk: &dyn Disk) -> Result<Option<String>, DatabaseError> {
+    let text =
+        config.password_file.as_deref().map(|path| read_text(disk, "password_file", path)).transpose()?;
+    Ok(text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
-fn is_local(server: &Config) -> bool {
-    let is_local = |host: &Host| match host {
-        Host::Tcp(name) => {
-            name == "localhost" || name.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-        }
-        Host::Unix(_) => true,
-    };
-    server.get_hosts().iter().all(is_local) && server.get_hostaddrs().is_empty()
-}
-
-/// Reads the password and the CAs.
-fn credentials(
+/// Returns how a server is verified. Anybody can get a certificate from a public CA, so without a CA file even `verify-ca` checks
+/// the host name.
+fn verification(
     config: &PostgresConfig,
+    address: &DatabaseAddress,
     disk: &dyn Disk,
-) -> Result<(Option<String>, MakeRustlsConnect), DatabaseError> {
-    let read =
-        |key, path: &Option<PathBuf>| path.as_deref().map(|path| read_text(disk, key, path)).transpose();
-    let password = read("password_file", &config.password_file)?;
-    let tls = tls_with_authorities(read("authorities", &config.authorities)?.as_deref())?;
-    Ok((password.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()), MakeRustlsConnect::new(tls)))
+) -> Result<MakeRustlsConnect, DatabaseError> {
+    let key = if address.authorities.is_some() { "databases (sslrootcert)" } else { "authorities" };
+    let path = address.authorities.as_deref().or(config.authorities.as_deref());
+    let tls = match path.map(|path| read_text(disk, key, path)).transpose()? {
+        Some(authorities) if address.is_verify_ca => tls_without_name_check(&authorities),
+        authorities => tls_with_authorities(authorities.as_deref()),
+    };
+    tls.map(MakeRustlsConnect::new)
+        .map_err(|_| DatabaseError::Authorities(path.map(Path::to_owned).unwrap_or_default()))
 }
 
 /// Checks the files and the variable that the configuration names.
 pub fn check_files(config: &PostgresConfig, disk: &dyn Disk) -> Result<(), DatabaseError> {
     EncryptionKeys::read(config, disk)?;
-    credentials(config, disk).map(drop)
+    read_password(config, disk)?;
+    for database in &config.databases {
+        verification(config, &DatabaseAddress::parse(&database.url)?, disk)?;
+    }
+    Ok(())
 }
 
 impl Database {
@@ -156,9 +155,10 @@ impl Database {
         database: &DatabaseConfig,
         disk: &dyn Disk,
     ) -> Result<Self, DatabaseError> {
-        let (password, tls) = credentials(config, disk)?;
-        let mut server = parse_url(&database.url).ok_or(DatabaseError::Url)?;
-        if let Some(password) = password.filter(|_| server.get_password().is_none()) {
+        let address = DatabaseAddress::parse(&database.url)?;
+        let tls = verification(config, &address, disk)?;
+        let mut server = address.server;
+        if let Some(password) = read_password(config, disk)?.filter(|_| server.get_password().is_none()) {
             server.password(password);
         }
         let mut database = Self::connect(server, tls).await?;
@@ -194,25 +194,4 @@ impl Database {
 fn name_errors(database: &DatabaseConfig) -> impl Fn(DatabaseError) -> DatabaseError + use<> {
     let region = database.region.clone();
     move |error| DatabaseError::In(region.clone(), Box::new(error))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_connection_to_another_machine_is_encrypted_unless_the_address_forbids_it() {
-        for (url, mode) in [
-            ("postgres://app@db.example/records", Some(SslMode::Require)),
-            ("postgres://app@db.example/records?sslmode=prefer", Some(SslMode::Require)),
-            ("postgresql://app@db.example/records?sslmode=verify-full", Some(SslMode::Require)),
-            ("postgres://app@db.example/records?sslmode=disable", Some(SslMode::Disable)),
-            ("postgres://app@127.0.0.1/records", Some(SslMode::Disable)),
-            ("postgres://app@localhost/records?sslmode=require", Some(SslMode::Require)),
-            ("db.example:5432", None),
-            ("", None),
-        ] {
-            assert_eq!(parse_url(url).map(|server| server.get_ssl_mode()), mode, "{url}");
-        }
-    }
 }

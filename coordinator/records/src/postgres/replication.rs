@@ -12,7 +12,7 @@ use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
-use super::{Database, DatabaseError, credentials, in_time, name_errors, parse_url};
+use super::{Database, DatabaseAddress, DatabaseError, in_time, name_errors, verification};
 use crate::entry::digest;
 use crate::{DatabaseConfig, PostgresConfig};
 
@@ -75,10 +75,12 @@ impl<'a> Peer<'a> {
         if !settings.try_get::<_, bool>(1)? {
             return Err(DatabaseError::WalLevel);
         }
-        let mut server = parse_url(&config.url).ok_or(DatabaseError::Url)?;
+        let address = DatabaseAddress::parse(&config.url)?;
+        let tls = verification(postgres, &address, disk)?;
+        let mut server = address.server;
         server.dbname(settings.try_get::<_, String>(0)?).user(&administrator.user);
         server.password(administrator.password.as_deref().unwrap_or_default());
-        let database = Database::connect(server.clone(), credentials(postgres, disk)?.1).await?;
+        let database = Database::connect(server.clone(), tls).await?;
         Ok(Self { config, server, database: Mutex::new(database) })
     }
 

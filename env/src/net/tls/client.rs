@@ -47,16 +47,23 @@ fn trusted_roots(authorities: Option<&str>) -> Result<RootCertStore, TlsError> {
     if roots.is_empty() { Err(TlsError::NoAuthority) } else { Ok(roots) }
 }
 
-/// Returns how to connect to a public server, which is known by its name.
-pub fn public_tls() -> Result<ClientConfig, TlsError> {
-    tls_with_authorities(None)
-}
-
-/// The same for a server whose certificate is from a CA in this PEM text, by default a public one.
+/// Returns how to connect to a server that is known by its name, and whose certificate is from a CA in this PEM text, by default
+/// a public one.
 pub fn tls_with_authorities(authorities: Option<&str>) -> Result<ClientConfig, TlsError> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions()?;
     Ok(config.with_root_certificates(trusted_roots(authorities)?).with_no_client_auth())
+}
+
+/// Returns how to connect to any server whose certificate is from a CA in this PEM text, whatever names it has. This is
+/// PostgreSQL's `verify-ca`, and safe only with a CA that certifies no other server.
+pub fn tls_without_name_check(authorities: &str) -> Result<ClientConfig, TlsError> {
+    let provider = Arc::new(ring::default_provider());
+    let trusted = Trusted::IssuedBy(Arc::new(trusted_roots(Some(authorities))?));
+    let verifier =
+        Arc::new(ServerVerifier { trusted, algorithms: provider.signature_verification_algorithms });
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 /// How a client without a certificate knows that it has reached the right cluster.

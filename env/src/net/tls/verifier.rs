@@ -1,4 +1,4 @@
-//! The mTLS server verifier: checks the identity in the server's certificate instead of its host name.
+//! The verifier for servers that are not known by a host name: it checks the identity in the certificate, or only its issuer.
 
 use std::sync::Arc;
 
@@ -22,6 +22,8 @@ pub(super) enum Trusted {
     Coordinators(Vec<String>),
     /// The same, and every server whose certificate has the name that was called.
     CoordinatorsOrNamed(Vec<String>, Arc<WebPkiServerVerifier>),
+    /// Every server whose certificate is from one of these CAs.
+    IssuedBy(Arc<RootCertStore>),
 }
 
 #[derive(Debug)]
@@ -55,6 +57,7 @@ impl ServerCertVerifier for ServerVerifier {
                 let role = holder.map(|(_, certificate)| certificate.identity.role);
                 (Arc::new(roots), role == Some(Role::Coordinator))
             }
+            Trusted::IssuedBy(roots) => (Arc::clone(roots), true),
             Trusted::CoordinatorsOrNamed(trusted, by_name) => {
                 let by_holder = Self { trusted: Trusted::Coordinators(trusted.clone()), ..*self };
                 let verified = by_holder.verify_server_cert(end_entity, intermediates, name, ocsp, now);

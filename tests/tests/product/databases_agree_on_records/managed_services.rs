@@ -1,7 +1,7 @@
 //! PostgreSQL as managed services offer it: behind a pooler, with a certificate that has no host name, and without a superuser.
 
 use helixflow_records::postgres::ages;
-use helixflow_tests::stores::TestPooler;
+use helixflow_tests::stores::{TestPooler, issue_certificate};
 
 use super::*;
 
@@ -36,4 +36,32 @@ fn records_are_written_read_and_erased_through_pgbouncer_and_leave_no_session_st
                  UNION SELECT name FROM pg_prepared_statements UNION SELECT relname FROM pg_class WHERE relpersistence = 't'";
     assert_eq!(pooler.query_each(state)?.concat(), "");
     Ok(())
+}
+
+#[test]
+fn a_server_is_verified_by_its_authority_and_unless_the_url_has_verify_ca_by_its_name() -> Result<()> {
+    let (mut database, other) = (TestDatabase::create()?, tempfile::tempdir()?);
+    issue_certificate(other.path(), None)?;
+    let (url, wrong) = (database.url(), other.path().join("ca.crt"));
+    let check = |query: &str, authorities: Option<&std::path::Path>, expected: &str| {
+        let databases = [("eu", format!("{url}?{query}"))];
+        let writer =
+            Writer::new("eu", &databases, |config| config.authorities = authorities.map(Into::into))?;
+        let outcome = writer.earlier_keys().map_or_else(|error| error, |_| "connected".to_owned());
+        assert!(outcome.contains(expected), "{query}: {outcome}");
+        anyhow::Ok(())
+    };
+    check("sslmode=verify-ca", Some(&wrong), "does not support TLS")?;
+
+    let right = database.enable_tls(None)?;
+    check("sslmode=verify-ca", Some(&right), "connected")?;
+    check(&format!("sslmode=verify-ca&sslrootcert={}", right.display()), Some(&wrong), "connected")?;
+    check("sslmode=verify-ca", Some(&wrong), "invalid peer certificate")?;
+    check("sslmode=verify-ca", None, "UnknownIssuer")?;
+    check("sslmode=verify-full", Some(&right), "end the url with ?sslmode=verify-ca")?;
+    check("sslmode=require", Some(&right), "not valid for name")?;
+
+    let right = database.enable_tls(Some("IP:127.0.0.1"))?;
+    check("sslmode=verify-full", Some(&right), "connected")?;
+    check("sslmode=verify-full", None, "UnknownIssuer")
 }
