@@ -26,7 +26,7 @@ model: $(MODEL) ## Fetch version 1 of the default model for the tests
 tools: $(VENV)/installed $(addprefix $(BIN)/,kill openssl redis-server systemd-analyze) ## Install the programs that the Rust tests use
 	-@$(MAKE) --no-print-directory --silent --keep-going $(NODE)/installed $(BIN)/consul
 
-stores: $(addprefix $(BIN)/,postgres pgbouncer rclone) ## Install PostgreSQL, PgBouncer and an S3 server
+stores: $(addprefix $(BIN)/,postgres postgres-18 pgbouncer rclone) ## Install PostgreSQL, PgBouncer and an S3 server
 
 deployment-tools: $(DEPLOYMENT)/installed $(SCHEMAS)/installed $(TOOLS)/cloud-init/installed \
     $(addprefix $(BIN)/,alertmanager curl envoy helm jq terraform tflint) ## Install the programs that the tests of deployments use
@@ -162,6 +162,12 @@ $(addprefix $(BIN)/,cargo-deny consul helm rclone terraform tflint):
 	    $(FROM_CONDA) $(TOOLS)/conda/$(@F) $(PACKAGE) && ln -s ../conda/$(@F)/bin/$(@F) $@; \
 	elif command -v $(@F) >/dev/null; then ln -s "$$(command -v $(@F))" $@; \
 	else echo "$(@F) is missing: put it or micromamba on the PATH"; exit 1; fi
+
+# From version 16 on, replication needs no superuser.
+$(BIN)/postgres-18:
+	@mkdir -p $(BIN) && rm -rf $(TOOLS)/conda/postgresql
+	$(FROM_CONDA) $(TOOLS)/conda/postgresql postgresql=18.6
+	for name in initdb psql postgres; do ln -sf ../conda/postgresql/bin/$$name $(BIN)/$$name-18; done
 
 $(PROVIDERS)/installed:
 	rm -rf $(@D)

@@ -52,15 +52,29 @@ pub struct TestDatabase {
     server: Option<TestProcess>,
     folder: TempDir,
     port: u16,
+    /// What the names of its programs end with.
+    suffix: &'static str,
 }
 
 impl TestDatabase {
-    /// Creates and starts one.
+    /// Creates and starts one with Debian's PostgreSQL, which is the oldest version that HelixFlow supports.
     ///
     /// # Errors
     /// When it does not start.
     pub fn create() -> Result<Self> {
-        let mut database = Self { server: None, folder: tempfile::tempdir()?, port: free_port()? };
+        Self::create_with("")
+    }
+
+    /// Creates and starts one with PostgreSQL 18.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn create_recent() -> Result<Self> {
+        Self::create_with("-18")
+    }
+
+    fn create_with(suffix: &'static str) -> Result<Self> {
+        let mut database = Self { server: None, folder: tempfile::tempdir()?, port: free_port()?, suffix };
         database.create_anew()?;
         Ok(database)
     }
@@ -74,7 +88,7 @@ impl TestDatabase {
         let _ = std::fs::remove_dir_all(self.data());
         let password = self.folder.path().join("password");
         std::fs::write(&password, PASSWORD)?;
-        let mut initdb = Self::command("initdb")?;
+        let mut initdb = Self::command(&format!("initdb{}", self.suffix))?;
         initdb.args([
             "--no-sync",
             "--no-locale",
@@ -106,7 +120,7 @@ impl TestDatabase {
     /// When it does not start; the error contains its log.
     pub fn start(&mut self) -> Result<()> {
         let log = helixflow_env::disk::open_for_append(&self.folder.path().join("log"))?;
-        let mut server = Self::command("postgres")?;
+        let mut server = Self::command(&format!("postgres{}", self.suffix))?;
         server.arg("-D").arg(self.data()).args(["-h", "127.0.0.1", "-k", "", "-p", &self.port.to_string()]);
         // Only processes crash here, not the machine.
         server.args(["--wal_level=logical", "--wal_retrieve_retry_interval=500ms", "--fsync=off"]);

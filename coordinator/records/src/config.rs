@@ -51,6 +51,28 @@ pub struct PostgresConfig {
     /// `HELIXFLOW_RECORD_KEYS`.
     #[serde(default, deserialize_with = "config::path")]
     pub keys_file: Option<PathBuf>,
+    /// The `sslmode` with which the servers connect to each other. The default is `verify-full`, unless the URL of the
+    /// publishing database has `verify-ca` or no TLS.
+    #[serde(default)]
+    pub replication_sslmode: Option<ReplicationSslMode>,
+    /// The `sslrootcert` with which the servers verify each other: a path on the servers, or `system` from PostgreSQL 16 on.
+    /// The default is `~/.postgresql/root.crt` of the server's user.
+    #[serde(default)]
+    pub replication_sslrootcert: Option<String>,
+}
+
+/// An `sslmode` of libpq.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicationSslMode {
+    /// No TLS.
+    Disable,
+    /// TLS without verification.
+    Require,
+    /// TLS with a certificate from a trusted CA.
+    VerifyCa,
+    /// TLS with a certificate from a trusted CA that has the host name.
+    VerifyFull,
 }
 
 /// One database.
@@ -61,6 +83,9 @@ pub struct DatabaseConfig {
     pub region: Region,
     /// `postgres://USER@HOST:PORT/DATABASE`, optionally with `sslmode` and `sslrootcert`.
     pub url: String,
+    /// The URL of the server itself, if `url` names a pooler or a local proxy. Only replication uses it.
+    #[serde(default)]
+    pub direct_url: Option<String>,
 }
 
 impl fmt::Debug for DatabaseConfig {

@@ -39,7 +39,7 @@ use helixflow_model::{CoordinatorId, Region, TenantId};
 use helixflow_proto::v1::{ReadRecordsRequest, RecordEntry, RecordKind};
 use parking_lot::RwLock;
 
-pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig};
+pub use config::{DatabaseConfig, PostgresConfig, RecordsConfig, ReplicationSslMode};
 pub use log::Receipt;
 use log::RecordLog;
 pub use merge::{interleave, to_records, widen};

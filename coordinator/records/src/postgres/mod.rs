@@ -7,8 +7,10 @@ mod address;
 mod compliance;
 mod connection;
 mod keys;
+mod peer;
 mod replication;
 mod shipper;
+mod status;
 mod tables;
 
 use std::error::Error;
@@ -27,8 +29,10 @@ use address::DatabaseAddress;
 pub use compliance::{DatabaseAges, ages, find_tenant, protection};
 use connection::{Database, in_time};
 use keys::EncryptionKeys;
-pub use replication::{Administrator, DatabaseStatus, replicate, status};
+pub use peer::Administrator;
+pub use replication::replicate;
 pub(crate) use shipper::Shipper;
+pub use status::{DatabaseStatus, status};
 pub use tables::read;
 
 /// The changes of the schema in their order. One that was released never changes.
@@ -74,6 +78,21 @@ pub enum DatabaseError {
     /// The server cannot be the source of logical replication.
     #[error("its wal_level is not `logical`: set that in postgresql.conf, and restart the server")]
     WalLevel,
+    /// The administrator is not a member of the role that owns the tables.
+    #[error("the administrator needs the privileges of the tables' owner: run `{0}` on its server")]
+    Membership(String),
+    /// The server has refused the administrator.
+    #[error(
+        "{0}: the administrator needs the attribute REPLICATION, and the role pg_create_subscription (PostgreSQL 15: a superuser, or \
+         the admin role of a managed service)"
+    )]
+    Privilege(String),
+    /// A server cannot connect to another one.
+    #[error("{0}; check direct_url, replication_sslmode and replication_sslrootcert in records.postgres")]
+    Publisher(String),
+    /// The server would log the administrator's password.
+    #[error("its server would log the administrator's password: set log_parameter_max_length = 0 there")]
+    LogsParameters,
     /// Some rows cannot be read.
     #[error("some names are encrypted with the key {0}: add it to the coordinators' keys")]
     UnknownKey(String),
@@ -108,11 +127,16 @@ fn read_text(disk: &dyn Disk, key: &'static str, path: &Path) -> Result<String, 
     text.map_err(|source| DatabaseError::File { key, path: path.to_owned(), source })
 }
 
-pub(crate) fn check_url(DatabaseConfig { region, url }: &DatabaseConfig) -> Result<(), ConfigError> {
-    DatabaseAddress::parse(url).map(drop).map_err(|error| ConfigError::Value {
-        key: "records.postgres.databases",
-        problem: format!("the url of {region}: {error}"),
-    })
+pub(crate) fn check_url(
+    DatabaseConfig { region, url, direct_url }: &DatabaseConfig,
+) -> Result<(), ConfigError> {
+    for (name, url) in [("url", Some(url)), ("direct_url", direct_url.as_ref())] {
+        url.map(|url| DatabaseAddress::parse(url)).transpose().map_err(|error| ConfigError::Value {
+            key: "records.postgres.databases",
+            problem: format!("the {name} of {region}: {error}"),
+        })?;
+    }
+    Ok(())
 }
 
 fn read_password(config: &PostgresConfig, disk: &dyn Disk) -> Result<Option<String>, DatabaseError> {

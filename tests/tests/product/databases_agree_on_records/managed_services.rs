@@ -1,5 +1,6 @@
 //! PostgreSQL as managed services offer it: behind a pooler, with a certificate that has no host name, and without a superuser.
 
+use helixflow_records::ReplicationSslMode;
 use helixflow_records::postgres::ages;
 use helixflow_tests::stores::{TestPooler, issue_certificate};
 
@@ -64,4 +65,59 @@ fn a_server_is_verified_by_its_authority_and_unless_the_url_has_verify_ca_by_its
     let right = database.enable_tls(Some("IP:127.0.0.1"))?;
     check("sslmode=verify-full", Some(&right), "connected")?;
     check("sslmode=verify-full", None, "UnknownIssuer")
+}
+
+#[test]
+fn regions_replicate_without_a_superuser_and_log_no_password_on_postgres_18() -> Result<()> {
+    const SECRET: &str = "the-administrator's-sesame";
+    let mut databases = [TestDatabase::create_recent()?, TestDatabase::create_recent()?];
+    let mut urls = Vec::new();
+    for database in &mut databases {
+        let authority = database.enable_tls(None)?;
+        urls.push(format!("{}?sslmode=verify-ca&sslrootcert={}", database.url(), authority.display()));
+        database.administer(&format!("CREATE USER admin PASSWORD $${SECRET}$$"))?;
+    }
+    let [eu, us] = &databases;
+    let pooler = TestPooler::start(eu)?;
+    let writer = Writer::start("eu", &[("eu", pooler.url()), ("us", urls[1].clone())])?;
+    writer.append("a", ends("unfinished", 1));
+    let mut config = writer.config.clone();
+    config.databases[0].direct_url = Some(urls[0].clone());
+    let attempt = |config: &PostgresConfig, password: &str| {
+        let administrator = Administrator { user: "admin".to_owned(), password: Some(password.to_owned()) };
+        let joined = writer.runtime.block_on(replicate(config, &administrator, Env::real().disk.as_ref()));
+        joined.map_or_else(|error| error.to_string(), |joined| format!("joined {}", joined.len()))
+    };
+    let everywhere =
+        |statement: &str| databases.iter().try_for_each(|database| database.administer(statement).map(drop));
+    for (complaint, remedy) in [
+        ("run `GRANT helixflow TO admin`", "GRANT helixflow TO admin"),
+        ("the attribute REPLICATION", "ALTER ROLE admin REPLICATION"),
+        ("the role pg_create_subscription", "GRANT pg_create_subscription TO admin"),
+        ("replication_sslmode", "ALTER ROLE admin SET log_statement = 'all'"),
+        ("would log the administrator's password", "ALTER ROLE admin SET log_parameter_max_length = 0"),
+    ] {
+        let outcome = attempt(&config, SECRET);
+        assert!(outcome.contains(complaint), "{complaint}: {outcome}");
+        assert_eq!(eu.query("SELECT slot_name FROM pg_replication_slots")?, "", "a failure leaves no slot");
+        everywhere(remedy)?;
+    }
+    config.replication_sslmode = Some(ReplicationSslMode::Require);
+    assert_eq!(attempt(&config, SECRET), "joined 2");
+    wait_for_rows(us, "a unfinished 1")?;
+    let encrypted = "SELECT DISTINCT ssl FROM pg_stat_ssl JOIN pg_stat_replication USING (pid)";
+    wait_until("replication with TLS", || eu.administer(encrypted).is_ok_and(|ssl| ssl == "t"))?;
+
+    everywhere("ALTER ROLE admin PASSWORD 'a-new-sesame'")?;
+    everywhere(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE backend_type = 'walsender'",
+    )?;
+    assert_eq!(attempt(&config, "a-new-sesame"), "joined 0");
+    writer.append("a", ends("ok", 2));
+    wait_for_rows(us, "a ok 2")?;
+    assert!(us.log().contains("helixflow.statement"), "the server does log statements");
+    for log in databases.iter().map(TestDatabase::log) {
+        assert!(!log.contains("sesame"), "{log}");
+    }
+    Ok(())
 }
