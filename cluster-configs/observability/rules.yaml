@@ -250,6 +250,27 @@ groups:
         annotations:
           summary: '{{ $value }} coordinators of {{ $labels.region }} can write their records to no database.'
           description: The records wait in files, up to records.max_mib. The coordinators' logs have the cause.
+      - alert: HelixFlowDatabaseReplicationDown
+        expr: max by (cluster, database, subscriber) (helixflow_records_replication_up) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The database of {{ $labels.subscriber }} does not receive the records of {{ $labels.database }}.'
+          description: The publishing server keeps its WAL meanwhile. Start the subscriber, or run helixflow database replicate.
+      - alert: HelixFlowDatabaseReplicationLag
+        expr: max by (cluster, database, subscriber) (helixflow_records_replication_lag_bytes) > 2 ^ 30
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The database of {{ $labels.subscriber }} is {{ $value | humanize1024 }}B behind that of {{ $labels.database }}.'
+          description: The disk of the publishing server may fill up. The subscriber's log has the cause.
+      - alert: HelixFlowDatabaseSlotUnused
+        expr: max by (cluster, database) (helixflow_records_unused_slots) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The database of {{ $labels.database }} keeps its WAL for a region that was removed.'
+          description: Its disk may fill up. Run helixflow database replicate --prune.
       - alert: HelixFlowRecordsLost
         expr: >-
           increase(helixflow_records_dropped_bytes_total[1h]) > 0

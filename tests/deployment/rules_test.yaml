@@ -391,6 +391,31 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", severity="warning"}', value: 1}
 
+  - name: a database falls behind and stops receiving, and a region is removed
+    interval: 1m
+    input_series:
+      - {series: 'helixflow_records_replication_up{cluster="c", instance="a", database="eu", subscriber="us"}', values: 1x4 0x30}
+      - {series: 'helixflow_records_replication_up{cluster="c", instance="b", database="eu", subscriber="us"}', values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN}
+      - {series: 'helixflow_records_replication_up{cluster="c", instance="a", database="us", subscriber="eu"}', values: NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN}
+      - {series: 'helixflow_records_replication_lag_bytes{cluster="c", instance="a", database="eu", subscriber="us"}', values: 0+500000000x35}
+      - {series: 'helixflow_records_unused_slots{cluster="c", instance="a", database="eu"}', values: 0 1x35}
+    promql_expr_test:
+      - {eval_time: 14m, expr: 'ALERTS{alertname=~"HelixFlowDatabase.*", alertstate="firing"}', exp_samples: []}
+      - eval_time: 15m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDatabaseReplicationDown", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", database="eu", subscriber="us", severity="warning"}', value: 1}
+      - {eval_time: 17m, expr: 'ALERTS{alertname="HelixFlowDatabaseReplicationLag", alertstate="firing"}', exp_samples: []}
+      - eval_time: 18m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDatabaseReplicationLag", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", database="eu", subscriber="us", severity="warning"}', value: 1}
+      - {eval_time: 30m, expr: 'ALERTS{alertname="HelixFlowDatabaseSlotUnused", alertstate="firing"}', exp_samples: []}
+      - eval_time: 31m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDatabaseSlotUnused", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", database="eu", severity="warning"}', value: 1}
+
   - name: a disk fills up, and a machine is cloned
     interval: 1m
     input_series:

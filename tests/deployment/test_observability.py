@@ -352,6 +352,7 @@ def test_exactly_the_documented_metrics_are_exported_each_with_help(watched: Wat
     absent |= {"helixflow_model_min_replicas"}
     # Nor has it a database, backups or a semantic cache, and nobody floods it with actions.
     absent |= {f"helixflow_records_{name}" for name in ("waiting_bytes", "database", "unrecorded_refusals_total")}
+    absent |= {f"helixflow_records_{name}" for name in ("replication_up", "replication_lag_bytes", "unused_slots")}
     absent |= {"helixflow_backup_timestamp_seconds", "helixflow_backup_errors_total"}
     absent |= {f"helixflow_answer_cache_{name}" for name in ("lookups_total", "saved_microjoules_total", "bytes")}
     assert exported == documented_metrics() - absent

@@ -32,6 +32,9 @@ pub(crate) enum Command {
         /// PostgreSQL user who may create subscriptions on all servers
         #[arg(long, value_name = "USER", default_value = "postgres")]
         administrator: String,
+        /// Also drop the subscriptions and replication slots of regions that the configuration no longer lists
+        #[arg(long)]
+        prune: bool,
     },
     /// Show each database: its records, the encryption keys that it still needs, and its replication lag
     #[command(
@@ -50,13 +53,17 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
     let env = Env::real();
     match command {
-        Command::Replicate { config, administrator: user } => {
+        Command::Replicate { config, administrator: user, prune } => {
             let (config, password) = (load(&env, &config)?, std::env::var("PGPASSWORD").ok());
-            let joined = runtime()?.block_on(postgres::replicate(
-                &config,
-                &Administrator { user, password },
-                env.disk.as_ref(),
-            ))?;
+            let (runtime, administrator) = (runtime()?, Administrator { user, password });
+            if prune {
+                for (region, name) in
+                    runtime.block_on(postgres::prune(&config, &administrator, env.disk.as_ref()))?
+                {
+                    terminal::line(format_args!("dropped {name} in the database of {region}"))?;
+                }
+            }
+            let joined = runtime.block_on(postgres::replicate(&config, &administrator, env.disk.as_ref()))?;
             for (source, target) in &joined {
                 terminal::line(format_args!("{target} receives the records of {source}"))?;
             }
@@ -92,6 +99,9 @@ fn status(env: &Env, config: &PostgresConfig, as_json: bool) -> anyhow::Result<E
     for (region, status) in config.databases.iter().map(|database| &database.region).zip(statuses) {
         match status {
             Ok(status) => {
+                for warning in &status.warnings {
+                    terminal::message(format_args!("warning: the database of {region}: {warning}"));
+                }
                 table.add_row(std::iter::once(region.to_string()).chain(cells(&status)));
                 rows.push(json!({ "region": region, "status": status, "error": null }));
             }

@@ -154,8 +154,9 @@ impl Recorder {
             future::join(join_all(self.0.all().map(|log| log.maintain(retention))), self.0.expire_imported());
         #[cfg(feature = "postgres")]
         if let Some(config) = self.0.config.postgres.clone() {
+            let slots = postgres::watch_slots(config.clone(), self.0.env.disk.as_ref());
             let shipper = postgres::Shipper::new(config, self.0.env.clone(), &self.0.region, retention);
-            tokio::join!(files, shipper.run(self.0.all()));
+            tokio::join!(files, shipper.run(self.0.all()), slots);
             return;
         }
         files.await;

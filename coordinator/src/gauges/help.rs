@@ -24,6 +24,12 @@ pub(crate) const HELP: HelpTexts = &[
     ),
     ("helixflow_records_waiting_bytes", "Bytes of records not yet written to a database."),
     ("helixflow_records_database", "1 for the database that records are written to, 0 for the others."),
+    ("helixflow_records_replication_up", "1 while the subscriber receives the records of the database."),
+    (
+        "helixflow_records_replication_lag_bytes",
+        "Bytes of the database's WAL that the subscriber has not confirmed.",
+    ),
+    ("helixflow_records_unused_slots", "Replication slots of regions that are no longer configured."),
     ("helixflow_backup_timestamp_seconds", "Time of the newest backup known to this leader."),
     ("helixflow_backup_errors_total", "Scheduled backups that have failed."),
     ("helixflow_answer_cache_lookups_total", "Semantic cache lookups, by result."),

@@ -72,6 +72,12 @@ impl Writer {
         status.map(|status| status.earlier_keys.values().sum()).map_err(|error| error.to_string())
     }
 
+    /// Returns the warnings about the first database.
+    fn warnings(&self) -> Result<Vec<String>> {
+        let disk = Env::real().disk;
+        Ok(self.runtime.block_on(status(&self.config, &self.config.databases[0], disk.as_ref()))?.warnings)
+    }
+
     fn replicate(&self) -> Result<usize> {
         let administrator =
             Administrator { user: "postgres".to_owned(), password: Some(PASSWORD.to_owned()) };

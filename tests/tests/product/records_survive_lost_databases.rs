@@ -1,6 +1,7 @@
 //! A cluster in two regions writes its records to real PostgreSQL servers, while coordinators, nodes and those servers are killed.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::http;
 use helixflow_tests::program::{check_refusal, run_with, stdout_of};
 use helixflow_tests::recorded_load::{SentRequests, start_cluster};
 use helixflow_tests::stores::{PASSWORD, TestDatabase, files_with, postgres_table, wait_until};
@@ -74,6 +75,17 @@ fn each_request_is_one_row_in_both_regions_and_no_name_is_in_their_files() -> Re
     assert!(status[0]["status"]["audit"].as_u64() > Some(0), "{status}");
     let first = ["key", "request_id"].map(|name| records[0][name].as_str().unwrap_or_default());
     databases.iter().try_for_each(|database| check_files(database, first[0], first[1]))?;
+
+    let address = cluster.process("coordinator-1")?.http.context("a port for metrics")?;
+    let exported = [
+        r#"helixflow_records_replication_up{database="eu",subscriber="us"} 1"#,
+        r#"helixflow_records_replication_up{database="us",subscriber="eu"} 1"#,
+        r#"helixflow_records_replication_lag_bytes{database="eu",subscriber="us"} "#,
+        r#"helixflow_records_unused_slots{database="us"} 0"#,
+    ];
+    wait_until("the metrics of replication", || {
+        http::get(&address, "/metrics").is_ok_and(|(_, text)| exported.iter().all(|line| text.contains(line)))
+    })?;
 
     databases[0].crash()?;
     let output = cluster.run(&["usage", "--requests", "--json"])?;

@@ -10,6 +10,7 @@ mod keys;
 mod peer;
 mod replication;
 mod shipper;
+mod slots;
 mod status;
 mod tables;
 
@@ -30,8 +31,9 @@ pub use compliance::{DatabaseAges, ages, find_tenant, protection};
 use connection::{Database, in_time};
 use keys::EncryptionKeys;
 pub use peer::Administrator;
-pub use replication::replicate;
+pub use replication::{prune, replicate};
 pub(crate) use shipper::Shipper;
+pub(crate) use slots::watch_slots;
 pub use status::{DatabaseStatus, status};
 pub use tables::read;
 
@@ -78,6 +80,12 @@ pub enum DatabaseError {
     /// The server cannot be the source of logical replication.
     #[error("its wal_level is not `logical`: set that in postgresql.conf, and restart the server")]
     WalLevel,
+    /// The server has too few background workers for its subscriptions.
+    #[error(
+        "each other region needs a replication worker, and a first copy needs one more: set max_logical_replication_workers to at least \
+         {0} and max_worker_processes above that, and restart the server"
+    )]
+    Workers(usize),
     /// The administrator is not a member of the role that owns the tables.
     #[error("the administrator needs the privileges of the tables' owner: run `{0}` on its server")]
     Membership(String),

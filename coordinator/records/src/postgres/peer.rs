@@ -45,10 +45,14 @@ impl ReplicationPeer {
     ) -> Result<Self, DatabaseError> {
         let mut owner = Database::open(postgres, config, disk).await?;
         let settings =
-            "SELECT current_database()::text, current_user::text, current_setting('wal_level') = 'logical'";
+            "SELECT current_database()::text, current_user::text, current_setting('wal_level') = 'logical',
+            least(current_setting('max_logical_replication_workers')::bigint, current_setting('max_worker_processes')::bigint - 1)";
         let settings = owner.query_one(settings, &[]).await?;
         if !settings.try_get::<_, bool>(2)? {
             return Err(DatabaseError::WalLevel);
+        }
+        if settings.try_get::<_, i64>(3)? < postgres.databases.len() as i64 {
+            return Err(DatabaseError::Workers(postgres.databases.len()));
         }
         let mut address = DatabaseAddress::parse(config.direct_url.as_ref().unwrap_or(&config.url))?;
         address.server.dbname(settings.try_get::<_, String>(0)?).user(&administrator.user);
@@ -96,6 +100,13 @@ impl ReplicationPeer {
     pub(super) async fn has(&self, rows: &str) -> Result<bool, DatabaseError> {
         let found = self.database.lock().await.query(&format!("SELECT FROM {rows}"), &[]).await;
         Ok(!found.map_err(|error| self.explain(error))?.is_empty())
+    }
+
+    /// Returns the first column of a query, which is text.
+    pub(super) async fn names(&self, query: &str) -> Result<Vec<String>, DatabaseError> {
+        let rows = self.database.lock().await.query(query, &[]).await;
+        let names = rows.and_then(|rows| rows.iter().map(|row| Ok(row.try_get(0)?)).collect());
+        names.map_err(|error| self.explain(error))
     }
 
     /// Adds the region, and the remedy for the refusals that managed services cause.

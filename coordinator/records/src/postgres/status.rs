@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 
 use futures::TryStreamExt;
 use helixflow_env::Disk;
-use helixflow_model::Region;
+use helixflow_model::{Bytes, Region};
 use serde::Serialize;
-use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
-use super::replication::channel_name;
 use super::{Database, DatabaseError};
 use crate::{DatabaseConfig, PostgresConfig};
 
@@ -20,7 +18,7 @@ pub(super) const LOGS_PARAMETERS: &str = "SELECT current_setting('log_parameter_
         OR current_setting('log_transaction_sample_rate') <> '0')";
 
 /// The state of a database.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct DatabaseStatus {
     /// The number of usage records.
     pub usage: i64,
@@ -30,6 +28,8 @@ pub struct DatabaseStatus {
     pub earlier_keys: BTreeMap<String, i64>,
     /// For each other region, how many bytes of this server's log it has not confirmed; `None` while it does not receive.
     pub lag_bytes: BTreeMap<Region, Option<i64>>,
+    /// What endangers the database, each with its remedy.
+    pub warnings: Vec<String>,
 }
 
 /// Returns the state of a database, whose schema it brings up to date.
@@ -40,8 +40,7 @@ pub async fn status(
 ) -> Result<DatabaseStatus, DatabaseError> {
     let keys = EncryptionKeys::read(config, disk)?;
     let mut connection = Database::open(config, database, disk).await?;
-    let mut status =
-        DatabaseStatus { usage: 0, audit: 0, earlier_keys: BTreeMap::new(), lag_bytes: BTreeMap::new() };
+    let mut status = DatabaseStatus::default();
     for (table, total) in [("usage", &mut status.usage), ("audit", &mut status.audit)] {
         let count = format!("SELECT encryption_key, count(*) FROM helixflow.{table} GROUP BY 1");
         let mut counts = connection.scan(&count, &[]).await?;
@@ -53,11 +52,24 @@ pub async fn status(
             }
         }
     }
-    let lag = "SELECT (pg_current_wal_lsn() - confirmed_flush_lsn)::bigint FROM pg_replication_slots WHERE slot_name::text = $1 AND active";
-    for other in config.databases.iter().filter(|other| other.region != database.region) {
-        let name = channel_name(&database.region, &other.region);
-        let row = connection.query(lag, &[(&name, Type::TEXT)]).await?.pop();
-        status.lag_bytes.insert(other.region.clone(), row.and_then(|row| row.try_get(0).ok()));
+    let slots = connection.slots(config, &database.region).await?;
+    for (name, slot) in &slots.unused {
+        status.warnings.push(format!(
+            "the replication slot {name} is for a region that is not in the configuration, and keeps {} of WAL: \
+             drop it with `helixflow database replicate --prune`",
+            Bytes(slot.lag_bytes.unsigned_abs())
+        ));
+    }
+    let is_unlimited = "SELECT current_setting('max_slot_wal_keep_size') = '-1'";
+    if slots.subscribers.values().any(Option::is_some)
+        && connection.query_one(is_unlimited, &[]).await?.try_get(0)?
+    {
+        status
+            .warnings
+            .push("its disk fills up while another database is down: set max_slot_wal_keep_size".to_owned());
+    }
+    for (region, slot) in slots.subscribers {
+        status.lag_bytes.insert(region, slot.filter(|slot| slot.is_active).map(|slot| slot.lag_bytes));
     }
     Ok(status)
 }

@@ -1,7 +1,7 @@
 //! PostgreSQL as managed services offer it: behind a pooler, with a certificate that has no host name, and without a superuser.
 
 use helixflow_records::ReplicationSslMode;
-use helixflow_records::postgres::ages;
+use helixflow_records::postgres::{ages, prune};
 use helixflow_tests::stores::{TestPooler, issue_certificate};
 
 use super::*;
@@ -119,5 +119,39 @@ fn regions_replicate_without_a_superuser_and_log_no_password_on_postgres_18() ->
     for log in databases.iter().map(TestDatabase::log) {
         assert!(!log.contains("sesame"), "{log}");
     }
+    Ok(())
+}
+
+#[test]
+fn too_few_workers_are_refused_and_the_slot_of_a_removed_region_is_shown_and_pruned() -> Result<()> {
+    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let both = Writer::new("eu", &[("eu", eu.url()), ("us", us.url())], |_| ())?;
+    let mut set_workers = |count: u32| {
+        us.administer(&format!("ALTER SYSTEM SET max_logical_replication_workers = {count}"))?;
+        us.crash().and_then(|()| us.start())
+    };
+    set_workers(1)?;
+    assert!(
+        both.replicate()
+            .is_err_and(|error| error.to_string().contains("max_logical_replication_workers to at least 2"))
+    );
+    set_workers(2)?;
+    assert_eq!(both.replicate()?, 2);
+    assert!(matches!(&both.warnings()?[..], [warning] if warning.contains("max_slot_wal_keep_size")));
+
+    let alone = Writer::new("eu", &[("eu", eu.url())], |_| ())?;
+    assert!(
+        matches!(&alone.warnings()?[..], [warning] if warning.contains("helixflow_eu_to_us_") && warning.contains("--prune"))
+    );
+    eu.administer("SELECT pg_create_physical_replication_slot('helixflow_standby')")?;
+    let administrator = Administrator { user: "postgres".to_owned(), password: Some(PASSWORD.to_owned()) };
+    let prune = |writer: &Writer| {
+        writer.runtime.block_on(prune(&writer.config, &administrator, Env::real().disk.as_ref()))
+    };
+    assert_eq!((prune(&both)?.len(), prune(&alone)?.len()), (0, 2));
+    assert_eq!(alone.warnings()?, [""; 0]);
+    let left = "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^pg_' UNION SELECT subname FROM pg_subscription
+                UNION SELECT pubname FROM pg_publication";
+    assert_eq!(eu.query(left)?, "helixflow_standby");
     Ok(())
 }
