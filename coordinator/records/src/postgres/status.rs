@@ -52,6 +52,10 @@ pub async fn status(
             }
         }
     }
+    if connection.query_one(LOGS_PARAMETERS, &[]).await?.try_get(0)? {
+        let warning = "its server writes the record keys to its log: set log_parameter_max_length and log_parameter_max_length_on_error to 0";
+        status.warnings.push(warning.to_owned());
+    }
     let slots = connection.slots(config, &database.region).await?;
     for (name, slot) in &slots.unused {
         status.warnings.push(format!(

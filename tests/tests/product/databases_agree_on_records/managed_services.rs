@@ -1,8 +1,12 @@
 //! PostgreSQL as managed services offer it: behind a pooler, with a certificate that has no host name, and without a superuser.
 
+use std::process::Command;
+
 use helixflow_records::ReplicationSslMode;
 use helixflow_records::postgres::{ages, prune};
+use helixflow_tests::program::stdout_of;
 use helixflow_tests::stores::{TestPooler, issue_certificate};
+use helixflow_tests::tool;
 
 use super::*;
 
@@ -153,5 +157,43 @@ fn too_few_workers_are_refused_and_the_slot_of_a_removed_region_is_shown_and_pru
     let left = "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^pg_' UNION SELECT subname FROM pg_subscription
                 UNION SELECT pubname FROM pg_publication";
     assert_eq!(eu.query(left)?, "helixflow_standby");
+    Ok(())
+}
+
+#[test]
+fn the_documented_query_logs_no_key_and_the_status_warns_of_a_server_that_does_on_postgres_18() -> Result<()>
+{
+    let database = TestDatabase::create_recent()?;
+    let writer = Writer::start("eu", &[("eu", database.url())])?;
+    writer.append("a", ends("ok", 7));
+    wait_for_rows(&database, "a ok 7")?;
+    let manual = std::fs::read_to_string(workspace_root().join("docs/records.md"))?;
+    let example =
+        manual.split("```sql\n").nth(1).and_then(|rest| rest.split("```").next()).context("an example")?;
+    let example = example.replace("/etc/helixflow/record-keys", "keys").replace("2026-12-01", "2000-01-01");
+    let psql = |script: String| {
+        std::fs::write(writer.folder.path().join("script"), script)?;
+        let mut psql = Command::new(tool("psql-18")?);
+        psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-f", "script", &database.url()])
+            .env("PGPASSWORD", PASSWORD);
+        stdout_of(psql.current_dir(writer.folder.path()).output()?)
+    };
+    assert_eq!(psql(example.clone())?, "acme||7|\n");
+    assert!(psql(example.replace("model", "misspelt")).is_err());
+    assert!(database.log().contains("misspelt") && !database.log().contains(KEY), "{}", database.log());
+    assert_eq!(writer.warnings()?, [""; 0]);
+
+    for (setting, warnings) in [
+        ("log_min_duration_statement = 500", 1),
+        ("log_parameter_max_length = 0", 0),
+        ("log_parameter_max_length_on_error = 64", 1),
+    ] {
+        database.administer(&format!("ALTER ROLE helixflow SET {setting}"))?;
+        assert_eq!(
+            writer.warnings()?.iter().filter(|warning| warning.contains("record keys")).count(),
+            warnings,
+            "{setting}"
+        );
+    }
     Ok(())
 }
