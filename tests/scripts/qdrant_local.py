@@ -1,13 +1,14 @@
 """Qdrant's local mode behind Qdrant's gRPC interface, for tests on machines without its server.
 
 Messages, filters and search are those of Qdrant's own Python package, which searches exactly and ignores indexes.
-Usage: PORT KEY
+Usage: PORT KEY, in a folder with server.crt and server.key
 """
 
 import sys
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -100,6 +101,7 @@ SERVICES = {
 
 warnings.simplefilter("ignore")
 server = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler(*one) for one in SERVICES.items()])
-server.add_insecure_port(f"127.0.0.1:{PORT}")
+certificate = (Path("server.key").read_bytes(), Path("server.crt").read_bytes())
+server.add_secure_port(f"127.0.0.1:{PORT}", grpc.ssl_server_credentials([certificate]))
 server.start()
 server.wait_for_termination()

@@ -218,12 +218,13 @@ pub fn postgres_table(folder: &Path, key: &str, databases: &[(&str, String)]) ->
     ))
 }
 
-/// A server with the bucket `bucket`, whose objects are files.
+/// A server with the bucket `bucket`, whose objects are files. Its certificate is from a private CA.
 #[derive(Debug)]
 pub struct TestBucket {
     _server: TestProcess,
     folder: TempDir,
     endpoint: String,
+    authority: String,
 }
 
 impl TestBucket {
@@ -236,9 +237,12 @@ impl TestBucket {
         std::fs::create_dir(folder.path().join("bucket"))?;
         let mut server = Command::new(tool("rclone")?);
         server.args(["serve", "s3", "--config=", "--quiet", "--auth-key=tester,secret", "--addr", &address]);
-        let server = TestProcess::start(server.arg(folder.path()).stderr(Stdio::null()))?;
-        wait_until("the S3 server", || http::get(&address, "/").is_ok())?;
-        Ok(Self { _server: server, folder, endpoint: format!("http://{address}") })
+        issue_certificate(folder.path(), Some("IP:127.0.0.1"))?;
+        server.args(["--cert=server.crt", "--key=server.key", "."]).current_dir(folder.path());
+        let server = TestProcess::start(server.stderr(Stdio::null()))?;
+        wait_until("the S3 server", || http::is_open(&address))?;
+        let authority = folder.path().join("ca.crt").display().to_string();
+        Ok(Self { _server: server, folder, endpoint: format!("https://{address}"), authority })
     }
 
     /// Returns the environment in which programs use it.
@@ -246,7 +250,7 @@ impl TestBucket {
     pub fn variables(&self) -> [(&str, &str); 4] {
         [
             ("AWS_ENDPOINT_URL_S3", self.endpoint.as_str()),
-            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_CA_BUNDLE", self.authority.as_str()),
             ("AWS_ACCESS_KEY_ID", "tester"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
         ]
@@ -321,7 +325,7 @@ pub struct TestQdrant {
 }
 
 impl TestQdrant {
-    /// Starts one that asks for an API key.
+    /// Starts one that asks for an API key, and has a certificate from a private CA.
     ///
     /// # Errors
     /// When it does not start.
@@ -330,6 +334,7 @@ impl TestQdrant {
         let (folder, ports) = (tempfile::tempdir()?, pick_free_ports(&Env::real(), 2)?);
         let [port, http_port] = [0, 1].map(|place| ports[place].port());
         std::fs::write(folder.path().join("key"), format!("{KEY}\r\n"))?;
+        issue_certificate(folder.path(), Some("IP:127.0.0.1"))?;
         let mut server = match std::env::var_os("HELIXFLOW_TEST_QDRANT") {
             Some(program) => Command::new(program),
             None => {
@@ -341,6 +346,8 @@ impl TestQdrant {
             }
         };
         server.current_dir(folder.path()).stdout(Stdio::null()).env("QDRANT__TELEMETRY_DISABLED", "true");
+        server.env("QDRANT__SERVICE__ENABLE_TLS", "true");
+        server.env("QDRANT__TLS__CERT", "server.crt").env("QDRANT__TLS__KEY", "server.key");
         server.env("QDRANT__SERVICE__HOST", "127.0.0.1").env("QDRANT__SERVICE__API_KEY", KEY);
         server
             .env("QDRANT__SERVICE__GRPC_PORT", port.to_string())
@@ -354,9 +361,10 @@ impl TestQdrant {
     #[must_use]
     pub fn table(&self) -> String {
         format!(
-            "{{ url = 'http://127.0.0.1:{}', api_key_file = {:?} }}",
+            "{{ url = 'https://127.0.0.1:{}', api_key_file = {:?}, authorities = {:?} }}",
             self.port,
-            self.folder.path().join("key")
+            self.folder.path().join("key"),
+            self.folder.path().join("ca.crt")
         )
     }
 }

@@ -47,6 +47,9 @@ pub struct QdrantConfig {
     /// A file with Qdrant's API key.
     #[serde(default, deserialize_with = "config::path")]
     pub api_key_file: Option<PathBuf>,
+    /// The CA certificates that verify the server. The default is the system's.
+    #[serde(default, deserialize_with = "config::path")]
+    pub authorities: Option<PathBuf>,
     /// The prefix of the collection names. Each cluster needs its own.
     #[serde(default = "default_collection")]
     pub collection: String,

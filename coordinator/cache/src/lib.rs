@@ -76,9 +76,14 @@ pub struct CachedAnswer {
 /// Why the cache cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CacheError {
-    /// The key for Qdrant cannot be read.
-    #[error("answer_cache.qdrant.api_key_file cannot be read ({0}): check the path and its permissions")]
-    KeyFile(std::io::Error),
+    /// A key of Qdrant's configuration cannot be used.
+    #[error("answer_cache.qdrant.{key}: {problem}")]
+    Setting {
+        /// The key.
+        key: &'static str,
+        /// What is wrong, and the remedy.
+        problem: String,
+    },
     /// Qdrant cannot be reached, or refuses a call.
     #[error("Qdrant: {0}")]
     Qdrant(String),

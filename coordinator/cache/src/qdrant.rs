@@ -1,49 +1,40 @@
 //! Qdrant backend of the semantic cache: one collection per embedding dimension, and one point per question, with its tenant,
 //! scope and expiry time.
 
-use std::time::Duration;
+mod channel;
 
-use helixflow_env::{Disk, config};
+use helixflow_env::Disk;
 use helixflow_model::TenantId;
+use qdrant_client::Payload;
 use qdrant_client::qdrant::{
-    Condition, CountPointsBuilder, CreateCollectionBuilder, CreateFieldIndexCollectionBuilder,
-    DeletePointsBuilder, Distance, FieldType, Filter, HnswConfigDiffBuilder, PointStruct,
-    QuantizationSearchParamsBuilder, QueryPointsBuilder, Range, ScalarQuantizationBuilder,
-    ScrollPointsBuilder, SearchParamsBuilder, UpsertPointsBuilder, Value, VectorParamsBuilder,
+    CollectionExistsRequest, Condition, CountPointsBuilder, CreateCollectionBuilder,
+    CreateFieldIndexCollectionBuilder, DeletePointsBuilder, Distance, FieldType, Filter,
+    HnswConfigDiffBuilder, ListCollectionsRequest, PointStruct, QuantizationSearchParamsBuilder,
+    QueryPointsBuilder, Range, ScalarQuantizationBuilder, ScrollPointsBuilder, SearchParamsBuilder,
+    UpsertPointsBuilder, Value, VectorParamsBuilder,
 };
-use qdrant_client::{Payload, Qdrant, QdrantError};
 use tokio::sync::Mutex;
+use tonic::{Code, Status};
 
 use crate::{CacheError, CachedAnswer, QdrantConfig, Question};
+use channel::QdrantChannel;
 
-/// For any call. A request waits for its look-up only as long as the configuration says.
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The answers in one message.
 const PAGE: u32 = 64;
 /// The neighbours of a node in the graph of each scope.
 const CONNECTIVITY: u64 = 16;
-/// gRPC's code for a collection that does not exist.
-const NOT_FOUND: i32 = 5;
 
 pub(crate) struct QdrantStore {
-    client: Qdrant,
+    channel: QdrantChannel,
     prefix: String,
     is_quantized: bool,
     /// The collection that is known to exist with its indexes.
     prepared: Mutex<Option<String>>,
 }
 
-impl From<QdrantError> for CacheError {
-    fn from(error: QdrantError) -> Self {
-        Self::Qdrant(match error {
-            QdrantError::ResponseError { status } => status.message().to_owned(),
-            other => other.to_string(),
-        })
-    }
-}
-
-fn is_missing(error: &QdrantError) -> bool {
-    matches!(error, QdrantError::ResponseError { status } if status.code() as i32 == NOT_FOUND)
+/// Whether the collection does not exist.
+fn is_missing(status: &Status) -> bool {
+    status.code() == Code::NotFound
 }
 
 fn of_tenant(tenant: &TenantId) -> Condition {
@@ -64,12 +55,9 @@ impl QdrantStore {
         is_quantized: bool,
         disk: &dyn Disk,
     ) -> Result<Self, CacheError> {
-        let key = config.api_key_file.as_ref().map(|path| disk.read(path).and_then(config::decode));
-        let key = key.transpose().map_err(CacheError::KeyFile)?.map(|key| key.trim().to_owned());
-        // The check would block, and print to standard output.
-        let client = Qdrant::from_url(&config.url).api_key(key).timeout(TIMEOUT).skip_compatibility_check();
+        let channel = QdrantChannel::new(config, disk)?;
         let prefix = format!("{}_answers_", config.collection);
-        Ok(Self { client: client.build()?, prefix, is_quantized, prepared: Mutex::default() })
+        Ok(Self { channel, prefix, is_quantized, prepared: Mutex::default() })
     }
 
     fn collection(&self, question: &Question) -> String {
@@ -78,7 +66,8 @@ impl QdrantStore {
 
     /// Returns all collections, also those of earlier embedding models.
     async fn collections(&self) -> Result<Vec<String>, CacheError> {
-        let all = self.client.list_collections().await?.collections.into_iter().map(|found| found.name);
+        let listed = self.channel.collections().list(ListCollectionsRequest {}).await?.into_inner();
+        let all = listed.collections.into_iter().map(|found| found.name);
         let is_ours =
             |name: &String| name.strip_prefix(&self.prefix).is_some_and(|n| n.parse::<u32>().is_ok());
         Ok(all.filter(is_ours).collect())
@@ -100,9 +89,9 @@ impl QdrantStore {
             )
             .limit(1)
             .with_payload(true);
-        let points = match self.client.query(query).await {
+        let points = match self.channel.points().query(query.build()).await {
             Err(error) if is_missing(&error) => return Ok(None),
-            found => found?.result,
+            found => found?.into_inner().result,
         };
         Ok(points.first().and_then(|point| Some((point.score, read_answer(point.payload.get("answer"))?))))
     }
@@ -117,8 +106,11 @@ impl QdrantStore {
             ("answer", serde_json::json!(answer).to_string().into()),
         ]);
         let point = PointStruct::new(question.id, question.embedding.clone(), payload);
-        let inserted =
-            self.client.upsert_points(UpsertPointsBuilder::new(collection, [point]).wait(true)).await;
+        let inserted = self
+            .channel
+            .points()
+            .upsert(UpsertPointsBuilder::new(collection, [point]).wait(true).build())
+            .await;
         if inserted.as_ref().is_err_and(is_missing) {
             *self.prepared.lock().await = None;
         }
@@ -140,17 +132,24 @@ impl QdrantStore {
             collection =
                 collection.quantization_config(ScalarQuantizationBuilder::default().always_ram(true));
         }
-        if let Err(error) = self.client.create_collection(collection).await
-            && !self.client.collection_exists(name).await?
-        {
-            return Err(error.into());
+        let mut collections = self.channel.collections();
+        if let Err(error) = collections.create(collection.build()).await {
+            let asked = CollectionExistsRequest { collection_name: name.to_owned() };
+            if !collections
+                .collection_exists(asked)
+                .await?
+                .into_inner()
+                .result
+                .is_some_and(|result| result.exists)
+            {
+                return Err(error.into());
+            }
         }
         let fields =
             [("tenant", FieldType::Keyword), ("scope", FieldType::Keyword), ("expires", FieldType::Integer)];
         for (field, kind) in fields {
-            self.client
-                .create_field_index(CreateFieldIndexCollectionBuilder::new(name, field, kind).wait(true))
-                .await?;
+            let index = CreateFieldIndexCollectionBuilder::new(name, field, kind).wait(true);
+            self.channel.points().create_field_index(index.build()).await?;
         }
         *prepared = Some(name.to_owned());
         Ok(())
@@ -161,10 +160,16 @@ impl QdrantStore {
         let (filter, mut removed) = (Filter::must([condition]), 0);
         for name in self.collections().await? {
             let count = CountPointsBuilder::new(&name).filter(filter.clone()).exact(true);
-            removed += self.client.count(count).await?.result.map_or(0, |result| result.count);
-            self.client
-                .delete_points(DeletePointsBuilder::new(name).points(filter.clone()).wait(true))
-                .await?;
+            removed += self
+                .channel
+                .points()
+                .count(count.build())
+                .await?
+                .into_inner()
+                .result
+                .map_or(0, |result| result.count);
+            let delete = DeletePointsBuilder::new(name).points(filter.clone()).wait(true);
+            self.channel.points().delete(delete.build()).await?;
         }
         Ok(removed)
     }
@@ -184,7 +189,7 @@ impl QdrantStore {
             let own = ScrollPointsBuilder::new(name).filter(Filter::must([of_tenant(tenant)]));
             let mut request = own.limit(PAGE).with_payload(true).build();
             loop {
-                let page = self.client.scroll(request.clone()).await?;
+                let page = self.channel.points().scroll(request.clone()).await?.into_inner();
                 let read = page.result.iter().map(|point| read_answer(point.payload.get("answer")));
                 answers.extend(read.map(Option::unwrap_or_default));
                 request.offset = page.next_page_offset;

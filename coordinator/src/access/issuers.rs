@@ -2,13 +2,13 @@
 //! names an unknown key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helixflow_env::Disk;
-use helixflow_env::config::ConfigError;
+use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::{HttpClient, read_body};
 use helixflow_model::TenantId;
 use http::{Request, Uri};
@@ -44,6 +44,9 @@ pub struct TokenIssuer {
     pub audience: String,
     /// The issuer's public keys (JWKS): an HTTPS URL or a file.
     pub keys: String,
+    /// The CA certificates that verify the server with the keys. The default is the public web PKI.
+    #[serde(default, deserialize_with = "config::path")]
+    pub authorities: Option<PathBuf>,
     /// The claim that names the tenant.
     #[serde(default = "default_tenant_claim")]
     pub tenant_claim: String,
@@ -187,11 +190,13 @@ impl KnownIssuer {
         let Some(uri) = self.config.url() else {
             return Ok(disk.read(Path::new(&self.config.keys))?.into());
         };
-        let client = if is_loopback(&uri) {
-            HttpClient::with_public_roots(FETCH_TIMEOUT)?
-        } else {
-            HttpClient::from_environment(FETCH_TIMEOUT)?
+        let read = |path: &Path| {
+            let text = disk.read(path).and_then(config::decode);
+            text.map_err(|error| format!("issuers.authorities: {} cannot be read: {error}", path.display()))
         };
+        let authorities = self.config.authorities.as_deref().map(read).transpose()?;
+        let proxy = HttpClient::environment_proxy().filter(|_| !is_loopback(&uri));
+        let client = HttpClient::with_authorities(FETCH_TIMEOUT, authorities.as_deref(), proxy.as_deref())?;
         let answer = async {
             let reply = client.send(Request::get(uri).body(Bytes::new())?).await?;
             if !reply.status().is_success() {

@@ -84,6 +84,7 @@ mod the_service_refuses_bad_requests;
 mod tidy;
 mod tokenizer_agrees_with_hugging_face;
 mod tokenizer_agrees_with_llamacpp;
+mod tokens_of_external_issuers_are_verified;
 mod top_draws_on_a_terminal_and_restores_it;
 mod traces_of_a_request_reach_the_collector;
 mod usage_needs_bounded_memory;
