@@ -348,7 +348,8 @@ impl Tasks {
 
     fn connect_redis(&self) -> Result<Option<Arc<RedisCounters>>, CoordinatorError> {
         let Some(redis) = self.config.redis.clone() else { return Ok(None) };
-        let (counters, work) = RedisCounters::new(redis, self.env.disk.as_ref(), self.env.random.as_ref())?;
+        let (counters, work) =
+            RedisCounters::new(redis, Arc::clone(&self.env.disk), self.env.random.as_ref())?;
         let stop = self.stop.clone();
         // The last requests still have to give back their places.
         tokio::spawn(async move {

@@ -43,7 +43,11 @@ PROGRAMS = [
     Program("bin/postgres-18", "put micromamba on the PATH, then run make test-tools", ["on_postgres_18"]),
     Program("bin/pgbouncer", FROM_DEBIAN.format("pgbouncer"), ["through_pgbouncer", "without_a_superuser"]),
     Program("bin/rclone", FROM_CONDA.format("rclone"), [ERASURE, "checkpoints_are_kept_in_an_object_store::"]),
-    Program("bin/redis-server", FROM_DEBIAN.format("redis-server"), [ERASURE, "with_sentinels", "a_redis_cluster"]),
+    Program(
+        "bin/redis-server",
+        FROM_DEBIAN.format("redis-server"),
+        [ERASURE, "with_sentinels", "a_redis_cluster", "redis_accepts_a_client_certificate::"],
+    ),
     Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), ["the_units_are_sound"]),
     Program("litellm/installed", "run make litellm", [PROXY]),
     Program("node/installed", "install Node.js 20 or later, then run make test-tools", ["the_client_for_node", PROXY]),

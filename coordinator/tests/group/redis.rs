@@ -154,9 +154,8 @@ impl Redis {
             mode: if is_cluster { RedisMode::Cluster } else { RedisMode::Sentinel },
             urls: servers.iter().map(|server| format!("redis://127.0.0.1:{}", server.port)).collect(),
             master: (!is_cluster).then(|| "main".to_owned()),
-            username: None,
-            password_file: None,
             on_failure,
+            ..RedisConfig::default()
         }
     }
 

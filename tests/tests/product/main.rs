@@ -63,6 +63,7 @@ mod pipeline_parallelism_serves_a_large_model;
 mod queues_have_configured_limits;
 mod reasoning_and_calls_are_parsed;
 mod records_survive_lost_databases;
+mod redis_accepts_a_client_certificate;
 mod regions_are_lost_and_return;
 mod removed_coordinators_are_not_restarted;
 mod replicas_follow_the_demand;

@@ -1,6 +1,8 @@
 //! Redis backend for rate limits and quotas: a single server, Redis Sentinel or Redis Cluster. Each request costs one round
 //! trip. All keys of a tenant are in one hash slot, so one script reads and updates them atomically.
 
+mod connector;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,23 +17,18 @@ use helixflow_policy::quotas::{Level, QuotaExceeded, QuotaKind};
 use helixflow_policy::state::{Consumer, Quota};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::cluster::ClusterClientBuilder;
 use redis::cluster_async::ClusterConnection;
-use redis::sentinel::{SentinelClient, SentinelNodeConnectionInfo, SentinelServerType};
-use redis::{
-    AsyncConnectionConfig, Client, ConnectionInfo, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo,
-    Script, ScriptInvocation, TlsMode,
-};
+use redis::{FromRedisValue, IntoConnectionInfo, Script, ScriptInvocation};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{AppliedQuotas, OnRedisFailure, RedisConfig, RedisMode, Used};
+use super::{AppliedQuotas, OnRedisFailure, RedisConfig, Used};
+use connector::{CONNECT_TIMEOUT, RedisConnector};
 
 /// How long a request waits for Redis: far longer than a round trip within a region.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
-/// The same for a new connection, and the pause before the next attempt. A failover takes some seconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before the next attempt to connect. A failover takes some seconds.
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// How long a request counts as running after it was heard of last.
 const RUNNING_LIFE: Duration = Duration::from_secs(60);
@@ -55,17 +52,24 @@ pub(super) fn check_urls(urls: &[String]) -> Result<(), ConfigError> {
 /// A Redis that cannot be used as configured.
 #[derive(Debug, thiserror::Error)]
 pub enum RedisError {
-    /// The password cannot be read.
-    #[error("redis.password_file: {path} cannot be read")]
-    Password {
+    /// A file cannot be read.
+    #[error("redis.{key}: {path} cannot be read: check the path and its permissions")]
+    File {
+        /// The key that names the file.
+        key: &'static str,
         /// The file.
         path: PathBuf,
         /// Why.
         source: std::io::Error,
     },
-    /// The client refuses the configuration.
-    #[error("redis: the configuration cannot be used")]
-    Client(#[from] redis::RedisError),
+    /// A file for TLS has the wrong content.
+    #[error("redis.{key}: name a file that has the {what} in PEM")]
+    NoPem {
+        /// The key that names the file.
+        key: &'static str,
+        /// What the file lacks.
+        what: &'static str,
+    },
 }
 
 /// A way to the server that has a key.
@@ -133,7 +137,7 @@ struct News {
 /// Counts in Redis.
 pub struct RedisCounters {
     config: RedisConfig,
-    server: RedisConnectionInfo,
+    disk: Arc<dyn Disk>,
     script: Script,
     /// With its number among the connections of this process.
     connection: Mutex<Option<(u64, Connection)>>,
@@ -153,22 +157,14 @@ impl RedisCounters {
     /// Returns it with the task that connects it, which has to run.
     pub fn new(
         config: RedisConfig,
-        disk: &dyn Disk,
+        disk: Arc<dyn Disk>,
         random: &dyn Randomness,
     ) -> Result<(Arc<Self>, impl Future<Output = ()> + use<>), RedisError> {
-        let mut server = RedisConnectionInfo::default();
-        if let Some(name) = &config.username {
-            server = server.set_username(name);
-        }
-        if let Some(path) = &config.password_file {
-            let read =
-                disk.read(path).map_err(|source| RedisError::Password { path: path.clone(), source })?;
-            server = server.set_password(String::from_utf8_lossy(&read).trim());
-        }
+        RedisConnector::read(&config, disk.as_ref())?;
         let (news, told) = mpsc::channel(MAX_NEWS);
         let counters = Arc::new(Self {
             config,
-            server,
+            disk,
             script: Script::new(include_str!("redis.lua")),
             connection: Mutex::default(),
             broken: watch::channel(0).0,
@@ -192,7 +188,7 @@ impl RedisCounters {
         for number in 1.. {
             match timeout(CONNECT_TIMEOUT * 2, self.connect()).await {
                 Ok(Ok(connection)) => self.use_connection(number, connection).await,
-                Ok(Err(error)) => self.note_failure(&error.to_string()),
+                Ok(Err(error)) => self.note_failure(&error),
                 Err(_) => self.note_failure("connection timed out"),
             }
             sleep(CONNECT_PAUSE).await;
@@ -228,55 +224,15 @@ impl RedisCounters {
         metrics::gauge!("helixflow_redis_up").set(1.0);
     }
 
-    async fn connect(&self) -> Result<Connection, redis::RedisError> {
-        let options = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(CONNECT_TIMEOUT))
-            .set_response_timeout(Some(ANSWER_TIMEOUT));
-        let urls = || self.config.urls.clone();
-        Ok(match self.config.mode {
-            RedisMode::Single => {
-                let info = urls().first().map(String::as_str).unwrap_or_default().into_connection_info()?;
-                let client = Client::open(self.with_credentials(info))?;
-                Connection::One(client.get_multiplexed_async_connection_with_config(&options).await?)
+    async fn connect(&self) -> Result<Connection, String> {
+        let connector =
+            RedisConnector::read(&self.config, self.disk.as_ref()).map_err(|error| error.to_string())?;
+        connector.connect().await.map_err(|error| match error.to_string() {
+            problem if problem.contains("CertificateRequired") => {
+                format!("{problem}: set redis.certificate and redis.key")
             }
-            RedisMode::Sentinel => {
-                let mut server =
-                    SentinelNodeConnectionInfo::default().set_redis_connection_info(self.server.clone());
-                if self.uses_tls() {
-                    server = server.set_tls_mode(TlsMode::Secure);
-                }
-                let master = self.config.master.clone().unwrap_or_default();
-                let mut client =
-                    SentinelClient::build(urls(), master, Some(server), SentinelServerType::Master)?;
-                Connection::One(client.get_async_connection_with_config(&options).await?)
-            }
-            RedisMode::Cluster => {
-                let mut client = ClusterClientBuilder::new(urls())
-                    .connection_timeout(CONNECT_TIMEOUT)
-                    .response_timeout(ANSWER_TIMEOUT)
-                    .retries(2);
-                if let Some(name) = self.server.username() {
-                    client = client.username(name);
-                }
-                if let Some(password) = self.server.password() {
-                    client = client.password(password);
-                }
-                Connection::Cluster(client.build()?.get_async_connection().await?)
-            }
+            problem => problem,
         })
-    }
-
-    fn uses_tls(&self) -> bool {
-        self.config.urls.iter().any(|url| url.starts_with("rediss://"))
-    }
-
-    /// Credentials of the configuration win over those of a URL.
-    fn with_credentials(&self, info: ConnectionInfo) -> ConnectionInfo {
-        if self.server.username().is_none() && self.server.password().is_none() {
-            return info;
-        }
-        let server = self.server.clone().set_db(info.redis_settings().db());
-        info.set_redis_settings(server)
     }
 
     /// Notes what was used while Redis did not answer: it is told later.

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::redis::check_urls;
 
 /// Redis, as the configuration has it.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RedisConfig {
     /// The kind of Redis deployment.
@@ -23,15 +23,26 @@ pub struct RedisConfig {
     #[serde(default)]
     pub username: Option<String>,
     /// A file with the password.
-    #[serde(default, deserialize_with = "optional_path")]
+    #[serde(default, deserialize_with = "config::path")]
     pub password_file: Option<PathBuf>,
+    /// The user of the Sentinels, if it is not the default user.
+    #[serde(default)]
+    pub sentinel_username: Option<String>,
+    /// A file with the password of the Sentinels.
+    #[serde(default, deserialize_with = "config::path")]
+    pub sentinel_password_file: Option<PathBuf>,
+    /// The CA certificates that verify the servers. The default is the system's.
+    #[serde(default, deserialize_with = "config::path")]
+    pub authorities: Option<PathBuf>,
+    /// A client certificate, which Redis and Valkey require with TLS unless `tls-auth-clients` is `no`.
+    #[serde(default, deserialize_with = "config::path")]
+    pub certificate: Option<PathBuf>,
+    /// The private key of the client certificate, if it is not in the same file.
+    #[serde(default, deserialize_with = "config::path")]
+    pub key: Option<PathBuf>,
     /// What happens to requests while Redis is unavailable.
     #[serde(default)]
     pub on_failure: OnRedisFailure,
-}
-
-fn optional_path<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Option<PathBuf>, D::Error> {
-    config::path(value).map(Some)
 }
 
 /// The kinds of Redis.
@@ -71,6 +82,25 @@ impl RedisConfig {
         if (self.mode == RedisMode::Sentinel) != self.master.is_some() {
             return value("redis.master", "required if mode is sentinel, and not allowed otherwise");
         }
+        if self.mode != RedisMode::Sentinel
+            && (self.sentinel_username.is_some() || self.sentinel_password_file.is_some())
+        {
+            return value("redis.mode", "the credentials of Sentinels need the mode sentinel");
+        }
+        if self.key.is_some() && self.certificate.is_none() {
+            return value("redis.certificate", "required with redis.key");
+        }
+        if self.has_certificates() && !self.urls.iter().all(|url| is_tls(url)) {
+            return value("redis.urls", "certificates need TLS: begin each address with rediss://");
+        }
         Ok(())
     }
+
+    pub(super) const fn has_certificates(&self) -> bool {
+        self.authorities.is_some() || self.certificate.is_some()
+    }
+}
+
+pub(super) fn is_tls(url: &str) -> bool {
+    url.starts_with("rediss://") || url.starts_with("valkeys://")
 }

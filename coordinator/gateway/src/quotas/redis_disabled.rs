@@ -34,7 +34,7 @@ impl RedisCounters {
     /// Fails.
     pub fn new(
         _: RedisConfig,
-        _: &dyn Disk,
+        _: Arc<dyn Disk>,
         _: &dyn Randomness,
     ) -> Result<(Arc<Self>, Pending<()>), RedisError> {
         Err(RedisError)
