@@ -60,6 +60,7 @@ pub(crate) enum Command {
     /// Revoke a token
     Revoke {
         /// Id of the token, as shown by `helixflow token list`; with --access the token itself or its id
+        #[arg(allow_hyphen_values = true)]
         id: String,
         /// Revoke an access token, including one from an external issuer
         #[arg(long)]

@@ -56,6 +56,9 @@ pub struct TokenIssuer {
     /// A scope that tokens must have in their `scope` or `scp` claim.
     #[serde(default)]
     pub scope: Option<String>,
+    /// A role that tokens must have in their `roles` claim. With `scope` too, either is enough.
+    #[serde(default)]
+    pub role: Option<String>,
     /// The permitted clock skew, in seconds.
     #[serde(default = "default_leeway")]
     pub leeway_s: u64,

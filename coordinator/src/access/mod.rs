@@ -38,20 +38,33 @@ const TENANT_CLAIM: &str = "tenant";
 
 /// What a token says.
 #[derive(Deserialize)]
-struct Claims {
-    jti: Option<String>,
-    #[serde(flatten)]
-    others: Map<String, Value>,
-}
+#[serde(transparent)]
+struct Claims(Map<String, Value>);
 
 impl Claims {
-    /// Whether the token has a scope: `scope` lists them in a text, `scp` also in a list.
-    fn has_scope(&self, wanted: &str) -> bool {
-        ["scope", "scp"].iter().filter_map(|claim| self.others.get(*claim)).any(|scopes| match scopes {
-            Value::String(scopes) => scopes.split(' ').any(|scope| scope == wanted),
-            Value::Array(scopes) => scopes.iter().any(|scope| scope == wanted),
+    /// Whether one of these claims has a value, in a list or in a text with spaces between the values.
+    fn lists(&self, claims: &[&str], wanted: &str) -> bool {
+        claims.iter().filter_map(|claim| self.0.get(*claim)).any(|values| match values {
+            Value::String(values) => values.split(' ').any(|value| value == wanted),
+            Value::Array(values) => values.iter().any(|value| value == wanted),
             _ => false,
         })
+    }
+
+    /// Whether the token has the scope or the role that its issuer requires, if any.
+    fn is_permitted_by(&self, issuer: &TokenIssuer) -> bool {
+        let has_scope = issuer.scope.as_ref().map(|scope| self.lists(&["scope", "scp"], scope));
+        let has_role = issuer.role.as_ref().map(|role| self.lists(&["roles"], role));
+        has_scope.into_iter().chain(has_role).reduce(|scope, role| scope || role).unwrap_or(true)
+    }
+
+    /// Returns the id by which the token is revoked: `jti`, or `uti` as Entra ID calls it. A token without one, as Auth0 issues by
+    /// default, is known by the hash of its signed part, which its holder cannot vary.
+    fn id(&self, token: &str) -> String {
+        let claimed =
+            ["jti", "uti"].iter().find_map(|claim| self.0.get(*claim)?.as_str().filter(|id| !id.is_empty()));
+        let signed = token.rsplit_once('.').map_or(token, |(signed, _)| signed);
+        claimed.map_or_else(|| format!("{:?}", digest_of(signed)), str::to_owned)
     }
 }
 
@@ -59,14 +72,6 @@ impl Claims {
 #[derive(Deserialize)]
 struct Claimed {
     iss: String,
-}
-
-/// What a revocation needs to know.
-#[derive(Deserialize)]
-struct Revoked {
-    jti: String,
-    /// Seconds, also with a fraction.
-    exp: f64,
 }
 
 /// What a token of this cluster says.
@@ -175,11 +180,14 @@ impl Access {
         let validation = validation(&config.issuer, &config.audience, config.leeway_s);
         let keys = issuer.keys();
         let claims = self.decode(token, keys.find(header.kid.as_deref())?, &validation)?;
-        if config.scope.as_ref().is_some_and(|scope| !claims.has_scope(scope)) {
-            tracing::info!(issuer = config.issuer, "access token lacks the scope");
+        if !claims.is_permitted_by(config) {
+            tracing::info!(
+                issuer = config.issuer,
+                "access token has neither the issuer's `scope` nor its `role`; tokens of applications need `role` with Entra ID"
+            );
             return None;
         }
-        let Some(tenant) = config.tenant(claims.others.get(&config.tenant_claim)) else {
+        let Some(tenant) = config.tenant(claims.0.get(&config.tenant_claim)) else {
             tracing::info!(
                 issuer = config.issuer,
                 claim = config.tenant_claim,
@@ -206,7 +214,7 @@ impl Access {
         };
         let claims = self.decode(token, &key, &validation(self.cluster.as_str(), AUDIENCE, 0))?;
         // Its tokens end with a tenant, like its keys.
-        let tenant = TenantId::new(claims.others.get(TENANT_CLAIM)?.as_str()?).ok()?;
+        let tenant = TenantId::new(claims.0.get(TENANT_CLAIM)?.as_str()?).ok()?;
         state.tenants().contains_key(&tenant).then(|| holder(&claims, tenant, &state))
     }
 
@@ -218,8 +226,7 @@ impl Access {
                 return None;
             }
         };
-        let is_revoked = |id: &String| self.state.borrow().access_tokens().is_revoked(id);
-        (!claims.jti.as_ref().is_some_and(is_revoked)).then_some(claims)
+        (!self.state.borrow().access_tokens().is_revoked(&claims.id(token))).then_some(claims)
     }
 }
 
@@ -235,14 +242,13 @@ fn validation(issuer: &str, audience: &str, leeway_s: u64) -> Validation {
 
 /// Returns whom a token names.
 fn holder(claims: &Claims, tenant: TenantId, state: &ClusterState) -> ClientIdentity {
-    let user =
-        claims.others.get("sub").and_then(Value::as_str).filter(|name| !name.is_empty()).map(
-            |name| match name.len() {
-                ..=Consumer::MAX_USER_BYTES => name.to_owned(),
-                // Too long to be stored; only quotas need it.
-                _ => format!("{:?}", digest_of(name)),
-            },
-        );
+    let user = claims.0.get("sub").and_then(Value::as_str).filter(|name| !name.is_empty()).map(|name| {
+        match name.len() {
+            ..=Consumer::MAX_USER_BYTES => name.to_owned(),
+            // Too long to be stored; only quotas need it.
+            _ => format!("{:?}", digest_of(name)),
+        }
+    });
     ClientIdentity { max_priority: state.max_priority(&tenant), tenant, user, key: None, is_viewer: false }
 }
 
@@ -257,13 +263,16 @@ pub(crate) fn id_and_end(token: String) -> Result<(String, Option<UnixMillis>), 
     if decode_header(&token).is_err() {
         return Ok((token, None));
     }
-    let Ok(Revoked { jti, exp }) = insecure_decode_claims(&token) else {
-        let problem =
-            "the token has no id (`jti`) or no expiry (`exp`), so it cannot be revoked individually";
-        return Err(invalid_argument("token", problem));
+    let claims = insecure_decode_claims::<Claims>(&token).ok();
+    let Some((id, exp)) = claims.and_then(|claims| Some((claims.id(&token), claims.0.get("exp")?.as_f64()?)))
+    else {
+        return Err(invalid_argument(
+            "token",
+            "the token has no expiry (`exp`), so no coordinator accepts it anyway",
+        ));
     };
     let ends = Duration::try_from_secs_f64(exp).unwrap_or_default().saturating_add(MAX_LEEWAY);
-    Ok((jti, Some(UnixMillis(u64::try_from(ends.as_millis()).unwrap_or(u64::MAX)))))
+    Ok((id, Some(UnixMillis(u64::try_from(ends.as_millis()).unwrap_or(u64::MAX)))))
 }
 
 /// Makes a signing key. It takes a second of computing.

@@ -116,7 +116,7 @@ impl TestAccess {
     fn for_tenants(keys: &[(&str, usize)], tenants: &[&str]) -> Self {
         let env = Env::simulated(1);
         publish(&env, keys);
-        let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate", "tenants": tenants });
+        let issuer = json!({ "issuer": "https://login.example", "audience": "fleet", "keys": KEYS, "scope": "generate", "role": "Generate.All", "tenants": tenants });
         let issuer = serde_json::from_value(issuer).expect("a configuration");
         let cluster = ClusterId::new("alpha").expect("a valid name");
         let mut state = ClusterState::default();
@@ -263,7 +263,7 @@ async fn tokens_of_the_cluster_are_valid_until_their_end() {
     test.apply(Command::RevokeAccessToken { id, ends: UnixMillis(u64::MAX) });
     assert_eq!(test.tenant(&token).await, None, "revoked");
     assert_eq!(id_and_end("t-3".to_owned()).expect("an id"), ("t-3".to_owned(), None));
-    assert!(id_and_end(signed(&header("a"), &claims(json!({ "jti": null })), by(0))).is_err());
+    assert!(id_and_end(signed(&header("a"), &claims(json!({ "exp": null })), by(0))).is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -280,5 +280,20 @@ async fn an_issuer_names_only_its_own_tenants() {
         test.join();
         let token = signed(&header("a"), &claims(json!({ "tenant": claimed })), by(0));
         assert_eq!(test.tenant(&token).await.as_deref(), expected, "{tenants:?}, {claimed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_needs_the_scope_or_the_role() {
+    let test = TestAccess::start(&[("a", 0)]);
+    for (changes, is_accepted) in [
+        (json!({ "scope": null, "scp": "profile generate" }), true),
+        (json!({ "scope": null, "roles": ["Read.All", "Generate.All"] }), true),
+        (json!({ "scope": null, "roles": ["generate"] }), false),
+        (json!({ "scope": "Generate.All" }), false),
+        (json!({ "scope": null }), false),
+    ] {
+        let token = signed(&header("a"), &claims(changes.clone()), by(0));
+        assert_eq!(test.tenant(&token).await.is_some(), is_accepted, "{changes}");
     }
 }

@@ -1,11 +1,12 @@
 //! The audited admin calls, and an allowlist of their recorded arguments, so that no secret reaches the audit log.
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use helixflow_gateway::shorten;
 use helixflow_model::LaunchOptions;
 use helixflow_proto::v1::{self, WriteId};
 use prost::Message;
 use serde_json::{Value, json};
+
+use crate::access::id_and_end;
 
 /// What a call does.
 #[derive(Debug, Default)]
@@ -121,11 +122,9 @@ fn apply_deployments(request: &v1::ApplyDeploymentsRequest) -> Action {
 
 /// Returns the id of an access token that is given whole, or by that id.
 fn access_token_id(token: &str) -> Option<String> {
-    let Some(claims) = token.split('.').nth(1) else {
-        return token.bytes().all(|digit| digit.is_ascii_hexdigit()).then(|| token.to_owned());
-    };
-    let claims: Value = serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
-    claims["jti"].as_str().map(str::to_owned)
+    let (id, ends) = id_and_end(token.to_owned()).ok()?;
+    // Any other text may be a secret that was pasted by mistake.
+    (ends.is_some() || id.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(id)
 }
 
 fn read_records(request: v1::ReadRecordsRequest) -> Action {

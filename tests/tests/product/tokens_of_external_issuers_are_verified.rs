@@ -51,7 +51,7 @@ fn sign(folder: &Path, mut claims: Value) -> Result<String> {
 }
 
 #[test]
-fn only_an_issuer_with_the_ca_file_gets_its_keys() -> Result<()> {
+fn keys_need_the_ca_file_and_tokens_of_entra_id_and_auth0_can_be_revoked() -> Result<()> {
     let (folder, data_dir) = (tempfile::tempdir()?, new_data_dir()?);
     let (folder, model) = (folder.path(), write_tiny_model(data_dir.path())?);
     let (_server, keys) = start_issuer(folder)?;
@@ -73,5 +73,17 @@ fn only_an_issuer_with_the_ca_file_gets_its_keys() -> Result<()> {
     let token = sign(folder, json!({ "iss": "private" }))?;
     wait_until("the issuer's keys", || status(&token) == Some(200))?;
     assert_eq!(status(&sign(folder, json!({ "iss": "public" }))?), Some(401));
+
+    for (claims, bare_id) in [
+        (json!({ "iss": "private", "uti": "AbC-dEf_123" }), None),
+        (json!({ "iss": "private", "uti": "-XyZ_456" }), Some("-XyZ_456")),
+        (json!({ "iss": "private", "sub": "auth0|ann" }), None),
+    ] {
+        let revoked = sign(folder, claims)?;
+        assert_eq!(status(&revoked), Some(200));
+        stdout_of(cluster.run(&["token", "revoke", "--access", bare_id.unwrap_or(&revoked)])?)?;
+        wait_until("the revocation", || status(&revoked) == Some(401))?;
+    }
+    assert_eq!(status(&token), Some(200), "another token without an id stays valid");
     Ok(())
 }
