@@ -13,6 +13,8 @@ use crate::store::{Block, Store, StoreError, TRANSFERS, Uploaded};
 const BLOCK_BYTES: usize = 64 << 10;
 /// A younger block that no backup names may belong to one that is being uploaded.
 const UPLOAD_MS: i64 = 60 * 60 * 1000;
+/// This object exists while an erasure removes young blocks.
+const ERASING: &str = "erasing";
 
 /// The backups of one cluster.
 #[derive(Clone, Debug)]
@@ -60,6 +62,25 @@ impl Backups {
         Ok(Uploaded { bytes })
     }
 
+    /// Uploads a backup from outside the leader, whose erasures do not wait for it. Fails if an erasure interferes.
+    pub async fn put_manual(&self, unix_ms: i64, backup: Bytes) -> Result<Uploaded, StoreError> {
+        let uploaded = self.put(unix_ms, backup).await?;
+        self.confirm(unix_ms).await.map(|()| uploaded)
+    }
+
+    /// Withdraws a new backup unless its blocks are safe. An erasure that begins later sees the backup and keeps them, one that is
+    /// running has its marker, and one that has ended has left a gap.
+    async fn confirm(&self, unix_ms: i64) -> Result<(), StoreError> {
+        if !self.0.contains(ERASING).await? {
+            match self.get(unix_ms).await {
+                Err(StoreError::Missing(_)) => {}
+                read => return read.map(drop),
+            }
+        }
+        self.0.within("times").remove(&name(unix_ms)).await?;
+        Err(StoreError::Erasing)
+    }
+
     async fn upload(
         &self,
         blocks: &[Block],
@@ -94,6 +115,8 @@ impl Backups {
 
     /// Removes what a restore to a time from `keep_from` on does not need. The newest backup always stays.
     pub async fn prune(&self, keep_from_unix_ms: i64, now_unix_ms: i64) -> Result<(), StoreError> {
+        // A leader that died during an erasure has left it.
+        self.0.remove(ERASING).await?;
         let mut expired = self.times().await?;
         let kept =
             expired.split_off(expired.partition_point(|time| *time <= keep_from_unix_ms).saturating_sub(1));
@@ -103,9 +126,11 @@ impl Backups {
         self.remove_blocks(kept, now_unix_ms - UPLOAD_MS).await
     }
 
-    /// Removes every block that no backup names, however young. No backup may be uploaded meanwhile.
+    /// Removes every block that no backup names, however young. Only [`Self::put_manual`] may run meanwhile.
     pub async fn remove_unused(&self) -> Result<(), StoreError> {
-        self.remove_blocks(self.times().await?, i64::MAX).await
+        self.0.put(ERASING, Bytes::new()).await?;
+        let removed = async { self.remove_blocks(self.times().await?, i64::MAX).await }.await;
+        self.0.remove(ERASING).await.and(removed)
     }
 
     /// Removes the blocks from before a time that none of these backups needs.
@@ -173,6 +198,23 @@ mod tests {
         backups.prune(99, LATER).await.unwrap();
         assert_eq!((backups.times().await.unwrap(), blocks().await), (vec![30], 1));
         assert_eq!(backups.get(30).await.unwrap(), noise(30, 10));
+    }
+
+    #[tokio::test]
+    async fn a_manual_backup_is_withdrawn_if_an_erasure_has_taken_its_blocks_or_still_runs() {
+        let folder = tempfile::tempdir().unwrap();
+        let (backups, content) = (open(&folder), Bytes::from(noise(1, 10)));
+        let blocks = [Block::of(&content)];
+        backups.upload(&blocks, std::slice::from_ref(&content), &[]).await.unwrap();
+        backups.remove_unused().await.unwrap();
+        backups.0.within("times").put_json(&name(1), &blocks).await.unwrap();
+        assert!(matches!(backups.confirm(1).await, Err(StoreError::Erasing)));
+
+        backups.0.put(ERASING, Bytes::new()).await.unwrap();
+        assert!(matches!(backups.put_manual(2, content.clone()).await, Err(StoreError::Erasing)));
+        backups.prune(0, 0).await.unwrap();
+        backups.put_manual(3, content).await.unwrap();
+        assert_eq!(backups.times().await.unwrap(), [3]);
     }
 
     #[tokio::test]

@@ -54,6 +54,27 @@ pub enum StoreError {
         /// Why not.
         cause: String,
     },
+    /// The store has answered 403.
+    #[error(
+        "{address} refuses access; check the credentials and their permissions, which on S3 must include s3:ListBucket: {cause}"
+    )]
+    Denied {
+        /// The store.
+        address: String,
+        /// The answer.
+        cause: String,
+    },
+    /// Google's credentials are of a kind that the client cannot read.
+    #[error(
+        "GOOGLE_APPLICATION_CREDENTIALS names a file of workload identity federation, which is not supported: name the key of a service \
+         account, or unset it to use the identity of the machine or of the GKE pod"
+    )]
+    FederatedIdentity,
+    /// A backup was uploaded while an erasure removed blocks.
+    #[error(
+        "the backup was withdrawn, because a tenant was erased during its upload: take it again when `helixflow tenant erase` has succeeded"
+    )]
+    Erasing,
     /// An object is not there.
     #[error("{0} is missing in the object store: `helixflow model push --verify` repairs a model")]
     Missing(String),
@@ -153,6 +174,9 @@ impl Store {
         let address = address.trim_end_matches('/').to_owned();
         match objects {
             Ok(objects) => Ok(Self { objects, folder, address }),
+            Err(error) if error.to_string().contains("`external_account`") => {
+                Err(StoreError::FederatedIdentity)
+            }
             Err(error) => Err(StoreError::Request { address, cause: without_body(&error.to_string()) }),
         }
     }
@@ -172,7 +196,12 @@ impl Store {
     }
 
     fn failed(&self, error: &object_store::Error) -> StoreError {
-        StoreError::Request { address: self.address.clone(), cause: without_body(&error.to_string()) }
+        let (address, cause) = (self.address.clone(), without_body(&error.to_string()));
+        match error {
+            // Without the permission to list, S3 also answers so for an object that does not exist.
+            object_store::Error::PermissionDenied { .. } => StoreError::Denied { address, cause },
+            _ => StoreError::Request { address, cause },
+        }
     }
 
     pub(crate) async fn contains(&self, name: &str) -> Result<bool, StoreError> {
@@ -330,6 +359,12 @@ mod tests {
                 && !check("AWS_ENDPOINT_URL", "https://a:b@minio")
                 && !check("AWS_ACCESS_KEY_ID", "a\n")
         );
+    }
+
+    #[test]
+    fn a_refusal_names_the_permission_that_is_easily_forgotten() {
+        let refusal = object_store::Error::PermissionDenied { path: "a".to_owned(), source: "403".into() };
+        assert!(Store::open("file:///a").unwrap().failed(&refusal).to_string().contains("s3:ListBucket"));
     }
 
     #[test]

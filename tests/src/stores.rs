@@ -186,7 +186,15 @@ impl TestDatabase {
     /// # Errors
     /// When one fails.
     pub fn administer(&self, statements: &str) -> Result<String> {
-        Self::psql(&self.url().replace("helixflow", "postgres"), statements)
+        self.administer_in("postgres", statements)
+    }
+
+    /// The same in another database.
+    ///
+    /// # Errors
+    /// When one fails.
+    pub fn administer_in(&self, database: &str, statements: &str) -> Result<String> {
+        Self::psql(&format!("postgres://postgres@127.0.0.1:{}/{database}", self.port), statements)
     }
 
     fn psql(url: &str, statements: &str) -> Result<String> {

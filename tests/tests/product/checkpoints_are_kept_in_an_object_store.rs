@@ -131,3 +131,12 @@ fn a_cluster_that_is_restored_to_an_earlier_time_serves_a_model_from_the_store()
     assert!(operate(&["audit", "--csv"])?.contains(",Restore,"));
     Ok(())
 }
+
+#[test]
+fn a_file_of_workload_identity_federation_is_refused_with_the_alternatives() -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(file.path(), r#"{"type": "external_account", "audience": "pool"}"#)?;
+    let variables = [("GOOGLE_APPLICATION_CREDENTIALS", text(file.path())?)];
+    let output = run_with(&["model", "list", "--store", "gs://bucket"], "", &variables)?;
+    check_refusal(&output, 1, &["workload identity federation", "service account"])
+}

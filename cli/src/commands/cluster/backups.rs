@@ -31,7 +31,7 @@ pub(super) fn take(file: &Path, target: &Target) -> anyhow::Result<()> {
     bar.finish_and_clear();
     let backup = Backup::from_bytes(&bytes).context("the received backup is damaged; try again")?;
     if let (Some(store), Some((cluster, _))) = (store, backup.identity()) {
-        session.wait(store.backups(cluster).put(backup.taken_unix_ms, bytes.into()))?;
+        session.wait(store.backups(cluster).put_manual(backup.taken_unix_ms, bytes.into()))?;
         return terminal::line(format_args!(
             "{} at {}: {}",
             store.address(),

@@ -118,7 +118,14 @@ impl From<tokio_postgres::Error> for DatabaseError {
 /// The server's message comes without its detail, which may quote a row.
 fn with_causes(error: &tokio_postgres::Error) -> String {
     if let Some(refusal) = error.as_db_error() {
-        return refusal.message().to_owned();
+        let remedy = refusal.hint().map(|hint| format!(" ({hint})")).unwrap_or_default();
+        let text = format!("{}{remedy}", refusal.message());
+        if text.contains("extension \"pgcrypto\"") {
+            return format!(
+                "{text}: let an administrator create the extension; on Azure, add it to the parameter azure.extensions first"
+            );
+        }
+        return text;
     }
     let causes = std::iter::successors(Some(error as &dyn Error), |cause| (*cause).source());
     let text = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");

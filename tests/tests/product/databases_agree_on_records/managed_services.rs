@@ -197,3 +197,23 @@ fn the_documented_query_logs_no_key_and_the_status_warns_of_a_server_that_does_o
     }
     Ok(())
 }
+
+#[test]
+fn a_refusal_of_pgcrypto_names_its_remedy_and_an_administrator_can_create_it() -> Result<()> {
+    let database = TestDatabase::create()?;
+    let as_administrator = |statement: &str| database.administer_in("helixflow", statement);
+    as_administrator(
+        "CREATE FUNCTION allow_list() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF session_user <> 'postgres' AND NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcrypto') THEN
+                 RAISE 'extension \"pgcrypto\" is not allow-listed' USING HINT = 'see the manual';
+             END IF;
+         END $$;
+         CREATE EVENT TRIGGER allow_list ON ddl_command_start WHEN TAG IN ('CREATE EXTENSION') EXECUTE FUNCTION allow_list()",
+    )?;
+    let writer = Writer::new("eu", &[("eu", database.url())], |_| ())?;
+    let refusal = writer.earlier_keys().err().context("a refusal")?;
+    assert!(refusal.contains("(see the manual)") && refusal.contains("azure.extensions"), "{refusal}");
+    as_administrator("CREATE EXTENSION pgcrypto")?;
+    assert_eq!(writer.earlier_keys(), Ok(0));
+    Ok(())
+}
