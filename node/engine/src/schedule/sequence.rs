@@ -107,13 +107,20 @@ pub(super) struct Running {
     /// Number of positions whose keys and values are computed.
     pub(super) computed: usize,
     pub(super) drafter: Option<Box<dyn Drafter>>,
+    /// Number of tokens that the sequence had when it was admitted.
+    admitted_with: usize,
 }
 
 impl Running {
     /// Starts after the pages found in the prefix cache.
     pub(super) fn new(history: TokenHistory, table: PageTable, drafter: Option<Box<dyn Drafter>>) -> Self {
         let computed = table.cached_pages() * PAGE_POSITIONS;
-        Self { history, table, computed, drafter }
+        Self { admitted_with: history.tokens().len(), history, table, computed, drafter }
+    }
+
+    /// Returns whether the sequence has generated a token since it was admitted.
+    pub(super) fn has_progressed(&self) -> bool {
+        self.history.tokens().len() > self.admitted_with
     }
 
     /// Returns the number of rows to compute before the next token can be sampled.

@@ -43,11 +43,12 @@ impl Scheduler {
     }
 
     /// Returns the last sequence of a tenant that may yield its slot to `key`. It has just got a token, so no batch that is under
-    /// way has a result for it, and its pages stay in the prefix cache until it returns.
+    /// way has a result for it, and its pages stay in the prefix cache until it returns. A sequence that has only recomputed its
+    /// history keeps its slot: otherwise two of them could yield in turns for ever, to a sequence that waits for their memory.
     fn victim(&self, tenant: CacheSalt, key: SequenceKey) -> Option<SequenceKey> {
         let candidates = self.running.iter().rev().take_while(|(other, _)| other.priority >= key.priority);
         let mut decoding =
-            candidates.filter(|(_, running)| running.pending() == 1 && running.history.generated() > 0);
+            candidates.filter(|(_, running)| running.pending() == 1 && running.has_progressed());
         decoding.find(|(other, _)| self.tenant(**other) == tenant).map(|(other, _)| *other)
     }
 

@@ -3,7 +3,7 @@
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Budget, Request, RequestNumber};
-use helixflow_model::TokenId;
+use helixflow_model::{Sampling, TokenId};
 
 use crate::test_scheduler::{AMPLE_LIMITS, TestScheduler, prompt, request, warm};
 use crate::toy_model::PipelinedModel;
@@ -153,5 +153,31 @@ fn a_tenant_gets_its_first_token_in_one_step_whatever_another_has_sent() {
             };
             assert_eq!(run(true), run(false), "a sequence that has yielded its slot has other tokens");
         }
+    }
+}
+
+#[test]
+fn sequences_that_yield_their_slots_to_a_request_without_memory_still_end() {
+    for (depth, rows, prefill_rows) in [(2, 3, 1), (2, 4, 2)] {
+        let limits = Limits { max_batched_tokens: rows, logit_rows: 16, pages: 4 };
+        let model = Box::new(PipelinedModel::new(limits, depth));
+        let mut test_scheduler = TestScheduler::on(model, Budget::new(limits, 2, prefill_rows));
+        let mut submit = |tenant, family, length| {
+            let sampling = Sampling { max_tokens: 30, ignore_eos: true, ..Sampling::default() };
+            test_scheduler
+                .submit(Request { salt: CacheSalt(tenant), ..request(prompt(family, length), sampling) });
+            for _ in 0..6 {
+                test_scheduler.step();
+            }
+        };
+        submit(0, 0, 2);
+        submit(0, 1, 3);
+        submit(0, 1, 3);
+        // This request needs every page.
+        submit(1, 2, 199);
+        for _ in 0..5000 {
+            test_scheduler.step();
+        }
+        assert!(!test_scheduler.scheduler.has_work(), "no progress with depth {depth} and {rows} rows");
     }
 }

@@ -15,6 +15,8 @@ use crate::toy_model::PipelinedModel;
 
 /// Enough pages for any single choice of the requests below.
 const LEAST_PAGES: usize = 4;
+/// More than if every token of every choice had its whole history recomputed, one row in each step.
+const MAX_STEPS: usize = 1_000_000;
 
 #[derive(Clone, Debug)]
 struct Arrival {
@@ -119,6 +121,7 @@ proptest! {
         }
         while load.test_scheduler.scheduler.has_work() {
             load.step();
+            prop_assert!(load.steps < MAX_STEPS, "the requests make no progress");
         }
         for (number, arrival) in numbers.into_iter().zip(&arrivals) {
             assert_correct_events(&load.test_scheduler, number, arrival);
