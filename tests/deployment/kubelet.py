@@ -93,7 +93,7 @@ class Release:
             if service["spec"]["selector"] == {"statefulset.kubernetes.io/pod-name": pod.name}:
                 metadata = service["metadata"]
                 world.hosts[f"{metadata['name']}.{metadata['namespace']}.svc.cluster.local"] = pod.address
-                if host := metadata.get("annotations", {}).get("external-dns.alpha.kubernetes.io/hostname"):
+                if host := metadata.get("annotations", {}).get("external-dns.kubernetes.io/hostname"):
                     world.hosts[host] = pod.address
         self.apply(resources)
 

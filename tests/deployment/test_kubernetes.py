@@ -186,6 +186,11 @@ def test_regions_meet_at_private_load_balancers_and_join_by_any_form_of_address(
     assert len(exposed) == 3
     for service, cloud in itertools.product(exposed, ["aws", "azure", "gke"]):
         assert any(re.search(f"{cloud}.*internal", key) for key in service["metadata"]["annotations"])
+    for annotations in [service["metadata"]["annotations"] for service in exposed]:
+        assert (
+            annotations["external-dns.kubernetes.io/hostname"]
+            == annotations["external-dns.alpha.kubernetes.io/hostname"]
+        )
     join = ["srv://_helixflow._tcp.example", "dns://10.0.0.2:53/a.example:7100", "consul://helixflow-coordinator"]
     files = named(render(BETWEEN_REGIONS, f"join: {join}"), "ConfigMap", "helixflow-coordinator-eu-1")["data"]
     assert tomllib.loads(files["helixflow-coordinator-eu-1-0.toml"])["join"] == join

@@ -206,7 +206,9 @@ kind: Service
 metadata:
   {{- include "helixflow.metadata" (list $ (printf "%s-%d" $name $ordinal)) | nindent 2 }}
   {{- if $.Values.coordinators.expose.domain }}
-  {{- $hostname := dict "external-dns.alpha.kubernetes.io/hostname" (include "helixflow.host" (list $ $ordinal)) }}
+  {{- /* ExternalDNS reads only the first from version 0.22 on, and only the second before. */}}
+  {{- $host := include "helixflow.host" (list $ $ordinal) }}
+  {{- $hostname := dict "external-dns.kubernetes.io/hostname" $host "external-dns.alpha.kubernetes.io/hostname" $host }}
   annotations: {{ merge $hostname $.Values.coordinators.expose.annotations | toJson }}
   {{- end }}
 spec:
