@@ -126,12 +126,15 @@ def test_bad_values_are_refused(values: str, complaint: str) -> None:
 
 
 def test_nodes_run_where_the_gpu_operators_label_and_are_privileged_only_to_set_clocks() -> None:
-    for pool, label in [("nvidia", "nvidia.com/gpu.present"), ("amd", "feature.node.kubernetes.io/amd-gpu")]:
+    amd = ["feature.node.kubernetes.io/amd-gpu", "feature.node.kubernetes.io/amd-vgpu"]
+    for pool, labels in [("nvidia", ["nvidia.com/gpu.present"]), ("amd", amd)]:
         setting, reading = [
             named(render(*CONFIGURATIONS[name]), "DaemonSet", f"helixflow-node-{pool}")["spec"]["template"]["spec"]
             for name in ["default", "unprivileged"]
         ]
-        assert setting["nodeSelector"] == reading["nodeSelector"] == {label: "true"}
+        terms = [{"matchExpressions": [{"key": label, "operator": "In", "values": ["true"]}]} for label in labels]
+        affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+        assert setting["affinity"] == reading["affinity"] == affinity
         assert setting["containers"][0]["securityContext"]["privileged"]
         # The kubelet waits for a path of these types, if a container mounts it.
         awaited = {

@@ -1,6 +1,9 @@
 {{- $hasCertificates := eq .Values.identity.provider "cert-manager" -}}
 {{- $selector := include "helixflow.selector" (list . "node") -}}
-{{- $operatorLabels := dict "nvidia" "nvidia.com/gpu.present" "amd" "feature.node.kubernetes.io/amd-gpu" -}}
+{{- /* A machine needs one of its vendor's labels. AMD has another one for the virtual functions of a GPU. */ -}}
+{{- $operatorLabels := dict
+  "nvidia" (list "nvidia.com/gpu.present")
+  "amd" (list "feature.node.kubernetes.io/amd-gpu" "feature.node.kubernetes.io/amd-vgpu") -}}
 {{- /* What exists once the driver works. A pod that reserves no GPU waits for it. */ -}}
 {{- $driverFiles := dict
   "nvidia" (dict "path" "/run/nvidia/validations/toolkit-ready" "type" "File")
@@ -13,10 +16,9 @@
 {{- $gpu := printf "%s.com/gpu" $pool.vendor }}
 {{- /* A machine has its label before its driver, also after a reboot, and a node looks for GPUs only when it starts. */}}
 {{- $driver := and (not $pool.gpus) (get $driverFiles $pool.vendor) }}
-{{- $nodeSelector := deepCopy ($pool.nodeSelector | default dict) }}
+{{- $labels := get $operatorLabels $pool.vendor }}
 {{- $tolerations := $pool.tolerations | default list }}
-{{- with get $operatorLabels $pool.vendor }}
-{{- $_ := set $nodeSelector . "true" }}
+{{- if $labels }}
 {{- $tolerations = append $tolerations (dict "key" $gpu "operator" "Exists" "effect" "NoSchedule") }}
 {{- end }}
 {{- $resources := deepCopy ($pool.resources | default (dict "requests" (dict "cpu" "1" "memory" "2Gi"))) }}
@@ -61,8 +63,17 @@ spec:
       {{- with $.Values.nodes.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
-      {{- with $nodeSelector }}
+      {{- with $pool.nodeSelector }}
       nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with $labels }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              {{- range . }}
+              - matchExpressions: [{key: {{ . }}, operator: In, values: ["true"]}]
+              {{- end }}
       {{- end }}
       {{- with $tolerations }}
       tolerations: {{ toJson . }}
