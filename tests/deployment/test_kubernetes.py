@@ -163,6 +163,17 @@ def test_the_secrets_and_the_cloud_identity_of_a_component_reach_no_other(compon
         assert all(word in text for word in ["PRIVATE_VARIABLE", "private-secret", "/private-mount", "HTTPS_PROXY"])
 
 
+def test_a_later_variable_or_mount_replaces_an_earlier_one() -> None:
+    resources = render(
+        "{env: [{name: HOME, value: /all}], volumeMounts: [{name: all, mountPath: /dev/shm}]}",
+        "nodes: {env: [{name: HOME, value: /own}, {name: NVIDIA_DRIVER_CAPABILITIES, value: all}]}",
+    )
+    (container,) = named(resources, "DaemonSet", "helixflow-node-nvidia")["spec"]["template"]["spec"]["containers"]
+    overridden = [one["value"] for one in container["env"] if one["name"] in ["HOME", "NVIDIA_DRIVER_CAPABILITIES"]]
+    assert overridden == ["all", "/own"]
+    assert [one["name"] for one in container["volumeMounts"] if one["mountPath"] == "/dev/shm"] == ["all"]
+
+
 def test_the_replacement_of_a_coordinator_restarts_no_other_one_and_a_new_configuration_does() -> None:
     def pods(values: str) -> list[Any]:
         return [one["spec"]["template"] for one in render(values) if one["kind"] in ["StatefulSet", "DaemonSet"]]

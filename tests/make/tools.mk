@@ -169,6 +169,14 @@ $(BIN)/postgres-18:
 	$(FROM_CONDA) $(TOOLS)/conda/postgresql postgresql=18.6
 	for name in initdb psql postgres; do ln -sf ../conda/postgresql/bin/$$name $(BIN)/$$name-18; done
 
+KUBERNETES_VERSION := 1.34.3
+KUBERNETES         := $(TOOLS)/kubernetes-$(KUBERNETES_VERSION)
+
+$(KUBERNETES)/installed:
+	rm -rf $(@D)
+	$(FROM_CONDA) $(@D) kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client=$(KUBERNETES_VERSION)
+	touch $@
+
 $(PROVIDERS)/installed:
 	rm -rf $(@D)
 	$(FROM_CONDA) $(@D) terraform-provider-aws=6.46.0 terraform-provider-azurerm=4.74.0 terraform-provider-google=7.33.0

@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd
+        verify-systemd verify-kubernetes
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -24,6 +24,9 @@ verify-install: model ## Install the last commit with `cargo install --git`, and
 verify-terraform: export HELIXFLOW_TEST_PROVIDERS := $(PROVIDERS)/plugins
 verify-terraform: deployment-tools $(PROVIDERS)/installed ## Check the Terraform modules with the clouds' providers, of which two gigabytes are installed
 	$(PYTEST) tests/deployment/test_terraform.py -k provider
+
+verify-kubernetes: $(DEPLOYMENT)/installed $(KUBERNETES)/installed $(ETCD) $(BIN)/helm $(BIN)/openssl ## Install and upgrade the Helm chart on a real control plane without kubelets; KUBERNETES_VERSION selects its version
+	PATH="$(KUBERNETES)/bin:$(dir $(ETCD)):$$PATH" $(PYTEST) tests/deployment/verify_kubernetes.py $(ARGS)
 
 verify-discovery: export HELIXFLOW_FULL_COUNTS := 1
 verify-discovery: build model $(BIN)/consul ## Expect a drain to leave Consul within a second, and a killed process to be removed

@@ -103,13 +103,34 @@ metadata:
   {{- end }}
 {{- end }}
 
-{{/* The variables of a container. Takes (list $ COMPONENT_VALUES). */}}
+{{/* A list in which an entry replaces an earlier one with the same key, since server-side apply refuses duplicates. Takes (list KEY LIST). */}}
+{{- define "helixflow.unique" -}}
+{{- $order := list -}}
+{{- $entries := dict -}}
+{{- range $entry := last . -}}
+{{- $key := get $entry (first $) | toString -}}
+{{- $order = append $order $key -}}
+{{- $_ := set $entries $key $entry -}}
+{{- end -}}
+{{- $unique := list -}}
+{{- range uniq $order -}}
+{{- $unique = append $unique (get $entries .) -}}
+{{- end -}}
+{{ toYaml $unique }}
+{{- end }}
+
+{{/* The variables of a container. Takes (list $ COMPONENT_VALUES OWN_VARIABLES). */}}
 {{- define "helixflow.env" -}}
 {{- $ := first . -}}
+{{- $chart := concat (last .) (include "helixflow.commonEnv" $ | fromYamlArray) -}}
+{{ include "helixflow.unique" (list "name" (concat $chart ($.Values.env | default list) ((index . 1).env | default list))) }}
+{{- end }}
+
+{{- define "helixflow.commonEnv" -}}
 - {name: HOME, value: /tmp}
 {{- /* The user 65532 has no name in the image, and PyTorch asks for one. */}}
 - {name: USER, value: helixflow}
-{{- with $.Values.sentry.secretName }}
+{{- with .Values.sentry.secretName }}
 - name: REGION_DSN
   valueFrom:
     secretKeyRef: {name: {{ quote . }}, key: dsn}
@@ -117,22 +138,22 @@ metadata:
 - name: HELIXFLOW_CONFIG__SENTRY__DSN
   value: '{ {{ $.Values.region }} = """$(REGION_DSN)""" }'
 {{- end }}
-{{- with concat ($.Values.env | default list) ((last .).env | default list) }}
-{{ toYaml . }}
-{{- end }}
 {{- end }}
 
-{{/* The mounts of a container. Takes (list $ COMPONENT_VALUES). */}}
+{{/* The mounts of a container. Takes (list $ COMPONENT_VALUES OWN_MOUNTS). */}}
 {{- define "helixflow.volumeMounts" -}}
 {{- $ := first . -}}
+{{- $chart := concat (include "helixflow.commonMounts" $ | fromYamlArray) (last .) -}}
+{{- $added := concat ($.Values.volumeMounts | default list) ((index . 1).volumeMounts | default list) -}}
+{{ include "helixflow.unique" (list "mountPath" (concat $chart $added)) }}
+{{- end }}
+
+{{- define "helixflow.commonMounts" -}}
 - {name: config, mountPath: /etc/helixflow, readOnly: true}
 - {name: data, mountPath: /var/lib/helixflow}
 - {name: tmp, mountPath: /tmp}
-{{- if eq $.Values.identity.provider "cert-manager" }}
+{{- if eq .Values.identity.provider "cert-manager" }}
 - {name: certificates, mountPath: /run/helixflow, readOnly: true}
-{{- end }}
-{{- with concat ($.Values.volumeMounts | default list) ((last .).volumeMounts | default list) }}
-{{ toYaml . }}
 {{- end }}
 {{- end }}
 

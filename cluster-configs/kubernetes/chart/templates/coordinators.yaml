@@ -155,7 +155,7 @@ spec:
               {{- end }}
         {{- end }}
         {{- with concat (.Values.volumes | default list) (.Values.coordinators.volumes | default list) }}
-        {{- toYaml . | nindent 8 }}
+        {{- include "helixflow.unique" (list "name" .) | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
@@ -228,13 +228,16 @@ spec:
 image: {{ include "helixflow.image" . | quote }}
 command: [helixflow]
 env:
-  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-  {{- /* For commands that an operator runs in the pod. */}}
-  - {name: HELIXFLOW_ENDPOINT, value: "{{ ternary "[::1]" "127.0.0.1" .Values.ipv6 }}:7100"}
-  {{- include "helixflow.env" (list . .Values.coordinators) | nindent 2 }}
+  {{- include "helixflow.env" (list . .Values.coordinators (include "helixflow.coordinatorEnv" . | fromYamlArray)) | nindent 2 }}
 resources: {{ toJson .Values.coordinators.resources }}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" (list . .Values.coordinators) | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . .Values.coordinators list) | nindent 2 }}
+{{- end }}
+
+{{- define "helixflow.coordinatorEnv" -}}
+- {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+{{- /* For commands that an operator runs in the pod. */}}
+- {name: HELIXFLOW_ENDPOINT, value: "{{ ternary "[::1]" "127.0.0.1" .Values.ipv6 }}:7100"}
 {{- end }}

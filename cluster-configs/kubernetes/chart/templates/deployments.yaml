@@ -31,6 +31,8 @@ metadata:
 spec:
   # The dry run is repeated until coordinators and nodes run. The change is not, since that would roll a broken version out again.
   backoffLimit: 8
+  # `helm uninstall` leaves hooks behind. A day is enough to read the log.
+  ttlSecondsAfterFinished: 86400
   podFailurePolicy:
     rules:
       - action: FailJob
@@ -79,10 +81,10 @@ spec:
 {{- define "helixflow.deployerContainer" -}}
 image: {{ include "helixflow.image" . | quote }}
 env:
-  {{- include "helixflow.env" (list . dict) | nindent 2 }}
+  {{- include "helixflow.env" (list . dict list) | nindent 2 }}
 resources: {requests: {cpu: 100m, memory: 256Mi}}
 securityContext:
   {{- include "helixflow.unprivileged" . | nindent 2 }}
 volumeMounts:
-  {{- include "helixflow.volumeMounts" (list . dict) | nindent 2 }}
+  {{- include "helixflow.volumeMounts" (list . dict list) | nindent 2 }}
 {{- end }}

@@ -89,17 +89,7 @@ spec:
           command: [helixflow]
           args: [node, run, --config=/etc/helixflow/node.toml]
           env:
-            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: HELIXFLOW_CONFIG__GRPC__ADVERTISE, value: "{{ ternary "[$(POD_IP)]" "$(POD_IP)" $.Values.ipv6 }}:7400"}
-            - {name: HELIXFLOW_CONFIG__MACHINE_NAME, value: '"$(MACHINE)"'}
-            {{- if eq $pool.vendor "nvidia" }}
-            - {name: NVIDIA_DRIVER_CAPABILITIES, value: "compute,utility"}
-            {{- if not $pool.gpus }}
-            - {name: NVIDIA_VISIBLE_DEVICES, value: all}
-            {{- end }}
-            {{- end }}
-            {{- include "helixflow.env" (list $ $.Values.nodes) | nindent 12 }}
+            {{- include "helixflow.env" (list $ $.Values.nodes (include "helixflow.nodeEnv" (list $ $pool) | fromYamlArray)) | nindent 12 }}
           resources: {{ toJson $resources }}
           securityContext:
             {{- if $.Values.nodes.setClocks }}
@@ -126,11 +116,11 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           volumeMounts:
-            {{- include "helixflow.volumeMounts" (list $ $.Values.nodes) | nindent 12 }}
-            - {name: shared-memory, mountPath: /dev/shm}
+            {{- $mounts := list (dict "name" "shared-memory" "mountPath" "/dev/shm") }}
             {{- if $driver }}
-            - {name: driver, mountPath: /run/gpu-driver, readOnly: true}
+            {{- $mounts = append $mounts (dict "name" "driver" "mountPath" "/run/gpu-driver" "readOnly" true) }}
             {{- end }}
+            {{- include "helixflow.volumeMounts" (list $ $.Values.nodes $mounts) | nindent 12 }}
       volumes:
         - {name: config, configMap: {name: {{ $name }}}}
         - {name: tmp, emptyDir: {}}
@@ -147,7 +137,7 @@ spec:
         - {name: certificates, secret: {secretName: {{ $.Release.Name }}-node, defaultMode: 0440}}
         {{- end }}
         {{- with concat ($.Values.volumes | default list) ($.Values.nodes.volumes | default list) }}
-        {{- toYaml . | nindent 8 }}
+        {{- include "helixflow.unique" (list "name" .) | nindent 8 }}
         {{- end }}
 {{- end }}
 {{- end }}
@@ -166,4 +156,19 @@ http = { listen = "{{ $listen }}:7500" }
 {{ include "helixflow.tls" "/run/helixflow" }}
 {{- end }}
 {{ (last .).config | default "" }}
+{{- end }}
+
+{{- /* Takes (list $ POOL). */}}
+{{- define "helixflow.nodeEnv" -}}
+{{- $pool := last . -}}
+- {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+- {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+- {name: HELIXFLOW_CONFIG__GRPC__ADVERTISE, value: "{{ ternary "[$(POD_IP)]" "$(POD_IP)" (first .).Values.ipv6 }}:7400"}
+- {name: HELIXFLOW_CONFIG__MACHINE_NAME, value: '"$(MACHINE)"'}
+{{- if eq $pool.vendor "nvidia" }}
+- {name: NVIDIA_DRIVER_CAPABILITIES, value: "compute,utility"}
+{{- if not $pool.gpus }}
+- {name: NVIDIA_VISIBLE_DEVICES, value: all}
+{{- end }}
+{{- end }}
 {{- end }}
