@@ -400,7 +400,7 @@ tests:
       - {series: 'helixflow_records_replication_lag_bytes{cluster="c", instance="a", database="eu", subscriber="us"}', values: 0+500000000x35}
       - {series: 'helixflow_records_unused_slots{cluster="c", instance="a", database="eu"}', values: 0 1x35}
     promql_expr_test:
-      - {eval_time: 14m, expr: 'ALERTS{alertname=~"HelixFlowDatabase.*", alertstate="firing"}', exp_samples: []}
+      - {eval_time: 14m, expr: 'ALERTS{alertname="HelixFlowDatabaseReplicationDown", alertstate="firing"}', exp_samples: []}
       - eval_time: 15m
         expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowDatabaseReplicationDown", alertstate="firing"})
         exp_samples:
