@@ -232,7 +232,7 @@ def troubleshooting() -> str:
     messages = [shortfall.attributes.split('"')[1] for shortfall in item("ShortfallReason").members]
     return TROUBLESHOOTING.format(
         phases=table(["phase", "meaning"], phases),
-        shortfalls="\n".join("- " + re.sub(r"\{\w+\}", "…", message) for message in messages),
+        shortfalls="\n".join("- " + re.sub(r"\{\w*\}", "…", re.sub(r"\\\s+", "", text)) for text in messages),
         reasons=table(["reason", "symptom", "cause", "next step"], list(reasons())),
     )
 
