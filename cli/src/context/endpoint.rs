@@ -113,7 +113,7 @@ impl Target {
         let (endpoints, credentials) = self.resolve(&env)?;
         let credentials = credentials.open(&env)?;
         let options = ClientOptions { timeout: self.timeout() };
-        let runtime = runtime()?;
+        let runtime = background_runtime()?;
         let client = {
             // The client spawns its connections on the current runtime.
             let _guard = runtime.enter();
@@ -140,6 +140,16 @@ impl ClusterConnection {
 /// Creates the runtime of a command; one thread is enough to wait on.
 pub(crate) fn runtime() -> anyhow::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("starting the asynchronous runtime")
+}
+
+/// Creates a runtime whose connections also run between calls of `block_on`. They must answer the coordinator's pings while the
+/// command is blocked, for example on a pager.
+fn background_runtime() -> anyhow::Result<Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
         .enable_all()
         .build()
         .context("starting the asynchronous runtime")

@@ -11,7 +11,7 @@ impl Client {
     /// so far and in total.
     pub async fn backup(&self, mut on_progress: impl FnMut(u64, u64)) -> Result<Vec<u8>, ClientError> {
         let call = async |channel, request| ClusterServiceClient::new(channel).backup(request).await;
-        let (mut chunks, endpoint) = self.call(BackupRequest {}, CallKind::ReadOnly, call).await?;
+        let (mut chunks, endpoint) = self.call(BackupRequest {}, CallKind::Download, call).await?;
         let mut bytes = Vec::new();
         let mut total = u64::MAX;
         while (bytes.len() as u64) < total {

@@ -19,21 +19,21 @@ impl Client {
                 .find_tenant(request)
                 .await
         };
-        self.call(request, CallKind::ReadOnly, call).await.map(Findings)
+        self.call(request, CallKind::Download, call).await.map(Findings)
     }
 
     /// Removes a tenant and erases its data. That is complete if the findings end without an error.
     pub async fn erase_tenant(&self, tenant: &str) -> Result<Findings, ClientError> {
         let call = async |channel, request| ComplianceServiceClient::new(channel).erase_tenant(request).await;
         let request = EraseTenantRequest { tenant: tenant.to_owned() };
-        self.call(request, CallKind::UnnumberedWrite, call).await.map(Findings)
+        self.call(request, CallKind::LongWrite, call).await.map(Findings)
     }
 
     /// Collects the evidence for compliance policies.
     pub async fn collect_evidence(&self, request: CollectEvidenceRequest) -> Result<Findings, ClientError> {
         let call =
             async |channel, request| ComplianceServiceClient::new(channel).collect_evidence(request).await;
-        self.call(request, CallKind::ReadOnly, call).await.map(Findings)
+        self.call(request, CallKind::Download, call).await.map(Findings)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::Network;
-use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
+use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive, SERVER_KEEP_ALIVE};
 use helixflow_env::net::resolve_all;
 use helixflow_model::Role;
 use tokio::sync::{OnceCell, watch};
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::error::ClientError;
+use crate::retry::CallKind;
 
 const OPTIONS: ChannelOptions = ChannelOptions {
     // A coordinator that is up answers within a round trip.
@@ -22,6 +23,18 @@ const OPTIONS: ChannelOptions = ChannelOptions {
     keep_alive: Some(KeepAlive {
         interval: Duration::from_millis(250),
         timeout: Duration::from_secs(1),
+        while_idle: false,
+    }),
+    windows: None,
+    server: ExpectedServer::Role(Role::Coordinator),
+};
+/// Options for streams that no other coordinator can continue. Leaving early gains nothing, so these outlast a stall of the
+/// coordinator or the network.
+const STREAM_OPTIONS: ChannelOptions = ChannelOptions {
+    connect_timeout: OPTIONS.connect_timeout,
+    keep_alive: Some(KeepAlive {
+        interval: SERVER_KEEP_ALIVE,
+        timeout: SERVER_KEEP_ALIVE,
         while_idle: false,
     }),
     windows: None,
@@ -54,6 +67,8 @@ struct Coordinator {
     endpoint: String,
     address: String,
     channel: Channel,
+    /// A second connection, because pings are set per connection. It opens with its first call.
+    stream_channel: Channel,
 }
 
 impl Coordinators {
@@ -71,9 +86,10 @@ impl Coordinators {
     }
 
     /// Returns the address and the channel of the coordinator to call, and the number of coordinators.
-    pub(crate) fn preferred(&self) -> (String, Channel, usize) {
+    pub(crate) fn preferred(&self, kind: CallKind) -> (String, Channel, usize) {
         let known = self.known.borrow();
-        let Coordinator { address, channel, .. } = &known.all[known.preferred];
+        let Coordinator { address, channel, stream_channel, .. } = &known.all[known.preferred];
+        let channel = if kind.is_bound_to_coordinator() { stream_channel } else { channel };
         (address.clone(), channel.clone(), known.all.len())
     }
 
@@ -146,9 +162,12 @@ impl Coordinators {
 
 impl Coordinator {
     fn new(network: &Arc<dyn Network>, endpoint: &str, address: &str) -> Result<Self, ClientError> {
-        let channel = grpc::dial_at(network, endpoint, address, &OPTIONS)
-            .map_err(|source| ClientError::BadEndpoint { address: endpoint.to_owned(), source })?;
-        Ok(Self { endpoint: endpoint.to_owned(), address: address.to_owned(), channel })
+        let dial = |options: &ChannelOptions| {
+            grpc::dial_at(network, endpoint, address, options)
+                .map_err(|source| ClientError::BadEndpoint { address: endpoint.to_owned(), source })
+        };
+        let (channel, stream_channel) = (dial(&OPTIONS)?, dial(&STREAM_OPTIONS)?);
+        Ok(Self { endpoint: endpoint.to_owned(), address: address.to_owned(), channel, stream_channel })
     }
 }
 
@@ -187,11 +206,11 @@ mod tests {
     /// Returns the addresses in the order in which a call would try them.
     fn round(coordinators: &Coordinators) -> Vec<String> {
         let next = |_| {
-            let address = coordinators.preferred().0;
+            let address = coordinators.preferred(CallKind::ReadOnly).0;
             coordinators.leave(&address);
             address
         };
-        (0..coordinators.preferred().2).map(next).collect()
+        (0..coordinators.preferred(CallKind::ReadOnly).2).map(next).collect()
     }
 
     #[tokio::test(start_paused = true)]

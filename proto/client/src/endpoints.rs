@@ -87,7 +87,7 @@ impl Client {
         self.coordinators.keep_current().await;
         let mut attempts = 0;
         loop {
-            let (address, channel, count) = self.coordinators.preferred();
+            let (address, channel, count) = self.coordinators.preferred(kind);
             let mut request = Request::new(message.clone());
             attach(context, request.metadata_mut());
             if let Ok(key) = context.request_id.as_str().parse() {
@@ -183,7 +183,7 @@ mod tests {
         ] {
             let fail = async |_, _: Request<()>| Err::<tonic::Response<()>, _>(failure.clone());
             assert!(client.call((), CallKind::UnnumberedWrite, fail).await.is_err());
-            assert_eq!(client.coordinators.preferred().0, next, "after {failure}");
+            assert_eq!(client.coordinators.preferred(CallKind::ReadOnly).0, next, "after {failure}");
         }
     }
 }

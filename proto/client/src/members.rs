@@ -22,7 +22,7 @@ impl Client {
     pub async fn add_coordinator(&self, raft: String, observer: bool) -> Result<Addition, ClientError> {
         let call = async |channel, request| ClusterServiceClient::new(channel).add_coordinator(request).await;
         let (steps, endpoint) =
-            self.call(AddCoordinatorRequest { raft, observer }, CallKind::UnnumberedWrite, call).await?;
+            self.call(AddCoordinatorRequest { raft, observer }, CallKind::LongWrite, call).await?;
         Ok(Addition { steps, endpoint })
     }
 

@@ -21,7 +21,7 @@ impl Client {
     /// Reads the logs of the attached engines of a model or a node.
     pub async fn logs(&self, request: ReadLogsRequest) -> Result<LogStream, ClientError> {
         let call = async |channel, request| OperationsServiceClient::new(channel).read_logs(request).await;
-        let (batches, endpoint) = self.call(request, CallKind::ReadOnly, call).await?;
+        let (batches, endpoint) = self.call(request, CallKind::Download, call).await?;
         Ok(LogStream { batches, endpoint })
     }
 

@@ -11,7 +11,7 @@ impl Client {
     /// Reads the records of the whole cluster, each once.
     pub async fn records(&self, request: ReadRecordsRequest) -> Result<RecordStream, ClientError> {
         let call = async |channel, request| RecordServiceClient::new(channel).read_records(request).await;
-        let (batches, endpoint) = self.call(request, CallKind::ReadOnly, call).await?;
+        let (batches, endpoint) = self.call(request, CallKind::Download, call).await?;
         Ok(RecordStream { batches, endpoint })
     }
 }

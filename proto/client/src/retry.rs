@@ -28,11 +28,27 @@ pub(crate) enum CallKind {
     ReadOnly,
     /// The same, for a stream that has begun: it would be lost, so every coordinator is asked.
     Continuation,
+    /// A read whose response is a stream that cannot be resumed, such as a backup.
+    Download,
     /// The service would apply it twice, so it is repeated only while it cannot have taken effect. An unknown outcome is left
     /// to the caller.
     UnnumberedWrite,
+    /// An unnumbered write that reports its progress in a stream.
+    LongWrite,
     /// The service applies it once, however often it is sent.
     NumberedWrite,
+}
+
+impl CallKind {
+    /// Whether the call may be sent again after an unknown outcome.
+    const fn is_idempotent(self) -> bool {
+        !matches!(self, Self::UnnumberedWrite | Self::LongWrite)
+    }
+
+    /// Whether the response is a stream that no other coordinator can continue.
+    pub(crate) const fn is_bound_to_coordinator(self) -> bool {
+        matches!(self, Self::Download | Self::LongWrite)
+    }
 }
 
 /// Whether a coordinator has taken a call and could not tell what came of it.
@@ -50,9 +66,8 @@ pub(crate) fn next_step(status: &Status, kind: CallKind, attempts: u32, endpoint
     let stays_so = is(Reason::NoQuorum) || is(Reason::WrongCoordinator);
     let may_work_elsewhere =
         stays_so || is(Reason::Draining) || (kind == CallKind::Continuation && is(Reason::QueueFull));
-    let may_repeat = is_unreachable
-        || may_work_elsewhere
-        || (is_outcome_unknown(status) && kind != CallKind::UnnumberedWrite);
+    let may_repeat =
+        is_unreachable || may_work_elsewhere || (is_outcome_unknown(status) && kind.is_idempotent());
     let rounds = if stays_so && kind != CallKind::Continuation { 1 } else { ROUNDS };
     if !may_repeat || attempts >= rounds.saturating_mul(endpoints) {
         return NextStep::GiveUp;
@@ -112,7 +127,9 @@ mod tests {
         for (kind, next) in [
             (CallKind::ReadOnly, NextStep::Retry(Duration::ZERO)),
             (CallKind::NumberedWrite, NextStep::Retry(Duration::ZERO)),
+            (CallKind::Download, NextStep::Retry(Duration::ZERO)),
             (CallKind::UnnumberedWrite, NextStep::GiveUp),
+            (CallKind::LongWrite, NextStep::GiveUp),
         ] {
             assert_eq!(next_step(&broken, kind, 1, 3), next, "{kind:?}");
             assert_eq!(next_step(&expired, kind, 1, 3), NextStep::GiveUp, "{kind:?}, after its deadline");

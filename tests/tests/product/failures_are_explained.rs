@@ -2,9 +2,11 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs::{self, File};
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
+use helixflow_env::net::grpc::SERVER_KEEP_ALIVE;
 use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
 use helixflow_tests::program::{TestProcess, check_refusal, run, run_with, stdout_of};
 use helixflow_tests::{binary, workspace_root};
@@ -17,16 +19,30 @@ const ENGINE: &str = r#"
     echo later; sleep 600
 "#;
 
-#[test]
-fn the_error_of_an_engine_stays_visible_during_its_next_attempt() -> Result<()> {
+/// Prints more than a pipe holds, and one more line once a file exists.
+const VERBOSE_ENGINE: &str = r#"
+    until [ -e "$1/followed" ]; do echo waiting; sleep 0.5; done
+    seq -f %0200g 500
+    until [ -e "$1/go" ]; do sleep 0.1; done
+    echo later; sleep 600
+"#;
+
+/// Starts a cluster whose engine `slow` runs a script with the data directory as its argument. Also returns the path of a model.
+fn start_with_script(script: &str) -> Result<(TestCluster, String)> {
     let folder = new_data_dir()?;
     let (root, model) = (folder.path().to_owned(), write_tiny_model(folder.path())?);
-    let command = json!(["sh", "-c", ENGINE, "{port}", root]);
+    let command = json!(["sh", "-c", script, "{port}", root]);
     let engine = json!({ "name": "slow", "dialect": "completions", "command": command, "models": ["m"] });
     let file = root.join("engine.toml").display().to_string();
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &file];
-    let cluster = TestCluster::start_in(folder, &options, &[])?;
+    Ok((TestCluster::start_in(folder, &options, &[])?, model))
+}
+
+#[test]
+fn the_error_of_an_engine_stays_visible_during_its_next_attempt() -> Result<()> {
+    let (cluster, model) = start_with_script(ENGINE)?;
+    let root = cluster.data_dir();
     let text = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);
     check_refusal(&cluster.run(&["logs", "tiny"])?, 1, &["node-1", "journalctl"])?;
     check_refusal(&cluster.run(&["logs", "m"])?, 1, &["m is not served"])?;
@@ -50,7 +66,7 @@ fn the_error_of_an_engine_stays_visible_during_its_next_attempt() -> Result<()> 
     let followed = root.join("followed");
     let mut follow = Command::new(binary()?);
     let _follow = TestProcess::start(
-        follow.args(["logs", "m", "-f", "--data-dir"]).arg(&root).stdout(File::create(&followed)?),
+        follow.args(["logs", "m", "-f", "--data-dir"]).arg(root).stdout(File::create(&followed)?),
     )?;
     let has = |line: &str| fs::read_to_string(&followed).is_ok_and(|lines| lines.ends_with(line));
     cluster.wait_for("the old lines", |_| has("out of memory\n"))?;
@@ -62,6 +78,27 @@ fn the_error_of_an_engine_stays_visible_during_its_next_attempt() -> Result<()> 
     assert_eq!(reasons, ["ModelAdded", "ReplicaPlaced"], "{events}");
     assert_eq!(cluster.json(&["events", "--warnings", "--json"])?, json!([]));
     assert!(text(&["audit"])?.contains("ReadLogs"));
+    Ok(())
+}
+
+#[test]
+fn a_command_stays_connected_while_its_pager_does_not_read() -> Result<()> {
+    let (cluster, model) = start_with_script(VERBOSE_ENGINE)?;
+    let root = cluster.data_dir();
+    stdout_of(cluster.run(&["model", "add", &model, "--name", "m", "--engine", "slow"])?)?;
+    cluster.wait_for("a log", |cluster| {
+        cluster.run(&["logs", "m"]).and_then(stdout_of).is_ok_and(|lines| lines.contains("waiting"))
+    })?;
+    let mut command = Command::new(binary()?);
+    let mut follow =
+        TestProcess::start(command.args(["logs", "m", "-f", "--data-dir"]).arg(root).stdout(Stdio::piped()))?;
+    let mut lines = BufReader::new(follow.0.stdout.take().context("a pipe")?).lines().map_while(Result::ok);
+    lines.next().context("the first line")?;
+    fs::write(root.join("followed"), "")?;
+    // The coordinator pings after one period, and closes the connection after the second.
+    std::thread::sleep(SERVER_KEEP_ALIVE * 5 / 2);
+    fs::write(root.join("go"), "")?;
+    assert!(lines.any(|line| line.ends_with("later")), "the command has ended");
     Ok(())
 }
 

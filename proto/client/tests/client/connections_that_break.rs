@@ -15,7 +15,7 @@ use helixflow_proto::v1::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Server;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// An empty SETTINGS frame, with which every HTTP/2 server begins.
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -94,6 +94,46 @@ async fn a_stream_that_ends_before_its_first_event_is_sent_to_another_coordinato
     let mut stream = client.generate(GenerateRequest::default()).await?;
     assert_eq!(stream.next().await?, Some(END));
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_cannot_be_resumed_outlasts_a_stall_but_not_a_hang() -> anyhow::Result<()> {
+    for (stall, outlasts) in [(Duration::from_secs(15), true), (Duration::from_hours(1), false)] {
+        let client = || start_stalled(stall);
+        let errors = [
+            ("records", client().await?.records(Default::default()).await.err()),
+            ("logs", client().await?.logs(Default::default()).await.err()),
+            ("backup", client().await?.backup(|_, _| {}).await.err()),
+            ("find_tenant", client().await?.find_tenant(Default::default()).await.err()),
+            ("erase_tenant", client().await?.erase_tenant("a").await.err()),
+            ("collect_evidence", client().await?.collect_evidence(Default::default()).await.err()),
+            ("add_coordinator", client().await?.add_coordinator(String::new(), false).await.err()),
+        ];
+        for (call, error) in errors {
+            assert_eq!(is_from_server(error.as_ref()), outlasts, "{call}, {stall:?}: {error:?}");
+        }
+        let error = client().await?.status().await.err();
+        assert!(!is_from_server(error.as_ref()), "other calls fail over early: {error:?}");
+    }
+    Ok(())
+}
+
+/// Returns the client of a simulated server that is silent for a while before it serves.
+async fn start_stalled(stall: Duration) -> anyhow::Result<Client> {
+    let env = Env::simulated(1);
+    let listener = env.network.bind("127.0.0.1:0".parse()?).await?;
+    let address = listener.local_addr().to_string();
+    let services = Server::builder().add_service(InferenceServiceServer::new(Service { events: Vec::new() }));
+    tokio::spawn(async move {
+        tokio::time::sleep(stall).await;
+        services.serve_with_incoming(grpc::incoming(listener)).await
+    });
+    Ok(Client::new(&env, &[address], ClientOptions::default())?)
+}
+
+/// The stalled server has only the inference service, so it answers the other calls with `UNIMPLEMENTED`.
+fn is_from_server(error: Option<&ClientError>) -> bool {
+    error.and_then(ClientError::status).is_some_and(|status| status.code() == Code::Unimplemented)
 }
 
 fn client(addresses: &[String]) -> Result<Client, ClientError> {
