@@ -164,6 +164,42 @@ fn a_hundred_requests_wake_one_replica_and_are_all_answered() -> Result<()> {
 }
 
 #[test]
+fn requests_with_a_wrong_key_or_above_their_rate_limit_wake_no_model() -> Result<()> {
+    let fleet = Fleet::start(1, 2)?;
+    let (api, run) = (fleet.api(1)?, |arguments: &[&str]| stdout_of(fleet.cluster.run(arguments)?));
+    fleet.apply(&["m", "refused"], &json!({ "min": 0, "max": 1, "scale_down_delay_s": 2 }))?;
+    let key = run(&["key", "create", "acme"])?;
+    run(&["tenant", "quota", "acme", "--requests-per-minute", "1"])?;
+    fleet.cluster.wait_for("idle GPUs", |cluster| {
+        let status = cluster.status().unwrap_or_default();
+        status["nodes"][0]["replicas"]
+            .as_array()
+            .is_some_and(|all| all.iter().all(|one| one["model"] == "tiny"))
+    })?;
+
+    assert_eq!(status_with_key(&api, "m", key.trim())?, 200);
+    assert_eq!(status_with_key(&api, "refused", key.trim())?, 429);
+    assert_eq!(status_with_key(&api, "refused", &format!("{}x", key.trim()))?, 401);
+    // The autoscaler runs several times before it stops `m`.
+    fleet.wait_for_replicas(|count| count == 0)?;
+    let events = run(&["events"])?;
+    let starts = ["place m version", "place refused version"].map(|event| events.matches(event).count());
+    assert_eq!(starts, [2, 1], "each model starts once when it is added: {events}");
+    Ok(())
+}
+
+/// Sends a forwarded request, because other requests from this machine need no valid key.
+fn status_with_key(api: &str, model: &str, key: &str) -> Result<u16> {
+    let body = json!({ "model": model, "prompt": "a", "max_tokens": 1 }).to_string();
+    let request = format!(
+        "POST /v1/completions HTTP/1.0\r\nHost: {api}\r\nVia: 1.1 proxy\r\nAuthorization: Bearer {key}\r\n\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    Ok(http::exchange(api, &request)?.0.split(' ').nth(1).context("a status line")?.parse()?)
+}
+
+#[test]
 fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
     let (fleet, names) = (Fleet::start(1, 2)?, ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"]);
     fleet.apply(&names, &json!({ "min": 0, "max": 1 }))?;
