@@ -1,7 +1,7 @@
 //! Simulates autoscaling: the same requests under HelixFlow's autoscaler and under other rules.
 //!
 //! ```text
-//! workload   daily cycles, bursts, and many rarely used models
+//! workload   daily cycles, bursts, many rarely used models, and long prompts
 //! fleet      engines and a gateway, with the production routing
 //! leader     the replicated state, with the production autoscaler and placement
 //! peers      the rules of Kubernetes' HPA and of Knative

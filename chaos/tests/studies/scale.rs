@@ -12,7 +12,10 @@ fn no_peer_has_more_requests_within_target_with_fewer_gpu_hours() {
         assert!(results.better_in_both.is_empty() && ours.gpu_hours < peak.gpu_hours, "{results:#?}");
         assert!(peak.within_target > 0.99 && oracle.within_target > 0.97, "{results:#?}");
     }
-    assert!(study[0].rules[0].within_target > 0.99, "{:#?}", study[0]);
+    for workload in ["daily-cycle", "long-prompts"] {
+        let results = study.iter().find(|results| results.workload == workload).unwrap();
+        assert!(results.rules[0].within_target > 0.99, "{results:#?}");
+    }
 }
 
 #[test]

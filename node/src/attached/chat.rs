@@ -61,7 +61,9 @@ impl Calls {
         let replayed =
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
         let (mut usage, mut cached) = (Usage { replayed, ..Usage::default() }, None);
+        let mut pending = Some(self.traffic.begin_prefill());
         while let Some((event, used)) = choices.try_next().await? {
+            drop(pending.take());
             if let Event::ChoiceEnd(_) = event {
                 usage.prompt = if used.prompt == 0 { chat.estimated_tokens } else { used.prompt };
                 usage.generated = usage.generated.saturating_add(used.generated);

@@ -240,6 +240,7 @@ impl Calls {
         request: &Arc<Request>,
         sink: &mut dyn RequestSink,
     ) -> Result<Option<Usage>, EngineError> {
+        let mut pending = Some(self.traffic.begin_prefill());
         let is_new = request.generated.iter().all(Vec::is_empty);
         let alternatives = request.sampling.prompt_logprobs.filter(|_| is_new);
         if let Some(alternatives) = alternatives
@@ -260,6 +261,7 @@ impl Calls {
         while let Some((choice, step)) = choices.next().await {
             let (response, end) = match step? {
                 Step::Token { index, token, logprobs } => {
+                    drop(pending.take());
                     usage.generated += 1;
                     let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
                     (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))

@@ -26,6 +26,8 @@ pub(super) struct Traffic {
 
 struct State {
     open: u32,
+    /// The number of requests without a first token.
+    prefilling: u32,
     tokens: u64,
     rate: TokenRate,
     /// The last token, or the first request after a time without any.
@@ -51,11 +53,15 @@ pub(super) struct OpenSequences {
     _places: Option<FairPermit<CacheSalt>>,
 }
 
+/// A request that has no token yet. It is dropped with the first one.
+pub(super) struct PendingPrompt<'a>(&'a Traffic);
+
 impl Traffic {
     pub(super) fn new(sequences: u32, queue_length: Option<u32>) -> Self {
         let limit = sequences.saturating_add(queue_length.unwrap_or(sequences.saturating_mul(WAITING)));
         let state = State {
             open: 0,
+            prefilling: 0,
             tokens: 0,
             rate: TokenRate::default(),
             last: Instant::now(),
@@ -84,6 +90,12 @@ impl Traffic {
         }
         state.open += count;
         Ok(OpenSequences { traffic: Arc::clone(self), count, _places: places })
+    }
+
+    /// Counts a request in the prefill backlog.
+    pub(super) fn begin_prefill(&self) -> PendingPrompt<'_> {
+        self.state.lock().prefilling += 1;
+        PendingPrompt(self)
     }
 
     /// Counts a generated token.
@@ -118,6 +130,9 @@ impl Traffic {
             queued: state.open - active,
             active,
             sequences: self.sequences,
+            // A lower bound of one token for each prompt. Engines do not report how much of a prompt is cached, and its whole
+            // length would steer requests away from the replica that has their prefix.
+            prefill_backlog: state.prefilling,
             millitokens_per_second: state.rate.millitokens_per_second(),
             kv_pages_free: state.kv_free.unwrap_or_default(),
             kv_pages_total: state.kv_free.map_or(0, |_| KV_PARTS),
@@ -129,6 +144,12 @@ impl Traffic {
 impl Drop for OpenSequences {
     fn drop(&mut self) {
         self.traffic.state.lock().open -= self.count;
+    }
+}
+
+impl Drop for PendingPrompt<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().prefilling -= 1;
     }
 }
 

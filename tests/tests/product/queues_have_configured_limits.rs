@@ -1,4 +1,4 @@
-//! `queue_length` bounds the requests that wait at a replica, and `queue_timeout_s` how long they wait.
+//! `queue_length` bounds the requests that wait at a replica, and `queue_timeout_s` how long they wait. The replica reports them.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -7,9 +7,10 @@ use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::json;
+use tempfile::TempDir;
 
-#[test]
-fn requests_beyond_the_length_or_the_timeout_of_a_queue_get_429() -> Result<()> {
+/// Starts a cluster whose engine computes one sequence at a time. Also returns the folder that orders its faults.
+fn start() -> Result<(TestCluster, TempDir)> {
     let (folder, faults) = (new_data_dir()?, tempfile::tempdir()?);
     let (model, file) =
         (write_tiny_model(folder.path())?, folder.path().join("engine.toml").display().to_string());
@@ -22,7 +23,36 @@ fn requests_beyond_the_length_or_the_timeout_of_a_queue_get_429() -> Result<()> 
     let engine = json!({ "name": "stand-in", "dialect": "completions", "command": command, "sequences": 1, "models": ["tiny"] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let options = ["--coordinators", "1", "--nodes", "1", "--model", &model, "--engine", &file];
-    let cluster = TestCluster::start_in(folder, &options, &[])?;
+    Ok((TestCluster::start_in(folder, &options, &[])?, faults))
+}
+
+#[test]
+fn a_request_is_in_the_prefill_backlog_of_an_attached_engine_until_its_first_token() -> Result<()> {
+    let (cluster, faults) = start()?;
+    let api = cluster.process("coordinator-1")?.api.context("an HTTP API")?;
+    let request = json!({ "model": "tiny", "prompt": "stuck", "max_tokens": 2 }).to_string();
+    let ask = || http::post_json(&api, "/v1/completions", &request).unwrap_or_default().0;
+    fs::write(faults.path().join("script"), r#"{"stuck": "never"}"#)?;
+    cluster.wait_for("an answer", |_| ask() == 200)?;
+    std::thread::scope(|scope| {
+        // The first request stops before its first token, and the second one after it.
+        let result = [(0, 0), (1, 1)].into_iter().try_for_each(|(position, queued)| {
+            let hold = faults.path().join(format!("hold-{position}"));
+            fs::write(&hold, "")?;
+            scope.spawn(ask);
+            cluster.wait_for("the backlog", |cluster| {
+                let replica = &cluster.status().unwrap_or_default()["nodes"][0]["replicas"][0];
+                !hold.exists() && replica["queued"] == queued && replica["prefill_backlog_tokens"] == 1
+            })
+        });
+        // This ends the waiting requests.
+        cluster.kill("coordinator-1").and(result)
+    })
+}
+
+#[test]
+fn requests_beyond_the_length_or_the_timeout_of_a_queue_get_429() -> Result<()> {
+    let (cluster, faults) = start()?;
     cluster.configure("node-1", "queue_length = 1")?;
     let api = cluster.process("coordinator-1")?.api.context("an HTTP API")?;
     let ask = |prompt: &str| {

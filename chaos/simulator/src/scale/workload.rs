@@ -12,6 +12,10 @@ const LENGTHS: Requests = Requests {
     prompt: Lengths { median: 1500.0, sigma: 0.8, most: 16_000 },
     answer: Lengths { median: 300.0, sigma: 0.8, most: 4000 },
 };
+/// Prefill takes most of a replica's time, as with coding agents.
+const LONG_PROMPTS: Requests =
+    Requests { prompt: Lengths { median: 10_000.0, sigma: 0.9, most: 100_000 }, answer: LENGTHS.answer };
+const LONG_PROMPTS_PEAK: f64 = 5.0;
 /// Requests per second at the peak of the day, and the share of that at night.
 const DAILY_PEAK: f64 = 25.0;
 const NIGHT: f64 = 0.08;
@@ -36,11 +40,13 @@ pub enum DemandPattern {
     Bursts,
     /// Many models, each of which is used in a few short sessions.
     RareModels,
+    /// A daily cycle of requests with long prompts.
+    LongPrompts,
 }
 
 impl DemandPattern {
     /// All patterns.
-    pub const ALL: [Self; 3] = [Self::Daily, Self::Bursts, Self::RareModels];
+    pub const ALL: [Self; 4] = [Self::Daily, Self::Bursts, Self::RareModels, Self::LongPrompts];
 
     /// The name in reports.
     pub const fn name(self) -> &'static str {
@@ -48,6 +54,7 @@ impl DemandPattern {
             Self::Daily => "daily-cycle",
             Self::Bursts => "bursts",
             Self::RareModels => "rare-models",
+            Self::LongPrompts => "long-prompts",
         }
     }
 
@@ -55,10 +62,9 @@ impl DemandPattern {
     pub fn requests(self, hours: f64, seed: u64) -> Vec<ModelRequest> {
         let seconds = hours * HOUR;
         match self {
-            Self::Daily => thinned(0, DAILY_PEAK, seconds, seed, |at| {
-                DAILY_PEAK * (NIGHT + (1.0 - NIGHT) * libm::sin(PI * at / seconds).powi(4))
-            }),
-            Self::Bursts => thinned(0, BASE_RATE * BURST_FACTOR[1], seconds, seed, |at| {
+            Self::Daily => daily_cycle(&LENGTHS, DAILY_PEAK, seconds, seed),
+            Self::LongPrompts => daily_cycle(&LONG_PROMPTS, LONG_PROMPTS_PEAK, seconds, seed),
+            Self::Bursts => thinned(0, &LENGTHS, BASE_RATE * BURST_FACTOR[1], seconds, seed, |at| {
                 BASE_RATE * episode(at, BURST_PERIOD, BURST_SECONDS, BURST_FACTOR, seed).unwrap_or(1.0)
             }),
             Self::RareModels => {
@@ -71,9 +77,15 @@ impl DemandPattern {
     }
 }
 
+fn daily_cycle(lengths: &Requests, peak: f64, seconds: f64, seed: u64) -> Vec<ModelRequest> {
+    thinned(0, lengths, peak, seconds, seed, |at| {
+        peak * (NIGHT + (1.0 - NIGHT) * libm::sin(PI * at / seconds).powi(4))
+    })
+}
+
 fn sessions(model: usize, seconds: f64, seed: u64) -> Vec<ModelRequest> {
     let seed = bits(seed, Stream::Sessions, model as u64);
-    thinned(model, SESSION_RATE[1], seconds, seed, |at| {
+    thinned(model, &LENGTHS, SESSION_RATE[1], seconds, seed, |at| {
         let is_used = unit(seed, Stream::Sessions, (at / SESSION_PERIOD) as u64) * (model + 2) as f64 <= 1.0;
         episode(at, SESSION_PERIOD, SESSION_SECONDS, SESSION_RATE, seed).filter(|_| is_used).unwrap_or(0.0)
     })
@@ -92,6 +104,7 @@ fn episode(at: f64, period: f64, lengths: [f64; 2], levels: [f64; 2], seed: u64)
 /// Returns Poisson arrivals whose rate depends on the time, and is at most `highest`.
 fn thinned(
     model: usize,
+    lengths: &Requests,
     highest: f64,
     seconds: f64,
     seed: u64,
@@ -99,7 +112,7 @@ fn thinned(
 ) -> Vec<ModelRequest> {
     let steady = Curve(vec![(0.0, 1.0)]);
     let candidates =
-        Arrivals::new(&steady, &LENGTHS, highest, 0.0, seed).take_while(|one| one.arrival < seconds);
+        Arrivals::new(&steady, lengths, highest, 0.0, seed).take_while(|one| one.arrival < seconds);
     let kept =
         candidates.zip(0..).filter(|(one, n)| unit(seed, Stream::Pauses, *n) * highest <= rate(one.arrival));
     kept.map(|(request, _)| ModelRequest { model, request }).collect()

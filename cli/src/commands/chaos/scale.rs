@@ -17,7 +17,7 @@ const MAX_HOURS: u16 = 168;
 /// Options of `chaos scale`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleArgs {
-    /// Request trace in Mooncake's JSON Lines format [default: a daily cycle, bursts, and many rarely used models]
+    /// Request trace in Mooncake's JSON Lines format [default: a daily cycle, bursts, many rarely used models, and long prompts]
     #[arg(value_name = "TRACE", value_hint = ValueHint::FilePath, value_parser = expand_path)]
     trace: Option<PathBuf>,
     /// Load multiplier for the trace: 2 doubles the arrival rate

@@ -20,7 +20,7 @@ use helixflow_model::{Autoscaling, LoadReport};
 
 use self::arrivals::Arrivals;
 pub use self::monitor::{DemandReport, GatewayDemand, ScalingMonitor};
-pub use self::need::Need;
+pub use self::need::{Need, PrefillDemand};
 use self::speed::Speed;
 
 /// A spare replica stays for this many start times: the slower a model starts, the more a wrong removal costs.

@@ -27,8 +27,34 @@ pub struct Need {
     pub waiting: u64,
     /// The work per second of one replica, with the largest batch that meets the target.
     pub replica_speed: f64,
+    /// Set if the prompts need more replicas than the batches do.
+    pub prefill: Option<PrefillDemand>,
     /// The replicas for the arriving work, the queue, and a reserve for chance.
     pub replicas: f64,
+}
+
+/// The demand for prefill. A replica processes long prompts one after another, so they can queue while its batch has room.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct PrefillDemand {
+    /// The forecast of the arriving requests.
+    pub requests_per_second: f64,
+    /// The mean time for which a prompt occupies a replica.
+    pub seconds: f64,
+}
+
+impl PrefillDemand {
+    fn replicas(self, queue_time: f64) -> f64 {
+        let load = self.requests_per_second * self.seconds;
+        load + reserve(load, self.seconds, Some(queue_time))
+    }
+}
+
+/// Returns the spare places beside `load` taken ones, for requests that each take a place for `duration` seconds. With them, 99 % of
+/// the requests wait for less than `queue_time` seconds, or without it not at all.
+fn reserve(load: f64, duration: f64, queue_time: Option<f64>) -> f64 {
+    // A small load comes from a few clients that wait for their answers, so it varies less than a Poisson process.
+    let without_waiting = (SQUARE_ROOT_FACTOR * load.sqrt()).min(load);
+    queue_time.map_or(without_waiting, |time| without_waiting.min(TAIL_FACTOR * duration / time))
 }
 
 impl Need {
@@ -48,26 +74,32 @@ impl Need {
         let load = requests_per_second * duration;
         let queue_time =
             rule.queue_time_ms.map_or(DEFAULT_QUEUE_TIME, millis).as_secs_f64().max(f64::EPSILON);
-        // A small load comes from a few clients that wait for their answers, so it varies less than a Poisson process.
-        let without_waiting = (SQUARE_ROOT_FACTOR * load.sqrt()).min(load);
         // Requests do not wait while a batch has room, so a queue does not protect a target for the time per token.
-        let reserve = match rule.time_per_token_ms {
-            Some(_) => without_waiting,
-            None => without_waiting.min(TAIL_FACTOR * duration / queue_time),
-        };
+        let spare = reserve(load, duration, rule.time_per_token_ms.is_none().then_some(queue_time));
+        let for_batches = (load + spare + catch_up) / batch.sequences;
+        let prefill = PrefillDemand { requests_per_second, seconds: speed.prefill_time() };
+        let for_prefill = prefill.replicas(queue_time);
         Some(Self {
             work: requests_per_second * batch.work_per_request,
             unit: batch.unit,
             waiting,
             replica_speed: batch.sequences / batch.seconds_per_unit,
-            replicas: (load + reserve + catch_up) / batch.sequences,
+            prefill: (for_prefill > for_batches).then_some(prefill),
+            replicas: for_batches.max(for_prefill),
         })
     }
 }
 
 impl fmt::Display for Need {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { work, unit, waiting, replica_speed, replicas } = self;
+        let Self { work, unit, waiting, replica_speed, prefill, replicas } = self;
+        if let Some(PrefillDemand { requests_per_second, seconds }) = prefill {
+            return write!(
+                f,
+                "{requests_per_second:.1} requests/s with {seconds:.2} s of prefill each need {replicas:.1} replicas, \
+                 including a reserve"
+            );
+        }
         write!(
             f,
             "{work:.0} {unit}/s and {waiting} waiting requests need {replicas:.1} replicas of \

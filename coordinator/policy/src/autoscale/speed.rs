@@ -15,6 +15,8 @@ const MAX_SAMPLES: usize = 256;
 const RECENT_REQUESTS: f64 = 500.0;
 /// The time constant for the KV cache that a sequence takes, in seconds.
 const CACHE_PERIOD: f64 = 60.0;
+/// Even a short prompt waits for an engine step or two, in which the replica could take further prompts. In seconds.
+const FIRST_TOKEN_OVERHEAD: f64 = 0.05;
 /// The assumed batch limit of a node that does not report one.
 const DEFAULT_SEQUENCES: u32 = 16;
 
@@ -25,6 +27,8 @@ pub(super) struct Speed {
     size: Ratio,
     /// Seconds in batches and finished requests.
     duration: Ratio,
+    /// Seconds in which replicas had prompts to process, and finished requests.
+    prefill: Ratio,
     /// Sequences, and the share of a replica's KV cache that they take.
     cache: Ratio,
     /// The reported batch limit.
@@ -67,7 +71,22 @@ impl Speed {
         self.duration.add(weight, active * seen.elapsed.as_secs_f64(), done);
         self.finished = self.finished.saturating_add(seen.finished);
         self.limit = seen.loads.iter().map(limit).min().unwrap_or(self.limit);
+        self.record_prefill(seen, done);
         self.record_cache(seen);
+    }
+
+    /// Replicas with a queue are left out, because their prompts wait for a place in the batch.
+    fn record_prefill(&mut self, seen: &Observation<'_>, done: f64) {
+        let measured = || seen.loads.iter().filter(|load| load.queued == 0);
+        let share = real(measured().count() as u64) / real(seen.loads.len().max(1) as u64);
+        let prefilling = real(measured().filter(|load| load.prefill_backlog > 0).count() as u64);
+        let weight = RECENT_REQUESTS / share.mul_add(real(seen.finished), RECENT_REQUESTS);
+        self.prefill.add(weight, prefilling * seen.elapsed.as_secs_f64(), share * done);
+    }
+
+    /// Returns the mean time for which a prompt occupies a replica, in seconds.
+    pub(super) fn prefill_time(&self) -> f64 {
+        (self.prefill.numerator / self.prefill.denominator.max(1.0) - FIRST_TOKEN_OVERHEAD).max(0.0)
     }
 
     fn record_cache(&mut self, seen: &Observation<'_>) {

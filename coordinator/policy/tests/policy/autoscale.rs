@@ -301,6 +301,47 @@ fn a_full_kv_cache_limits_the_batch_and_an_engine_without_tokens_is_measured_in_
     assert!(replicas == 2 && reason.starts_with("2 requests/s and 0 waiting"), "{replicas}: {reason}");
 }
 
+#[test]
+fn prompts_that_keep_a_replica_busy_add_replicas_although_its_batch_has_room() {
+    let load = LoadReport {
+        active: 8,
+        busy_milli: 8000,
+        sequences: 256,
+        millitokens_per_second: 400_000,
+        prefill_backlog: 50_000,
+        ..Default::default()
+    };
+    let reason = "2.0 requests/s with 0.45 s of prefill each need 1.8 replicas, including a reserve";
+    assert_eq!(replicas_for(load), (2, reason.to_owned()));
+    let (_, reason) = replicas_for(LoadReport { queued: 1, ..load });
+    assert!(!reason.contains("prefill"), "waiting for a place in the batch is no prefill: {reason}");
+}
+
+#[test]
+fn many_short_prompts_add_no_replica_although_one_is_always_in_progress() {
+    let (mut autoscaler, loads) = (
+        Autoscaler::default(),
+        [LoadReport {
+            active: 40,
+            busy_milli: 40_000,
+            sequences: 256,
+            millitokens_per_second: 4_000_000,
+            prefill_backlog: 100,
+            ..Default::default()
+        }],
+    );
+    let seen = Observation {
+        elapsed: SECOND,
+        replicas: 1,
+        loads: &loads,
+        finished: 100,
+        held: 0,
+        is_in_use: true,
+        start_time: SECOND,
+    };
+    assert_eq!((0..60).find_map(|_| autoscaler.decide(&RULE, &seen)), None);
+}
+
 fn any_load() -> impl Strategy<Value = LoadReport> {
     let count = || prop_oneof![0..40u32, any::<u32>()];
     let speed = prop_oneof![0..1_000_000u64, any::<u64>()];
@@ -308,6 +349,7 @@ fn any_load() -> impl Strategy<Value = LoadReport> {
         LoadReport {
             queued,
             active,
+            prefill_backlog: busy,
             busy_milli: busy.saturating_mul(1000),
             sequences,
             millitokens_per_second: speed,
