@@ -11,14 +11,17 @@ use tokio::time::timeout;
 
 use crate::host::{ShardError, ShardStatusText};
 
-/// Longer than a shard takes to drain and its engine to be killed.
+/// Longer than an engine takes to be killed.
 const EXIT_TIME: Duration = Duration::from_secs(30);
 /// A process with much GPU memory may take this much longer to be gone.
 const EXTRA_TIME: Duration = Duration::from_secs(90);
 
 /// The use of a node's GPUs by its shards.
 #[derive(Clone, Debug, Default)]
-pub struct GpuLeases(watch::Sender<BTreeMap<GpuId, Tenancy>>);
+pub struct GpuLeases {
+    gpus: watch::Sender<BTreeMap<GpuId, Tenancy>>,
+    drain_timeout: Duration,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Tenancy {
@@ -37,6 +40,11 @@ pub struct GpuLease {
 }
 
 impl GpuLeases {
+    /// Returns the leases of a node whose shards drain for this long at most.
+    pub fn new(drain_timeout: Duration) -> Self {
+        Self { drain_timeout, ..Self::default() }
+    }
+
     /// Waits until this share of each GPU is free, and takes it.
     pub async fn acquire(
         &self,
@@ -45,13 +53,13 @@ impl GpuLeases {
         notes: &ShardStatusText,
     ) -> Result<GpuLease, ShardError> {
         // An unassigned shard may stay for good if the cluster has no other GPU for it, so it only delays the start.
-        for (limit, waits_for_unassigned) in [(EXIT_TIME, true), (EXTRA_TIME, false)] {
+        for (limit, waits_for_unassigned) in [(EXIT_TIME, true), (self.drain_timeout + EXTRA_TIME, false)] {
             let has_room = |known: Tenancy| {
                 let is_blocked = waits_for_unassigned && known.unassigned > 0 && share.0 > 0;
                 !is_blocked && known.assigned + u32::from(share.0) <= u32::from(Permille::WHOLE.0)
             };
             let wait = async {
-                let mut changes = self.0.subscribe();
+                let mut changes = self.gpus.subscribe();
                 loop {
                     if let Some(lease) =
                         self.take(gpus, Tenancy { assigned: share.0.into(), unassigned: 0 }, has_room)
@@ -79,7 +87,7 @@ impl GpuLeases {
 
     /// Takes all of the GPUs or none, so that no two shards wait for each other.
     fn take(&self, gpus: &[GpuId], tenancy: Tenancy, has_room: impl Fn(Tenancy) -> bool) -> Option<GpuLease> {
-        let is_taken = self.0.send_if_modified(|all| {
+        let is_taken = self.gpus.send_if_modified(|all| {
             let is_free = gpus.iter().all(|gpu| has_room(all.get(gpu).copied().unwrap_or_default()));
             if is_free {
                 update(all, gpus, tenancy, u32::saturating_add);
@@ -92,7 +100,7 @@ impl GpuLeases {
 
 impl Drop for GpuLease {
     fn drop(&mut self) {
-        self.leases.0.send_modify(|all| update(all, &self.gpus, self.tenancy, u32::saturating_sub));
+        self.leases.gpus.send_modify(|all| update(all, &self.gpus, self.tenancy, u32::saturating_sub));
     }
 }
 
@@ -129,6 +137,18 @@ mod tests {
             leases.acquire(&both[..1], Permille::WHOLE, &notes).await.expect("a waiting shard holds no GPU"),
         );
         drop(second);
+        assert!(waiting.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_outwaits_the_drain_of_the_previous_one() {
+        let (drain_timeout, notes, gpu) =
+            (Duration::from_secs(600), ShardStatusText::default(), gpus(&["a"]));
+        let leases = GpuLeases::new(drain_timeout);
+        let draining = leases.acquire(&gpu, Permille::WHOLE, &notes).await.expect("a free GPU");
+        let mut waiting = pin!(leases.acquire(&gpu, Permille::WHOLE, &notes));
+        assert!(timeout(drain_timeout + EXIT_TIME, &mut waiting).await.is_err());
+        drop(draining);
         assert!(waiting.await.is_ok());
     }
 

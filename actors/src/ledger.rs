@@ -3,13 +3,14 @@
 //! So a node that restarts while no coordinator answers still knows its id and its shards, never goes back to an older
 //! desired state, and finds the present coordinators although its configuration names earlier ones.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helixflow_control::AcceptedState;
 use helixflow_env::Disk;
-use helixflow_model::NodeId;
+use helixflow_model::{ModelId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The version of the file format. A file of any other version is refused.
@@ -24,6 +25,13 @@ pub(crate) struct Record {
     pub(crate) accepted: AcceptedState,
     /// The coordinators that the cluster has named, `host:port` each.
     pub(crate) coordinators: Vec<String>,
+}
+
+impl Record {
+    /// Returns the models of the accepted shards; `None` if the node has never joined.
+    pub(crate) fn models(&self) -> Option<BTreeSet<ModelId>> {
+        self.node.map(|_| self.accepted.shards.values().map(|shard| shard.spec.id.clone()).collect())
+    }
 }
 
 /// The file `accepted.json`. Its keys must not change: nodes read the files of earlier versions.

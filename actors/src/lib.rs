@@ -30,6 +30,7 @@ mod node;
 mod node_update;
 mod process;
 mod reconnect;
+mod rejoin;
 mod reports;
 mod shard;
 mod shard_table;
@@ -45,6 +46,7 @@ pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, with_causes
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;
 pub use node::{ActorStartError, NodeActors, NodePlan};
+pub use rejoin::RejoinProbe;
 pub use reports::Reports;
 pub use shard_table::{RequestCounter, ShardSlot, ShardTable};
 pub use tree::{ActorKind, ActorReport, ActorState, ActorTree, Restarts};

@@ -4,9 +4,12 @@ use std::convert::{self, Infallible};
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use helixflow_control::RejoinGate;
 use helixflow_env::Env;
 use helixflow_env::net::{InvalidAddress, check_endpoint};
+use helixflow_model::ClusterId;
 use ractor::concurrency::JoinHandle;
 use ractor::{Actor, SpawnErr};
 use tokio::sync::{mpsc, watch};
@@ -18,6 +21,7 @@ use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::Mailbox;
 use crate::process::NodeProcess;
+use crate::rejoin::RejoinProbe;
 use crate::reports::Reports;
 use crate::shard_table::ShardTable;
 use crate::supervisor::{
@@ -37,6 +41,8 @@ pub struct NodePlan<H: ShardHost> {
     pub gpus: Vec<Arc<dyn Gpu>>,
     /// Fetches, loads and runs the shards.
     pub host: Arc<H>,
+    /// Time for a shard that is being stopped to finish its streams.
+    pub drain_timeout: Duration,
     /// Time, randomness, network and disk.
     pub env: Env,
 }
@@ -69,16 +75,18 @@ pub struct NodeActors<H: ShardHost> {
     coordinators: watch::Receiver<Coordinators>,
     draining: watch::Receiver<bool>,
     conflict: watch::Receiver<Option<String>>,
+    rejoin_gate: RejoinGate,
 }
 
 impl<H: ShardHost> NodeActors<H> {
     /// Starts the supervisor, which starts all others.
     pub async fn start(plan: NodePlan<H>) -> Result<Self, ActorStartError> {
-        let NodePlan { identity, coordinators, folder, gpus, host, env } = plan;
+        let NodePlan { identity, coordinators, folder, gpus, host, drain_timeout, env } = plan;
         let ledger = Ledger::open(Arc::clone(&env.disk), &folder)?;
         let record = ledger.read()?;
         coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
         let coordinators = Coordinators::new(coordinators, record.coordinators.clone());
+        let rejoin_gate = RejoinGate::new(record.models());
         let tree = ActorTree::new();
         let status = tree.status(ActorKind::Supervisor, "");
         let mailbox = status.mailbox.clone();
@@ -109,7 +117,8 @@ impl<H: ShardHost> NodeActors<H> {
             tree: tree.clone(),
             running: RunningServices::default(),
         };
-        let (supervised, pending) = (Shards::new(shard_table, tree.clone()), PendingOrders::default());
+        let (supervised, pending) =
+            (Shards::new(shard_table, tree.clone(), drain_timeout), PendingOrders::default());
         let state = SupervisorState {
             host,
             ledger,
@@ -137,6 +146,7 @@ impl<H: ShardHost> NodeActors<H> {
             coordinators: coordinators_watch,
             draining: draining_watch,
             conflict: conflict_watch,
+            rejoin_gate,
         })
     }
 
@@ -169,6 +179,12 @@ impl<H: ShardHost> NodeActors<H> {
     /// Returns the cluster's refusal while another process is the same node.
     pub fn conflict(&self) -> watch::Receiver<Option<String>> {
         self.conflict.clone()
+    }
+
+    /// Returns a readiness probe for rolling updates.
+    pub fn rejoin_probe(&self, env: Env, cluster: ClusterId) -> RejoinProbe {
+        let (gate, coordinators) = (self.rejoin_gate.clone(), self.coordinators.clone());
+        RejoinProbe { gate, env, cluster, coordinators, started: self.tree.started, attempt: 0 }
     }
 
     /// Returns the actors and what each of them does.

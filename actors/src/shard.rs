@@ -75,9 +75,7 @@ impl<H: ShardHost> Actor for ShardActor<H> {
             ShardMessage::Start => state.start().await,
             ShardMessage::Check => state.check().await,
             ShardMessage::Drain => {
-                if let Some(shard) = &state.running {
-                    shard.wait_until_idle().await;
-                }
+                state.drain().await;
                 myself.stop(None);
                 return Ok(());
             }
@@ -111,6 +109,24 @@ impl<H: ShardHost> ShardState<H> {
         match &self.running {
             Some(shard) => shard.check().await,
             None => Ok(()),
+        }
+    }
+
+    /// Waits until the requests have ended. Those of an engine that fails meanwhile must not wait for the drain timeout.
+    async fn drain(&self) {
+        let Some(shard) = &self.running else { return };
+        let failure = async {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Err(error) = shard.check().await {
+                    return error;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = shard.wait_until_idle() => {}
+            error = failure => tracing::warn!(replica = %self.desired.fence().replica, %error, "shard failed while it drained"),
         }
     }
 

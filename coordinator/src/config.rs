@@ -4,6 +4,7 @@
 
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use helixflow_cache::SemanticCacheConfig;
 use helixflow_env::Disk;
@@ -11,8 +12,9 @@ use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
+use helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S;
 use helixflow_gateway::quotas::RedisConfig;
-use helixflow_gateway::{CorsConfig, ImagesConfig, ResponsesConfig};
+use helixflow_gateway::{CorsConfig, DEFAULT_HOLD_TIMEOUT_S, ImagesConfig, ResponsesConfig};
 use helixflow_model::{ClusterId, CoordinatorId, Identity, Region};
 pub use helixflow_raft::Timings;
 use helixflow_records::RecordsConfig;
@@ -53,6 +55,12 @@ pub struct CoordinatorConfig {
     /// its own deadline.
     #[serde(default)]
     pub queue_timeout_s: Option<NonZeroU32>,
+    /// Seconds that a request for a model with autoscaling may wait for a replica to start.
+    #[serde(default = "default_hold_timeout")]
+    pub hold_timeout_s: u32,
+    /// Seconds for which running streams may finish after SIGTERM. Clients that can resume elsewhere do so at once.
+    #[serde(default = "default_drain_timeout")]
+    pub drain_timeout_s: u32,
     /// The stored responses of the Responses API.
     #[serde(default)]
     pub responses: ResponsesConfig,
@@ -102,7 +110,19 @@ const fn default_reflection() -> bool {
     true
 }
 
+const fn default_hold_timeout() -> u32 {
+    DEFAULT_HOLD_TIMEOUT_S
+}
+
+const fn default_drain_timeout() -> u32 {
+    DEFAULT_DRAIN_TIMEOUT_S
+}
+
 impl CoordinatorConfig {
+    pub(crate) fn drain_timeout(&self) -> Duration {
+        Duration::from_secs(self.drain_timeout_s.into())
+    }
+
     /// Reads and checks a file.
     pub fn load(disk: &dyn Disk, path: &Path) -> Result<Self, ConfigError> {
         let config: Self = config::read_daemon(disk, path)?;
@@ -151,8 +171,6 @@ impl CoordinatorConfig {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use helixflow_env::Env;
 
     use super::*;

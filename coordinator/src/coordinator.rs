@@ -174,7 +174,7 @@ impl CoordinatorServer {
             ended = self.raft.wait_until_stopped() => Err(ended.into()),
             ended = self.tasks.join_next() => task_result(ended),
         };
-        service::stopping();
+        service::stopping(self.requests.drain_timeout());
         self.stop.cancel();
         if outcome.is_ok() {
             self.requests.wait_until_ended().await;

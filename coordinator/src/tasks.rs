@@ -11,7 +11,7 @@ use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_env::{Env, Randomness};
 use helixflow_gateway::quotas::{Quotas, RedisCounters};
 use helixflow_gateway::telemetry::Telemetry;
-use helixflow_gateway::{ActiveRequests, DRAIN_PERIOD, Gateway, GatewayCache, GatewaySetup, ResponseStore};
+use helixflow_gateway::{ActiveRequests, Gateway, GatewayCache, GatewaySetup, ResponseStore, RoutingView};
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state;
@@ -286,7 +286,8 @@ impl Tasks {
         let auditor = Auditor::new(self.recorder.clone(), self.raft.state(), Arc::clone(&random));
         let members = self.member_routes(&telemetry, liveness, ledger);
         let routes = self.add_record_routes(members, &auditor, stores, threads);
-        let (other_routes, cluster) = self.add_operator_routes(routes, &telemetry, plan, trust, &auditor);
+        let (other_routes, cluster) =
+            self.add_operator_routes(routes, &telemetry, plan, trust, &auditor, gateway.routing());
         let find_client = self.find_client();
         if let Some(api) = api {
             self.serve_api(api, runtimes, &gateway, &find_client, &cluster);
@@ -350,12 +351,12 @@ impl Tasks {
         let Some(redis) = self.config.redis.clone() else { return Ok(None) };
         let (counters, work) =
             RedisCounters::new(redis, Arc::clone(&self.env.disk), self.env.random.as_ref())?;
-        let stop = self.stop.clone();
+        let (stop, drain_timeout) = (self.stop.clone(), self.config.drain_timeout());
         // The last requests still have to give back their places.
         tokio::spawn(async move {
             tokio::select! {
                 () = work => {}
-                () = async { stop.cancelled().await; sleep(DRAIN_PERIOD + DRAIN_TIMEOUT).await } => {}
+                () = async { stop.cancelled().await; sleep(drain_timeout + DRAIN_TIMEOUT).await } => {}
             }
         });
         Ok(Some(counters))
@@ -386,6 +387,8 @@ impl Tasks {
             cache: stores.cache.clone(),
             responses: Arc::clone(&stores.responses),
             queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
+            hold_timeout: Duration::from_secs(self.config.hold_timeout_s.into()),
+            drain_timeout: self.config.drain_timeout(),
             images: self.config.images.clone().unwrap_or_default(),
             stop: self.stop.clone(),
         })
@@ -442,8 +445,9 @@ impl Tasks {
         leader_plan: LeaderPlan,
         trust: watch::Receiver<TrustUpdate>,
         auditor: &Arc<Auditor>,
+        routing: RoutingView,
     ) -> (Routes, Routes) {
-        let operations = self.operations_service();
+        let operations = self.operations_service(routing);
         let cluster = cluster::Service::new(
             self.config.cluster.clone(),
             telemetry.clone(),
@@ -486,12 +490,12 @@ impl Tasks {
         (routes, for_http)
     }
 
-    fn operations_service(&mut self) -> operations::Service {
+    fn operations_service(&mut self, routing: RoutingView) -> operations::Service {
         let hello = Hello::new(self.config.cluster.clone());
         let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
         self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
-        operations::Service { raft: self.raft.clone(), logs, storage }
+        operations::Service { raft: self.raft.clone(), routing, logs, storage }
     }
 
     fn model_service(&self) -> models::Service {

@@ -5,11 +5,17 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use listenfd::ListenFd;
 use parking_lot::Mutex;
 use sd_notify::{NotifyState, notify, watchdog_enabled};
 use tokio::time::sleep;
+
+/// Default of `drain_timeout_s`: OpenAI's and Anthropic's SDKs wait as long for an answer. The units and the chart allow this time.
+pub const DEFAULT_DRAIN_TIMEOUT_S: u32 = 600;
+/// Time for a process to exit after its drain.
+const EXIT_TIME: Duration = Duration::from_secs(120);
 
 /// Listening sockets that systemd has opened for this process.
 static INHERITED: LazyLock<Mutex<Vec<TcpListener>>> = LazyLock::new(|| {
@@ -23,9 +29,11 @@ pub fn ready() {
     send(&[NotifyState::Ready]);
 }
 
-/// Tells systemd that the service ends its work.
-pub fn stopping() {
-    send(&[NotifyState::Stopping]);
+/// Tells systemd that the service is stopping, and needs this long to drain. That extends a shorter `TimeoutStopSec`.
+pub fn stopping(drain_timeout: Duration) {
+    // The library's own variant holds only 71 minutes.
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", drain_timeout.saturating_add(EXIT_TIME).as_micros());
+    send(&[NotifyState::Stopping, NotifyState::Custom(&extension)]);
 }
 
 /// Tells systemd again and again that the service makes progress, as long as `is_alive` says so. Otherwise systemd restarts it.

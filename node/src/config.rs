@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::{GrpcPort, HttpPort, TlsConfig, check_endpoint};
 use helixflow_env::sentry::SentryConfig;
+use helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S;
 use helixflow_model::{Bytes, ClusterId, Region, Zone, check_labels};
 use serde::{Deserialize, Serialize};
 
@@ -84,6 +86,10 @@ pub struct NodeConfig {
     /// `sequences` on an attached one.
     #[serde(default)]
     pub queue_length: Option<NonZeroU16>,
+    /// Seconds for which a replica that is being stopped may finish its streams: after a drain, a move, a rollout, a displacement or
+    /// SIGTERM. Longer streams then continue on another replica.
+    #[serde(default = "default_drain_timeout")]
+    pub drain_timeout_s: u32,
     /// The gRPC port that the gateways call.
     pub grpc: GrpcPort,
     /// The port for metrics and probes. It has neither TLS nor authentication.
@@ -110,6 +116,10 @@ pub struct NodeConfig {
     /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,
+}
+
+const fn default_drain_timeout() -> u32 {
+    DEFAULT_DRAIN_TIMEOUT_S
 }
 
 impl NodeConfig {
@@ -152,6 +162,10 @@ impl NodeConfig {
 
     pub(crate) fn weights_dir(&self) -> PathBuf {
         self.weights_dir.clone().unwrap_or_else(|| self.data_dir.join("weights"))
+    }
+
+    pub(crate) fn drain_timeout(&self) -> Duration {
+        Duration::from_secs(self.drain_timeout_s.into())
     }
 
     pub(crate) fn threads(&self) -> usize {

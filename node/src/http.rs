@@ -1,21 +1,23 @@
 //! The HTTP server: Prometheus metrics, and liveness and readiness probes.
 //!
 //! `/healthz` succeeds when the process answers; `/readyz` when the node has joined, can serve and is not shutting down;
+//! `/readyz/rejoined` when its models also have their replicas back since its start;
 //! `/actors` returns the supervision tree as JSON ([`helixflow_actors::ActorReport`]). With simulated GPUs, `/simulated`
 //! shows and changes them.
 
 use std::io;
+use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
-use helixflow_actors::{ActorReport, ActorState, ActorTree, NodeActors, Reports};
+use helixflow_actors::{ActorReport, ActorState, ActorTree, NodeActors, RejoinProbe, Reports};
 use helixflow_env::exposition::Exposition;
 use helixflow_env::net::Listener;
 use helixflow_model::{NodeReport, ShardPhase};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +32,7 @@ pub(crate) struct HttpState {
     reports: Reports,
     tree: ActorTree,
     conflict: watch::Receiver<Option<String>>,
+    rejoin: Arc<Mutex<RejoinProbe>>,
     meter: NodeMetrics,
 }
 
@@ -38,6 +41,7 @@ impl HttpState {
         metrics: PrometheusHandle,
         exposition: Exposition,
         actors: &NodeActors<ShardLoader>,
+        rejoin: RejoinProbe,
     ) -> Self {
         Self {
             metrics,
@@ -45,6 +49,7 @@ impl HttpState {
             reports: actors.reports(),
             tree: actors.tree(),
             conflict: actors.conflict(),
+            rejoin: Arc::new(Mutex::new(rejoin)),
             meter: NodeMetrics::default(),
         }
     }
@@ -62,6 +67,7 @@ pub(crate) async fn serve(
         .route("/metrics", get(metrics_text))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readiness))
+        .route("/readyz/rejoined", get(rejoined))
         .route("/actors", get(actor_tree))
         .with_state(state)
         .merge(extra);
@@ -97,6 +103,18 @@ async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
     match conflict.or_else(|| not_ready_because(state.tree.latest().state, state.reports.latest().as_ref())) {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
+}
+
+/// Like `/readyz`, but only once the node's models have their replicas back: a rolling update may then stop the next node.
+async fn rejoined(State(state): State<HttpState>) -> (StatusCode, String) {
+    let reason = match state.reports.latest() {
+        Some(report) => state.rejoin.lock().await.waits_for(&report).await,
+        None => None,
+    };
+    match reason {
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+        None => readiness(State(state)).await,
     }
 }
 

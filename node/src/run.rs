@@ -92,7 +92,9 @@ async fn run_until(
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
     let mut servers = JoinSet::from_iter(registered);
-    let shown = HttpState::new(metrics, Exposition::new(&env, &config.data_dir, tls.clone(), HELP), &actors);
+    let exposition = Exposition::new(&env, &config.data_dir, tls.clone(), HELP);
+    let rejoin = actors.rejoin_probe(env.clone(), config.cluster.clone());
+    let shown = HttpState::new(metrics, exposition, &actors, rejoin);
     let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
@@ -103,7 +105,7 @@ async fn run_until(
         gpus: actors.gpus(),
         inspection,
     };
-    let server = grpc::serve(grpc, config.cluster, env, services, stop.clone());
+    let server = grpc::serve(grpc, config.cluster.clone(), env, services, stop.clone());
     servers.spawn(async { ("grpc", server.await.map_err(Into::into)) });
 
     service::ready();
@@ -117,7 +119,7 @@ async fn run_until(
         Some(ended) = servers.join_next() => Err(server_error(ended)),
         never = report_late_gpus(hardware.as_mut()) => match never {},
     };
-    service::stopping();
+    service::stopping(config.drain_timeout());
     leaving.cancel();
     if !matches!(outcome, Err(NodeError::Actors)) {
         tracing::info!("draining");
@@ -338,7 +340,7 @@ fn node_plan(
         gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
         engines: Arc::new(AttachedEngines::new(config, env.clone())),
-        gpus: gpus.allocator(),
+        gpus: gpus.allocator().with_drain_timeout(config.drain_timeout()),
         inventory: identity.inventory.clone(),
     };
     NodePlan {
@@ -347,6 +349,7 @@ fn node_plan(
         folder: config.data_dir.clone(),
         gpus: gpus.all.clone(),
         host: Arc::new(loader),
+        drain_timeout: config.drain_timeout(),
         env: env.clone(),
     }
 }

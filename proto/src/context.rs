@@ -45,6 +45,8 @@ pub struct CallContext {
     pub deadline: Option<Instant>,
     /// Whether the request bypasses the semantic cache, for both lookup and insertion.
     pub no_cache: bool,
+    /// The caller's choice of [`ANY_NUMERICS`], if it has made one.
+    pub any_numerics: Option<bool>,
     /// The W3C trace context of the caller, if it sent one.
     pub traceparent: Option<String>,
     /// Who has opened the connection.
@@ -66,6 +68,7 @@ impl CallContext {
             max_priority: Priority::High,
             deadline: None,
             no_cache: false,
+            any_numerics: None,
             traceparent: None,
             peer: Peer::Unchecked,
             address: None,

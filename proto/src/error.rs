@@ -19,6 +19,9 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// When clients may send a call again, in milliseconds; never if it is negative.
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
+/// Key in the metadata of an error that marks it as the result of a stalled engine.
+const STALLED: &str = "stalled";
+
 /// The reason why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
@@ -99,7 +102,7 @@ pub enum Reason {
     ///
     /// Next step: retry.
     StaleGeneration,
-    /// The stream lost its replica and cannot be continued with the same tokens.
+    /// The stream lost its replica, and no other one could continue the answer.
     ///
     /// Next step: send the request again.
     CannotResume,
@@ -208,6 +211,16 @@ pub fn retry_after(status: &Status) -> Option<Duration> {
 /// Creates a status with a reason.
 pub fn status(reason: Reason, message: impl Into<String>) -> Status {
     with_metadata(reason, message, BTreeMap::new())
+}
+
+/// Creates the status of a request whose engine has stalled.
+pub fn stall_status(reason: Reason, message: impl Into<String>) -> Status {
+    with_metadata(reason, message, BTreeMap::from([(STALLED.to_owned(), true.to_string())]))
+}
+
+/// Returns whether a status is from [`stall_status`].
+pub fn is_stall(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.metadata.contains_key(STALLED))
 }
 
 /// Creates a status with a reason and machine-readable metadata.

@@ -118,6 +118,8 @@ def test_the_schemas_refuse_planted_mistakes() -> None:
         ("nodes: {setClocks: false, pools: {amd: {gpus: 1}, nvidia: {gpus: 1}}}", "belongs to root"),
         ("nodes: {hostPath: ''}", "clock limits of a killed pod"),
         ("nodes: {pools: {cpu: {vendor: none, gpus: 1}}}", "needs a vendor"),
+        ("coordinators: {config: drain_timeout_s = 5}", "set coordinators.drainTimeoutSeconds"),
+        ("nodes: {pools: {amd: {config: drain_timeout_s = 5}}}", "set nodes.drainTimeoutSeconds"),
     ],
 )
 def test_bad_values_are_refused(values: str, complaint: str) -> None:
@@ -170,8 +172,28 @@ def test_a_later_variable_or_mount_replaces_an_earlier_one() -> None:
     )
     (container,) = named(resources, "DaemonSet", "helixflow-node-nvidia")["spec"]["template"]["spec"]["containers"]
     overridden = [one["value"] for one in container["env"] if one["name"] in ["HOME", "NVIDIA_DRIVER_CAPABILITIES"]]
-    assert overridden == ["all", "/own"]
+    assert overridden == ["/own", "all"]
     assert [one["name"] for one in container["volumeMounts"] if one["mountPath"] == "/dev/shm"] == ["all"]
+
+
+@pytest.mark.parametrize(
+    ("values", "seconds"), [("{}", 600), ("{coordinators: &a {drainTimeoutSeconds: 7200}, nodes: *a}", 7200)]
+)
+def test_a_pod_is_killed_only_after_its_drain(values: str, seconds: int) -> None:
+    pods = [one["spec"]["template"]["spec"] for one in render(values) if one["kind"] in ["StatefulSet", "DaemonSet"]]
+    assert len(pods) == 3
+    for pod in pods:
+        assert {"name": "HELIXFLOW_CONFIG__DRAIN_TIMEOUT_S", "value": str(seconds)} in pod["containers"][0]["env"]
+        assert pod["terminationGracePeriodSeconds"] >= seconds + 30
+
+
+def test_an_update_waits_for_the_replicas_of_a_node_and_keeps_its_kernel_caches() -> None:
+    pod = named(render("{}"), "DaemonSet", "helixflow-node-nvidia")["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert container["readinessProbe"]["httpGet"]["path"] == "/readyz/rejoined"
+    (home,) = [one["value"] for one in container["env"] if one["name"] == "HOME"]
+    (mount,) = [one["name"] for one in container["volumeMounts"] if one["mountPath"] == home]
+    assert ["hostPath" in one for one in pod["volumes"] if one["name"] == mount] == [True]
 
 
 def test_the_replacement_of_a_coordinator_restarts_no_other_one_and_a_new_configuration_does() -> None:

@@ -1,7 +1,7 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
 .PHONY: bench-gpu heat route scale bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
-        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry
+        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry bench-failover
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 BENCH_WORK := $(BENCH)/work
@@ -72,6 +72,10 @@ bench-attached: release model $(VENV)/installed ## Compare llama.cpp behind Heli
 	mkdir -p $(BENCH)
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) HELIXFLOW_TEST_PYTHON=$(PYTHON) \
 	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench attached -- --output $(BENCH)/attached.json $(ARGS)
+
+# The engine takes nearly all of the time, so the debug binary does.
+bench-failover: build model $(VENV)/installed ## Compare the pause after a kill at token 1,000 on llama.cpp: strict replay, continuation and a bare prefill
+	cargo test --workspace --locked --test product the_pause_after_a_kill -- --ignored --nocapture
 
 bench-tls: release model ## Compare a cluster that encrypts with one that does not
 	mkdir -p $(BENCH)

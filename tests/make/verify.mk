@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes
+        verify-systemd verify-kubernetes verify-failover
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -118,6 +118,9 @@ verify-streams: export HELIXFLOW_STREAMS ?= 1000
 verify-streams: release model ## Compare 1,000 streams while processes are killed, frozen and stopped, with the same without faults
 	$(PRODUCT_TESTS) streams_survive_lost_processes:: -- --nocapture --test-threads=1
 	$(PRODUCT_TESTS) other_streams_keep_their_pace:: -- --ignored --nocapture
+
+verify-failover: build model $(VENV)/installed ## Kill and drain llama.cpp under long streams, chats and JSON; roll back a version that fails late
+	$(PRODUCT_TESTS) -- --ignored --nocapture --test-threads=1 survive_kills_and_drains fails_late_is_rolled_back
 
 verify-join: build ## As root, let six machines with networks of their own form a cluster by the commands of the README
 	$(PRODUCT_TESTS) machines_in_networks_of_their_own_join:: -- --ignored --nocapture

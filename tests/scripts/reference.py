@@ -68,11 +68,12 @@ The replica's detail in `helixflow status` says why it has failed, or what it is
 | The model does not fit into memory. | Lower `--context`, or raise `gpus` for an attached engine. |
 | The built-in engine does not support the model. | [Attach vLLM, SGLang or llama.cpp](engines.md). |
 | An attached engine has exited. | Read [its log](engines.md#when-an-engine-fails). |
-| An attached engine generates no token in time. | Raise `start_limit_s` or `stall_limit_s` if it is only slow. |
+| An attached engine generates no token in time. | If it is only slow, raise the limit that the error names. |
 | An attached engine rejects the API key. | Correct [`api_key_file`](engines.md#api-keys). |
 | An attached engine serves another model. | Restart it with [the right one](engines.md#externally-managed-engines). |
 
 A node restarts a failed replica at most five times in ten minutes, and not at all if it cannot support the model.
+After three failed starts that took two minutes together, it waits for ten minutes.
 A ready replica gets few or no requests while its GPU is [hot or quarantined](heat.md#gpu-states).
 
 If the replica is not listed, no node can take it. `helixflow status` says that the model lacks replicas, with one of

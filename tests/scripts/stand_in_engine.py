@@ -1,18 +1,24 @@
 """An engine for tests that answers as vLLM or SGLang does: OpenAI's completions with token ids, in streams.
 
-Its tokens depend on the seed and their position alone, except that it obeys a schema with a constant. In FOLDER, a file
-with the name of a fault orders it: the first engine that comes to the place of the fault removes the file and has the
-fault. The files `model` and `key` replace its model's name and its API key while they exist. In the names of files, the
-engine notes its sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates
-answers: it holds a JSON object, and the first key that occurs in the prompt selects its value. Such an answer stops for
-good before the byte at position N if there is a file `hold-N`, which becomes `held-NODE`. The file `constrained` is the
-answer to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it
-has a share, and takes a while to exit. With the argument `--crash` it never starts, and with `--fail` it
-fails every request for more tokens than a health probe asks for.
+Like a real engine under load, it does not repeat its tokens in another process, unless FOLDER has the file
+`deterministic`. It obeys a logit bias of 100 or -100, and a schema with a constant. In FOLDER, a file with the name of
+a fault orders it: the first engine that comes to the place of the fault removes the file and has the fault. The files
+`model` and `key` replace its model's name and its API key while they exist. In the names of files, the engine notes its
+sequences, its key, and each request's `max_tokens` with the cache salt. The file `script` dictates answers: it holds a
+JSON object, and the first key that occurs in the prompt selects its value. A prompt that ends with the beginning of
+that answer gets the rest. Such an answer stops for good before the byte at position N if there is a file `hold-N`,
+which becomes `held-NODE`; from then on, the bytes before N come out differently. The file `constrained` is the answer
+to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it has a
+share, and takes a while to exit. With the argument `--crash` it never starts, and with `--fail` it fails every request
+for more tokens than a health probe asks for.
+
+The file `start-s` makes a start take that many seconds, in which the engine logs; with `fail-late` it then runs out of
+memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
+grows. A prompt with the word `poison` wedges the engine.
 
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
-the tokens of `script`. After each hold, its events have more tokens. A document's score is its length, and a
-transcription repeats the text in its file.
+the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`. After each hold, its
+events have more tokens. A document's score is its length, and a transcription repeats the text in its file.
 Usage: PORT FOLDER [SEQUENCES [vllm|sglang [ARGUMENT...]]]
 """
 
@@ -20,6 +26,7 @@ import contextlib
 import fcntl
 import json
 import os
+import random
 import re
 import signal
 import socket
@@ -44,7 +51,13 @@ MIDDLE = 20
 # The token of byte 0 in the test's model, and that of the letter `a`.
 FIRST_BYTE = 3
 LETTER_A = FIRST_BYTE + ord("a")
+# The shortest prompt to which `prefill-s` applies.
+LONG_PROMPT = 400
 wedged, slow = threading.Event(), threading.Event()
+# The lock of a long prefill, and the time at which that began.
+batch, prefill_began = threading.Lock(), list[float]()
+# A token's id, kind and text.
+Step = tuple[int, str, str]
 
 
 def has_fault(name: str) -> bool:
@@ -69,20 +82,67 @@ def node_name() -> str:
     return Path(os.readlink("/proc/self/fd/1")).parent.name
 
 
-def hold(position: int) -> None:
+def hold(position: int, sent: int) -> None:
     if has_fault(f"hold-{position}"):
+        (FOLDER / "lost").write_text(str(sent))
         (FOLDER / f"killed-{position}").touch()
         (FOLDER / f"held-{node_name()}").touch()
         time.sleep(600)
 
 
-def parsed_steps() -> list[tuple[int, str, str]]:
+def is_deterministic() -> bool:
+    return (FOLDER / "deterministic").exists()
+
+
+def overlap(prompt: bytes, answer: bytes) -> int:
+    """Returns the length of the answer's beginning with which the prompt ends."""
+    return next(length for length in range(len(answer), -1, -1) if prompt.endswith(answer[:length]))
+
+
+def sampled_again(steps: list[Step], start: int) -> list[Step]:
+    """Swaps the case of the letters from `start` on that an engine has sent before its hold."""
+    lost = 0 if is_deterministic() else int(setting("lost", "0"))
+    other = [
+        (one ^ 1, kind, text.swapcase()) if start <= position < lost and text.isalpha() else (one, kind, text)
+        for position, (one, kind, text) in enumerate(steps)
+    ]
+    if start > 0 and other == steps:
+        has_fault("lost")
+    return other
+
+
+def byte_steps(text: bytes) -> list[Step]:
+    return [(FIRST_BYTE + byte, "content", chr(byte) if byte < 128 else "?") for byte in text]
+
+
+def biased(chosen: int, request: dict[str, Any]) -> int:
+    bias = {int(one): value for one, value in request.get("logit_bias", {}).items()}
+    forced = [one for one, value in bias.items() if value >= 100]
+    if forced:
+        return chosen if chosen in forced else max(forced)
+    while bias.get(chosen, 0) <= -100:
+        chosen += 1
+    return chosen
+
+
+def prefill(prompt: bytes) -> None:
+    if b"poison" in prompt:
+        (FOLDER / f"poisoned-{os.getpid()}").touch()
+        wedged.set()
+    with batch:
+        if len(prompt) >= LONG_PROMPT:
+            prefill_began.append(time.time())
+            time.sleep(float(setting("prefill-s", "0")))
+            prefill_began.clear()
+
+
+def parsed_steps() -> list[Step]:
     """Returns the id, the kind and the text of each token of the file `parsed`. A tool's name is one token."""
     pieces = json.loads(setting("parsed", "[]"))
     return [(ord(one[0]), kind, one) for kind, text in pieces for one in ([text] if kind == "name" else text)]
 
 
-def delta(steps: list[tuple[int, str, str]]) -> dict[str, Any]:
+def delta(steps: list[Step]) -> dict[str, Any]:
     texts = {kind: "".join(text for _, other, text in steps if other == kind) for _, kind, _ in steps}
     function = {key: texts.pop(key) for key in ("name", "arguments") if key in texts}
     return {**texts, "tool_calls": [{"index": 0, "function": function}] if function else []}
@@ -130,8 +190,8 @@ class Handler(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         """Logs nothing."""
 
-    def answer(self, status: int, body: dict[str, Any]) -> None:
-        data = json.dumps(body).encode()
+    def answer(self, status: int, body: dict[str, Any] | str) -> None:
+        data = (body if isinstance(body, str) else json.dumps(body)).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
@@ -147,6 +207,7 @@ class Handler(BaseHTTPRequestHandler):
         # Healthy, whatever happens: /health proves nothing.
         known: dict[str, Any] = {
             "/health": {},
+            "/metrics": f"vllm:kv_cache_usage_perc {sum(time.time() - began for began in prefill_began) / 1000}\n",
             "/v1/models": {"data": [{"id": setting("model", "served")}]},
         }
         if IS_SGLANG:
@@ -204,14 +265,27 @@ class Handler(BaseHTTPRequestHandler):
         if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
             return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
         scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
-        steps = parsed_steps() or [(FIRST_BYTE + byte, "content", "?") for byte in "".join(scripted[:1]).encode()]
-        usage = {"prompt_tokens": CHAT_TOKENS}
+        steps = parsed_steps() or byte_steps("".join(scripted[:1]).encode())
+        prompt = request.get("kv_transfer_params", {}).get("prompt_token_ids", [0] * CHAT_TOKENS)
+        first = len(prompt) - CHAT_TOKENS
+        if request["continue_final_message"]:
+            content = request["messages"][-1]["content"]
+            text = content if isinstance(content, str) else content[-1]["text"]
+            first = overlap(text.encode(), "".join(scripted[:1] or [step[2] for step in steps]).encode())
+        usage = {"prompt_tokens": CHAT_TOKENS + first}
+        # A parser that has not seen the beginning of a call takes its arguments for text.
+        if steps[first:] and steps[first][1] == "arguments":
+            steps = [(one, "content", text) for one, _, text in steps]
         size = 2 + len(list(FOLDER.glob("killed-*")))
         with self.events():
-            for start in range(0, len(steps), size):
-                for position in range(start, start + size):
-                    hold(position)
+            self.send(json.dumps({"choices": [{"delta": {}}], "prompt_token_ids": prompt, "usage": usage}))
+            if request.get("max_tokens") == 1:
+                steps = steps[: first + 1]
+            steps = sampled_again(steps, first)
+            for start in range(first, len(steps), size):
                 some = steps[start : start + size]
+                for position in range(start, start + len(some)):
+                    hold(position, start)
                 end = "stop" if start + size >= len(steps) else None
                 choice = {"delta": delta(some), "token_ids": [step[0] for step in some], "finish_reason": end}
                 self.send(json.dumps({"choices": [choice], "usage": usage}))
@@ -220,12 +294,13 @@ class Handler(BaseHTTPRequestHandler):
         line = f"data: {data}\n\n".encode()
         self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
 
-    def say(self, text: str) -> None:
-        data = text.encode()
-        for position, byte in enumerate(data):
-            hold(position)
-            end = "stop" if position + 1 == len(data) else None
-            self.send(json.dumps({"choices": [{"text": "?", "token_ids": [FIRST_BYTE + byte], "finish_reason": end}]}))
+    def say(self, text: str, prompt: bytes = b"") -> None:
+        first = overlap(prompt, text.encode())
+        steps = sampled_again(byte_steps(text.encode()), first)
+        for position in range(first, len(steps)):
+            hold(position, position)
+            self.send(json.dumps({"choices": [{"text": "?", "token_ids": [steps[position][0]]}]}))
+        self.send(json.dumps({"choices": [{"token_ids": [], "finish_reason": "stop"}]}))
 
     def stream(self, request: dict[str, Any]) -> None:
         (FOLDER / "last-request").write_text(json.dumps(request))
@@ -242,16 +317,13 @@ class Handler(BaseHTTPRequestHandler):
         for key, answer in json.loads(setting("script", "{}")).items():
             # SentencePiece writes a space as this character.
             if key.replace(" ", "\u2581").encode() in prompt:
-                return self.say(answer)
-        # This fault stays, for every engine, until the test ends it.
-        seed = request["seed"] + (FOLDER / "other-tokens").exists()
+                return self.say(answer, prompt)
+        prefill(prompt)
+        seed = request.get("seed", random.getrandbits(63)) + (0 if is_deterministic() else os.getpid())
         for position in range(request["max_tokens"]):
             if position == MIDDLE:
                 if has_fault("exit"):
                     os._exit(0)
-                if has_fault("error-then-other-tokens"):
-                    (FOLDER / "other-tokens").touch()
-                    (FOLDER / "error").touch()
                 if has_fault("error"):
                     return self.send(json.dumps({"error": {"message": "EngineCore encountered an issue"}}))
                 if has_fault("wedge"):
@@ -262,9 +334,10 @@ class Handler(BaseHTTPRequestHandler):
                 time.sleep(1)
             time.sleep(0.03 if slow.is_set() else 0.005)
             end = "length" if position + 1 == request["max_tokens"] else None
-            choice = {"index": 0, "text": "?", "token_ids": [token(seed, position)], "finish_reason": end}
+            chosen = biased(token(seed, position), request)
+            choice = {"index": 0, "text": "?", "token_ids": [chosen], "finish_reason": end}
             if "logprobs" in request:
-                choice["logprobs"] = logprobs(token(seed, position), request["logprobs"])
+                choice["logprobs"] = logprobs(chosen, request["logprobs"])
             self.send(json.dumps({"choices": [choice]}))
         self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
 
@@ -291,7 +364,10 @@ def main() -> None:
     if not has_fault("no-worker"):
         worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
         (FOLDER / f"worker-{worker.pid}").touch()
-    if has_fault("die-while-loading") or "--crash" in sys.argv:
+    for step in range(int(float(setting("start-s", "0")) * 5)):
+        print(f"Loading checkpoint shard {step}", flush=True)
+        time.sleep(0.2)
+    if has_fault("die-while-loading") or (FOLDER / "fail-late").exists() or "--crash" in sys.argv:
         die("torch.OutOfMemoryError: CUDA out of memory.")
     if has_fault("small-state-cache"):
         die("ValueError: Please lower max_num_seqs to at most 3 or increase gpu_memory_utilization.")

@@ -13,7 +13,9 @@ mod faults;
 mod gpu;
 mod lifecycle;
 mod load;
+mod rejoin;
 mod restart;
+mod start_timeout;
 mod thermal;
 
 pub use backoff::Backoff;
@@ -24,5 +26,7 @@ pub use gpu::{
 };
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, Stage};
 pub use load::LoadEstimate;
+pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};
+pub use start_timeout::{StartLimit, StartTimeout};
 pub use thermal::ClockOrder;

@@ -7,6 +7,12 @@ use std::time::Duration;
 
 use crate::{Restart, RestartBudget, RestartPolicy};
 
+/// Consecutive failed starts after which a shard has failed, if they took [`FAILED_START_TIME`] together. The restart budget alone
+/// would never run out for an engine that fails after minutes of loading.
+const MAX_FAILED_STARTS: u32 = 3;
+/// Starts that fail more quickly are cheap, and get the whole restart budget.
+const FAILED_START_TIME: Duration = Duration::from_secs(120);
+
 /// The stage of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -80,12 +86,22 @@ pub struct Lifecycle {
     /// Whether a restart is scheduled.
     restart_scheduled: bool,
     budget: RestartBudget,
+    /// The time at which the latest start began.
+    started_at: Duration,
+    /// The number of starts since the shard was last ready that have failed, and their total duration.
+    failed_starts: (u32, Duration),
 }
 
 impl Lifecycle {
     /// Returns the lifecycle of a shard that was just accepted.
     pub const fn new(policy: RestartPolicy) -> Self {
-        Self { stage: Stage::Assigned, restart_scheduled: false, budget: RestartBudget::new(policy) }
+        Self {
+            stage: Stage::Assigned,
+            restart_scheduled: false,
+            budget: RestartBudget::new(policy),
+            started_at: Duration::ZERO,
+            failed_starts: (0, Duration::ZERO),
+        }
     }
 
     /// Returns the stage.
@@ -101,15 +117,15 @@ impl Lifecycle {
     /// Handles an event at `now`, the time since the process started.
     pub fn step(&mut self, event: LifecycleEvent, now: Duration) -> Option<LifecycleAction> {
         match (self.stage, event) {
-            (Stage::Assigned, LifecycleEvent::Assigned) => {
-                self.enter(Stage::Fetching, Some(LifecycleAction::Start))
-            }
+            (Stage::Assigned, LifecycleEvent::Assigned) => self.start(now),
             (Stage::Backoff | Stage::Failed, LifecycleEvent::BackoffElapsed) if self.restart_scheduled => {
-                self.restart_scheduled = false;
-                self.enter(Stage::Fetching, Some(LifecycleAction::Start))
+                self.start(now)
             }
             (Stage::Fetching, LifecycleEvent::Fetched) => self.enter(Stage::Loading, None),
-            (Stage::Loading, LifecycleEvent::Loaded) => self.enter(Stage::Ready, None),
+            (Stage::Loading, LifecycleEvent::Loaded) => {
+                self.failed_starts = (0, Duration::ZERO);
+                self.enter(Stage::Ready, None)
+            }
             (Stage::Fetching | Stage::Loading | Stage::Ready, LifecycleEvent::Crashed(retry)) => {
                 self.crash(retry, now)
             }
@@ -131,13 +147,24 @@ impl Lifecycle {
         }
     }
 
+    const fn start(&mut self, now: Duration) -> Option<LifecycleAction> {
+        (self.restart_scheduled, self.started_at) = (false, now);
+        self.enter(Stage::Fetching, Some(LifecycleAction::Start))
+    }
+
     fn crash(&mut self, retry: RetryPolicy, now: Duration) -> Option<LifecycleAction> {
         if retry == RetryPolicy::Never {
             return self.enter(Stage::Failed, None);
         }
         self.restart_scheduled = true;
+        let (count, time) = &mut self.failed_starts;
+        if self.stage != Stage::Ready {
+            (*count, *time) =
+                (count.saturating_add(1), time.saturating_add(now.saturating_sub(self.started_at)));
+        }
+        let cannot_start = *count >= MAX_FAILED_STARTS && *time >= FAILED_START_TIME;
         let (stage, pause) = match self.budget.decide(now) {
-            _ if retry == RetryPolicy::Later => (Stage::Failed, self.budget.policy().window),
+            _ if retry == RetryPolicy::Later || cannot_start => (Stage::Failed, self.budget.policy().window),
             Restart::After(pause) => (Stage::Backoff, pause),
             Restart::Exhausted(pause) => (Stage::Failed, pause),
         };

@@ -24,8 +24,6 @@ const SHARD_RESTARTS: RestartPolicy = RestartPolicy {
     window: Duration::from_secs(600),
     backoff: Backoff { first: Duration::from_secs(1), longest: Duration::from_secs(30) },
 };
-/// Streams that take longer to finish are ended, and continue on another replica.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
 /// The most characters of an error that each report repeats.
 const MAX_ERROR_CHARACTERS: usize = 1000;
 
@@ -44,11 +42,16 @@ pub(crate) struct Shards<R> {
     incarnation: Incarnation,
     table: watch::Sender<ShardTable<R>>,
     tree: ActorTree,
+    drain_timeout: Duration,
 }
 
 impl<R> Shards<R> {
-    pub(crate) const fn new(table: watch::Sender<ShardTable<R>>, tree: ActorTree) -> Self {
-        Self { shards: BTreeMap::new(), incarnation: Incarnation(0), table, tree }
+    pub(crate) const fn new(
+        table: watch::Sender<ShardTable<R>>,
+        tree: ActorTree,
+        drain_timeout: Duration,
+    ) -> Self {
+        Self { shards: BTreeMap::new(), incarnation: Incarnation(0), table, tree, drain_timeout }
     }
 
     /// Records the incarnation of the cluster whose desired state is applied from now on.
@@ -230,11 +233,11 @@ impl<R> Shards<R> {
         }
     }
 
-    /// Lets the shard finish its streams. Those that still run at the limit end with it.
+    /// Lets the shard finish its streams. Those that still run at the timeout end with it, and continue on another replica.
     pub(super) fn drain(&self, fence: Fence) {
         if let Some(actor) = self.actor(fence) {
             actor.send(ShardMessage::Drain);
-            ractor::time::kill_after(DRAIN_LIMIT, actor.actor());
+            ractor::time::kill_after(self.drain_timeout, actor.actor());
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) enum Behavior {
     CheckPanics,
     /// A drain waits until the behavior changes.
     DrainWaits,
+    /// A drain waits in the same way, and a check fails.
+    FailsInDrain,
     /// The shards make no progress.
     DoesNotCompute,
 }
@@ -124,13 +126,18 @@ impl RunningShard for FakeReplica {
 
     async fn check(&self) -> Result<(), ShardError> {
         assert_ne!(*self.behavior.borrow(), Behavior::CheckPanics, "the engine is on fire");
+        if *self.behavior.borrow() == Behavior::FailsInDrain {
+            return Err(ShardError::transient("the engine has exited"));
+        }
         Ok(())
     }
 
     async fn wait_until_idle(&self) {
         let _ = self.log.send(format!("drain {}", self.name));
         let mut behavior = self.behavior.clone();
-        let _ = behavior.wait_for(|behavior| *behavior != Behavior::DrainWaits).await;
+        let _ = behavior
+            .wait_for(|behavior| !matches!(behavior, Behavior::DrainWaits | Behavior::FailsInDrain))
+            .await;
         let _ = self.log.send(format!("drained {}", self.name));
     }
 }
@@ -169,10 +176,13 @@ pub(crate) async fn start_with<'b>(
         folder: PathBuf::from("/node"),
         gpus: gpus.into_iter().map(|gpu| Arc::clone(gpu) as Arc<dyn Gpu>).collect(),
         host: Arc::clone(host),
+        drain_timeout: DRAIN_TIMEOUT,
         env: env.clone(),
     };
     NodeActors::start(plan).await.expect("actors that start")
 }
+
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns the log entries since the last call.
 pub(crate) fn entries(log: &mut mpsc::UnboundedReceiver<String>) -> Vec<String> {

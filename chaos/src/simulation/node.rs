@@ -59,7 +59,16 @@ pub(super) async fn run(
         machine.world.endpoints.clone(),
         Arc::new(Host { world: Arc::clone(&machine.world), engines: Engines::default() }),
     );
-    let plan = NodePlan { identity, coordinators, folder: "/data".into(), gpus: Vec::new(), host, env };
+    let drain_timeout = Duration::from_secs(helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S.into());
+    let plan = NodePlan {
+        identity,
+        coordinators,
+        folder: "/data".into(),
+        gpus: Vec::new(),
+        host,
+        drain_timeout,
+        env,
+    };
     let mut actors = NodeActors::start(plan).await?;
     let service =
         ShardServiceServer::new(Service { shards: actors.shards(), world: Arc::clone(&machine.world) });

@@ -190,7 +190,12 @@ impl Caller {
             match event {
                 Some(Event::Start(first)) => start = Some(first),
                 Some(Event::Chunk(v1::TokenChunk { token_ids, tag, text, .. })) => {
-                    let choices = vec![ReceivedChoice { token_ids, tag, text_bytes: text.len() as u64 }];
+                    let choices = vec![ReceivedChoice {
+                        token_ids,
+                        tag,
+                        text_bytes: text.len() as u64,
+                        has_ended: None,
+                    }];
                     return Ok(ResumeRequest {
                         request: Some(resume_request::Request::Generate(request)),
                         start,

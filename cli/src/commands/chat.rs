@@ -115,8 +115,9 @@ impl Conversation {
             ..Default::default()
         };
         let mut printer = if self.json { Printer::silent() } else { Printer::to_stdout() };
+        let client = self.parameters.client(&self.session.client);
         let answer = self.session.wait(async {
-            let answer = async { print_stream(self.session.client.chat(request).await?, &mut printer).await };
+            let answer = async { print_stream(client.chat(request).await?, &mut printer).await };
             tokio::select! {
                 answer = answer => answer.map(Some),
                 _ = tokio::signal::ctrl_c() => Ok(None),

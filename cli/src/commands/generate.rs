@@ -75,7 +75,7 @@ async fn generate(
         seed: parameters.seed,
         ..Default::default()
     };
-    print_stream(client.generate(request).await?, printer).await
+    print_stream(parameters.client(client).generate(request).await?, printer).await
 }
 
 /// Reads a stream to its end and prints its text.
@@ -84,6 +84,9 @@ pub(crate) async fn print_stream(mut stream: TokenStream, printer: &mut Printer)
     while let Some(event) = stream.next().await? {
         printer.print(&event)?;
         answer.add(event);
+    }
+    if let Some(tokens) = stream.other_numerics_from() {
+        printer.note(format_args!("another replica continued the answer after {tokens} tokens"))?;
     }
     Ok(answer)
 }

@@ -23,6 +23,8 @@ coordinators:
   ids: [1, 2, 3]
   # The label of the machines over whose values the pods are spread.
   topologyKey: topology.kubernetes.io/zone
+  # How long the streams of a stopping coordinator may go on.
+  drainTimeoutSeconds: 600
   storage: 10Gi
   # Default: the default class.
   storageClassName: ""
@@ -53,11 +55,14 @@ coordinators:
 nodes:
   # True: privileged pods that lower the clocks of hot GPUs. False: pods without privileges that only read the GPUs.
   setClocks: true
-  # The folder of each machine for model files and for the record of clock limits. With "", a pod loses them when it is replaced.
+  # The folder of each machine for model files, the engines' kernel caches and the record of clock limits. With "", a pod loses them
+  # when it is replaced.
   # Pods without privileges need "", or a folder that belongs to the user 65532.
   hostPath: /var/lib/helixflow
   # How many nodes restart at the same time. Keep it below the number of replicas of each model.
   maxUnavailable: 1
+  # How long the streams of a stopping replica may finish on its engine, before they continue on another one.
+  drainTimeoutSeconds: 600
   priorityClassName: ""
   # Added to nodes only. Their pods are privileged, and engines inherit the variables.
   env: []

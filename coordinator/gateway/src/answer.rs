@@ -52,7 +52,8 @@ impl Answer {
 }
 
 /// Adds one stream's token usage to a total.
-pub(super) const fn add_usage(sum: &mut Usage, usage: Usage) {
+pub(super) fn add_usage(sum: &mut Usage, usage: Usage) {
+    sum.other_numerics_from = sum.other_numerics_from.or(usage.other_numerics_from);
     sum.prompt_tokens = sum.prompt_tokens.saturating_add(usage.prompt_tokens);
     sum.cached_tokens = sum.cached_tokens.saturating_add(usage.cached_tokens);
     sum.generated_tokens = sum.generated_tokens.saturating_add(usage.generated_tokens);

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use crate::request_error::RequestError;
 use helixflow_model::{Fence, ModelId, ReplicaId, TenantId};
-use helixflow_policy::routing::PrefixHashes;
-use helixflow_proto::context::{ANY_NUMERICS, CallContext, RESUMES};
+use helixflow_policy::routing::{PrefixHashes, StreamFailover};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{
-    ChatInput, GenerateResponse, Sampling, SentText, ShardGenerateRequest, StreamStart, TokenIds,
+    ChatInput, ChatRenderer, GenerateResponse, Sampling, SentText, ShardGenerateRequest, StreamStart,
+    TokenIds,
 };
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::channels::NodeChannel;
 use super::chat::legacy;
@@ -52,22 +53,14 @@ pub(super) struct ClientRequest {
     pub(super) footprint: Footprint,
 }
 
-/// What a client wants when its stream is lost, as the metadata of its call says.
+/// The behaviour of a stream after the loss of its replica or its coordinator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AfterLoss {
-    /// Whether it continues the stream elsewhere when this coordinator ends.
+    /// Whether its client resumes it elsewhere when this coordinator stops.
     pub(super) resumes: bool,
-    /// Whether a replica of another numerics class may continue the stream.
-    pub(super) any_numerics: bool,
-}
-
-impl AfterLoss {
-    pub(super) fn of<T>(request: &Request<T>) -> Self {
-        let is_true = |key| {
-            request.metadata().get(key).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
-        };
-        Self { resumes: is_true(RESUMES), any_numerics: is_true(ANY_NUMERICS) }
-    }
+    pub(super) failover: StreamFailover,
+    /// Whether nobody will ask an attached engine to repeat the answer.
+    pub(super) is_unseeded: bool,
 }
 
 /// Hashes the beginnings of a prompt. A chat that goes on keeps those of its earlier messages.
@@ -97,13 +90,19 @@ pub(super) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt)
     }
 }
 
-/// What a replica has to know to continue a stream; empty for a new one.
+/// The state from which a replica continues a stream; empty for a new one.
 #[derive(Clone, Default)]
 pub(super) struct Received {
     generated: Vec<TokenIds>,
     sent_text: Vec<SentText>,
-    extends_prompt: bool,
-    /// What the first replica took from the model's defaults.
+    ended_choices: Vec<u32>,
+    /// Whether the node renders the prompt, which lets nodes of earlier releases extend it.
+    has_token_prompt: bool,
+    /// Whether an attached engine has sent the latest tokens.
+    pub(super) is_attached: bool,
+    /// Whether the last replica still sends, so that the next one must compute the same tokens.
+    pub(super) is_planned: bool,
+    /// The parameters that the first replica took from the model's defaults.
     default_sampling: Option<Sampling>,
     pub(super) numerics_class: String,
     pub(super) version: Option<String>,
@@ -119,13 +118,20 @@ impl Received {
         Self {
             generated: transcript.generated(),
             sent_text: transcript.sent_text(),
-            extends_prompt: transcript.extends_prompt(),
+            ended_choices: transcript.ended().collect(),
+            has_token_prompt: start.renderer() == ChatRenderer::Node,
+            is_attached: transcript.is_attached(),
+            is_planned: false,
             default_sampling: start.default_sampling.clone(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),
             earlier: None,
             is_typed: start.is_parsed_by_node,
         }
+    }
+
+    pub(super) fn has_tokens(&self) -> bool {
+        self.generated.iter().any(|tokens| !tokens.ids.is_empty())
     }
 
     /// The same for a stream that has lost its coordinator and not its replica. Without tokens there is no tag, and any new request
@@ -183,8 +189,14 @@ impl ClientRequest {
         channel: NodeChannel,
         fence: Fence,
         incarnation: u64,
-        Received { generated, sent_text, extends_prompt, default_sampling, numerics_class, is_typed, .. }: Received,
+        received: Received,
     ) -> Result<Replies<GenerateResponse>, Status> {
+        let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
+        let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
+        let is_plain = received.ended_choices.is_empty() && self.message.json_schema.is_empty();
+        let Received {
+            generated, sent_text, ended_choices, default_sampling, numerics_class, is_typed, ..
+        } = received;
         let own = ShardGenerateRequest {
             fence: Some(fence.into()),
             // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
@@ -192,7 +204,10 @@ impl ClientRequest {
             generated,
             sent_text,
             numerics_class,
-            extends_prompt,
+            any_numerics,
+            extends_prompt: any_numerics && is_plain && received.has_token_prompt,
+            ended_choices,
+            is_unseeded: is_unseeded && !received.is_planned,
             heartbeats: true,
             incarnation,
             ..Default::default()

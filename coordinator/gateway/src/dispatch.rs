@@ -1,5 +1,5 @@
 //! Request dispatch: sends a validated request to a replica that accepts it. A stream that has begun fails over to a replica
-//! that computes the same tokens.
+//! that its failover mode allows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ use super::replies::MAX_MESSAGE;
 use super::request_log::RequestLog;
 use super::semantic_cache::{GatewayCache, Lookup};
 use super::snapshot::CurrentSnapshot;
-use super::stream::{DRAIN_PERIOD, Relay, Source, StreamDeadline};
+use super::stream::{Relay, Source, StreamDeadline};
 use super::tags::{StreamDigest, StreamTags};
 use super::transcript::Transcript;
 use super::upstream::MAX_STREAMS;
@@ -79,6 +79,8 @@ pub(super) struct Dispatch {
     /// How long a request may wait for its first token.
     pub(super) queue_timeout: Option<Duration>,
     pub(super) wake_queue: Arc<WakeQueue>,
+    /// Time for streams to finish once `stop` is cancelled, unless their clients resume them elsewhere.
+    pub(super) drain_timeout: Duration,
     pub(super) stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(super) thread: usize,
@@ -120,6 +122,7 @@ impl Dispatch {
             images: Arc::default(),
             queue_timeout: None,
             wake_queue: Arc::default(),
+            drain_timeout: Duration::ZERO,
             stop,
             thread: 0,
         }
@@ -147,7 +150,7 @@ impl Dispatch {
             }
         };
         let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
-        let drain_period = if can_resume { Duration::ZERO } else { DRAIN_PERIOD };
+        let drain_period = if can_resume { Duration::ZERO } else { self.drain_timeout };
         let deadline =
             StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
         Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, meter, permits))
@@ -215,7 +218,7 @@ impl Dispatch {
             let received = Received::resumed(transcript);
             Source::Replica(
                 Arc::clone(self)
-                    .continue_stream(Arc::clone(request), received, None, false, CONTINUE_TIMEOUT)
+                    .continue_stream(Arc::clone(request), received, None, CONTINUE_TIMEOUT)
                     .await?,
                 None,
             )
@@ -276,17 +279,18 @@ impl Dispatch {
         hedged.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
     }
 
-    /// Continues a stream on a replica that it has not just left, or on that one after its restart. While that one still sends, only a
-    /// replica that computes the same tokens can take over.
+    /// Continues a stream on a replica that it has not just left, or on that one after its restart. It prefers the stream's numerics
+    /// class, and leaves that if the failover mode allows it or no token has been sent.
     pub(super) async fn continue_stream(
         self: Arc<Self>,
         request: Arc<ClientRequest>,
         received: Received,
         left: Option<ReplicaId>,
-        still_sends: bool,
         timeout: Duration,
     ) -> Result<ReplicaStream, RequestError> {
-        let Received { version, numerics_class, .. } = received.clone();
+        let Received { is_attached, is_planned, .. } = received;
+        let version = received.version.clone().or_else(|| request.target.version.clone());
+        let numerics_class = received.numerics_class.clone();
         let mut target = Target { version, numerics_class, ..request.target.clone() };
         let mut pause = CONTINUE_PAUSE;
         let latest = Instant::now() + timeout;
@@ -296,19 +300,18 @@ impl Dispatch {
                 Ok(stream) => return Ok(stream),
                 Err(error) => error,
             };
-            let needs_class = error.reason == Reason::CannotResume;
-            if needs_class
-                && request.after_loss.any_numerics
-                && !still_sends
-                && !target.numerics_class.is_empty()
-            {
+            let (needs_class, is_late) = (error.reason == Reason::CannotResume, Instant::now() >= latest);
+            let may_leave_class = !received.has_tokens()
+                || request.after_loss.failover.allows_other_class(is_attached, is_late);
+            let is_class_unavailable = needs_class || ((is_attached || is_late) && is_retryable(&error));
+            if may_leave_class && is_class_unavailable && !is_planned && !target.numerics_class.is_empty() {
                 target.numerics_class.clear();
                 continue;
             }
             // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
             let may_pass = is_retryable(&error)
                 || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
-            if !may_pass || Instant::now() >= latest || (needs_class && still_sends) {
+            if !may_pass || is_late || (needs_class && is_planned) {
                 return Err(error);
             }
             exclude.clear();

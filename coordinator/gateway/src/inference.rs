@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use helixflow_env::Env;
 use helixflow_model::{Sampling, StreamId};
-use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY};
+use helixflow_policy::routing::{FailoverOptions, StreamFailover};
+use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY, RESUMES};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_server::InferenceService;
@@ -26,7 +27,6 @@ use super::dispatch::{Dispatch, Permits};
 use super::footprint::Footprint;
 use super::http_api::IgnoredFields;
 use super::model_name::ModelName;
-use super::request_log::RequestLog;
 use super::rerank;
 use super::stream::{NativeStream, Relay};
 use super::transcript::Transcript;
@@ -65,7 +65,7 @@ impl Inference {
             render_time_unix_ms: self.env.wall_clock.now_unix_ms(),
             ..Default::default()
         };
-        let request = prompt.into_request(target, &stream, context, &self.dispatch.log)?;
+        let request = prompt.into_request(target, &stream, context, &self.dispatch)?;
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices), arrival).await
     }
@@ -177,7 +177,7 @@ impl Inference {
     }
 }
 
-/// What a client wants to have continued or answered.
+/// A client's prompt with its parameters, from any API.
 pub(super) struct ClientPrompt {
     pub(super) model: ModelName,
     pub(super) prompt: ShardPrompt,
@@ -186,23 +186,37 @@ pub(super) struct ClientPrompt {
     pub(super) unset_sampling: Option<UnsetSampling>,
     pub(super) seed: Option<u64>,
     pub(super) schema: EnforcedSchema,
-    pub(super) after_loss: AfterLoss,
+    /// `None` unless the client calls the native gRPC API.
+    pub(super) native: Option<NativeClient>,
     /// Stands for the client's idempotency key, and takes the place of random numbers.
     pub(super) idempotency: Option<u128>,
+}
+
+/// A client of the native gRPC API.
+#[derive(Clone, Copy)]
+pub(super) struct NativeClient {
+    /// Whether it resumes the stream elsewhere when this coordinator stops.
+    resumes: bool,
+}
+
+impl NativeClient {
+    fn of<T>(request: &Request<T>) -> Self {
+        let resumes = request.metadata().get(RESUMES);
+        Self { resumes: resumes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true")) }
+    }
 }
 
 impl ClientPrompt {
     /// One with the default parameters.
     pub(super) fn new(model: ModelName, prompt: ShardPrompt) -> Self {
-        let (schema, after_loss) = (EnforcedSchema::default(), AfterLoss::default());
         Self {
             model,
             prompt,
             sampling: None,
             unset_sampling: None,
             seed: None,
-            schema,
-            after_loss,
+            schema: EnforcedSchema::default(),
+            native: None,
             idempotency: None,
         }
     }
@@ -225,14 +239,36 @@ impl ClientPrompt {
         Self { sampling: Some(sampling), unset_sampling: Some(unset), ..Self::new(model, prompt) }
     }
 
+    fn after_loss(&self, target: &Target, context: &CallContext, dispatch: &Dispatch) -> AfterLoss {
+        let snapshot = dispatch.current.load();
+        let failover = StreamFailover::choose(FailoverOptions {
+            requested: context.any_numerics,
+            has_seed: self.seed.is_some(),
+            deployment: snapshot
+                .state
+                .deployments()
+                .get(&target.model)
+                .and_then(|known| known.spec.any_numerics),
+            is_native: self.native.is_some(),
+        });
+        // A repetition with the same idempotency key is recorded once, so it must not draw a new answer.
+        let is_repeatable = self.seed.is_some() || self.idempotency.is_some();
+        AfterLoss {
+            resumes: self.native.is_some_and(|client| client.resumes),
+            failover,
+            is_unseeded: failover.allows_prefill() && !is_repeatable,
+        }
+    }
+
     /// Returns the request for a stream with this id, seed and time.
     fn into_request(
         self,
         target: Target,
         stream: &StreamStart,
         context: &CallContext,
-        log: &RequestLog,
+        dispatch: &Dispatch,
     ) -> Result<ClientRequest, RequestError> {
+        let after_loss = self.after_loss(&target, context, dispatch);
         let sampling = Sampling::try_from(self.sampling.unwrap_or_default())
             .map_err(|error| RequestError::invalid(error.field, error.to_string()))?;
         let prefix = prefix_hashes(&target.model, &context.tenant, &self.prompt);
@@ -247,14 +283,14 @@ impl ClientPrompt {
             schema_is_for_calls: self.schema.is_for_calls,
             ..Default::default()
         };
-        let record = log.begin(context, target.model.as_str());
+        let record = dispatch.log.begin(context, target.model.as_str());
         Ok(ClientRequest {
             record,
             target,
             message,
             prefix,
             context: context.clone(),
-            after_loss: self.after_loss,
+            after_loss,
             may_be_cached: self.seed.is_none() && !context.no_cache,
             footprint: Footprint::default(),
         })
@@ -317,23 +353,21 @@ impl InferenceService for Inference {
     type ResumeStream = NativeStream;
 
     async fn generate(&self, request: Request<GenerateRequest>) -> Result<Response<NativeStream>, Status> {
-        let (context, after_loss) = (CallContext::of(&request)?.clone(), AfterLoss::of(&request));
+        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
         let idempotency = idempotency(&request, &context);
-        let prompt = ClientPrompt { after_loss, idempotency, ..request.into_inner().try_into()? };
+        let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &context).await?))
     }
 
     async fn chat(&self, request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
-        let (context, after_loss) = (CallContext::of(&request)?.clone(), AfterLoss::of(&request));
+        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
         let idempotency = idempotency(&request, &context);
-        let prompt = ClientPrompt { after_loss, idempotency, ..request.into_inner().try_into()? };
+        let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
         Ok(answer(self.run(prompt, &context).await?))
     }
 
     async fn resume(&self, request: Request<ResumeRequest>) -> Result<Response<NativeStream>, Status> {
         let context = CallContext::of(&request)?.clone();
-        // It has just shown that it can continue a stream.
-        let after_loss = AfterLoss { resumes: true, ..AfterLoss::of(&request) };
         let ResumeRequest { request, start, choices } = request.into_inner();
         let missing =
             |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
@@ -347,12 +381,14 @@ impl InferenceService for Inference {
             return Err(RequestError::new(Reason::CannotResume, text).into());
         }
         let (target, arrival) = self.resolve(&mut prompt, &context).await?;
-        let request = ClientPrompt { after_loss, ..prompt }.into_request(
-            target,
-            &start,
-            &context,
-            &self.dispatch.log,
-        )?;
+        // It has just shown that it can resume a stream.
+        prompt.native = Some(NativeClient { resumes: true });
+        let mut request = prompt.into_request(target, &start, &context, &self.dispatch)?;
+        // All resumptions of a stream share its record, like the repetitions of a request.
+        request.after_loss.is_unseeded = false;
+        if choices.len() > 1 && choices.iter().any(|choice| choice.has_ended.is_none()) {
+            request.after_loss.failover = StreamFailover::StrictReplay;
+        }
         if choices.len() != request.choices() as usize {
             return Err(RequestError::invalid(
                 "choices",

@@ -137,7 +137,6 @@ pub use semantic_cache::GatewayCache;
 use snapshot::{CurrentSnapshot, Snapshot};
 use stored_responses::{ResponseFinder, ResponseGrpcService};
 pub use stored_responses::{ResponseStore, ResponsesConfig};
-pub use stream::DRAIN_PERIOD;
 
 pub use cors::CorsConfig;
 use explain::explain_reply;
@@ -148,7 +147,7 @@ pub use server::WINDOW;
 pub use snapshot::RoutingView;
 pub use upstream::MAX_THREADS;
 pub use usage::{permitted_regions, shorten};
-pub use wake::WakeQueue;
+pub use wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
 
 /// The connections that one thread accepts.
 type Connections = BoxStream<'static, io::Result<Connection>>;
@@ -183,18 +182,30 @@ pub struct GatewaySetup {
     pub images: ImagesConfig,
     /// How long a request may wait for its first token.
     pub queue_timeout: Option<Duration>,
+    /// The longest wait of a request for its model to start.
+    pub hold_timeout: Duration,
+    /// Time for streams to finish once `stop` is cancelled.
+    pub drain_timeout: Duration,
     /// Cancelled when the process stops.
     pub stop: CancellationToken,
 }
 
 /// The requests that a gateway serves.
-pub struct ActiveRequests(Arc<Semaphore>);
+pub struct ActiveRequests {
+    places: Arc<Semaphore>,
+    drain_timeout: Duration,
+}
 
 impl ActiveRequests {
-    /// Waits until the last one has ended, which is soon after [`DRAIN_PERIOD`] even if its client does not read.
+    /// Returns the time for which they may finish after the stop.
+    pub const fn drain_timeout(&self) -> Duration {
+        self.drain_timeout
+    }
+
+    /// Waits until the last one has ended, which is soon after [`GatewaySetup::drain_timeout`] even if its client does not read.
     pub async fn wait_until_ended(&self) {
-        let all = self.0.acquire_many(MAX_PLACES as u32);
-        if timeout(DRAIN_PERIOD + Duration::from_secs(1), all).await.is_err() {
+        let all = self.places.acquire_many(MAX_PLACES as u32);
+        if timeout(self.drain_timeout + Duration::from_secs(1), all).await.is_err() {
             tracing::warn!("requests that were still running are aborted");
         }
     }
@@ -228,7 +239,8 @@ impl Gateway {
             stop.clone(),
         );
         dispatch.cache.clone_from(&setup.cache);
-        dispatch.queue_timeout = setup.queue_timeout;
+        (dispatch.queue_timeout, dispatch.drain_timeout) = (setup.queue_timeout, setup.drain_timeout);
+        dispatch.wake_queue = Arc::new(WakeQueue::new(setup.hold_timeout));
         dispatch.images = Arc::new(ImageLoader::new(&setup.images));
         let (store, hello) = (Arc::clone(&setup.responses), setup.hello.clone());
         let responses =
@@ -256,7 +268,7 @@ impl Gateway {
 
     /// Returns the requests that it serves.
     pub fn requests(&self) -> ActiveRequests {
-        ActiveRequests(Arc::clone(&self.streams))
+        ActiveRequests { places: Arc::clone(&self.streams), drain_timeout: self.setup.drain_timeout }
     }
 
     /// Adds the services of one thread: native, Open Inference Protocol, calls from other coordinators, health, and reflection unless it is off.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use helixflow_proto::error::{
-    RETRY_AFTER, Reason, invalid_argument_because, invalid_field, quota_exceeded, status,
+    RETRY_AFTER, Reason, invalid_argument_because, invalid_field, is_stall, quota_exceeded, status,
 };
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -19,6 +19,8 @@ pub(crate) struct RequestError {
     pub(crate) field: Option<String>,
     /// What to tell about the quota that it exceeds.
     pub(crate) quota: Option<Box<QuotaDetails>>,
+    /// Whether the request's engine has stalled.
+    pub(crate) is_stall: bool,
 }
 
 /// A quota that a request exceeds.
@@ -34,7 +36,7 @@ pub(crate) struct QuotaDetails {
 
 impl RequestError {
     pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), field: None, quota: None }
+        Self { reason, message: message.into(), field: None, quota: None, is_stall: false }
     }
 
     /// The error of a request with an invalid field.
@@ -53,7 +55,7 @@ impl RequestError {
 
 impl From<RequestError> for Status {
     fn from(error: RequestError) -> Self {
-        let RequestError { reason, message, field, quota } = error;
+        let RequestError { reason, message, field, quota, .. } = error;
         match (field, quota) {
             (Some(field), _) => invalid_argument_because(reason, &field, message),
             (None, Some(quota)) => {
@@ -70,7 +72,11 @@ impl From<Status> for RequestError {
     fn from(status: Status) -> Self {
         let reason = Reason::of(&status).and_then(|name| name.parse().ok());
         let reason = reason.unwrap_or_else(|| closest_reason(status.code()));
-        Self { field: invalid_field(&status), ..Self::new(reason, status.message()) }
+        Self {
+            field: invalid_field(&status),
+            is_stall: is_stall(&status),
+            ..Self::new(reason, status.message())
+        }
     }
 }
 

@@ -265,15 +265,14 @@ fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse
         is_parsed_by_node: request.chat().is_some(),
         ..StreamStart::default()
     };
-    let usage = Usage { prompt_tokens, cached_tokens: prompt_tokens, generated_tokens, replayed_tokens: 0 };
+    let usage = Usage { prompt_tokens, cached_tokens: prompt_tokens, generated_tokens, ..Usage::default() };
     let events = [
         Event::Start(start),
         Event::Chunk(TokenChunk { token_ids, text, deltas, ..TokenChunk::default() }),
         Event::ChoiceEnd(ChoiceEnd {
-            choice: 0,
             reason: answer.finish_reason,
             stop: answer.stop,
-            deltas: Vec::new(),
+            ..ChoiceEnd::default()
         }),
         Event::End(StreamEnd { usage: Some(usage) }),
     ];

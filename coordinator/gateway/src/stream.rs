@@ -1,7 +1,7 @@
 //! Relays a token stream from a node to a client: checks that it is complete, bounds its time and measures it.
 //!
-//! If the replica is lost, another one continues the stream after the last token that the client has. If it drains, it goes on sending
-//! until the other one has caught up.
+//! If the replica is lost, another one continues the stream after the last token that the client has. If a replica with the built-in
+//! engine drains, it goes on sending until another one has caught up. An attached engine finishes its streams instead.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::{FutureExt, Stream};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
 use helixflow_model::{NodeId, ReplicaId};
 use helixflow_proto::context::OTHER_NUMERICS_FROM;
 use helixflow_proto::error::Reason;
@@ -36,14 +37,12 @@ use super::transcript::Transcript;
 use super::when_woken::WhenWoken;
 use crate::request_error::RequestError;
 
-/// How long streams may continue while the process shuts down, unless their clients continue them elsewhere. systemd kills a process
-/// 90 s after it has told it to end.
-pub const DRAIN_PERIOD: Duration = Duration::from_secs(60);
-
 /// A stream may lose this many replicas without a message in between. The request itself may be what breaks them, so few are tried.
 const MAX_LOSSES: usize = 2;
 /// The same for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
 const MAX_SILENCES: usize = 10;
+/// Stalled engines that a stream may leave. It ends with the next one, since it may be the cause.
+const MAX_STALLS: usize = 1;
 /// The trailers of a stream that has moved: how often, and which nodes it has left.
 const MOVES: &str = "helixflow-moves";
 const LEFT_NODES: &str = "helixflow-left-nodes";
@@ -98,8 +97,8 @@ pub(super) enum Source {
 struct Continuation {
     /// With the number of tokens that it has computed.
     stream: BoxFuture<'static, Result<(ReplicaStream, u32), RequestError>>,
-    /// The replica that the stream leaves.
-    leaving: ReplicaId,
+    /// The replica that the stream leaves; `None` if the request starts again.
+    leaving: Option<ReplicaId>,
     /// Whether that one was still sending when the search began.
     is_planned: bool,
     /// The number of tokens that the next replica computes again.
@@ -140,6 +139,10 @@ pub(super) struct Relay {
     /// The nodes that the stream has left.
     left: Vec<NodeId>,
     losses: Losses,
+    /// The number of its engines that have stalled.
+    stalls: usize,
+    /// Whether the request may start again, because its client gets nothing before the end.
+    may_restart: bool,
     expired: WhenWoken<BoxFuture<'static, RequestError>>,
     /// Ends the wait for the first token.
     queue_timer: Option<WhenWoken<BoxFuture<'static, RequestError>>>,
@@ -174,8 +177,8 @@ impl Relay {
         Self {
             queue_timer: queue_timeout.map(|limit| WhenWoken::new(queue_expired(limit).boxed())),
             dispatch,
+            transcript: transcript.for_request(&request),
             request,
-            transcript,
             current,
             cached: cached.into_iter(),
             pending,
@@ -184,6 +187,8 @@ impl Relay {
             stays: false,
             left: Vec::new(),
             losses: Losses::default(),
+            stalls: 0,
+            may_restart: false,
             expired: WhenWoken::new(deadline.expired().boxed()),
             meter,
             is_finished: false,
@@ -203,6 +208,26 @@ impl Relay {
             self.begin_tags();
         }
         NativeStream(Some(self))
+    }
+
+    /// Returns the messages. Unless the client streams them, they all come at the end, so that a request that cannot be continued
+    /// can start again.
+    pub(super) fn messages(
+        mut self,
+        is_stream: bool,
+    ) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
+        if is_stream {
+            return self.boxed();
+        }
+        self.may_restart = true;
+        let all = self.try_fold(Vec::new(), async |mut all, message| {
+            if matches!(message.event, Some(Event::Start(_))) {
+                all.clear();
+            }
+            all.push(message);
+            Ok(all)
+        });
+        all.map_ok(|all| stream::iter(all).map(Ok)).try_flatten_stream().boxed()
     }
 
     /// Returns how much is left of the client's quotas.
@@ -247,31 +272,49 @@ impl Relay {
                         self.request.check_start(start)?;
                         self.meter.accept(&start.model_version, start.prompt_tokens);
                     }
+                    // The client gets no chunk whose tokens the node holds back, but the request has left the queue.
+                    Some(Event::Chunk(_)) => self.queue_timer = None,
                     Some(_) => {}
                 }
-                let is_moving = self.next.is_some() || self.successor.is_some();
-                if !self.stays && !is_moving && self.dispatch.is_draining(fence) {
+                let message = self.transcript.add(message)?;
+                let stays = self.stays || self.transcript.is_attached();
+                if !stays
+                    && self.next.is_none()
+                    && self.successor.is_none()
+                    && self.dispatch.is_draining(fence)
+                {
                     tracing::info!(parent: &self.span, %node, replica = %fence.replica, "stream leaves its draining replica");
                     self.tell(format!("{} on {node} is draining", fence.replica));
-                    self.find_next(fence.replica, CONTINUE_TIMEOUT);
+                    self.find_next(Some(fence.replica), CONTINUE_TIMEOUT);
                 }
-                Poll::Ready(self.transcript.add(message))
+                Poll::Ready(Ok(message))
             }
             Err(_) if self.successor.is_some() => {
                 self.finish_move();
                 Poll::Ready(Ok(None))
             }
-            Err(error) if is_movable(&error, self.transcript.sent_tokens()) && self.losses.add(is_silent) => {
+            Err(error) if self.survives(&error, is_silent) => {
                 tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
                 self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
                 self.current = None;
                 self.left.push(node);
                 let is_refused = is_late_refusal(&error, self.transcript.sent_tokens());
-                self.find_next(fence.replica, if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT });
+                self.find_next(
+                    Some(fence.replica),
+                    if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT },
+                );
                 Poll::Ready(Ok(None))
             }
-            Err(error) => Poll::Ready(self.continue_inexactly(error, fence.replica).map(|()| None)),
+            Err(error) => Poll::Ready(Err(error)),
         }
+    }
+
+    /// Counts the loss of the current replica. Returns whether the stream goes on at another one.
+    fn survives(&mut self, error: &RequestError, is_silent: bool) -> bool {
+        self.stalls += usize::from(error.is_stall);
+        is_movable(error, self.transcript.sent_tokens())
+            && self.stalls <= MAX_STALLS
+            && self.losses.add(is_silent)
     }
 
     fn poll_cached(&mut self) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
@@ -282,25 +325,25 @@ impl Relay {
         Poll::Ready(self.transcript.add(message))
     }
 
-    /// Goes on after an attached engine has not repeated the answer, if the client prefers that to the error.
-    fn continue_inexactly(&mut self, error: RequestError, leaving: ReplicaId) -> Result<(), RequestError> {
-        // An engine would begin a new JSON document in the middle of the first.
-        let is_allowed = self.request.after_loss.any_numerics && self.request.message.json_schema.is_empty();
-        if !(error.reason == Reason::CannotResume && is_allowed && self.transcript.record_divergence()) {
-            return Err(error);
-        }
-        self.tell(format!("the stream continues with tokens that may differ: {error}"));
-        self.left.extend(self.current.take().map(|current| current.node));
-        self.next = None;
-        self.find_next(leaving, CONTINUE_TIMEOUT);
-        Ok(())
+    /// Whether the request starts again after this error: no replica can continue its answer, or its version is gone.
+    const fn restarts_after(&self, error: &RequestError) -> bool {
+        self.may_restart && matches!(error.reason, Reason::CannotResume | Reason::UnknownModel)
+    }
+
+    /// Discards the answer so far, and sends the request as a new one.
+    fn restart(&mut self, error: &RequestError, timeout: Duration) {
+        self.tell(format!("the request starts again, since its client has received nothing: {error}"));
+        self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
+        (self.may_restart, self.legacy_parser) = (false, LegacyParser::default());
+        (self.current, self.successor, self.pending) = (None, None, None);
+        self.search(Received::default(), None, timeout);
     }
 
     /// Goes on at a replica that was found, or lets it take over from one that still sends.
     fn begin_move(
         &mut self,
         found: Result<(ReplicaStream, u32), RequestError>,
-        leaving: ReplicaId,
+        leaving: Option<ReplicaId>,
         is_planned: bool,
         replaying: u32,
     ) -> Result<(), RequestError> {
@@ -315,22 +358,29 @@ impl Relay {
             Err(_) if self.current.is_some() => self.stays = true,
             // The search for a draining replica's successor may have begun long before its loss.
             Err(_) if is_planned => self.find_next(leaving, CONTINUE_TIMEOUT),
+            // Only the replicas that could continue the answer may be gone. The search has waited already.
+            Err(error) if self.may_restart && error.reason == Reason::NoReplica => {
+                self.restart(&error, Duration::ZERO);
+            }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
     /// Begins to look for a replica that continues the stream, unless one is being found.
-    fn find_next(&mut self, leaving: ReplicaId, timeout: Duration) {
-        if self.next.is_some() {
-            return;
+    fn find_next(&mut self, leaving: Option<ReplicaId>, timeout: Duration) {
+        if self.next.is_none() {
+            let mut received = Received::of(&self.transcript);
+            received.is_planned = self.current.is_some();
+            self.search(received, leaving, timeout);
         }
+    }
+
+    fn search(&mut self, received: Received, leaving: Option<ReplicaId>, timeout: Duration) {
         let (dispatch, request) = (Arc::clone(&self.dispatch), Arc::clone(&self.request));
-        let received = Received::of(&self.transcript);
-        let is_planned = self.current.is_some();
+        let is_planned = received.is_planned;
         let stream = async move {
-            let mut stream =
-                dispatch.continue_stream(request, received, Some(leaving), is_planned, timeout).await?;
+            let mut stream = dispatch.continue_stream(request, received, leaving, timeout).await?;
             let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
             Ok((stream, computed))
         };
@@ -342,7 +392,9 @@ impl Relay {
     /// Goes on at the successor.
     fn finish_move(&mut self) {
         let Some(Successor { stream, replaying, .. }) = self.successor.take() else { return };
-        self.transcript.record_move(replaying);
+        if self.transcript.is_begun() {
+            self.transcript.record_move(replaying);
+        }
         self.stays = false;
         metrics::counter!("helixflow_gateway_stream_moves_total").increment(1);
         self.left.extend(self.current.replace(stream).map(|left| left.node));
@@ -359,7 +411,6 @@ impl Relay {
         self.pending.iter_mut().for_each(|pending| pending.add(message));
         match &mut message.event {
             Some(Event::Chunk(chunk)) => {
-                self.queue_timer = None;
                 if let Some(tags) = &mut self.tags {
                     tags.add_to(chunk);
                 }
@@ -437,6 +488,9 @@ impl Stream for Relay {
                     self.finish(Ok(message));
                 }
                 Poll::Ready(Ok(None)) => {}
+                Poll::Ready(Err(error)) if self.restarts_after(&error) => {
+                    self.restart(&error, CONTINUE_TIMEOUT);
+                }
                 Poll::Ready(Err(error)) => self.fail(error),
                 // A message that has arrived is still sent.
                 Poll::Pending => {

@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 
 use helixflow_proto::convert::TextChecksum;
 use helixflow_proto::error::Reason;
+use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{
-    ChatRenderer, GenerateResponse, ReceivedChoice, SentText, StreamStart, TokenChunk, TokenIds,
+    AnswerPrefix, ChatDelta, ChatRenderer, GenerateResponse, ReceivedChoice, SentText, StreamStart,
+    TokenChunk, TokenIds,
 };
 
+use crate::client_request::ClientRequest;
 use crate::request_error::RequestError;
 
-/// The messages that a client has received, without their texts.
+/// The messages that a client has received. Their texts are kept only where an engine needs them to continue.
 pub(super) struct Transcript {
     start: StreamStart,
     choices: Vec<SentChoice>,
@@ -24,12 +27,16 @@ pub(super) struct Transcript {
     replaying: u32,
     /// The same of replicas that the stream has left again, whose usage nobody learns.
     replayed: u32,
-    /// The number of tokens after which a replica of another numerics class has gone on.
+    /// The number of tokens before the first inexact continuation.
     other_numerics_from: Option<u32>,
-    /// Whether an attached engine has generated other tokens than were sent.
-    has_diverged: bool,
+    /// Whether attached engines continue the stream by prefill.
+    allows_prefill: bool,
+    /// Whether the text of a chat's answer must match a schema.
+    has_answer_schema: bool,
     /// The numerics class of the current replica.
     numerics_class: String,
+    /// Whether the current replica has an attached engine.
+    is_attached: bool,
 }
 
 #[derive(Clone, Default)]
@@ -39,6 +46,9 @@ struct SentChoice {
     text: u64,
     /// The hash of the text of an engine that parses the answer; `None` if another coordinator has sent a part of it.
     checksum: Option<TextChecksum>,
+    /// The part of such an answer that the next engine can prefill.
+    prefix: AnswerPrefix,
+    is_prefix_complete: bool,
 }
 
 impl SentChoice {
@@ -49,6 +59,24 @@ impl SentChoice {
         let is_new = self.add(chunk)?;
         self.checksum = self.checksum.map(|checksum| checksum.with(chunk.text.as_bytes()));
         Ok(is_new)
+    }
+
+    /// Extends the prefix by the chunk that was added last.
+    fn extend_prefix(&mut self, deltas: &[ChatDelta], has_schema: bool) {
+        let kinds = || deltas.iter().filter_map(|delta| delta.kind.as_ref());
+        let is_free =
+            |kind: &Kind| matches!((kind, has_schema), (Kind::Reasoning(_), _) | (Kind::Text(_), false));
+        self.is_prefix_complete |= !kinds().all(is_free);
+        let Some(checksum) = self.checksum.filter(|_| !self.is_prefix_complete && !deltas.is_empty()) else {
+            return;
+        };
+        let prefix = &mut self.prefix;
+        prefix.tokens = u32::try_from(self.tokens.len()).unwrap_or(u32::MAX);
+        (prefix.bytes, prefix.checksum) = (self.text, checksum.0);
+        prefix.content.extend(kinds().filter_map(|kind| match kind {
+            Kind::Text(text) => Some(text.as_str()),
+            _ => None,
+        }));
     }
 
     /// Adds a chunk. Returns false if it was sent before.
@@ -82,23 +110,33 @@ impl Transcript {
             replaying: 0,
             replayed: 0,
             other_numerics_from: None,
-            has_diverged: false,
+            allows_prefill: false,
+            has_answer_schema: false,
             numerics_class: String::new(),
+            is_attached: false,
         }
     }
 
-    /// What a client has received from another coordinator.
+    /// Returns the transcript of a stream that began at another coordinator.
     pub(super) fn resumed(start: StreamStart, choices: Vec<ReceivedChoice>) -> Self {
+        let ended = (0..).zip(&choices).filter(|(_, choice)| choice.has_ended()).map(|(number, _)| number);
+        let ended = ended.collect();
         let sent = |choice: ReceivedChoice| SentChoice {
             tokens: choice.token_ids,
             text: choice.text_bytes,
-            checksum: None,
+            ..SentChoice::default()
         };
         let choices = choices.into_iter().map(sent).collect();
-        let numerics_class = start.numerics_class.clone();
-        let mut transcript = Self { start, choices, numerics_class, ..Self::new(0) };
+        let (numerics_class, is_attached) = (start.numerics_class.clone(), start.is_attached);
+        let mut transcript = Self { start, choices, ended, numerics_class, is_attached, ..Self::new(0) };
         transcript.record_move(transcript.sent_tokens());
         transcript
+    }
+
+    /// Prepares it for continuations by prefill, if the request allows them.
+    pub(super) fn for_request(self, request: &ClientRequest) -> Self {
+        let has_answer_schema = request.chat().is_some_and(|chat| chat.answer_schema.is_some());
+        Self { allows_prefill: request.after_loss.failover.allows_prefill(), has_answer_schema, ..self }
     }
 
     /// Whether the client has the first message.
@@ -116,21 +154,38 @@ impl Transcript {
             None => false,
             Some(Event::Start(start)) => self.begin(start)?,
             Some(Event::Chunk(chunk)) if !chunk.prompt_logprobs.is_empty() => self.add_scores(chunk),
-            Some(Event::Chunk(chunk)) => match self.choices.get_mut(chunk.choice as usize) {
-                Some(choice) if self.start.renderer() == ChatRenderer::Engine => choice.add_trimmed(chunk)?,
-                Some(choice) => choice.add(chunk)?,
-                None => return Err(differs("it sends a choice that was not requested")),
-            },
-            Some(Event::ChoiceEnd(end)) => self.ended.insert(end.choice),
+            Some(Event::Chunk(chunk)) => self.add_chunk(chunk)?,
+            Some(Event::ChoiceEnd(end)) => {
+                end.other_numerics_from = self.other_numerics_from;
+                self.ended.insert(end.choice)
+            }
             Some(Event::End(end)) => {
                 if let Some(usage) = end.usage.as_mut().filter(|_| self.moves > 0) {
                     usage.generated_tokens = self.sent_tokens();
                     usage.replayed_tokens = usage.replayed_tokens.saturating_add(self.replayed);
+                    usage.other_numerics_from = self.other_numerics_from;
                 }
                 true
             }
         };
         Ok(is_new.then_some(message))
+    }
+
+    fn add_chunk(&mut self, chunk: &mut TokenChunk) -> Result<bool, RequestError> {
+        let choice = self.choices.get_mut(chunk.choice as usize);
+        let choice = choice.ok_or_else(|| differs("it sends a choice that was not requested"))?;
+        // A replica of another numerics class may not end the choice where the earlier one did.
+        if self.ended.contains(&chunk.choice) {
+            return Ok(false);
+        }
+        if self.start.renderer() != ChatRenderer::Engine {
+            return choice.add(chunk);
+        }
+        let is_new = choice.add_trimmed(chunk)?;
+        if self.allows_prefill {
+            choice.extend_prefix(&chunk.deltas, self.has_answer_schema);
+        }
+        Ok(is_new)
     }
 
     /// Returns false for prompt log-probabilities that an earlier replica has sent. All nodes divide them into the same chunks.
@@ -144,6 +199,7 @@ impl Transcript {
 
     fn begin(&mut self, start: &StreamStart) -> Result<bool, RequestError> {
         self.numerics_class.clone_from(&start.numerics_class);
+        self.is_attached = start.is_attached;
         if self.moves == 0 {
             self.start = start.clone();
             return Ok(true);
@@ -154,7 +210,8 @@ impl Transcript {
         if start.prompt_hash != self.start.prompt_hash {
             return Err(differs("it tokenizes the prompt differently"));
         }
-        if start.numerics_class != self.start.numerics_class {
+        let is_prefilled = self.allows_prefill && start.is_attached && self.replaying > 0;
+        if is_prefilled || start.numerics_class != self.start.numerics_class {
             self.other_numerics_from.get_or_insert(self.replaying);
         }
         Ok(false)
@@ -169,19 +226,17 @@ impl Transcript {
         self.replayed = self.replayed.saturating_add(earlier).saturating_add(twice);
     }
 
-    /// Records that an engine has not repeated the tokens. Returns whether the stream can go on in another way than it has just tried.
-    pub(super) fn record_divergence(&mut self) -> bool {
-        self.other_numerics_from.get_or_insert(self.sent_tokens());
-        !std::mem::replace(&mut self.has_diverged, true) && self.extends_prompt()
+    /// The choices that have ended.
+    pub(super) fn ended(&self) -> impl Iterator<Item = u32> {
+        self.ended.iter().copied()
     }
 
-    /// Whether attached engines get the tokens as a part of the prompt. They would go on with a choice that has ended, and
-    /// their chat routes take no tokens.
-    pub(super) fn extends_prompt(&self) -> bool {
-        self.has_diverged && self.ended.is_empty() && self.start.renderer() == ChatRenderer::Node
+    /// Whether the current replica has an attached engine.
+    pub(super) const fn is_attached(&self) -> bool {
+        self.is_attached
     }
 
-    /// The number of tokens after which a replica of another numerics class has gone on, if one has.
+    /// The number of tokens before the first inexact continuation, if there was one.
     pub(super) const fn other_numerics_from(&self) -> Option<u32> {
         self.other_numerics_from
     }
@@ -208,6 +263,7 @@ impl Transcript {
             .map(|choice| SentText {
                 bytes: choice.text,
                 checksum: choice.checksum.map(|checksum| checksum.0),
+                prefix: (choice.prefix.tokens > 0).then(|| choice.prefix.clone()),
             })
             .collect()
     }
@@ -227,7 +283,7 @@ fn differs(how: &str) -> RequestError {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_proto::v1::{ChoiceEnd, StreamEnd, Usage};
+    use helixflow_proto::v1::{ChoiceEnd, StreamEnd, ToolCallStart, Usage};
 
     use super::*;
 
@@ -305,9 +361,47 @@ mod tests {
         assert_eq!(transcript.add(chunk(1, &[6, 7], 1, "bc")).unwrap(), Some(chunk(2, &[7], 2, "c")));
         assert_eq!(
             transcript.sent_text(),
-            [SentText { bytes: 3, checksum: Some(TextChecksum::default().with(b"abc").0) }]
+            [SentText { bytes: 3, checksum: Some(TextChecksum::default().with(b"abc").0), prefix: None }]
         );
         assert!(transcript.add(message(Event::Start(StreamStart::default()))).is_err(), "another renderer");
+    }
+
+    #[test]
+    fn the_prefix_of_a_parsed_answer_ends_before_its_call_and_before_text_under_a_schema() {
+        let call = Kind::Call(ToolCallStart { name: "f".to_owned(), ..Default::default() });
+        let kinds =
+            [Kind::Reasoning("r".to_owned()), Kind::Text("t".to_owned()), call, Kind::Text("u".to_owned())];
+        for (has_answer_schema, text, content) in [(false, "rt", "t"), (true, "r", "")] {
+            let mut transcript = Transcript { allows_prefill: true, has_answer_schema, ..Transcript::new(1) };
+            transcript.start.renderer = ChatRenderer::Engine.into();
+            for (index, delta) in (0..).zip(kinds.clone().map(ChatDelta::from)) {
+                let (text, token_ids) = (delta.text().to_owned(), vec![5]);
+                let chunk = TokenChunk {
+                    index,
+                    text_offset: index.into(),
+                    token_ids,
+                    text,
+                    deltas: vec![delta],
+                    ..Default::default()
+                };
+                transcript.add(message(Event::Chunk(chunk))).unwrap();
+            }
+            let expected = AnswerPrefix {
+                tokens: text.len() as u32,
+                bytes: text.len() as u64,
+                checksum: TextChecksum::default().with(text.as_bytes()).0,
+                content: content.to_owned(),
+            };
+            assert_eq!(transcript.sent_text()[0].prefix, Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_choice_that_has_ended_gets_no_more_tokens() {
+        let ended =
+            ReceivedChoice { token_ids: vec![5], text_bytes: 1, has_ended: Some(true), ..Default::default() };
+        let mut transcript = Transcript::resumed(StreamStart::default(), vec![ended]);
+        assert_eq!(transcript.add(chunk(1, &[6], 1, "b")).unwrap(), None);
     }
 
     #[test]

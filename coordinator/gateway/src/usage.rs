@@ -100,11 +100,12 @@ impl RequestUsage {
         }
     }
 
-    /// Takes the numbers that its client is told.
+    /// Takes the numbers that are reported to the client.
     pub(super) const fn set_usage(&mut self, usage: &Usage) {
         let entry = &mut self.entry;
         (entry.prompt_tokens, entry.cached_tokens) = (usage.prompt_tokens, usage.cached_tokens);
-        entry.generated_tokens = usage.generated_tokens;
+        (entry.generated_tokens, entry.other_numerics_from) =
+            (usage.generated_tokens, usage.other_numerics_from);
     }
 
     pub(super) fn end(mut self, outcome: String, age: Duration) -> Receipt {

@@ -20,8 +20,8 @@ use crate::request_error::RequestError;
 
 /// The most requests that a gateway holds. Tenants with few have a reserve beyond it.
 pub(super) const MAX_HELD: usize = 1024;
-/// The longest wait of a request without an earlier deadline; the SDKs of OpenAI and Anthropic give up after the same time.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
+/// Default of `hold_timeout_s`; the SDKs of OpenAI and Anthropic give up after the same time.
+pub const DEFAULT_HOLD_TIMEOUT_S: u32 = 600;
 
 /// The requests of one gateway for the models with autoscaling.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub struct WakeQueue {
     models: Mutex<BTreeMap<ModelId, ModelQueue>>,
     places: FairLimit<TenantId>,
     has_news: Notify,
+    /// The longest wait of a request without an earlier deadline.
+    timeout: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -51,11 +53,15 @@ pub(super) struct HeldRequest {
 
 impl Default for WakeQueue {
     fn default() -> Self {
-        Self { models: Mutex::default(), places: FairLimit::new(MAX_HELD), has_news: Notify::new() }
+        Self::new(Duration::from_secs(DEFAULT_HOLD_TIMEOUT_S.into()))
     }
 }
 
 impl WakeQueue {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { models: Mutex::default(), places: FairLimit::new(MAX_HELD), has_news: Notify::new(), timeout }
+    }
+
     pub(super) fn count_arrival(&self, model: &ModelId) {
         let mut models = self.models.lock();
         if let Some(queue) = models.get_mut(model) {
@@ -128,9 +134,9 @@ impl HeldRequest {
         if let Some(error) = error {
             return Err(RequestError::new(Reason::NoReplica, format!("model {model} cannot start: {error}")));
         }
-        let (until, reason) = match context.deadline.filter(|deadline| *deadline <= *since + MAX_WAIT) {
+        let (until, reason) = match context.deadline.filter(|deadline| *deadline <= *since + queue.timeout) {
             Some(deadline) => (deadline, Reason::DeadlineExceeded),
-            None => (*since + MAX_WAIT, Reason::ModelLoading),
+            None => (*since + queue.timeout, Reason::ModelLoading),
         };
         tokio::select! {
             biased;
@@ -139,7 +145,7 @@ impl HeldRequest {
             }
             () = sleep_until(until) => {
                 let seconds = since.elapsed().as_secs();
-                let text = format!("model {model} was not ready within {seconds} s: retry later; `helixflow model list` shows why");
+                let text = format!("model {model} was not ready within {seconds} s: retry later, or raise the coordinators' hold_timeout_s; `helixflow model list` shows why");
                 Err(RequestError::new(reason, text))
             }
             () = next_try => Ok(()),

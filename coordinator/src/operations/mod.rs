@@ -1,17 +1,21 @@
-//! `OperationsService`: events, engine logs, the removal of nodes, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, the removal of nodes, unready models, and the state of the coordinators' disks.
 
 mod logs;
 mod storage;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helixflow_gateway::RoutingView;
 use helixflow_model::NodeId;
+use helixflow_policy::routing::RoutingTable;
 use helixflow_policy::state::{self, Command};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     ClusterEvent, CoordinatorStorage, DescribeStorageRequest, ListEventsRequest, ListEventsResponse,
-    ReadLogsRequest, RemoveNodeRequest, RemoveNodeResponse,
+    ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest, RemoveNodeRequest,
+    RemoveNodeResponse, UnreadyModel,
 };
 use helixflow_raft::Handle;
 use tonic::{Request, Response, Status};
@@ -20,9 +24,10 @@ pub(crate) use self::logs::LogRelay;
 pub(crate) use self::storage::StorageMonitor;
 use crate::cluster::{check_outcome, context};
 
-/// Serves admins and other coordinators.
+/// Serves admins, nodes and other coordinators.
 pub(crate) struct Service {
     pub(crate) raft: Handle,
+    pub(crate) routing: RoutingView,
     pub(crate) logs: LogRelay,
     pub(crate) storage: StorageMonitor,
 }
@@ -62,6 +67,25 @@ impl OperationsService for Service {
     ) -> Result<Response<CoordinatorStorage>, Status> {
         Ok(Response::new(self.storage.own()))
     }
+
+    async fn list_unready_models(
+        &self,
+        _: Request<ListUnreadyModelsRequest>,
+    ) -> Result<Response<ListUnreadyModelsResponse>, Status> {
+        let models = self.routing.with_table(|table, _| unready_models(table));
+        Ok(Response::new(ListUnreadyModelsResponse { models }))
+    }
+}
+
+fn unready_models(table: &RoutingTable) -> Vec<UnreadyModel> {
+    let mut models: BTreeMap<_, UnreadyModel> = BTreeMap::new();
+    for version in table.served().filter(|version| version.starting + version.failed > 0) {
+        let new = || UnreadyModel { model: version.model.to_string(), ..UnreadyModel::default() };
+        let model = models.entry(version.model).or_insert_with(new);
+        model.starting += version.starting as u32;
+        model.failed += version.failed as u32;
+    }
+    models.into_values().collect()
 }
 
 fn to_wire(serial: u64, event: state::ClusterEvent) -> ClusterEvent {

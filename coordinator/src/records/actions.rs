@@ -146,8 +146,9 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 17] = [
+    const NO_ACTIONS: [&str; 18] = [
         "ListEvents",
+        "ListUnreadyModels",
         "DescribeStorage",
         "ListDeployments",
         "Status",

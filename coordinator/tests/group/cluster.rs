@@ -156,6 +156,8 @@ impl Cluster {
             cors: None,
             images: None,
             queue_timeout_s: None,
+            hold_timeout_s: 600,
+            drain_timeout_s: 60,
             responses: Default::default(),
             issuers: Vec::new(),
             redis: self.redis.clone(),

@@ -1,18 +1,23 @@
 //! Chats through the engine's own route.
 
+use std::borrow::Cow;
+
 use futures::TryStreamExt;
 use futures::stream::{BoxStream, StreamExt, once, select_all, try_unfold};
 use helixflow_engine::schedule::{Request, SinkResponse};
-use helixflow_model::Usage;
-use helixflow_proto::v1::ChatRenderer;
+use helixflow_model::{Sampling, TokenId, Usage};
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{AnswerPrefix, ChoiceEnd, FinishReason};
+use serde_json::{Map, Value};
 
+use super::bias::with_frequency_penalty;
 use super::client::Events;
 use super::dialect::ChoiceRequest;
 use super::dialect::chat::{self, ChatEvent, ChatUsage};
-use super::engine::{Calls, choice_seed};
+use super::engine::Calls;
 use super::error::EngineError;
-use super::parsed_choice::ParsedChoice;
+use super::parsed_choice::{ParsedChoice, Prefill};
+use super::traffic::PendingPrompt;
 use crate::shard::{EngineChat, RequestSink};
 
 /// A chunk or the end of a choice, and what the choice adds to the request's usage.
@@ -22,11 +27,11 @@ impl Calls {
     /// Sends one choice of a chat, and returns its events once the engine has accepted it.
     pub(super) async fn open_chat(
         &self,
-        chat: &EngineChat,
+        members: &Map<String, Value>,
         request: &ChoiceRequest<'_>,
         context: usize,
     ) -> Result<Events, EngineError> {
-        let mut body = chat::body(self.api, request, &chat.members, chat.renderer == ChatRenderer::Engine);
+        let mut body = chat::body(self.api, request, members, self.options.parsed_chat().is_some());
         // Only the engine knows how much room the prompt leaves. It refuses a limit beyond that, and without one it stops at the context.
         let mut has_limit = (request.max_tokens as usize) < context;
         loop {
@@ -55,17 +60,18 @@ impl Calls {
         context: usize,
         request: &Request,
         sink: &mut dyn RequestSink,
+        pending: &PendingPrompt<'_>,
     ) -> Result<Option<Usage>, EngineError> {
         let choice = |number| once(self.parsed_choice(chat, context, request, number)).try_flatten().boxed();
-        let mut choices = select_all((0..request.sampling.choices).map(choice));
+        let mut choices = select_all(self.open_choices(request).map(choice));
         let replayed =
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
-        let (mut usage, mut cached) = (Usage { replayed, ..Usage::default() }, None);
-        let mut pending = Some(self.traffic.begin_prefill());
+        let (mut usage, mut cached) =
+            (Usage { prompt: chat.estimated_tokens, replayed, ..Usage::default() }, None);
         while let Some((event, used)) = choices.try_next().await? {
-            drop(pending.take());
+            pending.end();
             if let Event::ChoiceEnd(_) = event {
-                usage.prompt = if used.prompt == 0 { chat.estimated_tokens } else { used.prompt };
+                usage.prompt = if used.prompt == 0 { usage.prompt } else { used.prompt };
                 usage.generated = usage.generated.saturating_add(used.generated);
                 // Later choices find the prompt of the first one in the cache.
                 cached = Some(used.cached.min(cached.unwrap_or(u32::MAX)));
@@ -85,21 +91,38 @@ impl Calls {
         number: u32,
     ) -> Result<BoxStream<'a, Result<Message, EngineError>>, EngineError> {
         let Request { sampling, seed, salt, generated, .. } = request;
-        let parameters = ChoiceRequest {
+        let generated = generated.get(number as usize).cloned().unwrap_or_default();
+        let sent = self.options.sent_text.get(number as usize).cloned().unwrap_or_default();
+        let prefix = sent.prefix.as_ref().filter(|_| self.options.continuation.is_some());
+        let mut parameters = ChoiceRequest {
             model: &self.model,
             prompt: &[],
             sampling,
-            max_tokens: sampling.max_tokens.min(u32::try_from(context).unwrap_or(u32::MAX)),
-            seed: choice_seed(*seed, number),
+            max_tokens: 1,
+            seed: self.choice_seed(*seed, number),
             ends: &sampling.end_tokens(&[]),
             salt: *salt,
             schema: self.options.json_schema.as_ref(),
             echo: false,
         };
-        let events = self.open_chat(chat, &parameters, context).await?;
-        let generated = generated.get(number as usize).cloned().unwrap_or_default();
-        let sent = self.options.sent_text.get(number as usize).copied().unwrap_or_default();
-        let state = Some((events, ParsedChoice::new(number, generated, sent)));
+        let (members, prefill) = self.prefill(chat, prefix, &generated, &parameters, context).await?;
+        let prefilled = prefill.as_ref().map_or(0, |prefill| prefill.prefix.tokens);
+        if prefilled >= sampling.max_tokens {
+            let end =
+                ChoiceEnd { choice: number, reason: FinishReason::Length.into(), ..ChoiceEnd::default() };
+            return Ok(once(async { Ok((Event::ChoiceEnd(end), Usage::default())) }).boxed());
+        }
+        let mut rest =
+            Sampling { min_tokens: sampling.min_tokens.saturating_sub(prefilled), ..sampling.clone() };
+        if self.api.returns_chat_token_ids() {
+            rest.logit_bias =
+                with_frequency_penalty(sampling, generated.get(..prefilled as usize).unwrap_or_default());
+        }
+        parameters.sampling = &rest;
+        parameters.max_tokens =
+            (sampling.max_tokens - prefilled).min(u32::try_from(context).unwrap_or(u32::MAX));
+        let events = self.open_chat(&members, &parameters, context).await?;
+        let state = Some((events, ParsedChoice::new(number, generated, &sent).after(prefill)));
         Ok(try_unfold(state, move |state| async move {
             let Some((mut events, mut choice)) = state else { return Ok(None) };
             let message = self.next_message(&mut events, &mut choice).await?;
@@ -107,6 +130,54 @@ impl Calls {
             Ok(Some((message, rest)))
         })
         .boxed())
+    }
+
+    /// Returns the members of a chat whose prompt ends with the prefix of its answer, or the unchanged ones if the engine cannot
+    /// continue that. `one_token` is the request for a single token.
+    async fn prefill<'a>(
+        &self,
+        chat: &'a EngineChat,
+        prefix: Option<&AnswerPrefix>,
+        generated: &[TokenId],
+        one_token: &ChoiceRequest<'_>,
+        context: usize,
+    ) -> Result<(Cow<'a, Map<String, Value>>, Option<Prefill>), EngineError> {
+        // Token ids would replace the images. With stop strings, the engine has held back the text of the last tokens.
+        let takes_tokens =
+            self.api.returns_chat_token_ids() && !chat.has_images && one_token.sampling.stop.is_empty();
+        match prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?))) {
+            Some((prefix, tokens)) if takes_tokens => {
+                let prompt = [&self.rendered_prompt(chat, one_token, context).await?, tokens].concat();
+                Ok((
+                    Cow::Owned(chat::with_prompt(&chat.members, &prompt)),
+                    Some(Prefill::tokens(prefix, prompt.len())),
+                ))
+            }
+            // A message cannot end inside its reasoning, and templates differ in what they keep of it.
+            Some((prefix, _))
+                if prefix.bytes == prefix.content.len() as u64 && !prefix.content.trim().is_empty() =>
+            {
+                Ok((Cow::Owned(chat.with_answer(prefix.content.trim_end())), Some(Prefill::text(prefix))))
+            }
+            _ => Ok((Cow::Borrowed(&chat.members), None)),
+        }
+    }
+
+    /// Returns the tokens of a chat from the first event of an answer, since the route that tokenizes ignores some of its members. The
+    /// prefill is not wasted: the continuation finds it in the prefix cache.
+    async fn rendered_prompt(
+        &self,
+        chat: &EngineChat,
+        one_token: &ChoiceRequest<'_>,
+        context: usize,
+    ) -> Result<Vec<TokenId>, EngineError> {
+        let sampling = Sampling { min_tokens: 0, ..one_token.sampling.clone() };
+        let request = ChoiceRequest { sampling: &sampling, ..*one_token };
+        let first = self.open_chat(&chat.members, &request, context).await?.next().await?;
+        let tokens = ChatEvent::read(&first.ok_or_else(EngineError::unfinished)?)?
+            .and_then(|event| event.prompt_token_ids);
+        tokens
+            .ok_or_else(|| EngineError::CannotContinue("it does not report the tokens of a chat".to_owned()))
     }
 
     async fn next_message(
@@ -117,6 +188,9 @@ impl Calls {
         while let Some(event) = events.next().await?.map(|data| ChatEvent::read(&data)).transpose()?.flatten()
         {
             choice.usage = event.usage.unwrap_or(choice.usage);
+            if event.prompt_progress.is_some() {
+                self.traffic.count_prefill_step();
+            }
             let Some(first) = event.choices.into_iter().next() else { continue };
             let before = choice.tokens();
             let chunk = choice.push(first)?;
@@ -127,7 +201,8 @@ impl Calls {
         }
         let usage @ ChatUsage { prompt_tokens, completion_tokens, .. } = choice.usage;
         let generated = completion_tokens.unwrap_or(u32::try_from(choice.tokens()).unwrap_or(u32::MAX));
-        let (prompt, cached) = (prompt_tokens.unwrap_or(0), usage.cached_tokens().unwrap_or(0));
+        let prompt = prompt_tokens.unwrap_or(0).saturating_sub(choice.prefilled());
+        let cached = usage.cached_tokens().filter(|_| choice.prefilled() == 0).unwrap_or(0);
         Ok((Event::ChoiceEnd(choice.end()?), Usage { prompt, cached, generated, replayed: 0 }))
     }
 }

@@ -1,8 +1,7 @@
 //! The token stream of one choice from an attached engine.
 //!
-//! An engine repeats a sampled answer from the same prompt and seed, but does not continue one from its middle. So a
-//! choice that another replica has begun is generated again from the start, and must match the tokens that the client
-//! has received.
+//! With strict replay, a choice that another replica has begun is generated again from the start, and must match the tokens that the
+//! client has received.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ pub(super) struct ChoiceOptions {
     pub(super) logprobs: Option<u32>,
     /// The tokens that end an answer; empty if none does.
     pub(super) ends: Vec<TokenId>,
-    /// What the client has already.
+    /// The tokens that the client has, and that the engine must generate again.
     pub(super) generated: Vec<TokenId>,
     /// The place of the engine's first token in the answer.
     pub(super) first_index: u32,
@@ -113,10 +112,14 @@ impl ChoiceState {
     }
 
     fn add(&mut self, event: EngineEvent) -> Result<(), EngineError> {
+        if event.is_prefill_progress {
+            self.options.traffic.count_prefill_step();
+        }
         self.cached = event.cached.unwrap_or(self.cached);
         if let Some(tokens) = event.prompt.filter(|_| !self.knows_prompt) {
             self.knows_prompt = true;
-            self.ready.push_back(Step::Prompt(tokens));
+            // The prompt ends with the beginning of the answer.
+            self.ready.push_back(Step::Prompt(tokens.saturating_sub(self.options.first_index)));
         }
         if let (Some((text, total)), Some((last, _))) = (&event.completed, event.tokens.last()) {
             self.add_left_out(text, *total, event.tokens.len(), *last)?;

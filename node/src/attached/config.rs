@@ -19,8 +19,8 @@ const DEFAULT_SEQUENCES: u32 = 16;
 /// The most engines of a node. Each is a feature of its GPUs, of which the cluster accepts 32.
 const MAX_ENGINES: usize = 16;
 const MAX_NAME_BYTES: usize = 64;
-/// A large model is read, compiled and warmed up for minutes.
-const DEFAULT_START_LIMIT_S: u32 = 900;
+/// Some phases of a start, such as a compilation, are silent for minutes.
+const DEFAULT_START_STALL_LIMIT_S: u32 = 900;
 /// A full batch of long prompts is computed first.
 const DEFAULT_STALL_LIMIT_S: u32 = 120;
 /// The most GPUs of a machine.
@@ -88,10 +88,14 @@ pub struct EngineConfig {
     /// The number of GPUs of each replica, unless its model requests another or needs more.
     #[serde(default = "default_gpus", alias = "boards")]
     pub gpus: usize,
-    /// The startup timeout: seconds until the engine must have generated its first token.
-    #[serde(default = "default_start_limit")]
-    pub start_limit_s: u32,
-    /// The engine is restarted after this many seconds without a token while requests are running.
+    /// A hard limit for a start: seconds until the engine must have generated its first token. Without it, a start may take six hours
+    /// as long as it makes progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_limit_s: Option<u32>,
+    /// Without `start_limit_s`, a start fails after this many seconds in which the engine neither logs nor reads files.
+    #[serde(default = "default_start_stall_limit")]
+    pub start_stall_limit_s: u32,
+    /// The engine is restarted after this many seconds without a token or progress in a prefill, while requests are running.
     #[serde(default = "default_stall_limit")]
     pub stall_limit_s: u32,
 }
@@ -138,8 +142,8 @@ const fn default_gpus() -> usize {
     1
 }
 
-const fn default_start_limit() -> u32 {
-    DEFAULT_START_LIMIT_S
+const fn default_start_stall_limit() -> u32 {
+    DEFAULT_START_STALL_LIMIT_S
 }
 
 const fn default_stall_limit() -> u32 {
@@ -257,8 +261,12 @@ impl EngineConfig {
         Duration::from_secs(self.stall_limit_s.into())
     }
 
-    pub(super) fn start_limit(&self) -> Duration {
-        Duration::from_secs(self.start_limit_s.into())
+    pub(super) fn start_limit(&self) -> Option<Duration> {
+        self.start_limit_s.map(|limit| Duration::from_secs(limit.into()))
+    }
+
+    pub(super) fn start_stall_limit(&self) -> Duration {
+        Duration::from_secs(self.start_stall_limit_s.into())
     }
 
     /// Returns the command for a model with its placeholders filled in, or the name of an unknown one.
@@ -273,7 +281,7 @@ impl EngineConfig {
     }
 
     fn problem(&self) -> Option<String> {
-        let Self { name, command, address, models, sequences, gpus, start_limit_s, stall_limit_s, .. } = self;
+        let Self { name, command, address, models, sequences, gpus, .. } = self;
         if !(1..=MAX_NAME_BYTES).contains(&name.len())
             || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         {
@@ -325,7 +333,11 @@ impl EngineConfig {
         if !(1..=MAX_GPUS).contains(gpus) {
             return Some(format!("{name}.gpus: {gpus} is not in the range 1 to {MAX_GPUS}"));
         }
-        let limits = [("start_limit_s", *start_limit_s), ("stall_limit_s", *stall_limit_s)];
+        let limits = [
+            ("start_limit_s", self.start_limit_s.unwrap_or(1)),
+            ("start_stall_limit_s", self.start_stall_limit_s),
+            ("stall_limit_s", self.stall_limit_s),
+        ];
         let (key, limit) = limits.into_iter().find(|(_, limit)| !(1..=MAX_LIMIT_S).contains(limit))?;
         Some(format!("{name}.{key}: {limit} is not in the range 1 to {MAX_LIMIT_S}"))
     }

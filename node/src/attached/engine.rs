@@ -3,23 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{BoxStream, StreamExt, try_unfold};
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::sampling::SampledToken;
-use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal, SinkResponse};
+use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal};
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{FinishReason, LoadReport, ModelTask, Sampling, TokenId, Usage};
-use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
-use tokio_stream::StreamMap;
+use helixflow_model::{LoadReport, ModelTask, TokenId};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
 use tonic::Status;
 
-use super::choice::{ChoiceOptions, ChoiceReader, Step};
 use super::client::EngineClient;
-use super::dialect::{ChoiceRequest, EngineApi, embeddings, read_scores};
+use super::dialect::{EngineApi, embeddings};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
-use super::segments::{Segments, Verdict};
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
 use crate::shard::{
@@ -37,9 +32,6 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 /// The parameters that have the same name at the engine, which may allow a smaller range.
 const PARAMETERS: [&str; 7] =
     ["temperature", "repetition_penalty", "top_p", "top_k", "min_p", "min_tokens", "max_tokens"];
-
-/// The steps of a choice.
-type Steps = BoxStream<'static, Result<Step, EngineError>>;
 
 /// An engine that has generated.
 pub(crate) struct AttachedEngine {
@@ -160,8 +152,14 @@ impl Backend for AttachedEngine {
         self.calls.traffic.drain();
     }
 
+    fn record_stall(&self) {
+        self.calls.traffic.record_stall();
+    }
+
     /// The process ends when this is dropped.
-    fn shut_down(&self) {}
+    fn shut_down(&self) {
+        self.calls.traffic.stop();
+    }
 }
 
 impl AttachedEngine {
@@ -197,10 +195,17 @@ async fn serve(
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
-    let request = Arc::new(request);
-    let outcome = match calls.options.parsed_chat() {
-        Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut()).await,
-        None => calls.run(context, &request, sink.as_mut()).await,
+    let (request, pending) = (Arc::new(request), calls.traffic.begin_prefill());
+    let run = async {
+        match calls.options.parsed_chat() {
+            Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
+            None => calls.run(context, &request, sink.as_mut(), &pending).await,
+        }
+    };
+    let outcome = tokio::select! {
+        biased;
+        error = pending.stopped() => Err(error),
+        outcome = run => outcome,
     };
     match outcome {
         Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
@@ -233,178 +238,18 @@ impl Calls {
         AbortOnDrop(task.abort_handle())
     }
 
-    /// Runs all choices of a request. Returns its usage, or `None` if the client is gone.
-    async fn run(
-        &self,
-        context: usize,
-        request: &Arc<Request>,
-        sink: &mut dyn RequestSink,
-    ) -> Result<Option<Usage>, EngineError> {
-        let mut pending = Some(self.traffic.begin_prefill());
-        let is_new = request.generated.iter().all(Vec::is_empty);
-        let alternatives = request.sampling.prompt_logprobs.filter(|_| is_new);
-        if let Some(alternatives) = alternatives
-            && sink.emit(RequestEvent::Prompt(self.score_prompt(request, alternatives).await?))
-                == SinkResponse::Disconnected
-        {
-            return Ok(None);
-        }
-        let mut choices = StreamMap::new();
-        for number in 0..request.sampling.choices {
-            choices.insert(number, self.choice(context, request, number));
-        }
-        let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
-        let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
-        let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
-        let prompt = self.options.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
-        let mut usage = Usage { prompt, generated: earlier, replayed: earlier, ..Usage::default() };
-        while let Some((choice, step)) = choices.next().await {
-            let (response, end) = match step? {
-                Step::Token { index, token, logprobs } => {
-                    drop(pending.take());
-                    usage.generated += 1;
-                    let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
-                    (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))
-                }
-                Step::Prompt(tokens) => {
-                    usage.prompt = tokens;
-                    continue;
-                }
-                Step::End { finish, cached } => {
-                    // Scoring has just put the prompt into the cache.
-                    usage.cached = if alternatives.is_some() { 0 } else { usage.cached.max(cached) };
-                    (SinkResponse::Continue, Some(finish))
-                }
-            };
-            if response == SinkResponse::Disconnected {
-                return Ok(None);
-            }
-            if let Some(finish) = end {
-                // Dropping its stream ends the choice at the engine.
-                choices.remove(&choice);
-                if sink.emit(RequestEvent::ChoiceEnd { choice, finish }) == SinkResponse::Disconnected {
-                    return Ok(None);
-                }
-            }
-        }
-        Ok(Some(usage))
+    /// Returns the choices of a request that have not ended at another replica.
+    pub(super) fn open_choices(&self, request: &Request) -> impl Iterator<Item = u32> {
+        let ended = self.options.continuation.as_ref().map_or(&[][..], |state| &state.ended);
+        (0..request.sampling.choices).filter(|number| !ended.contains(number))
     }
 
-    /// Returns the prompt's tokens with their log-probabilities. It takes a request of its own, which all choices share.
-    async fn score_prompt(
-        &self,
-        request: &Request,
-        alternatives: u32,
-    ) -> Result<Vec<SampledToken>, EngineError> {
-        let body = self.api.body(&ChoiceRequest {
-            model: &self.model,
-            prompt: &request.prompt,
-            sampling: &Sampling { logprobs: Some(alternatives), ..Sampling::default() },
-            max_tokens: 1,
-            seed: 0,
-            ends: &[],
-            salt: request.salt,
-            schema: None,
-            echo: true,
-        });
-        let first = self.client.stream(self.api.path(), &body).await?.next().await?;
-        self.traffic.count_token();
-        read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
-    }
-
-    /// Returns the steps of one choice, which begins with the first call for a step.
-    fn choice(&self, context: usize, request: &Arc<Request>, number: u32) -> Steps {
-        let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
-        let state = (self.clone(), Arc::clone(request), Segments::new(&self.options, earlier), None);
-        let steps = try_unfold(state, move |(calls, request, mut segments, mut reader)| async move {
-            let step = calls.next_step(context, &request, number, &mut segments, &mut reader).await?;
-            Ok(step.map(|step| (step, (calls, request, segments, reader))))
-        });
-        steps.boxed()
-    }
-
-    /// `reader` reads the current segment. Dropping it ends the request at the engine.
-    async fn next_step(
-        &self,
-        context: usize,
-        request: &Request,
-        number: u32,
-        segments: &mut Segments,
-        reader: &mut Option<ChoiceReader>,
-    ) -> Result<Option<Step>, EngineError> {
-        loop {
-            if reader.is_none() {
-                *reader = self.begin_segment(context, request, number, segments).await?;
-            }
-            let Some(current) = reader else {
-                return Ok(Some(Step::End { finish: FinishReason::Length, cached: 0 }));
-            };
-            let mut step = current.next().await?;
-            let verdict = match &mut step {
-                Some(Step::Token { token, .. }) => segments.push(*token),
-                // The engine would count what an earlier segment has put into its cache.
-                Some(Step::End { cached, .. }) if !segments.tokens().0.is_empty() => {
-                    *cached = 0;
-                    Verdict::Continue
-                }
-                _ => Verdict::Continue,
-            };
-            if verdict != Verdict::Continue {
-                *reader = None;
-            }
-            if verdict != Verdict::Discard {
-                return Ok(step);
-            }
-        }
-    }
-
-    /// Sends the request for a segment. Returns `None` if the choice may have no more tokens.
-    async fn begin_segment(
-        &self,
-        context: usize,
-        request: &Request,
-        number: u32,
-        segments: &Segments,
-    ) -> Result<Option<ChoiceReader>, EngineError> {
-        let Request { prompt, sampling, seed, eos, salt, .. } = request;
-        let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
-        let (appended, repeated) = segments.tokens();
-        let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
-        let max_tokens = sampling.max_tokens.min(room).saturating_sub(first_index);
-        if max_tokens == 0 {
-            return Ok(None);
-        }
-        let ends = sampling.end_tokens(eos);
-        let parameters = ChoiceRequest {
-            model: &self.model,
-            prompt: &[prompt, appended].concat(),
-            sampling: &Sampling {
-                min_tokens: sampling.min_tokens.saturating_sub(first_index),
-                ..sampling.clone()
-            },
-            max_tokens,
-            seed: choice_seed(*seed, number),
-            ends: &ends,
-            salt: *salt,
-            schema: self.options.json_schema.as_ref().filter(|_| segments.has_schema()),
-            echo: false,
-        };
-        let events = match &self.options.chat {
-            Some(chat) => self.open_chat(chat, &parameters, context).await?,
-            None => self.client.stream(self.api.path(), &self.api.body(&parameters)).await?,
-        };
-        let options = ChoiceOptions {
-            api: self.api,
-            partial: Arc::clone(&self.partial),
-            names: Arc::clone(&self.names),
-            traffic: Arc::clone(&self.traffic),
-            logprobs: sampling.logprobs,
-            ends,
-            generated: repeated.to_vec(),
-            first_index,
-            is_chat: self.options.chat.is_some(),
-        };
-        Ok(Some(ChoiceReader::new(events, options)))
+    /// Returns the seed of one choice: choices of a request differ, and the first one has the request's own seed.
+    pub(super) fn choice_seed(&self, seed: u64, number: u32) -> Option<u64> {
+        // An odd constant spreads the numbers over all bits.
+        self.options
+            .is_seeded
+            .then(|| seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
@@ -443,28 +288,6 @@ impl Calls {
         let answer = self.client.call(embeddings::PATH, &embeddings::body(&self.model, texts)).await?;
         embeddings::read(answer, texts.len())
     }
-
-    /// Generates one token.
-    pub(super) async fn try_out(&self, token: TokenId) -> Result<(), EngineError> {
-        let sampling = Sampling { max_tokens: 1, ignore_eos: true, ..Sampling::default() };
-        let request = Request {
-            prompt: vec![token],
-            generated: Vec::new(),
-            sampling,
-            constraints: Vec::new(),
-            seed: 0,
-            eos: Vec::new(),
-            salt: Default::default(),
-            priority: 0,
-        };
-        match self.choice(2, &Arc::new(request), 0).next().await {
-            Some(Ok(Step::Token { .. })) => Ok(()),
-            Some(Err(error)) => Err(error),
-            Some(Ok(Step::Prompt(_) | Step::End { .. })) | None => {
-                Err(EngineError::Failed("the engine has generated nothing".to_owned()))
-            }
-        }
-    }
 }
 
 /// Divides texts into the calls that embed them.
@@ -482,12 +305,6 @@ pub(super) fn calls(mut texts: &[Vec<TokenId>]) -> impl Iterator<Item = &[Vec<To
     })
 }
 
-/// Returns the seed of one choice: choices of a request differ, and the first one has the request's own seed.
-pub(super) const fn choice_seed(seed: u64, number: u32) -> u64 {
-    // An odd constant spreads the numbers over all bits.
-    seed.wrapping_add((number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
-}
-
 /// Returns the status for the client, or for the gateway, which asks another replica. `field` is blamed for a refusal that
 /// names no parameter.
 pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool) -> Status {
@@ -501,10 +318,17 @@ pub(super) fn error_status(error: &EngineError, field: &str, is_continued: bool)
         | EngineError::NotFound(_) => status(Reason::NoReplica, text),
         // The replica now waits for its model, which takes an operator, so the gateway must not wait for the replica.
         EngineError::WrongModel { .. } => status(Reason::ModelLoading, text),
+        // Another engine has accepted the request, so it is not the client's fault.
+        EngineError::Refused(_) | EngineError::Overflow(_) if is_continued => {
+            status(Reason::CannotResume, text)
+        }
         EngineError::Refused(_) => invalid_argument(refused_parameter(&text).unwrap_or(field), text),
         EngineError::Overflow(_) => invalid_argument_because(Reason::PromptTooLong, field, text),
         EngineError::Incomplete => status(Reason::Internal, text),
-        EngineError::Differs { .. } => status(Reason::CannotResume, text),
+        EngineError::Differs { .. } | EngineError::CannotContinue(_) => status(Reason::CannotResume, text),
+        EngineError::Stalled => stall_status(Reason::NoReplica, text),
+        // Clients would repeat the request after any other kind of error.
+        EngineError::CausedStall => stall_status(Reason::InvalidParameter, text),
     }
 }
 

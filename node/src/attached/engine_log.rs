@@ -75,6 +75,17 @@ impl EngineLog {
         }
     }
 
+    /// Returns the output since the last call, or its end if it is long.
+    pub(super) fn take_new(&mut self) -> String {
+        let length = self.path.metadata().map_or(0, |metadata| metadata.len());
+        if length < self.start {
+            self.start = 0;
+        }
+        let output = self.read().unwrap_or_default();
+        self.start = length;
+        String::from_utf8_lossy(&output).into_owned()
+    }
+
     /// Returns the last error of this run with the next step, or else its last lines.
     pub(super) fn explain(&self) -> String {
         let (output, path) = (self.read().unwrap_or_default(), self.path.display());

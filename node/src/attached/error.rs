@@ -47,6 +47,18 @@ pub(super) enum EngineError {
         "the engine did not reproduce the response so far: token {position} differs; retry for a new response"
     )]
     Differs { position: usize },
+    /// The engine cannot go on after the tokens of another replica.
+    #[error("the engine cannot continue the response, because {0}; retry for a new response")]
+    CannotContinue(String),
+    /// The engine has stalled while it had the request.
+    #[error("the engine has stalled; send the request again")]
+    Stalled,
+    /// The engine has stalled on this request's prompt.
+    #[error(
+        "the engine stalled while it computed this prompt, so no other replica gets it: shorten the prompt, or ask an admin to \
+         raise stall_limit_s"
+    )]
+    CausedStall,
 }
 
 impl EngineError {
@@ -92,6 +104,10 @@ pub(super) enum LaunchError {
         "the engine {name} generated no token within {limit:?}: {last}; raise start_limit_s if it needs longer"
     )]
     TimedOut { name: String, limit: Duration, last: String },
+    #[error(
+        "the engine {name} made no progress for {limit:?} while it started: {last}; raise start_stall_limit_s if it is silent for longer"
+    )]
+    Stalled { name: String, limit: Duration, last: String },
 }
 
 impl From<LaunchError> for ShardError {

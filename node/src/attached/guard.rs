@@ -17,6 +17,7 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
 };
 
+use super::process_table::parents;
 use super::user::EngineUser;
 
 /// How long an engine may take to end by itself. Its requests have ended before that.
@@ -108,15 +109,7 @@ fn kill_all(engine: Pid) {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "reads the system's list of processes")]
-fn children() -> Vec<Pid> {
+fn children() -> impl Iterator<Item = Pid> {
     let own = getpid().as_raw_nonzero().get();
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let child = |entry: std::fs::DirEntry| {
-        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The name of a program may have spaces and parentheses.
-        let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse::<i32>().ok()?;
-        Pid::from_raw(entry.file_name().to_str()?.parse().ok()?).filter(|_| parent == own)
-    };
-    processes.filter_map(child).collect()
+    parents().into_iter().filter(move |(_, parent)| *parent == own).filter_map(|(pid, _)| Pid::from_raw(pid))
 }

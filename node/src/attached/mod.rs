@@ -13,7 +13,10 @@
 //! client     HTTP requests and streams of events
 //! dialect    the request and response formats of each kind of engine; pure
 //! choice     the tokens of one choice, also if another replica has generated some of them
-//! segments   where the JSON schema of a choice applies; pure
+//! generation the choices of a request whose tokens the node decodes
+//! segments   the requests of one choice: where its JSON schema applies, and where it is continued; pure
+//! schema_check  enforces a schema from the middle of a JSON text; pure
+//! bias       the penalties of prefilled tokens; pure
 //! chat       chats that the engine renders
 //! parsed_choice  one choice of a chat whose answer the engine parses; pure
 //! parsers    whether the engine parses a model's answers, and with which parsers; pure
@@ -22,6 +25,8 @@
 //! engine     the backend of a replica
 //! launch     starts an engine for a shard
 //! readiness  waits until an engine has generated
+//! start_progress  whether an engine that is starting still works
+//! process_table   the machine's processes
 //! api_key    the key with which the node calls an engine
 //! served_model  the model's name at an engine, and whether the engine still serves it
 //! ```
@@ -29,6 +34,7 @@
 //! Wherever the node can render a prompt, an engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
 
 mod api_key;
+mod bias;
 mod chat;
 mod choice;
 mod client;
@@ -37,6 +43,7 @@ mod dialect;
 mod engine;
 mod engine_log;
 mod error;
+mod generation;
 mod guard;
 mod launch;
 mod log_names;
@@ -46,12 +53,15 @@ mod parsers;
 mod partial_tokens;
 mod preflight;
 mod process;
+mod process_table;
 mod readiness;
 mod routes;
+mod schema_check;
 mod search_path;
 mod segments;
 mod selection;
 mod served_model;
+mod start_progress;
 mod token_names;
 mod traffic;
 mod user;

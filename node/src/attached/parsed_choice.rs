@@ -1,23 +1,66 @@
 //! One choice of a chat whose answer the engine parses. Pure.
 //!
-//! A choice that another replica has begun is generated again from the start. Its tokens and its text must match what the client has.
+//! Of a choice that another replica has begun, the part that is not prefilled is generated again. Its tokens and its text must match what
+//! the client has.
 
 use helixflow_model::{FinishReason, TokenId};
 use helixflow_proto::convert::TextChecksum;
 use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::{self, ChatDelta, ChoiceEnd, SentText, TokenChunk, ToolCallStart};
+use helixflow_proto::v1::{self, AnswerPrefix, ChatDelta, ChoiceEnd, SentText, TokenChunk, ToolCallStart};
 use serde::de::IgnoredAny;
 
 use super::dialect::chat::{CallDelta, ChatChoice, ChatUsage, Delta, TokenLogprob};
 use super::error::EngineError;
 
+/// The beginning of an answer that is a part of the engine's prompt.
+pub(super) struct Prefill {
+    pub(super) prefix: AnswerPrefix,
+    /// The length of the prompt, if it was sent as token ids.
+    prompt_tokens: Option<usize>,
+    /// The whitespace that was cut from the end of a prefilled text, because templates trim it.
+    trimmed: String,
+}
+
+impl Prefill {
+    pub(super) const fn tokens(prefix: AnswerPrefix, prompt_tokens: usize) -> Self {
+        Self { prefix, prompt_tokens: Some(prompt_tokens), trimmed: String::new() }
+    }
+
+    pub(super) fn text(prefix: AnswerPrefix) -> Self {
+        let trimmed = prefix.content[prefix.content.trim_end().len()..].to_owned();
+        Self { prefix, prompt_tokens: None, trimmed }
+    }
+
+    /// Fails if the engine has ignored the token ids, and so begins a new answer.
+    fn check_prompt(&mut self, usage: ChatUsage) -> Result<(), EngineError> {
+        match self.prompt_tokens.take() {
+            Some(sent) if usage.prompt_tokens.map(|tokens| tokens as usize) != Some(sent) => {
+                Err(EngineError::CannotContinue("it takes no token ids on its chat route".to_owned()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the whitespace that the client has already from the first text.
+    fn skip_trimmed(&mut self, text: &mut String) {
+        let repeated = text.chars().zip(self.trimmed.chars()).take_while(|(new, old)| new == old);
+        let bytes: usize = repeated.map(|(new, _)| new.len_utf8()).sum();
+        text.drain(..bytes);
+        self.trimmed.drain(..if text.is_empty() { bytes } else { self.trimmed.len() });
+    }
+}
+
 /// Turns the engine's events into chunks.
 #[derive(Default)]
 pub(super) struct ParsedChoice {
     number: u32,
-    /// What the client has already.
+    /// The tokens and the text that the client has already.
     generated: Vec<TokenId>,
     sent: SentText,
+    prefill: Option<Prefill>,
+    /// The last tokens, if they have no text. They may be markup, after which no engine's parser could continue, so they are sent with
+    /// the next text.
+    held: Option<TokenChunk>,
     /// The tokens and the bytes of text that the engine has sent.
     tokens: usize,
     bytes: u64,
@@ -33,8 +76,21 @@ pub(super) struct ParsedChoice {
 }
 
 impl ParsedChoice {
-    pub(super) fn new(number: u32, generated: Vec<TokenId>, sent: SentText) -> Self {
-        Self { number, generated, sent, ..Self::default() }
+    pub(super) fn new(number: u32, generated: Vec<TokenId>, sent: &SentText) -> Self {
+        Self { number, generated, sent: SentText { prefix: None, ..*sent }, ..Self::default() }
+    }
+
+    /// Begins after the part of the answer that the engine has in its prompt.
+    pub(super) fn after(self, prefill: Option<Prefill>) -> Self {
+        let Some(Prefill { prefix: AnswerPrefix { tokens, bytes, checksum, .. }, .. }) = prefill else {
+            return self;
+        };
+        Self { tokens: tokens as usize, bytes, checksum: TextChecksum(checksum), prefill, ..self }
+    }
+
+    /// Returns the number of the answer's tokens in the engine's prompt.
+    pub(super) fn prefilled(&self) -> u32 {
+        self.prefill.as_ref().map_or(0, |prefill| prefill.prefix.tokens)
     }
 
     /// Returns the number of tokens that the engine has sent.
@@ -42,10 +98,14 @@ impl ParsedChoice {
         self.tokens
     }
 
-    /// Adds an event. Returns what the client does not have yet.
+    /// Adds an event. Returns what the client does not have yet; an empty chunk while tokens are held back.
     pub(super) fn push(&mut self, mut event: ChatChoice) -> Result<Option<TokenChunk>, EngineError> {
         if let Some(reason) = event.finish()? {
             self.finish = Some((reason, event.stop_reason.as_str().unwrap_or_default().to_owned()));
+        }
+        if let Some(prefill) = &mut self.prefill {
+            prefill.check_prompt(self.usage)?;
+            event.delta.content.iter_mut().for_each(|text| prefill.skip_trimmed(text));
         }
         let deltas = self.deltas(std::mem::take(&mut event.delta));
         let text: String = deltas.iter().map(ChatDelta::text).collect();
@@ -64,7 +124,23 @@ impl ParsedChoice {
         };
         self.compare(&chunk)?;
         let chunk = chunk.after(self.generated.len(), self.sent.bytes).ok_or_else(|| self.differs())?;
-        Ok(Some(chunk).filter(|chunk| !chunk.token_ids.is_empty() || !chunk.text.is_empty()))
+        Ok(self.release(chunk))
+    }
+
+    fn release(&mut self, mut chunk: TokenChunk) -> Option<TokenChunk> {
+        if let Some(held) = self.held.take() {
+            chunk.index = held.index;
+            chunk.token_ids.splice(..0, held.token_ids);
+            chunk.logprobs.splice(..0, held.logprobs);
+        }
+        match (chunk.text.is_empty(), chunk.token_ids.is_empty()) {
+            (true, true) => None,
+            (true, false) if self.finish.is_none() => {
+                let TokenChunk { choice, index, text_offset, .. } = *self.held.insert(chunk);
+                Some(TokenChunk { choice, index, text_offset, ..TokenChunk::default() })
+            }
+            _ => Some(chunk),
+        }
     }
 
     fn compare(&mut self, chunk: &TokenChunk) -> Result<(), EngineError> {
@@ -130,7 +206,8 @@ impl ParsedChoice {
             _ => Vec::new(),
         };
         let deltas = kinds.into_iter().map(Into::into).collect();
-        Ok(ChoiceEnd { choice: self.number, reason: v1::FinishReason::from(reason).into(), stop, deltas })
+        let reason = v1::FinishReason::from(reason).into();
+        Ok(ChoiceEnd { choice: self.number, reason, stop, deltas, other_numerics_from: None })
     }
 }
 
@@ -180,8 +257,9 @@ mod tests {
         let sent = SentText {
             bytes: text.len() as u64,
             checksum: Some(TextChecksum::default().with(text.as_bytes()).0),
+            prefix: None,
         };
-        (ParsedChoice::new(0, (0..tokens).map(TokenId).collect(), sent), text)
+        (ParsedChoice::new(0, (0..tokens).map(TokenId).collect(), &sent), text)
     }
 
     proptest! {
@@ -199,6 +277,41 @@ mod tests {
         for other in ["a\u{e9}Bcde", "a\u{e9}b"] {
             assert!(matches!(run(after(4).0, other, &[2]), Err(EngineError::Differs { .. })), "{other}");
         }
+    }
+
+    fn prefilled(content: &str, prefill: impl FnOnce(AnswerPrefix) -> Prefill) -> ParsedChoice {
+        let (bytes, checksum) = (content.len() as u64, TextChecksum::default().with(content.as_bytes()).0);
+        let prefix = AnswerPrefix { tokens: 1, bytes, checksum, content: content.to_owned() };
+        let sent = SentText { bytes, checksum: Some(checksum), prefix: None };
+        ParsedChoice::new(0, vec![TokenId(9)], &sent).after(Some(prefill(prefix)))
+    }
+
+    #[test]
+    fn whitespace_at_the_end_of_a_prefilled_text_is_not_repeated() {
+        for (rest, expected) in [("\n  b c", "b c"), ("\n\nb", "\nb"), ("b\n", "b\n")] {
+            let chunks = run(prefilled("a\n  ", Prefill::text), rest, &[1]).unwrap();
+            assert_eq!(chunks.iter().map(|chunk| chunk.text.as_str()).collect::<String>(), expected);
+            assert_eq!((chunks[0].index, chunks[0].text_offset), (1, 4));
+        }
+    }
+
+    #[test]
+    fn an_engine_that_ignores_the_prefilled_token_ids_is_refused() {
+        for (reported, is_continued) in [(Some(8), true), (Some(7), false), (None, false)] {
+            let mut choice = prefilled("a", |prefix| Prefill::tokens(prefix, 8));
+            choice.usage.prompt_tokens = reported;
+            assert_eq!(run(choice, "b", &[1]).is_ok(), is_continued);
+        }
+    }
+
+    #[test]
+    fn tokens_without_text_are_sent_with_the_next_text() {
+        let mut choice = ParsedChoice::default();
+        let sent = [("a", 1), ("", 2), ("", 3), ("b", 4)].map(|(text, id)| {
+            let chunk = push(&mut choice, json!({ "delta": { "content": text }, "token_ids": [id] }));
+            chunk.unwrap().map(|chunk| (chunk.index, chunk.token_ids)).unwrap()
+        });
+        assert_eq!(sent, [(0, vec![1]), (1, vec![]), (1, vec![]), (1, vec![2, 3, 4])]);
     }
 
     #[test]

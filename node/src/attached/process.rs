@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::engine_log::EngineLog;
 use super::log_names::LogName;
+use super::start_progress::StartProgress;
 use crate::device::DriverProgram;
 
 /// How often the length of the log is checked.
@@ -37,6 +38,8 @@ pub(super) struct EngineCommand {
 pub(super) struct EngineProcess {
     /// How it has ended.
     ended: watch::Receiver<Option<String>>,
+    guard: Option<i32>,
+    log: PathBuf,
     stop: CancellationToken,
     stopping: Stopping,
 }
@@ -63,7 +66,7 @@ impl EngineProcess {
         // A log that cannot be shortened now is tried again.
         let _ = disk::rotate_log(&log);
         let output = disk::open_for_append(&log)?;
-        let log = EngineLog::begin(log);
+        let run_log = EngineLog::begin(log.clone());
         let child = Command::new(&guard.path)
             .args(&guard.arguments)
             .args(arguments.iter().map(OsString::from))
@@ -78,8 +81,14 @@ impl EngineProcess {
             .process_group(0)
             .spawn()?;
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
-        tokio::spawn(supervise(child, log, held, stop.clone(), reason, stopping.clone()));
-        Ok(Self { ended, stop, stopping })
+        let guard = child.id().and_then(|id| i32::try_from(id).ok());
+        tokio::spawn(supervise(child, run_log, held, stop.clone(), reason, stopping.clone()));
+        Ok(Self { ended, guard, log, stop, stopping })
+    }
+
+    /// Begins to observe the progress of its start.
+    pub(super) fn start_progress(&self) -> StartProgress {
+        StartProgress::new(self.guard, self.log.clone())
     }
 
     /// Returns how the engine has ended; `None` while it runs.

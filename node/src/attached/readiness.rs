@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use helixflow_actors::ShardStatusText;
+use helixflow_control::{StartLimit, StartTimeout};
 use helixflow_env::Disk;
 use helixflow_model::{ModelTask, TokenId};
 use tokio::time::{Instant, sleep, timeout};
@@ -12,11 +13,15 @@ use super::engine::Calls;
 use super::error::{EngineError, LaunchError};
 use super::process::EngineProcess;
 use super::served_model::ExpectedModel;
+use crate::background;
 
 /// How often an engine that is starting is tried.
 const TRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit for the first token, once the engine accepts requests: some compile kernels then.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Samples of an engine's progress within its `start_stall_limit_s`.
+const PROGRESS_SAMPLES: u32 = 10;
 
 /// The startup probe of one engine.
 pub(super) struct StartupProbe<'a> {
@@ -41,13 +46,51 @@ impl StartupProbe<'_> {
         calls: &mut Calls,
         notes: &ShardStatusText,
     ) -> Result<ReadyEngine, LaunchError> {
-        let (name, limit) = (self.model.config.name.clone(), self.model.config.start_limit());
-        let (began, mut last) = (Instant::now(), EngineError::Failed("it has not answered".to_owned()));
-        while began.elapsed() < limit {
+        let mut last = EngineError::Failed("it has not answered".to_owned());
+        let exceeded = tokio::select! {
+            outcome = self.retry(calls, notes, &mut last) => return outcome,
+            exceeded = self.wait_for_timeout() => exceeded,
+        };
+        let (name, last) = (self.model.config.name.clone(), last.to_string());
+        Err(match exceeded {
+            StartLimit::Total(limit) => LaunchError::TimedOut { name, limit, last },
+            StartLimit::Stall(limit) => LaunchError::Stalled { name, limit, last },
+        })
+    }
+
+    /// Follows the engine's progress until its start has taken too long.
+    async fn wait_for_timeout(&self) -> StartLimit {
+        let (config, began) = (self.model.config, Instant::now());
+        let mut timeout = StartTimeout::new(config.start_limit(), config.start_stall_limit());
+        let mut progress = self.process.map(EngineProcess::start_progress);
+        loop {
+            let (deadline, limit) = timeout.deadline();
+            let Some(left) = deadline.checked_sub(began.elapsed()) else { return limit };
+            sleep(left.min(config.start_stall_limit() / PROGRESS_SAMPLES)).await;
+            let Some(mut sampled) = progress.take() else { continue };
+            if let Some((has_progress, sampled)) = background::run(move || (sampled.sample(), sampled)).await
+            {
+                progress = Some(sampled);
+                if has_progress {
+                    timeout.record_progress(began.elapsed());
+                }
+            }
+        }
+    }
+
+    /// Tries the engine until it computes or cannot. `last` gets the error of each attempt.
+    async fn retry(
+        &self,
+        calls: &mut Calls,
+        notes: &ShardStatusText,
+        last: &mut EngineError,
+    ) -> Result<ReadyEngine, LaunchError> {
+        let (name, began) = (self.model.config.name.clone(), Instant::now());
+        loop {
             if let Some(how) = self.process.and_then(EngineProcess::ended) {
                 return Err(LaunchError::Ended { name, how });
             }
-            last = match timeout(FIRST_TOKEN_TIMEOUT, self.attempt(calls)).await {
+            *last = match timeout(FIRST_TOKEN_TIMEOUT, self.attempt(calls)).await {
                 Ok(Ok(ready)) => return Ok(ready),
                 Ok(Err(source @ (EngineError::Refused(_) | EngineError::NotFound(_)))) => {
                     return Err(LaunchError::Unfit { name, source });
@@ -64,7 +107,6 @@ impl StartupProbe<'_> {
             });
             sleep(TRY_INTERVAL).await;
         }
-        Err(LaunchError::TimedOut { name, limit, last: last.to_string() })
     }
 
     /// Reads the key file of an externally managed engine again, since its key may be rotating. Returns whether there was a key.

@@ -1,12 +1,16 @@
-//! Divides a choice into segments with and without the request's JSON schema. Pure.
+//! Divides a choice into segments, each of which is one request to the engine. Pure.
 //!
 //! An engine applies a schema from the first token of a request on. So reasoning and the JSON after it are two requests, and
-//! the prompt of the second ends with the tokens of the first, which the engine still has in its prefix cache.
+//! the prompt of the second ends with the tokens of the first, which the engine still has in its prefix cache. A continuation by prefill
+//! begins a new segment in the same way.
 
-use helixflow_model::TokenId;
-use helixflow_text::{Guidance, SchemaGuide};
+use helixflow_model::{Sampling, TokenId};
+use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
 
-use crate::shard::AttachedOptions;
+use super::bias::with_frequency_penalty;
+use super::error::EngineError;
+use super::schema_check::SchemaCheck;
+use crate::shard::{AttachedOptions, Continuation};
 
 /// The tokens of one choice, and the segment that the engine generates now.
 pub(super) struct Segments {
@@ -15,37 +19,64 @@ pub(super) struct Segments {
     /// The index of the segment's first token.
     start: usize,
     has_schema: bool,
+    /// Set while the node enforces the schema, because the segment begins in the middle of a JSON text.
+    check: Option<SchemaCheck>,
+    /// Whether the penalties of earlier segments are sent as a logit bias.
+    carries_penalties: bool,
 }
 
-/// What follows from a token of the engine.
+/// The consequence of a token of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Continue,
     /// The token is the last one of its segment.
     EndSegment,
-    /// The model does not begin to reason, so the schema should have chosen this token. A new segment replaces it.
+    /// The schema should have chosen this token, or forbids it. A new segment replaces it.
     Discard,
 }
 
 impl Segments {
-    /// Begins after the tokens that the client has.
-    pub(super) fn new(options: &AttachedOptions, earlier: &[TokenId]) -> Self {
+    /// Begins choice `number` after the tokens that the client has.
+    pub(super) fn new(
+        options: &AttachedOptions,
+        number: u32,
+        earlier: &[TokenId],
+        carries_penalties: bool,
+    ) -> Self {
         let guide = options.guide.clone();
         let has_schema = guide.as_ref().map_or(options.json_schema.is_some(), applies);
-        let mut segments = Self { guide, tokens: Vec::new(), start: 0, has_schema };
+        let mut segments =
+            Self { guide, tokens: Vec::new(), start: 0, has_schema, check: None, carries_penalties };
         for token in earlier {
-            if segments.push(*token) == Verdict::Discard {
-                segments.push(*token);
+            if segments.add(*token) == Verdict::Discard {
+                segments.add(*token);
             }
         }
-        if options.extends_prompt {
-            segments.start = earlier.len();
+        let takes_answer = options.chat.as_ref().is_none_or(|chat| chat.takes_raw_answer());
+        if let Some(continuation) = options.continuation.as_ref().filter(|_| takes_answer) {
+            segments.prefill(continuation, number, options.chat.is_some());
         }
         segments
     }
 
+    /// Begins a segment after the tokens so far. A JSON text that the node cannot check is generated again instead.
+    fn prefill(&mut self, continuation: &Continuation, number: u32, is_text: bool) {
+        let Some(tokenizer) = &continuation.tokenizer else { return };
+        if self.has_schema && self.start < self.tokens.len() {
+            let Some(Some(schema)) = continuation.schemas.get(number as usize) else { return };
+            self.check = Some(SchemaCheck::new(schema.boxed_clone(), tokenizer.clone()));
+        }
+        self.start = if is_text { text_tokens(tokenizer, &self.tokens) } else { self.tokens.len() };
+    }
+
+    /// Whether the engine enforces the schema.
     pub(super) const fn has_schema(&self) -> bool {
-        self.has_schema
+        self.has_schema && self.check.is_none()
+    }
+
+    /// Whether the node has seen the end of the JSON text that ends the choice.
+    pub(super) fn is_complete(&self) -> bool {
+        self.check.as_ref().is_some_and(SchemaCheck::is_finished)
     }
 
     /// Returns the tokens that extend the prompt, and those that the engine must generate again.
@@ -53,7 +84,50 @@ impl Segments {
         self.tokens.split_at(self.start)
     }
 
-    pub(super) fn push(&mut self, token: TokenId) -> Verdict {
+    /// Returns the sampling parameters of the segment.
+    pub(super) fn sampling(&self, request: &Sampling) -> Sampling {
+        let (mut sampling, (appended, _)) = (request.clone(), self.tokens());
+        sampling.min_tokens =
+            request.min_tokens.saturating_sub(u32::try_from(appended.len()).unwrap_or(u32::MAX));
+        if let Some(check) = self.check.as_ref().filter(|check| check.is_correcting()) {
+            // The penalty divides logits, so with a large bias it would ban every token that has occurred.
+            (sampling.logit_bias, sampling.repetition_penalty) = (check.correction(), 1.0);
+        } else if self.carries_penalties {
+            sampling.logit_bias = with_frequency_penalty(request, appended);
+        }
+        sampling
+    }
+
+    /// Stops sending penalties as a logit bias, which vLLM refuses with speculative decoding. Returns whether the segment has any.
+    pub(super) fn drop_penalties(&mut self) -> bool {
+        let has_any = self.start > 0 && self.start == self.tokens.len();
+        has_any && std::mem::take(&mut self.carries_penalties)
+    }
+
+    /// Adds a token of the engine.
+    pub(super) fn push(&mut self, token: TokenId) -> Result<Verdict, EngineError> {
+        let Some(check) = &mut self.check else { return Ok(self.add(token)) };
+        // The bias of a correction is for one token.
+        let is_corrected = check.is_correcting();
+        let verdict = match check.push(token)?.then(|| self.add(token)) {
+            None => Verdict::Discard,
+            Some(Verdict::Continue) if !is_corrected && !self.is_complete() => return Ok(Verdict::Continue),
+            Some(_) => Verdict::EndSegment,
+        };
+        self.start = self.tokens.len();
+        Ok(verdict)
+    }
+
+    /// Judges the engine's end of the answer, with one of these tokens.
+    pub(super) fn end(&mut self, ends: &[TokenId]) -> Result<Verdict, EngineError> {
+        if self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
+            return Ok(Verdict::Continue);
+        }
+        self.start = self.tokens.len();
+        Ok(Verdict::Discard)
+    }
+
+    fn add(&mut self, token: TokenId) -> Verdict {
         let (verdict, has_schema) = match &mut self.guide {
             Some(guide) if !self.has_schema && guide.constrains(token) => (Verdict::Discard, true),
             Some(guide) => {
@@ -66,11 +140,30 @@ impl Segments {
         if std::mem::replace(&mut self.has_schema, has_schema) == has_schema {
             return Verdict::Continue;
         }
-        self.start = self.tokens.len();
+        (self.start, self.check) = (self.tokens.len(), None);
         verdict
     }
 }
 
 fn applies(guide: &SchemaGuide) -> bool {
     guide.guidance() == Guidance::Schema
+}
+
+/// Returns the text of an answer with the names of its control tokens, up to its last complete character.
+pub(super) fn raw_text(tokenizer: &Tokenizer, tokens: &[TokenId]) -> String {
+    let piece = |token: &TokenId| match tokenizer.token_bytes(*token).unwrap_or_default() {
+        [] => tokenizer.text(*token).unwrap_or_default().as_bytes(),
+        bytes => bytes,
+    };
+    let bytes: Vec<u8> = tokens.iter().flat_map(piece).copied().collect();
+    bytes.utf8_chunks().map(|chunk| chunk.valid()).collect()
+}
+
+/// Returns the number of tokens that can be prefilled as text. Templates trim whitespace at its end, and it has whole characters.
+fn text_tokens(tokenizer: &Tokenizer, tokens: &[TokenId]) -> usize {
+    let ends_well = |token: &TokenId| {
+        let bytes = tokenizer.token_bytes(*token).unwrap_or_default();
+        str::from_utf8(bytes).is_ok_and(|text| !text.ends_with(char::is_whitespace))
+    };
+    tokens.iter().rposition(ends_well).map_or(0, |last| last + 1)
 }

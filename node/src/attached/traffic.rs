@@ -1,18 +1,26 @@
 //! Load tracking for an attached engine: the node counts sequences and tokens, since all requests pass through it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
 use helixflow_model::{FairLimit, FairPermit, LoadReport};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::error::EngineError;
 
 /// Sequences that may wait by default, for each one that can be computed at a time.
 const WAITING: u32 = 4;
 
 /// Engines tell the used share of their KV cache, not its size. So it counts as this many pages.
 const KV_PARTS: u32 = 1000;
+
+/// A request that arrives this long after an engine's last progress is not the cause of its stall.
+const STALL_ONSET: Duration = Duration::from_secs(1);
 
 /// The sequences and tokens of one engine.
 pub(super) struct Traffic {
@@ -22,19 +30,27 @@ pub(super) struct Traffic {
     limit: u32,
     places: FairLimit<CacheSalt>,
     state: Mutex<State>,
+    stopped: CancellationToken,
 }
 
 struct State {
     open: u32,
-    /// The number of requests without a first token.
-    prefilling: u32,
+    /// The arrival of each request without a first token, by serial number.
+    prefilling: BTreeMap<u64, Instant>,
+    requests: u64,
     tokens: u64,
+    /// The number of signs that a prefill advances.
+    prefill_steps: u64,
+    last_prefill_step: Instant,
+    has_stalled: bool,
+    /// The serial number of the request on which the engine has stalled.
+    stalled_on: Option<u64>,
     rate: TokenRate,
     /// The last token, or the first request after a time without any.
     last: Instant,
     is_draining: bool,
-    /// The free share of the KV cache in thousandths; `None` if the engine does not tell.
-    kv_free: Option<u32>,
+    /// The used share of the KV cache; `None` if the engine does not report it.
+    kv_usage: Option<f64>,
 }
 
 /// Why a request is not let in.
@@ -53,22 +69,36 @@ pub(super) struct OpenSequences {
     _places: Option<FairPermit<CacheSalt>>,
 }
 
-/// A request that has no token yet. It is dropped with the first one.
-pub(super) struct PendingPrompt<'a>(&'a Traffic);
+/// A request's place in the prefill backlog, which it leaves with its first token.
+pub(super) struct PendingPrompt<'a> {
+    traffic: &'a Traffic,
+    serial: u64,
+}
 
 impl Traffic {
     pub(super) fn new(sequences: u32, queue_length: Option<u32>) -> Self {
         let limit = sequences.saturating_add(queue_length.unwrap_or(sequences.saturating_mul(WAITING)));
         let state = State {
             open: 0,
-            prefilling: 0,
+            prefilling: BTreeMap::new(),
+            requests: 0,
             tokens: 0,
+            prefill_steps: 0,
+            last_prefill_step: Instant::now(),
+            has_stalled: false,
+            stalled_on: None,
             rate: TokenRate::default(),
             last: Instant::now(),
             is_draining: false,
-            kv_free: None,
+            kv_usage: None,
         };
-        Self { sequences, limit, places: FairLimit::new(limit as usize), state: Mutex::new(state) }
+        Self {
+            sequences,
+            limit,
+            places: FairLimit::new(limit as usize),
+            state: Mutex::new(state),
+            stopped: CancellationToken::new(),
+        }
     }
 
     /// Lets a request with this many sequences in. A health check, which has no tenant, always is.
@@ -94,8 +124,17 @@ impl Traffic {
 
     /// Counts a request in the prefill backlog.
     pub(super) fn begin_prefill(&self) -> PendingPrompt<'_> {
-        self.state.lock().prefilling += 1;
-        PendingPrompt(self)
+        let mut state = self.state.lock();
+        let serial = state.requests;
+        state.requests += 1;
+        state.prefilling.insert(serial, Instant::now());
+        PendingPrompt { traffic: self, serial }
+    }
+
+    /// Counts a sign that the engine has computed a further part of a prompt.
+    pub(super) fn count_prefill_step(&self) {
+        let mut state = self.state.lock();
+        (state.prefill_steps, state.last_prefill_step) = (state.prefill_steps + 1, Instant::now());
     }
 
     /// Counts a generated token.
@@ -107,10 +146,27 @@ impl Traffic {
         (state.last, state.tokens) = (now, state.tokens + 1);
     }
 
-    /// Records which share of the KV cache is in use.
+    /// Records which share of the KV cache is in use. It grows during a long prefill, which generates no token.
     pub(super) fn set_kv_usage(&self, share: Option<f64>) {
-        let free = share.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(KV_PARTS)) as u32);
-        self.state.lock().kv_free = free;
+        let before = std::mem::replace(&mut self.state.lock().kv_usage, share);
+        if before.zip(share).is_some_and(|(before, now)| now > before) {
+            self.count_prefill_step();
+        }
+    }
+
+    /// Ends all requests because the engine has stalled. Engines compute prompts in the order of their arrival, so the oldest one that
+    /// waited at the last progress is blamed.
+    pub(super) fn record_stall(&self) {
+        let mut state = self.state.lock();
+        let onset = state.last.max(state.last_prefill_step) + STALL_ONSET;
+        let oldest = state.prefilling.first_key_value().filter(|(_, arrival)| **arrival <= onset);
+        (state.stalled_on, state.has_stalled) = (oldest.map(|(serial, _)| *serial), true);
+        self.stop();
+    }
+
+    /// Ends all requests. An externally managed engine would otherwise keep them.
+    pub(super) fn stop(&self) {
+        self.stopped.cancel();
     }
 
     /// Lets no more requests in.
@@ -119,23 +175,25 @@ impl Traffic {
     }
 
     pub(super) fn progress(&self) -> EngineProgress {
-        let tokens = self.state.lock().tokens;
-        EngineProgress { steps: tokens, tokens }
+        let state = self.state.lock();
+        EngineProgress { steps: state.tokens + state.prefill_steps, tokens: state.tokens }
     }
 
     pub(super) fn load(&self) -> LoadReport {
         let state = self.state.lock();
         let active = state.open.min(self.sequences);
+        let kv_free =
+            state.kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(KV_PARTS)) as u32);
         LoadReport {
             queued: state.open - active,
             active,
             sequences: self.sequences,
             // A lower bound of one token for each prompt. Engines do not report how much of a prompt is cached, and its whole
             // length would steer requests away from the replica that has their prefix.
-            prefill_backlog: state.prefilling,
+            prefill_backlog: u32::try_from(state.prefilling.len()).unwrap_or(u32::MAX),
             millitokens_per_second: state.rate.millitokens_per_second(),
-            kv_pages_free: state.kv_free.unwrap_or_default(),
-            kv_pages_total: state.kv_free.map_or(0, |_| KV_PARTS),
+            kv_pages_free: kv_free.unwrap_or_default(),
+            kv_pages_total: kv_free.map_or(0, |_| KV_PARTS),
             ..LoadReport::default()
         }
     }
@@ -147,15 +205,60 @@ impl Drop for OpenSequences {
     }
 }
 
+impl PendingPrompt<'_> {
+    /// Leaves the backlog.
+    pub(super) fn end(&self) {
+        self.traffic.state.lock().prefilling.remove(&self.serial);
+    }
+
+    /// Waits until the engine's requests are ended, and returns the error of this one.
+    pub(super) async fn stopped(&self) -> EngineError {
+        self.traffic.stopped.cancelled().await;
+        let state = self.traffic.state.lock();
+        match (state.has_stalled, state.stalled_on == Some(self.serial)) {
+            (true, true) => EngineError::CausedStall,
+            (true, false) => EngineError::Stalled,
+            (false, _) => EngineError::Failed("the engine has stopped; send the request again".to_owned()),
+        }
+    }
+}
+
 impl Drop for PendingPrompt<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().prefilling -= 1;
+        self.end();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_growing_kv_cache_is_progress() {
+        let traffic = Traffic::new(1, None);
+        let steps = [Some(0.5), Some(0.5), Some(0.5001), None, Some(0.2), Some(0.1)].map(|usage| {
+            traffic.set_kv_usage(usage);
+            traffic.progress().steps
+        });
+        assert_eq!(steps, [0, 0, 1, 1, 1, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_is_blamed_on_the_oldest_prompt_that_waited_when_it_began() {
+        for (delay, error) in
+            [(Duration::ZERO, EngineError::CausedStall), (STALL_ONSET * 2, EngineError::Stalled)]
+        {
+            let traffic = Traffic::new(4, None);
+            let decoding = traffic.begin_prefill();
+            decoding.end();
+            traffic.count_token();
+            tokio::time::sleep(delay).await;
+            let [oldest, queued] = [(); 2].map(|()| traffic.begin_prefill());
+            traffic.record_stall();
+            let errors = [decoding.stopped().await, oldest.stopped().await, queued.stopped().await];
+            assert_eq!(errors, [EngineError::Stalled, error, EngineError::Stalled]);
+        }
+    }
 
     #[test]
     fn sequences_are_counted_until_they_end_and_no_more_are_let_in_than_may_wait() {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use helixflow_actors::{GpuLease, GpuLeases, ShardError, ShardStatusText};
 use helixflow_engine::Throttle;
@@ -54,6 +55,11 @@ impl DeviceAllocator {
             is_partitioned: false,
         };
         Self { gpus: gpus.into_iter().map(idle).collect(), ..Self::default() }
+    }
+
+    /// Lets a replica wait for GPUs whose previous replica drains for this long.
+    pub(crate) fn with_drain_timeout(self, drain_timeout: Duration) -> Self {
+        Self { leases: GpuLeases::new(drain_timeout), ..self }
     }
 
     /// Records that a GPU is partitioned.

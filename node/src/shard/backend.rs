@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::continuation::Continuation;
 use super::engine_chat::EngineChat;
 use crate::attached::AttachedEngine;
 
@@ -39,15 +40,17 @@ pub(crate) trait RequestSink: Sink {
     }
 }
 
-/// What only attached engines need to know of a request.
+/// The options of a request that only attached engines need.
 #[derive(Default)]
 pub(crate) struct AttachedOptions {
-    /// What the answers must match.
+    /// The schema that the answers must match.
     pub(crate) json_schema: Option<Value>,
     /// Where the schema applies; to the whole answer if there is none.
     pub(crate) guide: Option<SchemaGuide>,
-    /// Whether the tokens of a continuation become a part of the prompt, instead of being generated again and compared.
-    pub(crate) extends_prompt: bool,
+    /// Whether the engine gets the request's seed.
+    pub(crate) is_seeded: bool,
+    /// Set if the answer so far is prefilled, instead of being generated again and compared.
+    pub(crate) continuation: Option<Continuation>,
     /// The chat that the engine renders, in place of the request's prompt.
     pub(crate) chat: Option<EngineChat>,
     /// For a continuation of an answer that the engine parses: the text that each choice has sent.
@@ -113,6 +116,9 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns how long a health check may wait for tokens, of whatever request.
     fn stall_limit(&self) -> Duration;
+
+    /// Records that a health check has found no progress, before the backend is shut down.
+    fn record_stall(&self) {}
 
     /// Refuses further requests and lets the others finish.
     fn drain(&self);

@@ -9,6 +9,7 @@ use helixflow_text::{
     AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
     RenderOptions, RenderTime, SchemaScope,
 };
+use serde_json::Value;
 use tonic::Status;
 
 use super::engine_chat::{MarkedChat, MarkedImages};
@@ -17,6 +18,8 @@ use super::prompt::{EncodedPrompt, Tokenize};
 use super::renderer::{self, ChatRoute};
 
 const MILLIS_PER_SECOND: i64 = 1000;
+/// Marker for the end of a message's content. It does not survive a template that escapes or quotes the content.
+const CONTENT_END: &str = "<\"helixflow\ncontent end\">";
 
 /// A chat as the gateway sends it. A stream that began on a node of an earlier release keeps one of the last two forms.
 pub(crate) enum ChatForm {
@@ -30,6 +33,8 @@ pub(crate) struct Chat {
     pub(crate) form: ChatForm,
     pub(crate) render_time_unix_ms: i64,
     pub(crate) schema: SchemaScope,
+    /// Whether an answer is continued by prefill.
+    pub(crate) is_continued: bool,
 }
 
 impl Chat {
@@ -57,7 +62,9 @@ impl Chat {
                 let chat = TypedChat { options: options(&input, time)?, input: *input, schema };
                 return match renderer {
                     ChatRenderer::Node => chat.render(template(model)?, tokenize),
-                    ChatRenderer::EnginePrompt => chat.for_engine_prompt(template(model)?, tokenize),
+                    ChatRenderer::EnginePrompt => {
+                        chat.for_engine_prompt(template(model)?, tokenize, self.is_continued)
+                    }
                     ChatRenderer::Engine => chat.for_engine(),
                 };
             }
@@ -94,6 +101,7 @@ impl TypedChat {
         mut self,
         template: &ChatTemplate,
         tokenize: Tokenize<'_>,
+        is_continued: bool,
     ) -> Result<EncodedPrompt, Status> {
         // A schema can begin after the reasoning or inside a call only with a second request, whose prompt would be token ids.
         if self.schema == SchemaScope::Answer {
@@ -113,8 +121,10 @@ impl TypedChat {
             answer.opening = Opening::AfterReasoning;
         }
         let estimate = u32::try_from(tokens.len() + image_tokens).unwrap_or(u32::MAX);
+        let prompt_end = is_continued.then(|| prompt_end(template, &conversation, &self.options)).flatten();
         let chat = MarkedChat { input: &self.input, conversation, images, variables };
-        let chat = chat.into_request(ChatRenderer::EnginePrompt, self.schema, estimate)?;
+        let mut chat = chat.into_request(ChatRenderer::EnginePrompt, self.schema, estimate)?;
+        chat.prompt_end = prompt_end;
         Ok(EncodedPrompt { tokens, answer: Some(answer), engine_chat: Some(chat) })
     }
 
@@ -141,6 +151,23 @@ impl TypedChat {
             schema: self.schema,
         }))
     }
+}
+
+/// Returns the text that follows the content of the last message in the prompt. There is none if the template may change that content.
+fn prompt_end(
+    template: &ChatTemplate,
+    conversation: &Conversation,
+    options: &RenderOptions,
+) -> Option<String> {
+    let mut messages = conversation.messages.clone();
+    // Templates search an earlier answer for reasoning.
+    let last = messages
+        .last_mut()
+        .filter(|last| last.role != "assistant" || options.ending == Ending::ContinueLast)?;
+    let Value::String(content) = last.members.get_mut("content")? else { return None };
+    content.push_str(CONTENT_END);
+    let (prompt, _) = template.render_like_engine(&messages, &conversation.tools, options).ok()?;
+    prompt.text().rsplit_once(CONTENT_END).map(|(_, end)| end.to_owned())
 }
 
 fn template(model: &ModelInput) -> Result<&ChatTemplate, Status> {

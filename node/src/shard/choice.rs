@@ -117,6 +117,7 @@ impl Choice {
             reason: v1::FinishReason::from(reason).into(),
             stop: stop.unwrap_or_default(),
             deltas: deltas.into_iter().map(delta_to_proto).collect(),
+            other_numerics_from: None,
         };
         rest.into_iter().chain([response(Event::ChoiceEnd(end))])
     }

@@ -23,6 +23,7 @@ use tonic::Status;
 
 use super::backend::{AttachedOptions, Backend, wrong_task};
 use super::choice::Choice;
+use super::continuation::Continuation;
 use super::embedding::{self, EmbeddingStream};
 use super::embedding_input::EmbeddingInput;
 use super::engine_chat::EngineChat;
@@ -63,13 +64,17 @@ pub(crate) struct ValidatedRequest {
     pub(crate) prompt: EncodedPrompt,
     pub(crate) generated: Vec<Vec<TokenId>>,
     pub(crate) sent_text: Vec<v1::SentText>,
-    pub(crate) extends_prompt: bool,
+    /// Whether an attached engine prefills the generated tokens.
+    pub(crate) any_numerics: bool,
+    pub(crate) ended_choices: Vec<u32>,
     pub(crate) sampling: Sampling,
     /// The parameters that the client has left to the model.
     pub(crate) unset_sampling: v1::UnsetSampling,
-    /// What the text of each choice must match; any text if there is none.
+    /// The schema that the text of each choice must match; any text if there is none.
     pub(crate) json_schema: Option<Value>,
     pub(crate) seed: u64,
+    /// Whether an attached engine gets the seed.
+    pub(crate) is_seeded: bool,
     pub(crate) tenant: TenantId,
     pub(crate) priority: Priority,
     pub(crate) deadline: Option<Instant>,
@@ -204,16 +209,9 @@ impl EngineShard {
         let guide = self.guide(&mut request)?;
         let constraints = self.constraints(&request, guide.clone()).await?;
         let choices = self.choices(&request)?;
-        let ValidatedRequest {
-            prompt,
-            generated,
-            sent_text,
-            sampling,
-            seed,
-            json_schema,
-            extends_prompt,
-            ..
-        } = request;
+        let continuation = self.continuation(&request, guide.as_ref()).await?;
+        let ValidatedRequest { prompt, generated, sent_text, sampling, seed, json_schema, is_seeded, .. } =
+            request;
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
         let overflowed = Arc::new(AtomicBool::new(false));
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
@@ -229,11 +227,11 @@ impl EngineShard {
         };
         let (chat, accepted) = (prompt.engine_chat, CancellationToken::new());
         let verdict_timeout = chat.as_ref().map(EngineChat::verdict_timeout);
-        let extends_prompt = extends_prompt && chat.is_none();
         let options = AttachedOptions {
             json_schema,
             guide,
-            extends_prompt,
+            is_seeded,
+            continuation,
             chat,
             sent_text,
             accepted: accepted.clone(),
@@ -245,6 +243,19 @@ impl EngineShard {
             Some(limit) => stream.wait_until_accepted(&accepted, limit).await,
             None => Ok(stream),
         }
+    }
+
+    /// Returns the state from which an attached engine continues by prefill, if the request asks for that.
+    async fn continuation(
+        &self,
+        request: &ValidatedRequest,
+        guide: Option<&SchemaGuide>,
+    ) -> Result<Option<Continuation>, Status> {
+        if !request.any_numerics || self.engine.as_attached().is_none() {
+            return Ok(None);
+        }
+        let text = self.text().ok().filter(|_| !request.prompt.is_parsed_by_engine());
+        Continuation::new(request, text, guide, cache_salt(&request.tenant)).await.map(Some)
     }
 
     /// Returns where the request's schema applies. An engine that renders the chat applies it to the whole answer, or not at all.
@@ -300,7 +311,7 @@ impl EngineShard {
 
     fn choices(&self, request: &ValidatedRequest) -> Result<Vec<Choice>, Status> {
         let ValidatedRequest { sampling, prompt, generated, .. } = request;
-        if prompt.engine_chat.as_ref().is_some_and(|chat| chat.renderer == v1::ChatRenderer::Engine) {
+        if prompt.is_parsed_by_engine() {
             return Ok(Vec::new());
         }
         let tokenizer = &self.text()?.tokenizer;
@@ -338,6 +349,7 @@ impl EngineShard {
             is_parsed_by_node: answer.is_some() || chat.is_some(),
             renderer: chat.as_ref().map(|chat| chat.renderer).unwrap_or_default().into(),
             knows_penalties: true,
+            is_attached: self.engine.as_attached().is_some(),
         }
     }
 }

@@ -111,7 +111,10 @@ async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<
         Ok(Some(Ok(()))) => Ok(()),
         Ok(Some(Err(status))) => Err(ProbeError::Failed(status.message().to_owned())),
         Ok(None) => Err(ProbeError::Dropped),
-        Err(_) => Err(ProbeError::Stalled(limit)),
+        Err(_) => {
+            engine.record_stall();
+            Err(ProbeError::Stalled(limit))
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::ShardError;
@@ -11,10 +12,15 @@ use helixflow_model::GpuId;
 use helixflow_proto::error::{Reason, status};
 use helixflow_proto::v1::LayerBatch;
 use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::layer_batch::{decode, encode_floats};
 use crate::device::DeviceAllocation;
+
+/// Time without a batch after which the replica has no requests. The first stage keeps its stream open unless it stops too, and sends
+/// a health probe every ten seconds.
+const IDLE_TIME: Duration = Duration::from_secs(8);
 
 /// A worker with the shard's layers, for one stream of batches at a time.
 pub(crate) struct LayerShard {
@@ -110,8 +116,12 @@ impl LayerShard {
 
     /// Waits until the node with the first layers has ended its stream, which it does after its last request.
     pub(super) async fn wait_until_idle(&self) {
-        // The sender is this shard's own, so it cannot be gone.
-        let _ = self.streams.subscribe().wait_for(|streams| streams.open == 0).await;
+        let (mut streams, mut batches) = (self.streams.subscribe(), self.notifier.subscribe());
+        let pause = async { while timeout(IDLE_TIME, batches.changed()).await.is_ok() {} };
+        tokio::select! {
+            _ = streams.wait_for(|streams| streams.open == 0) => {}
+            () = pause => {}
+        }
     }
 }
 

@@ -28,6 +28,7 @@
 mod backend;
 mod chat;
 mod choice;
+mod continuation;
 mod default_sampling;
 mod embedder;
 mod embedding;
@@ -58,6 +59,7 @@ pub(crate) use backend::{
     AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, refusal_status, text_status,
     wrong_task,
 };
+pub(crate) use continuation::Continuation;
 pub(crate) use embedding::EmbeddingStream;
 pub(crate) use embedding_input::{EmbeddingInput, RerankTexts};
 pub(crate) use engine_chat::EngineChat;

@@ -44,6 +44,12 @@ pub(crate) struct EncodedPrompt {
     pub(crate) engine_chat: Option<EngineChat>,
 }
 
+impl EncodedPrompt {
+    pub(super) fn is_parsed_by_engine(&self) -> bool {
+        self.engine_chat.as_ref().is_some_and(|chat| chat.renderer == v1::ChatRenderer::Engine)
+    }
+}
+
 impl From<Vec<TokenId>> for EncodedPrompt {
     fn from(tokens: Vec<TokenId>) -> Self {
         Self { tokens, answer: None, engine_chat: None }
@@ -74,7 +80,8 @@ impl Prompt {
             (false, true) => SchemaScope::Calls,
             (false, false) => SchemaScope::Answer,
         };
-        Ok(Self::Chat(Chat { form, render_time_unix_ms: request.render_time_unix_ms, schema }))
+        let (render_time_unix_ms, is_continued) = (request.render_time_unix_ms, request.any_numerics);
+        Ok(Self::Chat(Chat { form, render_time_unix_ms, schema, is_continued }))
     }
 
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
@@ -137,9 +144,12 @@ impl From<v1::ShardTokenizeRequest> for Prompt {
         let v1::ShardTokenizeRequest { text, parse_special, add_special, render_time_unix_ms, .. } = request;
         let schema = if request.has_answer_schema { SchemaScope::Answer } else { SchemaScope::Nothing };
         match (request.chat_input, request.tokens) {
-            (Some(input), _) => {
-                Self::Chat(Chat { form: ChatForm::Input(Box::new(input)), render_time_unix_ms, schema })
-            }
+            (Some(input), _) => Self::Chat(Chat {
+                form: ChatForm::Input(Box::new(input)),
+                render_time_unix_ms,
+                schema,
+                is_continued: false,
+            }),
             (None, Some(tokens)) => tokens.into(),
             (None, None) => Self::Text(text, EncodeOptions { parse_special, add_special }),
         }

@@ -1,6 +1,7 @@
 //! Structured output: constrains decoding to a JSON schema by telling the engine which tokens may come next.
 //!
-//! The JSON is compact: whitespace between its elements is not allowed, because small models would generate it endlessly.
+//! The JSON of the built-in engine is compact: whitespace between its elements is not allowed, because small models would generate it
+//! endlessly.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,6 +54,13 @@ static COMPILER: LazyLock<SlowWork> = LazyLock::new(|| {
 #[derive(Default)]
 pub(super) struct SchemaCompiler(OnceLock<Result<ParserFactory, String>>);
 
+/// The whitespace that may stand between the elements of a JSON text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Whitespace {
+    None,
+    Any,
+}
+
 /// Reads the schema of a request; `None` if it has none.
 pub(crate) fn read_schema(text: &str) -> Result<Option<Value>, Status> {
     let bytes = text.len();
@@ -79,6 +87,47 @@ pub(super) async fn constraints(
     choices: u32,
     tenant: CacheSalt,
 ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
+    check_depth(schema)?;
+    let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
+    generated.resize(choices as usize, Vec::new());
+    let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
+        let mut start: Box<dyn TokenConstraint> =
+            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema, Whitespace::None)?));
+        if let Some(guide) = guide {
+            start = Box::new(GuidedConstraint::new(guide, start, &text.tokenizer));
+        }
+        generated.iter().map(|tokens| after(start.clone(), tokens)).collect()
+    });
+    compiled.await?
+}
+
+/// Returns the state of a schema after each of these beginnings of a JSON text from an attached engine. There is none for an empty one,
+/// and none if the engine's grammar allows more than this library's, such as another order of the properties.
+pub(super) async fn states_after(
+    text: &Arc<ModelText>,
+    schema: &Value,
+    beginnings: Vec<Vec<TokenId>>,
+    tenant: CacheSalt,
+) -> Result<Vec<Option<Box<dyn TokenConstraint>>>, Status> {
+    if beginnings.iter().all(Vec::is_empty) || check_depth(schema).is_err() {
+        return Ok(Vec::new());
+    }
+    let (text, schema) = (Arc::clone(text), schema.clone());
+    let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
+        let start = text.schemas.compile(&text.tokenizer, schema, Whitespace::Any).ok().map(JsonConstraint);
+        let state = |tokens: &Vec<TokenId>| {
+            after(start.as_ref().filter(|_| !tokens.is_empty())?.boxed_clone(), tokens).ok()
+        };
+        beginnings.iter().map(state).collect()
+    });
+    compiled.await
+}
+
+fn queued_bytes(schema: &Value) -> usize {
+    schema.to_string().len().max(MIN_QUEUED_BYTES)
+}
+
+fn check_depth(schema: &Value) -> Result<(), Status> {
     let mut depths = BTreeMap::new();
     find_references(schema, 0, &mut depths);
     // Each target is entered once, so no chain is deeper than all references in a row.
@@ -88,17 +137,7 @@ pub(super) async fn constraints(
             depths.len()
         )));
     }
-    let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
-    generated.resize(choices as usize, Vec::new());
-    let compiled = COMPILER.run(tenant, schema.to_string().len().max(MIN_QUEUED_BYTES), move |_| {
-        let mut start: Box<dyn TokenConstraint> =
-            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema)?));
-        if let Some(guide) = guide {
-            start = Box::new(GuidedConstraint::new(guide, start, &text.tokenizer));
-        }
-        generated.iter().map(|tokens| after(start.clone(), tokens)).collect()
-    });
-    compiled.await?
+    Ok(())
 }
 
 /// Records the greatest depth at which each target is referred to.
@@ -126,11 +165,19 @@ fn not_compiled(reason: &str) -> Status {
 }
 
 impl SchemaCompiler {
-    fn compile(&self, tokenizer: &Tokenizer, mut schema: Value) -> Result<Matcher, Status> {
+    fn compile(
+        &self,
+        tokenizer: &Tokenizer,
+        mut schema: Value,
+        whitespace: Whitespace,
+    ) -> Result<Matcher, Status> {
         let factory = self.0.get_or_init(|| parser_factory(tokenizer)).as_ref();
         let factory = factory.map_err(|error| refusal(format!("does not work with this model: {error}")))?;
-        JsonCompileOptions { whitespace_flexible: false, ..JsonCompileOptions::default() }
-            .apply_to(&mut schema);
+        JsonCompileOptions {
+            whitespace_flexible: whitespace == Whitespace::Any,
+            ..JsonCompileOptions::default()
+        }
+        .apply_to(&mut schema);
         let parser = factory.create_parser(TopLevelGrammar::from_json_schema(schema));
         let parser = parser.map_err(|error| not_compiled(&reason(&error)))?;
         let mut matcher = Matcher::new(Ok(parser));
@@ -181,6 +228,10 @@ fn after(
 ) -> Result<Box<dyn TokenConstraint>, Status> {
     let lost = |error: ConstraintFailure| status(Reason::CannotResume, error.to_string());
     for (index, token) in tokens.iter().enumerate() {
+        // The grammar of llama.cpp allows whitespace after the JSON text.
+        if state.is_finished() {
+            break;
+        }
         state.push(*token).map_err(lost)?;
         if index % TOKENS_BETWEEN_LOOKS == TOKENS_BETWEEN_LOOKS - 1 {
             state.allowed().map_err(lost)?;

@@ -37,7 +37,7 @@ async fn a_stream_has_a_start_tokens_with_their_text_and_an_end() {
     }
     assert_eq!(response.ends.len(), 1);
     assert_eq!(response.ends[0].reason(), v1::FinishReason::Length);
-    let usage = v1::Usage { prompt_tokens: 4, cached_tokens: 0, generated_tokens: 40, replayed_tokens: 0 };
+    let usage = v1::Usage { prompt_tokens: 4, generated_tokens: 40, ..v1::Usage::default() };
     assert_eq!(response.usage, usage);
 }
 

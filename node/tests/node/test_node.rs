@@ -124,6 +124,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         engine_user: None,
         queue_length: None,
+        drain_timeout_s: 10,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

@@ -25,7 +25,7 @@ pub struct ClientOptions {
 pub struct Client {
     coordinators: Coordinators,
     options: ClientOptions,
-    pub(crate) any_numerics: bool,
+    pub(crate) any_numerics: Option<bool>,
     /// The value of the header `authorization`.
     authorization: Option<MetadataValue<Ascii>>,
     env: Env,
@@ -39,14 +39,21 @@ impl Client {
             return Err(ClientError::NoEndpoint);
         }
         let (coordinators, env) = (Coordinators::new(&env.network, addresses)?, env.clone());
-        Ok(Self { coordinators, options, any_numerics: false, authorization: None, env })
+        Ok(Self { coordinators, options, any_numerics: None, authorization: None, env })
     }
 
-    /// Lets a stream that loses its replica go on with other tokens than that one would have computed, if no other replica computes the
-    /// same. Without this it ends.
+    /// Lets a stream that loses its replica continue with other tokens than that one would have computed. Streams on attached
+    /// engines need this to survive a loss reliably.
     #[must_use]
     pub const fn with_any_numerics(mut self) -> Self {
-        self.any_numerics = true;
+        self.any_numerics = Some(true);
+        self
+    }
+
+    /// Ends a stream that no replica can continue exactly. That is the default, unless the model's deployment sets `any_numerics`.
+    #[must_use]
+    pub const fn with_strict_replay(mut self) -> Self {
+        self.any_numerics = Some(false);
         self
     }
 
@@ -96,8 +103,9 @@ impl Client {
             if count > 1 {
                 request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
             }
-            if self.any_numerics {
-                request.metadata_mut().insert(ANY_NUMERICS, MetadataValue::from_static("true"));
+            if let Some(is_allowed) = self.any_numerics {
+                let value = MetadataValue::from_static(if is_allowed { "true" } else { "false" });
+                request.metadata_mut().insert(ANY_NUMERICS, value);
             }
             if let Some(authorization) = &self.authorization {
                 request.metadata_mut().insert("authorization", authorization.clone());

@@ -1,7 +1,5 @@
 //! A resumable token stream, which fails over to another coordinator when its coordinator is lost.
 
-use std::collections::BTreeSet;
-
 use helixflow_proto::context::{CallContext, OTHER_NUMERICS_FROM};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
@@ -32,7 +30,6 @@ pub struct TokenStream {
     request: Begun,
     start: Option<StreamStart>,
     choices: Vec<ReceivedChoice>,
-    ended: BTreeSet<u32>,
     /// Breaks since the last event.
     breaks: u32,
     other_numerics_from: Option<u32>,
@@ -57,8 +54,7 @@ impl TokenStream {
             context,
             request,
             start: None,
-            choices: vec![ReceivedChoice::default(); choices as usize],
-            ended: BTreeSet::new(),
+            choices: vec![ReceivedChoice { has_ended: Some(false), ..Default::default() }; choices as usize],
             breaks: 0,
             other_numerics_from: None,
         })
@@ -72,7 +68,7 @@ impl TokenStream {
                     if !self.record(&event) {
                         continue;
                     }
-                    if self.complete && self.client.any_numerics {
+                    if self.complete && self.client.any_numerics == Some(true) {
                         self.read_trailers().await;
                     }
                     return Ok(Some(event));
@@ -101,16 +97,17 @@ impl TokenStream {
         &self.endpoint
     }
 
-    /// Returns, once the stream is complete, after how many tokens a replica of another numerics class has gone on with it. That happens only
-    /// after [`Client::with_any_numerics`].
+    /// Returns the number of tokens before another replica continued the stream inexactly, once the stream is complete. That needs
+    /// [`Client::with_any_numerics`], or `any_numerics` in the model's deployment.
     pub const fn other_numerics_from(&self) -> Option<u32> {
         self.other_numerics_from
     }
 
+    /// A coordinator of an earlier release reports an inexact continuation only there.
     async fn read_trailers(&mut self) {
         let trailers = self.messages.trailers().await.ok().flatten().unwrap_or_default();
         let tokens = trailers.get(OTHER_NUMERICS_FROM);
-        self.other_numerics_from = tokens.and_then(|tokens| tokens.to_str().ok()?.parse().ok());
+        self.other_numerics_from = self.other_numerics_from.or_else(|| tokens?.to_str().ok()?.parse().ok());
     }
 
     /// Records an event. Returns false for one that an earlier coordinator has sent.
@@ -130,9 +127,16 @@ impl TokenStream {
                     choice.tag.clone_from(tag);
                 }
             }
-            Event::ChoiceEnd(end) if !self.ended.insert(end.choice) => return false,
-            Event::ChoiceEnd(_) => {}
-            Event::End(_) => self.complete = true,
+            Event::ChoiceEnd(end) => {
+                let choice = self.choices.get_mut(end.choice as usize);
+                if choice.and_then(|choice| choice.has_ended.replace(true)) == Some(true) {
+                    return false;
+                }
+            }
+            Event::End(end) => {
+                self.complete = true;
+                self.other_numerics_from = end.usage.and_then(|usage| usage.other_numerics_from);
+            }
         }
         self.breaks = 0;
         true

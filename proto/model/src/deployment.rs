@@ -33,6 +33,9 @@ pub struct DeploymentSpec {
     pub priority: i32,
     /// For how many seconds a coordinator without a quorum serves the model; without limit by default.
     pub max_staleness_s: Option<u32>,
+    /// Whether streams continue inexactly after a loss, unless their requests choose. By default, that depends on the API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub any_numerics: Option<bool>,
     /// How a new version replaces the current one.
     pub rollout: RolloutStrategy,
 }

@@ -16,13 +16,13 @@ const REQUEST_ID: &str = "x-request-id";
 const TENANT: &str = "helixflow-tenant";
 const PRIORITY: &str = "helixflow-priority";
 const TIMEOUT: &str = "grpc-timeout";
-/// The key by which a client says that it continues a stream elsewhere when its coordinator ends.
+/// Metadata key of a client that resumes its stream elsewhere when its coordinator stops.
 pub const RESUMES: &str = "helixflow-resumes";
-/// Says that the client prefers a stream that goes on with other tokens than the lost replica would have computed to one that ends.
+/// Metadata key that chooses how a stream fails over: `true` for continuation by prefill, `false` for strict replay.
 pub const ANY_NUMERICS: &str = "helixflow-any-numerics";
 /// A request that is sent again with the same value gets the same answer, and is recorded once.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// The trailer that tells such a client after how many tokens another numerics class began.
+/// Trailer with the number of tokens before a stream was continued inexactly.
 pub const OTHER_NUMERICS_FROM: &str = "helixflow-other-numerics-from";
 
 /// Reads the context of a call. What cannot be read counts as absent: metadata is no reason to refuse a request. `new_id` creates
@@ -35,6 +35,8 @@ pub fn read(headers: &HeaderMap, new_id: impl FnOnce() -> RequestId) -> CallCont
     context.deadline =
         timeout(headers).and_then(|timeout| Instant::now().checked_add(timeout.min(MAX_DEADLINE)));
     context.traceparent = parse(headers, TRACEPARENT);
+    context.any_numerics =
+        parse::<String>(headers, ANY_NUMERICS).and_then(|value| value.to_ascii_lowercase().parse().ok());
     let directives =
         headers.get_all(CACHE_CONTROL).into_iter().flat_map(|value| value.as_bytes().split(|c| *c == b','));
     context.no_cache = directives.map(<[u8]>::trim_ascii).any(|directive| {

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 33] = [
+const TABLE: [Row; 34] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -66,6 +66,7 @@ const TABLE: [Row; 33] = [
     ]),
     row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage"]),
+    row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),
     row("helixflow.v1.ModelService", &[Operator], &["Describe"]),
     row("helixflow.v1.DeploymentService", &[Operator], &["ApplyDeployments", "ListDeployments", "RollBackDeployment"]),

@@ -26,6 +26,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         tenants,
         priority,
         max_staleness_s,
+        any_numerics,
         rollout,
     } = spec;
     let ReplicaTemplate { model, engine, gpus, context, quantize, launch, regions, node_selector } = template;
@@ -45,6 +46,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         tenants: tenants.into_iter().map(Into::into).collect(),
         priority,
         max_staleness_s,
+        any_numerics,
         rollout: Some(rollout.into()),
     }
 }
@@ -72,6 +74,7 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         tenants: names("tenants", &wire.tenants)?,
         priority: wire.priority,
         max_staleness_s: wire.max_staleness_s,
+        any_numerics: wire.any_numerics,
         rollout: wire.rollout.unwrap_or_default().into(),
     };
     Ok((name, spec))

@@ -81,6 +81,7 @@ impl From<Usage> for v1::Usage {
             cached_tokens: usage.cached,
             generated_tokens: usage.generated,
             replayed_tokens: usage.replayed,
+            other_numerics_from: None,
         }
     }
 }

@@ -43,6 +43,8 @@ impl Fleet {
         let model = data_dir.path().join("bytes.gguf");
         std::fs::write(&model, byte_model::gguf_file())?;
         let engine = data_dir.path().join("engine.toml");
+        // These tests compare whole answers.
+        std::fs::write(faults.path().join("deterministic"), "")?;
         std::fs::write(&engine, configuration(faults.path(), imitated)?)?;
         let [model, engine] = [&model, &engine].map(|path| path.to_string_lossy().into_owned());
         let options = ["--coordinators", "1", "--nodes", "2", "--model", &model, "--engine", &engine];
@@ -270,28 +272,6 @@ async fn no_process_of_an_engine_outlives_it_or_its_node() -> Result<()> {
         ensure!(began.elapsed() < ANSWER_LIMIT, "an engine's worker outlives the cluster");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_is_not_repeated_ends_or_goes_on_and_says_so() -> Result<()> {
-    let fleet = Fleet::start().await?;
-    let expected = fleet.read().await?;
-    let order = || {
-        // There is none at first.
-        let _ = std::fs::remove_file(fleet.faults.path().join("other-tokens"));
-        fleet.order("error-then-other-tokens")
-    };
-    order()?;
-    let refusal = format!("{:?}", fleet.read().await.expect_err("another answer"));
-    assert!(refusal.contains("did not reproduce"), "{refusal}");
-
-    order()?;
-    let mut stream = fleet.client()?.with_any_numerics().generate(fleet.request()).await?;
-    let (answer, _) = Answer::read_from(&mut stream, |_, _| ()).await?;
-    assert_eq!((answer.token_count(), answer.generated), (TOKENS as usize, TOKENS));
-    assert!(answer.tokens[&0][..20] == expected.tokens[&0][..20] && answer != expected, "{answer:?}");
-    assert_eq!(stream.other_numerics_from(), Some(20));
     Ok(())
 }
 

@@ -14,13 +14,15 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
+use helixflow_tests::engine_failover::wait_for_two_replicas;
 use helixflow_tests::program::stdout_of;
+use helixflow_tests::sse::EventStream;
 use helixflow_tests::tiny_repository::tiny_repository;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
-use crate::reasoning_and_calls_are_parsed::{ANSWER, TEMPLATE, are_both_ready};
+use crate::reasoning_and_calls_are_parsed::{ANSWER, TEMPLATE};
 
 /// The header of a GIF file of one pixel, and the same in base64.
 const GIF: &[u8] = b"GIF89a\x01\0\x01\0\0\0";
@@ -101,6 +103,26 @@ impl Fleet {
         Ok(())
     }
 
+    /// Lets the next answer stop before these positions, and restarts its node at each one.
+    fn kill_at<T>(&self, positions: &[usize], send: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Self(cluster, folder) = self;
+        wait_for_two_replicas(cluster)?;
+        positions
+            .iter()
+            .try_for_each(|position| fs::write(folder.path().join(format!("hold-{position}")), ""))?;
+        let held = |node: &&str| folder.path().join(format!("held-{node}"));
+        let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
+        let client = send()?;
+        for _ in positions {
+            cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
+            wait_for_two_replicas(cluster)?;
+            let node = holder().context("a node")?;
+            fs::remove_file(held(&node))?;
+            cluster.restart(node)?;
+        }
+        Ok(client)
+    }
+
     /// Returns the latest request on an engine's chat route.
     fn last_chat(&self) -> Result<Value> {
         Ok(serde_json::from_slice(&fs::read(self.1.path().join("last-chat"))?)?)
@@ -108,9 +130,9 @@ impl Fleet {
 }
 
 #[test]
-fn a_model_without_a_tokenizer_answers_through_kills_in_its_reasoning_and_in_its_call() -> Result<()> {
+fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -> Result<()> {
     let fleet = Fleet::start("2", &["unknown"])?;
-    let (Fleet(cluster, folder), arguments) = (&fleet, r#"{"port":"Vík","berth":3}"#);
+    let (folder, arguments) = (&fleet.1, r#"{"port":"Vík","berth":3}"#);
     let parsed = json!([
         ["reasoning", "The tide is low."],
         ["content", "Let me look."],
@@ -118,31 +140,24 @@ fn a_model_without_a_tokenizer_answers_through_kills_in_its_reasoning_and_in_its
         ["arguments", arguments]
     ]);
     fs::write(folder.path().join("parsed"), parsed.to_string())?;
-    let positions = [11, 41];
-    positions
-        .iter()
-        .try_for_each(|position| fs::write(folder.path().join(format!("hold-{position}")), ""))?;
-    let held = |node: &&str| folder.path().join(format!("held-{node}"));
-    let holder = || ["node-1", "node-2"].into_iter().find(|node| held(node).exists());
     let mut client = Command::new(python()?);
     client.arg(workspace_root().join("tests/scripts/reasoning_stream.py")).args([
         &fleet.address()?,
         "unknown",
         "messages",
     ]);
-    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    for _ in positions {
-        cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
-        cluster.wait_for("both replicas", are_both_ready)?;
-        let node = holder().context("a node")?;
-        fs::remove_file(held(&node))?;
-        cluster.restart(node)?;
-    }
-    let answer: Value = serde_json::from_str(&stdout_of(client.wait_with_output()?)?)?;
-    assert_eq!(
-        answer,
-        json!(["The tide is low.", "Let me look.", [["depth", { "port": "Vík", "berth": 3 }]]])
-    );
+    let mut read = |positions: &[usize]| {
+        let client = fleet
+            .kill_at(positions, || Ok(client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?))?;
+        anyhow::Ok(serde_json::from_str::<Value>(&stdout_of(client.wait_with_output()?)?)?)
+    };
+    let expected = json!(["The tide is low.", "Let me look.", [["depth", { "port": "Vík", "berth": 3 }]]]);
+    assert_eq!(read(&[11, 24])?, expected);
+    // The engine's parser cannot begin inside a call, so the call must come out the same again.
+    let error = format!("{:?}", read(&[41]).expect_err("another call"));
+    assert!(error.contains("overloaded_error"), "{error}");
+    fs::write(folder.path().join("deterministic"), "")?;
+    assert_eq!(read(&[41])?, expected);
 
     let sent = fleet.last_chat()?;
     assert_eq!(
@@ -179,6 +194,31 @@ pub(crate) fn questions(model: &str, text: &str, base64: &str) -> [(&'static str
         ("/v1/messages", json!({ "model": model, "messages": messages, "max_tokens": 400 })),
         ("/v1/responses", json!({ "model": model, "input": input, "max_output_tokens": 400 })),
     ]
+}
+
+#[test]
+fn an_answer_about_an_image_continues_in_its_reasoning_and_in_its_call() -> Result<()> {
+    let fleet = Fleet::start("2", &["vision"])?;
+    let [(path, mut request), ..] = questions("vision", "harbour", GIF_BASE64);
+    request["tools"] = json!([{ "type": "function", "function": { "name": "depth" } }]);
+    request["stream"] = json!(true);
+    let positions =
+        [ANSWER.find("is low").context("reasoning")?, ANSWER.find("berth").context("an argument")? + 2];
+    let mut stream = fleet.kill_at(&positions, || EventStream::open(&fleet.0, path, &request, &[]))?;
+    let (mut all, mut last) = (String::new(), Value::Null);
+    while let Some(event) = stream.next_event()? {
+        let parts = ["reasoning_content", "content", "tool_calls/0/function/arguments"];
+        all.extend(
+            parts.iter().filter_map(|part| event.pointer(&format!("/choices/0/delta/{part}"))?.as_str()),
+        );
+        last = event;
+    }
+    assert_eq!(all, r#"The tide is low.Let me look.{"port":"Vík","berth":3}"#, "{last}");
+    assert!(
+        last["choices"][0]["finish_reason"] == "tool_calls" && last["other_numerics_from"].is_u64(),
+        "{last}"
+    );
+    Ok(())
 }
 
 fn check_images(fleet: &Fleet) -> Result<()> {

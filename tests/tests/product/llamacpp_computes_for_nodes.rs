@@ -10,6 +10,7 @@ use helixflow_env::Env;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::{GenerateRequest, Sampling};
 use helixflow_tests::cluster::{TestCluster, free_ports, new_data_dir};
+use helixflow_tests::engine_failover::{Departure, STREAMS, chats_survive, measure_pauses, streams_survive};
 use helixflow_tests::program::{TestProcess, run, stdout_of};
 use helixflow_tests::stream::{Answer, survives_the_death_of_its_node};
 use helixflow_tests::{binary, model_file, python, workspace_root};
@@ -25,6 +26,10 @@ print(client.messages.create(model=sys.argv[2], max_tokens=30, messages=[questio
 
 /// Starts nodes that compute with llama.cpp.
 fn start(nodes: &[&str]) -> Result<TestCluster> {
+    start_with(nodes, "1024", "auto")
+}
+
+fn start_with(nodes: &[&str], context: &str, chat_renderer: &str) -> Result<TestCluster> {
     let data_dir = new_data_dir()?;
     let program = [python()?, workspace_root().join("tests/scripts/llama_server.py")];
     let program = program.map(|path| path.to_string_lossy().into_owned());
@@ -34,7 +39,8 @@ fn start(nodes: &[&str]) -> Result<TestCluster> {
         "name": "llama.cpp",
         "dialect": "llama-server",
         "command": command,
-        "sequences": 4,
+        "sequences": STREAMS,
+        "chat_renderer": chat_renderer,
     });
     let file = data_dir.path().join("engine.toml");
     std::fs::write(&file, toml::to_string(&serde_json::json!({ "engines": [engine] }))?)?;
@@ -42,7 +48,7 @@ fn start(nodes: &[&str]) -> Result<TestCluster> {
     let options = ["--coordinators", "1", "--threads", "1", "--engine", &file];
     // llama.cpp reads the GGUF version of the model.
     let gguf = model_file()?.to_string_lossy().into_owned();
-    let model = ["--model", &gguf, "--context", "1024"];
+    let model = ["--model", &gguf, "--context", context];
     TestCluster::start_in(data_dir, &[&options[..], &model[..], nodes].concat(), &[])
 }
 
@@ -187,6 +193,33 @@ async fn a_cluster_with_llamacpp_serves_as_one_with_the_built_in_engine() -> Res
     survives_the_death_of_its_node(&cluster, &client(&cluster)?, request("Once upon a time", 3)).await?;
     let _node = a_model_has_replicas_with_both_engines(&cluster).await?;
     a_model_that_names_an_engine_runs_only_there(&cluster)
+}
+
+#[test]
+fn eight_sampled_streams_survive_a_killed_node() -> Result<()> {
+    streams_survive(&start(&["--nodes=2"])?, MODEL, 24, Departure::Kill).map(drop)
+}
+
+#[test]
+#[ignore = "takes minutes: make verify-failover"]
+fn long_streams_chats_and_json_survive_kills_and_drains() -> Result<()> {
+    let cluster = start_with(&["--nodes=2"], "1024", "engine")?;
+    for departure in [Departure::Kill, Departure::Drain] {
+        let continued = streams_survive(&cluster, MODEL, 200, departure)?;
+        eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
+    }
+    chats_survive(&cluster, MODEL)
+}
+
+#[test]
+#[ignore = "a measurement: make bench-failover"]
+fn the_pause_after_a_kill_is_measured() -> Result<()> {
+    let [replay, prefill, prompt] =
+        measure_pauses(&start_with(&["--nodes=2"], "2048", "auto")?, MODEL, 1000)?;
+    eprintln!(
+        "pause at token 1,000: {replay:.2?} by replay, {prefill:.2?} by prefill; a prompt of that length takes {prompt:.2?}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

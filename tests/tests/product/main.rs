@@ -74,6 +74,7 @@ mod sampling_parameters_take_effect;
 mod sdk_versions_follow_the_document;
 mod services_run_under_systemd;
 mod stored_responses_belong_to_their_tenant;
+mod streams_continue_on_attached_engines;
 mod streams_survive_lost_processes;
 mod streams_survive_many_deaths;
 mod telemetry_of_many_nodes_reaches_routing;

@@ -72,6 +72,8 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
         cors: None,
         images: None,
         queue_timeout_s: None,
+        hold_timeout_s: 600,
+        drain_timeout_s: 60,
         responses: Default::default(),
         issuers: Vec::new(),
         redis: None,
@@ -99,6 +101,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         engine_user: None,
         queue_length: None,
+        drain_timeout_s: 10,
         labels: Default::default(),
         processor: Default::default(),
         zone: None,

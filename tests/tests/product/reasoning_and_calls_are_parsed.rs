@@ -12,6 +12,7 @@ use helixflow_client::v1::{ChatInput, ChatRequest, ChatTurn, ToolDefinition};
 use helixflow_client::{Client, ClientOptions, Env};
 use helixflow_gguf_reference::byte_model;
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
+use helixflow_tests::engine_failover::wait_for_two_replicas;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
@@ -45,11 +46,6 @@ fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
     Ok((TestCluster::start_in(data_dir, &options, &[])?, folder))
 }
 
-pub(crate) fn are_both_ready(cluster: &TestCluster) -> bool {
-    let is_ready = |node: &Value| node["health"] == "live" && node["replicas"][0]["phase"] == "ready";
-    cluster.status().is_ok_and(|status| is_ready(&status["nodes"][0]) && is_ready(&status["nodes"][1]))
-}
-
 #[test]
 fn a_stream_is_the_same_after_kills_in_its_reasoning_and_in_its_call() -> Result<()> {
     let (cluster, folder) = start("2")?;
@@ -68,7 +64,7 @@ fn a_stream_is_the_same_after_kills_in_its_reasoning_and_in_its_call() -> Result
         let client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         for _ in positions {
             cluster.wait_for("an engine in the middle of the answer", |_| holder().is_some())?;
-            cluster.wait_for("both replicas", are_both_ready)?;
+            wait_for_two_replicas(&cluster)?;
             let node = holder().context("a node")?;
             fs::remove_file(held(&node))?;
             cluster.restart(node)?;

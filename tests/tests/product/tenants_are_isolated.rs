@@ -65,6 +65,7 @@ impl Tenant {
                         text_bytes: chunk.text.len() as u64,
                         token_ids: chunk.token_ids,
                         tag: chunk.tag,
+                        has_ended: None,
                     });
                 }
                 _ => {}

@@ -16,6 +16,7 @@ use helixflow_proto::v1::{
     ChatDelta, ChatMessage, ChatRenderer, ChatRequest, GenerateRequest, Sampling, TokenizeRequest,
 };
 use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::engine_failover::{Departure, STREAMS, chats_survive, streams_survive};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::survives_the_death_of_its_node;
 use helixflow_tests::{default_model, http, workspace_root};
@@ -193,6 +194,17 @@ async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() ->
         (story(&cluster, &client, false).await?, story(&cluster, &client, true).await?);
     assert!(text == expected && replayed > 10, "{replayed} tokens were replayed: {text:?} and {expected:?}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
+fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Result<()> {
+    let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
+    for departure in [Departure::Kill, Departure::Drain] {
+        let continued = streams_survive(&cluster, REPOSITORY, 100, departure)?;
+        eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
+    }
+    chats_survive(&cluster, REPOSITORY)
 }
 
 /// The weights are random, so the answers mean nothing. They still depend on the image, and on nothing else.

@@ -92,6 +92,24 @@ fn a_failure_that_a_restart_cannot_cure_is_final() {
     assert_eq!(after(&events), (Stage::Failed, vec![LifecycleAction::Start]));
 }
 
+#[test]
+fn consecutive_slow_starts_are_a_failure_and_a_successful_one_resets_the_count() {
+    let (mut lifecycle, mut now) = (Lifecycle::new(POLICY), NOW);
+    lifecycle.step(LifecycleEvent::Assigned, now);
+    let failed = [false, false, true, false, false, false, false].map(|becomes_ready| {
+        lifecycle.step(LifecycleEvent::Fetched, now);
+        now += Duration::from_mins(30);
+        if becomes_ready {
+            lifecycle.step(LifecycleEvent::Loaded, now);
+        }
+        lifecycle.step(LifecycleEvent::Crashed(RetryPolicy::Retry), now);
+        let stage = lifecycle.stage();
+        assert_eq!(lifecycle.step(LifecycleEvent::BackoffElapsed, now), Some(LifecycleAction::Start));
+        stage == Stage::Failed
+    });
+    assert_eq!(failed, [false, false, false, false, false, true, true]);
+}
+
 fn any_event() -> impl Strategy<Value = LifecycleEvent> {
     prop::sample::select(vec![
         LifecycleEvent::Assigned,

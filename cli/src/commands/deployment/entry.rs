@@ -45,6 +45,8 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "is_default")]
     max_staleness_s: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
+    any_numerics: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
 }
 
@@ -127,6 +129,7 @@ impl Entry {
             tenants: self.tenants,
             priority: self.priority.unwrap_or_default(),
             max_staleness_s: self.max_staleness_s,
+            any_numerics: self.any_numerics,
             rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
         })
     }
@@ -173,6 +176,7 @@ impl From<Deployment> for Entry {
             tenants: deployment.tenants,
             priority: unless_default(deployment.priority),
             max_staleness_s: deployment.max_staleness_s,
+            any_numerics: deployment.any_numerics,
             rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),
         }
     }

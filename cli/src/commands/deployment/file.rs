@@ -204,6 +204,7 @@ deployments:
     tenants: [acme]
     priority: -2
     max_staleness_s: 0
+    any_numerics: false
     rollout: {max_unavailable: 0, canary_percent: 10, canary_replicas: 2}
   copy:
     <<: *shared
@@ -280,11 +281,11 @@ deployments:
             ("context: 4096", "quantize: int4", "9: deployments.chat.quantize:", "q8_0"),
             ("qwen-xml", "qwen", "10: deployments.chat.tool_call_parser:", "qwen-xml"),
             ("regions: no", "regions: a, b", "12: deployments.chat.regions:", "[a, b]"),
-            ("percent: 10", "percent: 100", "19: deployments.chat.rollout.canary_percent:", "1 to 99"),
-            ("  copy:", "  a copy:", "20: deployments.a copy.name:", "letters"),
-            ("min: 0", "min: 5", "26: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),
-            ("max: 4", "queue_time_ms: 4", "25: deployments.elastic.autoscaling.max:", "most replicas"),
-            ("elastic:", "elastic:\n    replicas: 2", "25: deployments.elastic.replicas:", "autoscaling"),
+            ("percent: 10", "percent: 100", "20: deployments.chat.rollout.canary_percent:", "1 to 99"),
+            ("  copy:", "  a copy:", "21: deployments.a copy.name:", "letters"),
+            ("min: 0", "min: 5", "27: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),
+            ("max: 4", "queue_time_ms: 4", "26: deployments.elastic.autoscaling.max:", "most replicas"),
+            ("elastic:", "elastic:\n    replicas: 2", "26: deployments.elastic.replicas:", "autoscaling"),
             ("deployments:", "models:", "1: models:", "deployments"),
         ] {
             let error = parse(FULL.replacen(old, new, 1).replace('\n', "\r\n")).unwrap_err().to_string();

@@ -60,6 +60,16 @@ impl Printer {
         terminal::write(text)
     }
 
+    /// Prints a note on standard error, below the text.
+    pub(crate) fn note(&mut self, text: std::fmt::Arguments<'_>) -> anyhow::Result<()> {
+        self.end_reasoning();
+        if std::mem::take(&mut self.in_line) {
+            terminal::line("")?;
+        }
+        terminal::message(format_args!("helixflow: {text}"));
+        Ok(())
+    }
+
     fn end_reasoning(&mut self) {
         if std::mem::take(&mut self.is_reasoning) {
             terminal::message("\n");

@@ -28,6 +28,11 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
+    /// Returns the client for a request. Without a seed, a complete answer matters more than an exact one.
+    pub(crate) fn client(&self, client: &Client) -> Client {
+        if self.seed.is_some() { client.clone() } else { client.clone().with_any_numerics() }
+    }
+
     /// The sampling parameters of a request.
     pub(crate) fn sampling(&self) -> Sampling {
         Sampling {

@@ -32,6 +32,7 @@ pub(super) const REQUESTS: &[Column] = &[
     ("cached", false, |record| record.cached.into()),
     ("coordinator", false, |record| record.coordinator.into()),
     ("id", false, |record| record.id.as_str().into()),
+    ("other_numerics_from", false, |record| record.other_numerics_from.into()),
 ];
 
 pub(super) const ACTIONS: &[Column] = &[

@@ -122,7 +122,7 @@ metadata:
 {{/* The variables of a container. Takes (list $ COMPONENT_VALUES OWN_VARIABLES). */}}
 {{- define "helixflow.env" -}}
 {{- $ := first . -}}
-{{- $chart := concat (last .) (include "helixflow.commonEnv" $ | fromYamlArray) -}}
+{{- $chart := concat (include "helixflow.commonEnv" $ | fromYamlArray) (last .) -}}
 {{ include "helixflow.unique" (list "name" (concat $chart ($.Values.env | default list) ((index . 1).env | default list))) }}
 {{- end }}
 

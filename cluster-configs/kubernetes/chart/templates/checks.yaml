@@ -30,7 +30,14 @@
 {{- if and (not $inMesh) (or .Values.join $isExposed) (not .Values.identity.certManager.issuerRef.name) -}}
 {{- fail "identity.certManager.issuerRef is missing: name an issuer whose authority is the same in all regions" -}}
 {{- end -}}
+{{- $drainKey := "(?m)^\\s*drain_timeout_s\\s*=" -}}
+{{- if regexMatch $drainKey .Values.coordinators.config -}}
+{{- fail "coordinators.config has drain_timeout_s, which the pods' grace period must match: set coordinators.drainTimeoutSeconds instead" -}}
+{{- end -}}
 {{- range $name, $pool := .Values.nodes.pools -}}
+{{- if regexMatch $drainKey (dig "config" "" $pool) -}}
+{{- fail (printf "nodes.pools.%s.config has drain_timeout_s, which the pods' grace period must match: set nodes.drainTimeoutSeconds instead" $name) -}}
+{{- end -}}
 {{- if and (dig "enabled" true $pool) (not $.Values.nodes.setClocks) (ne $pool.vendor "none") (not $pool.gpus) -}}
 {{- fail (printf "nodes.pools.%s.gpus is missing: a pod without privileges sees only the GPUs that it reserves. Give their number, or set enabled to false" $name) -}}
 {{- end -}}

@@ -62,8 +62,8 @@ spec:
       {{- include "helixflow.podMetadata" (list . "coordinator" 7300 $config) | nindent 6 }}
     spec:
       {{- include "helixflow.podSpec" (list . "coordinator") | nindent 6 }}
-      # The pause before the stop, and 60 s for the last streams.
-      terminationGracePeriodSeconds: 90
+      # The drain, the pause before it, and time to write the last records.
+      terminationGracePeriodSeconds: {{ add .Values.coordinators.drainTimeoutSeconds 30 }}
       securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
       {{- with .Values.coordinators.priorityClassName }}
       priorityClassName: {{ quote . }}
@@ -240,4 +240,5 @@ volumeMounts:
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 {{- /* For commands that an operator runs in the pod. */}}
 - {name: HELIXFLOW_ENDPOINT, value: "{{ ternary "[::1]" "127.0.0.1" .Values.ipv6 }}:7100"}
+- {name: HELIXFLOW_CONFIG__DRAIN_TIMEOUT_S, value: "{{ int .Values.coordinators.drainTimeoutSeconds }}"}
 {{- end }}

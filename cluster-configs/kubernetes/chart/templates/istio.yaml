@@ -108,6 +108,7 @@ spec:
               - /helixflow.v1.TelemetryService/*
               - /helixflow.v1.ClusterService/JoinNode
               - /helixflow.v1.ClusterService/WatchNode
+              - /helixflow.v1.OperationsService/ListUnreadyModels
               - /helixflow.v1.IdentityService/WatchTrust
     {{- if .Values.deployments }}
     - from: [{source: {principals: [{{ $accounts }}-deployer]}}]

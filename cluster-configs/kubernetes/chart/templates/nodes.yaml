@@ -39,7 +39,7 @@ kind: DaemonSet
 metadata:
   {{- include "helixflow.metadata" (list $ $name) | nindent 2 }}
 spec:
-  # A node is ready with its first replica; the others get this time to load.
+  # Longer than placement needs to use a node that has returned, which makes the pod unready again.
   minReadySeconds: 30
   updateStrategy:
     rollingUpdate: {maxUnavailable: {{ $.Values.nodes.maxUnavailable }}}
@@ -53,8 +53,8 @@ spec:
         helixflow/pool: {{ quote $poolName }}
     spec:
       {{- include "helixflow.podSpec" (list $ "node") | nindent 6 }}
-      # A node drains its replicas, stops its engines and releases its clock limits.
-      terminationGracePeriodSeconds: 120
+      # After the drain, a node stops its engines and releases its clock limits.
+      terminationGracePeriodSeconds: {{ add $.Values.nodes.drainTimeoutSeconds 120 }}
       # Then the pod's first process collects those that an attached engine leaves behind.
       shareProcessNamespace: true
       {{- with dig "runtimeClassName" (ternary "nvidia" "" (eq $pool.vendor "nvidia")) $pool }}
@@ -111,8 +111,9 @@ spec:
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 12
+          # The update goes on when this node's models have their replicas back.
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: /readyz/rejoined, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
           volumeMounts:
@@ -165,6 +166,9 @@ http = { listen = "{{ $listen }}:7500" }
 - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
 - {name: HELIXFLOW_CONFIG__GRPC__ADVERTISE, value: "{{ ternary "[$(POD_IP)]" "$(POD_IP)" (first .).Values.ipv6 }}:7400"}
 - {name: HELIXFLOW_CONFIG__MACHINE_NAME, value: '"$(MACHINE)"'}
+- {name: HELIXFLOW_CONFIG__DRAIN_TIMEOUT_S, value: "{{ int (first .).Values.nodes.drainTimeoutSeconds }}"}
+{{- /* Engines keep their compiled kernels below it, which shortens their next start by minutes. */}}
+- {name: HOME, value: /var/lib/helixflow}
 {{- if eq $pool.vendor "nvidia" }}
 - {name: NVIDIA_DRIVER_CAPABILITIES, value: "compute,utility"}
 {{- if not $pool.gpus }}

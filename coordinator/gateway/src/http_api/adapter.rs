@@ -44,7 +44,7 @@ impl Chat {
         let (inference, context) = (inference.clone(), context.clone());
         let request = async move {
             let relay = inference.run(prompt, &context).await?;
-            Ok((relay.quota_headers().into_headers(), deltas::events(relay)))
+            Ok((relay.quota_headers().into_headers(), deltas::events(relay.messages(is_stream))))
         };
         let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;
         let response = if is_stream {

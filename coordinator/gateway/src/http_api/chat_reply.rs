@@ -227,10 +227,13 @@ impl Convert<ChatEvent> for ChatAdapter {
                 logprobs: ChatLogprobs::new(logprobs),
                 ..ChunkChoice::new(choice, self.delta(choice, kind))
             },
-            ChatEvent::Finish { choice, finish } => ChunkChoice {
-                finish_reason: Some(finish_reason(&finish)),
-                ..ChunkChoice::new(choice, Delta::default())
-            },
+            ChatEvent::Finish { choice, finish } => {
+                self.head.other_numerics_from = finish.other_numerics_from;
+                ChunkChoice {
+                    finish_reason: Some(finish_reason(&finish)),
+                    ..ChunkChoice::new(choice, Delta::default())
+                }
+            }
             ChatEvent::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
         };
         let mut events = self.begin(choice.index);
@@ -258,8 +261,10 @@ impl Adapter for ChatAdapter {
                 finish_reason: finish_reason(&finish),
             }
         };
+        let mut head = Head::new(ID, "chat.completion", &answer.start);
+        head.other_numerics_from = answer.usage.tokens.other_numerics_from;
         ChatCompletion {
-            head: Head::new(ID, "chat.completion", &answer.start),
+            head,
             choices: answer.choices.into_values().enumerate().map(choice).collect(),
             usage: answer.usage.into(),
         }

@@ -133,10 +133,14 @@ impl CompletionRequest {
 }
 
 /// Joins the streams of several prompts. The choices of the second follow those of the first.
-fn join(relays: Vec<Relay>, choices: u32) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
-    let numbered = (0..).zip(relays).map(|(index, relay): (u32, _)| {
+fn join(
+    relays: Vec<Relay>,
+    choices: u32,
+    is_stream: bool,
+) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
+    let numbered = (0..).zip(relays).map(|(index, relay): (u32, Relay)| {
         let first = index.saturating_mul(choices);
-        relay.map_ok(move |mut message| {
+        relay.messages(is_stream).map_ok(move |mut message| {
             match &mut message.event {
                 Some(Event::Chunk(chunk)) => chunk.choice += first,
                 Some(Event::ChoiceEnd(end)) => end.choice += first,
@@ -180,7 +184,7 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         let relays =
             try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
         let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
-        let mut messages = join(relays, choices);
+        let mut messages = join(relays, choices, is_stream);
         if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
             let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
             messages = messages.map(add).try_flatten().boxed();

@@ -137,6 +137,7 @@ impl CompletionEvents {
             Event::ChoiceEnd(end) => {
                 let (index, finish_reason) = (end.choice as usize, Some(finish_reason(end.reason())));
                 self.lengths.entry(index).or_default();
+                self.head.other_numerics_from = self.head.other_numerics_from.or(end.other_numerics_from);
                 return Some(CompletionChoice { index, finish_reason, ..CompletionChoice::default() });
             }
             Event::End(end) => add_usage(&mut self.usage, end.usage.unwrap_or_default()),

@@ -40,6 +40,8 @@ pub(super) struct Finish {
     pub(super) stop: Option<String>,
     /// Whether the client is to run its calls.
     pub(super) has_calls: bool,
+    /// The number of tokens before an inexact continuation.
+    pub(super) other_numerics_from: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -122,7 +124,8 @@ impl EventReader {
         let tally = self.tallies.remove(&choice).unwrap_or_default();
         // The client must learn that the limit has cut a call off.
         let has_calls = tally.calls > 0 && !(tally.is_last_call_malformed && reason == FinishReason::Length);
-        let finish = Finish { reason, stop: Some(end.stop).filter(|stop| !stop.is_empty()), has_calls };
+        let stop = Some(end.stop).filter(|stop| !stop.is_empty());
+        let finish = Finish { reason, stop, has_calls, other_numerics_from: end.other_numerics_from };
         events.push(ChatEvent::Finish { choice, finish });
         events
     }

@@ -22,6 +22,9 @@ const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 /// OpenAI's error code for a prompt that exceeds the context.
 const CONTEXT_OVERFLOW: &str = "context_length_exceeded";
 
+/// OpenAI's error code for a failed response whose request must not be repeated.
+const INVALID_PROMPT: &str = "invalid_prompt";
+
 /// An error as clients read it.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ErrorBody {
@@ -57,10 +60,13 @@ impl ApiError {
         Self { code, name: error.reason.as_str(), error }
     }
 
-    /// Gives a context overflow OpenAI's code, the only sign of it that Codex reads. The other APIs keep their released code.
+    /// Gives OpenAI's codes to the errors that a repetition cannot cure, since Codex reads only the code. The other APIs keep their own.
     pub(super) fn for_responses(mut self) -> Self {
         if self.error.reason == Reason::PromptTooLong {
             self.name = CONTEXT_OVERFLOW;
+        }
+        if self.error.is_stall && self.error.reason == Reason::InvalidParameter {
+            self.name = INVALID_PROMPT;
         }
         self
     }
@@ -126,7 +132,8 @@ const fn http_code(code: Code) -> StatusCode {
         Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
         Code::FailedPrecondition => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unavailable | Code::Aborted => StatusCode::SERVICE_UNAVAILABLE,
+        // Agents repeat a request after `overloaded_error`, also in the middle of a stream.
+        Code::Unavailable | Code::Aborted | Code::DataLoss => StatusCode::SERVICE_UNAVAILABLE,
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     }

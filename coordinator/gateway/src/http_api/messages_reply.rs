@@ -30,6 +30,9 @@ pub(super) struct MessageObject {
     /// Present if the answer comes from the semantic cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     cached: Option<bool>,
+    /// Present if another replica has continued the answer inexactly: the number of tokens before that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    other_numerics_from: Option<u32>,
 }
 
 #[derive(Debug, PartialEq, Serialize, JsonSchema)]
@@ -82,6 +85,7 @@ impl MessageObject {
             stop_sequence: None,
             usage: usage.into(),
             cached: start.cached.then_some(true),
+            other_numerics_from: None,
         }
     }
 }
@@ -155,10 +159,14 @@ impl Convert<ChatEvent> for MessagesAdapter {
             ChatEvent::End(usage) => {
                 let delta =
                     json!({ "stop_reason": stop_reason(&self.finish), "stop_sequence": self.finish.stop });
+                let mut stop = json!({});
+                if let Some(tokens) = usage.tokens.other_numerics_from {
+                    stop["other_numerics_from"] = tokens.into();
+                }
                 let usage = MessageUsage::from(usage.tokens);
                 vec![
                     named("message_delta", json!({ "delta": delta, "usage": usage })),
-                    named("message_stop", json!({})),
+                    named("message_stop", stop),
                 ]
             }
         }
@@ -182,6 +190,7 @@ impl Adapter for MessagesAdapter {
             stop_reason: Some(stop_reason(&finish)),
             stop_sequence: finish.stop,
             usage: usage.tokens.into(),
+            other_numerics_from: usage.tokens.other_numerics_from,
             ..MessageObject::begun(&start)
         }
     }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::deltas::ChatUsage;
 
-/// What is the same in all parts of an answer.
+/// The fields that all parts of an answer share.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub(super) struct Head {
     id: String,
@@ -19,6 +19,9 @@ pub(super) struct Head {
     /// Present if the answer comes from the semantic cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     cached: Option<bool>,
+    /// Present if another replica has continued the answer inexactly: the number of tokens before that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) other_numerics_from: Option<u32>,
 }
 
 impl Head {
@@ -30,6 +33,7 @@ impl Head {
             model: start.model.clone(),
             system_fingerprint: start.numerics_class.clone(),
             cached: start.cached.then_some(true),
+            other_numerics_from: None,
         }
     }
 }

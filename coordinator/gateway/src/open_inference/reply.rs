@@ -110,6 +110,11 @@ impl Replies {
             let cached = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
             reply.parameters.insert("cached".to_owned(), cached);
         }
+        if let Some(tokens) = self.answer.usage.other_numerics_from {
+            let tokens =
+                InferParameter { parameter_choice: Some(ParameterChoice::Int64Param(tokens.into())) };
+            reply.parameters.insert("other_numerics_from".to_owned(), tokens);
+        }
         ModelInferResponse {
             model_name: self.model.clone(),
             model_version: self.answer.start.model_version.clone(),

@@ -55,10 +55,11 @@ impl InferRequest {
         let context = parameters.context(context);
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
+        let is_stream = inputs.stream;
         let mut replies = Replies::new(&model.name, id, inputs, sampling.logprobs.is_some(), empty_final);
         let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
         let relay = inference.run(prompt, &context).await?;
         let convert = move |message| stream::iter(replies.process(message).into_iter().map(Ok));
-        Ok(relay.map_ok(convert).try_flatten())
+        Ok(relay.messages(is_stream).map_ok(convert).try_flatten())
     }
 }

@@ -13,7 +13,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::node::Behavior;
 use super::open_inference::{infer, streaming};
-use super::{TEST_TIMEOUT, TestGateway, code_and_reason, prompt};
+use super::{DRAIN_TIMEOUT, TEST_TIMEOUT, TestGateway, code_and_reason, prompt};
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_drops_its_stream_cancels_it_on_the_node() {
@@ -73,14 +73,16 @@ async fn a_shutdown_is_reported_to_health_watches_first_and_does_not_wait_for_id
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_lets_streams_continue_for_a_minute_and_then_ends_them_with_a_reason() {
+async fn a_shutdown_lets_streams_continue_for_the_drain_timeout_and_then_ends_them_with_a_reason() {
     let gateway = TestGateway::start([Behavior::StallAfter(&["a"])]).await;
     let mut stream = gateway.client().generate(prompt("x")).await.expect("a stream").into_inner();
     gateway.stop.cancel();
     for _ in 0..2 {
         stream.message().await.expect("a message").expect("an open stream");
     }
-    assert!(timeout(Duration::from_secs(30), gateway.requests.wait_until_ended()).await.is_err());
+    assert!(
+        timeout(DRAIN_TIMEOUT - Duration::from_secs(30), gateway.requests.wait_until_ended()).await.is_err()
+    );
     assert!(timeout(Duration::from_secs(29), stream.message()).await.is_err(), "it was cut");
     let ended = stream.message().await.expect_err("an end");
     assert_eq!(code_and_reason(&ended), (Code::Unavailable, "DRAINING".to_owned()));

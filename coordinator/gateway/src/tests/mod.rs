@@ -70,6 +70,8 @@ use node::{Behavior, FakeNode};
 
 /// On the paused clock, what has not happened by then never will.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(1800);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The coordinator whose gateway is tested; lower ids are for those of other regions.
 const US: CoordinatorId = CoordinatorId(9);
 
@@ -141,6 +143,8 @@ impl TestGateway {
             responses: crate::ResponseStore::new(&Default::default(), US),
             images: Default::default(),
             queue_timeout: None,
+            hold_timeout: HOLD_TIMEOUT,
+            drain_timeout: DRAIN_TIMEOUT,
             env: env.clone(),
             hello: hello(),
             id: US,

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use helixflow_model::{NumericsClass, ShardPhase};
+use helixflow_model::{Epoch, NumericsClass, ShardPhase};
+use helixflow_policy::state::{Command, DeploymentChange, TargetVersion};
 use helixflow_proto::context::ANY_NUMERICS;
 use helixflow_proto::error::Reason;
+use helixflow_proto::inference::infer_parameter::ParameterChoice;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateRequest, GenerateResponse, TokenIds, Usage};
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Streaming};
 
 use super::node::{Behavior, FakeNode, TOKEN_TIME};
-use super::{TEST_TIMEOUT, TestGateway, code_and_reason, prompt, report};
+use super::open_inference::infer;
+use super::{TEST_TIMEOUT, TestGateway, code_and_reason, prompt, report, spec};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
@@ -32,7 +36,10 @@ impl Begun {
     }
 
     async fn with(request: Request<GenerateRequest>, behavior: Behavior, tokens: usize) -> Self {
-        let gateway = TestGateway::start([behavior.clone(), behavior]).await;
+        Self::on(TestGateway::start([behavior.clone(), behavior]).await, request, tokens).await
+    }
+
+    async fn on(gateway: TestGateway, request: Request<GenerateRequest>, tokens: usize) -> Self {
         let stream = gateway.client().generate(request).await.expect("a stream").into_inner();
         let node = usize::from(gateway.nodes[1].request_count() > 0);
         gateway.nodes[1 - node].set_behavior(ANSWER);
@@ -60,6 +67,11 @@ impl Begun {
             .expect("fewer nodes than the limit");
     }
 
+    /// Gives the other node another numerics class.
+    async fn change_other_class(&self) {
+        change_class(&self.gateway, 1 - self.node).await;
+    }
+
     /// Reads the next message. Returns the usage at the end.
     async fn next(&mut self) -> Result<Option<Usage>, tonic::Status> {
         match self.stream.message().await?.expect("an open stream").event.expect("a message with an event") {
@@ -79,6 +91,29 @@ impl Begun {
             }
         }
     }
+}
+
+async fn change_class(gateway: &TestGateway, node: usize) {
+    let mut other = report(node as u64 + 1, &gateway.nodes[node].address, ShardPhase::Ready);
+    other.replicas[0].numerics = NumericsClass("gpu-1".to_owned());
+    gateway.telemetry.record_direct(other, 1, Instant::now()).expect("fewer nodes than the limit");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+/// Returns a gateway with this many nodes that have attached engines.
+async fn attached(behavior: Behavior, nodes: usize) -> TestGateway {
+    let gateway = TestGateway::start(vec![behavior; nodes]).await;
+    gateway.nodes.iter().for_each(FakeNode::attach_engine);
+    gateway
+}
+
+/// Kills the node of a running request, and leaves one of another numerics class.
+async fn lose_class(gateway: &TestGateway) {
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let other = usize::from(gateway.nodes[0].request_count() > 0);
+    gateway.nodes[other].set_behavior(ANSWER);
+    change_class(gateway, other).await;
+    gateway.nodes[1 - other].crash();
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,10 +211,7 @@ async fn only_a_client_that_says_so_goes_on_with_another_numerics_class() {
             request.metadata_mut().insert(ANY_NUMERICS, MetadataValue::from_static(value));
         }
         let mut begun = Begun::with(request, Behavior::StallAfter(&["a", "bc"]), 2).await;
-        let mut other = report(2 - begun.node as u64, &begun.other().address, ShardPhase::Ready);
-        other.replicas[0].numerics = NumericsClass("gpu-1".to_owned());
-        begun.gateway.telemetry.record_direct(other, 1, Instant::now()).expect("fewer nodes than the limit");
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        begun.change_other_class().await;
         begun.node().crash();
         if is_allowed {
             begun.finish().await;
@@ -227,4 +259,71 @@ async fn a_stream_leaves_a_draining_replica_while_its_coordinator_stops() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     begun.drain();
     begun.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_stays_on_the_attached_engine_of_a_draining_replica() {
+    let gateway = attached(Behavior::BeatAfter(&["a"], true), 2).await;
+    let mut begun = Begun::on(gateway, Request::new(prompt("x")), 1).await;
+    begun.drain();
+    assert!(timeout(Duration::from_secs(600), begun.next()).await.is_err());
+    assert_eq!(begun.gateway.request_count(), 1);
+    begun.node().crash();
+    begun.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_native_stream_is_prefilled_only_if_its_deployment_says_so_and_it_has_no_seed() {
+    for (any_numerics, seed) in [(None, None), (Some(true), None), (Some(true), Some(7))] {
+        let gateway = attached(Behavior::StallAfter(&["a", "bc"]), 2).await;
+        let mut settings = gateway.state.borrow().deployment(&spec().id).expect("a model").spec;
+        settings.any_numerics = any_numerics;
+        let version = TargetVersion::Known("1".to_owned());
+        let changes = [(spec().id, DeploymentChange { expected: Epoch(0), spec: settings, version })].into();
+        gateway.apply(Command::ApplyDeployments { changes, remove: [].into() });
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let mut begun = Begun::on(gateway, Request::new(GenerateRequest { seed, ..prompt("x") }), 2).await;
+        begun.node().crash();
+        let is_prefilled = any_numerics.is_some() && seed.is_none();
+        assert_eq!(begun.finish().await.other_numerics_from, is_prefilled.then_some(2));
+        assert_eq!(begun.node().requests()[0].0.is_unseeded, is_prefilled);
+        assert_eq!(begun.other().requests()[0].0.any_numerics, is_prefilled);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_apis_leave_the_numerics_class_of_an_attached_engine_and_say_so() {
+    let gateway = attached(Behavior::BeatAfter(&["a", "bc"], true), 2).await;
+    let call = gateway.call_http("/v1/completions", Some(json!({ "model": "m", "prompt": "x" })));
+    let ((_, answer), ()) = tokio::join!(call, lose_class(&gateway));
+    assert_eq!((&answer["choices"][0]["text"], &answer["other_numerics_from"]), (&json!("abcd"), &json!(2)));
+
+    let gateway = attached(Behavior::BeatAfter(&["a", "bc"], true), 2).await;
+    let mut client = gateway.open_inference();
+    let (reply, ()) = tokio::join!(client.model_infer(infer("x")), lose_class(&gateway));
+    let parameters = reply.expect("a reply").into_inner().parameters;
+    assert_eq!(parameters["other_numerics_from"].parameter_choice, Some(ParameterChoice::Int64Param(2)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_strict_request_that_has_sent_nothing_starts_again_in_another_numerics_class() {
+    let gateway = attached(Behavior::BeatAfter(&[], true), 2).await;
+    let (answer, ()) = tokio::join!(gateway.generate(prompt("x")), lose_class(&gateway));
+    assert_eq!(answer.expect("an answer").len(), 6, "a start, three tokens and two ends");
+
+    let gateway = attached(Behavior::BeatAfter(&["x", "y"], true), 2).await;
+    let call = gateway.call_http("/v1/completions", Some(json!({ "model": "m", "prompt": "x", "seed": 7 })));
+    let ((_, answer), ()) = tokio::join!(call, lose_class(&gateway));
+    assert_eq!(
+        (&answer["choices"][0]["text"], answer.get("other_numerics_from")),
+        (&json!("abcd"), None),
+        "{answer}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_ends_with_its_second_stalled_engine() {
+    let gateway = attached(Behavior::EngineStalls, 4).await;
+    gateway.generate(prompt("x")).await.expect_err("an end");
+    assert_eq!(gateway.request_count(), 2);
 }

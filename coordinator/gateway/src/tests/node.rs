@@ -12,7 +12,7 @@ use helixflow_env::Env;
 use helixflow_env::net::{Connection, grpc};
 use helixflow_model::{HEARTBEAT_INTERVAL, Peer};
 use helixflow_proto::context::{CallContext, Trust};
-use helixflow_proto::error::{Reason, status};
+use helixflow_proto::error::{Reason, stall_status, status};
 use helixflow_proto::hello::HelloLayer;
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
@@ -58,6 +58,8 @@ pub(super) enum Behavior {
     Refuse(Reason),
     /// Fails with a reason after its first message.
     Fail(Reason),
+    /// Streams a token, and then reports that its engine has stalled.
+    EngineStalls,
     /// Fails with a transport error of this text.
     TransportError(&'static str),
     /// Ends the stream before its first message.
@@ -88,6 +90,7 @@ struct Activity {
     embedded: Mutex<Vec<ShardEmbedRequest>>,
     /// Whether it ignores the fields that the previous release does not have.
     is_outdated: Mutex<bool>,
+    is_attached: Mutex<bool>,
     /// Requests in flight.
     running: watch::Sender<usize>,
     /// Events generated.
@@ -103,6 +106,7 @@ impl FakeNode {
             requests: Mutex::default(),
             embedded: Mutex::default(),
             is_outdated: Mutex::default(),
+            is_attached: Mutex::default(),
             running: watch::channel(0).0,
             generated: Mutex::default(),
         });
@@ -151,6 +155,11 @@ impl FakeNode {
         *self.activity.is_outdated.lock() = true;
     }
 
+    /// Lets it report an attached engine.
+    pub(super) fn attach_engine(&self) {
+        *self.activity.is_attached.lock() = true;
+    }
+
     pub(super) fn is_outdated(&self) -> bool {
         *self.activity.is_outdated.lock()
     }
@@ -194,6 +203,7 @@ impl Service {
                 class => class.to_owned(),
             },
             is_parsed_by_node: is_typed,
+            is_attached: *self.0.is_attached.lock(),
             knows_penalties: !*self.0.is_outdated.lock(),
             ..Default::default()
         }
@@ -252,7 +262,10 @@ impl ShardService for Service {
             Behavior::Refuse(reason) => {
                 return Err(status(reason, format!("{} for the test", reason.as_str())));
             }
-            Behavior::Fail(reason) => return Ok(Response::new(fail_after(started(&[]), reason))),
+            Behavior::Fail(reason) => return Ok(fail_after(started(&[]), status(reason, reason.as_str()))),
+            Behavior::EngineStalls => {
+                return Ok(fail_after(started(&["a"]), stall_status(Reason::NoReplica, "stalled")));
+            }
             Behavior::TransportError(text) => return Err(Status::unknown(text)),
             Behavior::EndAtOnce => stream::empty().boxed(),
             Behavior::Answer(texts) => started(texts).chain(stream::iter(last_events()).map(Some)).boxed(),
@@ -347,12 +360,15 @@ impl ShardService for Service {
     }
 }
 
-fn fail_after(events: impl Stream<Item = Option<Event>> + Send + 'static, reason: Reason) -> Messages {
+fn fail_after(
+    events: impl Stream<Item = Option<Event>> + Send + 'static,
+    error: Status,
+) -> Response<Messages> {
     let error = async move {
         tokio::time::sleep(TOKEN_TIME).await;
-        Err(status(reason, reason.as_str()))
+        Err(error)
     };
-    events.map(|event| Ok(GenerateResponse { event })).chain(stream::once(error)).boxed()
+    Response::new(events.map(|event| Ok(GenerateResponse { event })).chain(stream::once(error)).boxed())
 }
 
 /// Returns a token for each text, without those that the client has received.

@@ -13,7 +13,7 @@ use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::node::Behavior;
-use super::{TestGateway, code_and_reason, prompt};
+use super::{HOLD_TIMEOUT, TestGateway, code_and_reason, prompt};
 use crate::wake::MAX_HELD;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -87,6 +87,7 @@ async fn the_wait_ends_at_the_deadline_or_its_limit_and_the_queue_is_bounded() {
     );
     let (status, body) =
         gateway.call_http("/v1/completions", Some(json!({ "model": "m", "prompt": "x" }))).await;
+    assert!(body.to_string().contains(&format!("within {} s", HOLD_TIMEOUT.as_secs())), "{body}");
     assert_eq!((status, &body["error"]["code"]), (StatusCode::SERVICE_UNAVAILABLE, &json!("MODEL_LOADING")));
 
     let hold =

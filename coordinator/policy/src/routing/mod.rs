@@ -49,6 +49,7 @@ mod pool;
 mod prefix;
 mod prefix_memory;
 mod slow_start;
+mod stream_failover;
 mod table;
 
 use std::{sync::Arc, time::Duration};
@@ -64,6 +65,7 @@ pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;
 pub use prefix_memory::{KnownPrefix, PrefixMemory};
 pub use slow_start::SlowStart;
+pub use stream_failover::{FailoverOptions, StreamFailover};
 pub use table::{RoutingTable, ServedVersion};
 
 /// One, in thousandths.

@@ -45,6 +45,10 @@ pub struct ServedVersion<'a> {
     pub version: &'a str,
     /// The number of ready replicas.
     pub ready: usize,
+    /// The number of replicas that are fetching or loading their weights.
+    pub starting: usize,
+    /// The number of replicas that have failed.
+    pub failed: usize,
     /// Why a replica failed, if one did.
     pub failure: Option<&'a str>,
 }
@@ -65,6 +69,7 @@ pub(super) struct Version {
     pub(super) loading: usize,
     pub(super) draining: usize,
     pub(super) quarantined: usize,
+    failed: usize,
     /// Why a replica failed, if one did.
     pub(super) failure: Option<String>,
 }
@@ -158,6 +163,8 @@ impl RoutingTable {
                 model,
                 version: &version.name,
                 ready: version.ready.len(),
+                starting: version.loading,
+                failed: version.failed,
                 failure: version.failure.as_deref(),
             })
         })
@@ -197,6 +204,7 @@ struct Draft<'a> {
     loading: usize,
     draining: usize,
     quarantined: usize,
+    failed: usize,
     failure: Option<&'a str>,
 }
 
@@ -217,13 +225,13 @@ impl<'a> Draft<'a> {
             ReplicaAvailability::Loading => self.loading += 1,
             ReplicaAvailability::Draining => self.draining += 1,
             ReplicaAvailability::Quarantined => self.quarantined += 1,
-            ReplicaAvailability::Failed(why) => self.failure = Some(why),
+            ReplicaAvailability::Failed(why) => (self.failed, self.failure) = (self.failed + 1, Some(why)),
             ReplicaAvailability::Unavailable => {}
         }
     }
 
     fn finish(self, name: String, own: &dyn Fn(ReplicaId, Duration) -> u32) -> Version {
-        let Self { added, traffic, mut ready, loading, draining, quarantined, failure } = self;
+        let Self { added, traffic, mut ready, loading, draining, quarantined, failed, failure } = self;
         ready.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
         let others: Vec<u64> = ready.iter().map(|ready| requests_of_others(ready, own)).collect();
         let fleet = Fleet::of(&ready, &others);
@@ -244,6 +252,7 @@ impl<'a> Draft<'a> {
             loading,
             draining,
             quarantined,
+            failed,
             failure,
         }
     }

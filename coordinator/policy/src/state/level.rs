@@ -8,7 +8,7 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = AUTOSCALING;
+pub const FEATURE_LEVEL: FeatureLevel = STREAM_FAILOVER;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
@@ -30,11 +30,18 @@ const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 /// Deployments can scale with the demand.
 const AUTOSCALING: FeatureLevel = FeatureLevel(10);
+/// Deployments can choose how their streams fail over.
+const STREAM_FAILOVER: FeatureLevel = FeatureLevel(11);
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::ApplyDeployments { changes, .. }
+                if changes.values().any(|change| change.spec.any_numerics.is_some()) =>
+            {
+                STREAM_FAILOVER
+            }
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.autoscaling.is_some()) =>

@@ -180,3 +180,14 @@ proptest! {
         prop_assert_eq!(round_trip(&state), state);
     }
 }
+
+#[test]
+fn only_a_deployment_with_a_failover_mode_needs_feature_level_11() {
+    let state = fleet(&[server(2)]);
+    let levels = [None, Some(false), Some(true)].map(|any_numerics| {
+        let spec = DeploymentSpec { any_numerics, ..settings("1", 1, 1) };
+        let changes = [(model("m"), change(&state, "m", spec))].into();
+        Command::ApplyDeployments { changes, remove: [].into() }.level() >= FeatureLevel(11)
+    });
+    assert_eq!(levels, [false, true, true]);
+}

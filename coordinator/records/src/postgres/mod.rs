@@ -38,8 +38,11 @@ pub use status::{DatabaseStatus, status};
 pub use tables::read;
 
 /// The changes of the schema in their order. One that was released never changes.
-const MIGRATIONS: [&str; 2] =
-    [include_str!("migrations/1_tables.sql"), include_str!("migrations/2_partitions.sql")];
+const MIGRATIONS: [&str; 3] = [
+    include_str!("migrations/1_tables.sql"),
+    include_str!("migrations/2_partitions.sql"),
+    include_str!("migrations/3_continuations.sql"),
+];
 
 /// Why a database cannot be used.
 #[derive(Debug, thiserror::Error)]

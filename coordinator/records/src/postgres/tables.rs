@@ -38,7 +38,8 @@ pub(super) const TABLES: [Table; 2] = [
     Table {
         name: "usage",
         kind: RecordKind::Usage,
-        plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules, cached",
+        plain: ", model, model_version, served_in, prompt_tokens, cached_tokens, generated_tokens, first_token_us, microjoules, cached, \
+                other_numerics_from",
         encrypted: &["tenant", "user", "api_key"],
         anonymous: r#"{"tenant": null, "user": null, "api_key": null, "request_id": ""}"#,
     },

@@ -3,6 +3,7 @@
 use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::{ChoiceRequest, EngineApi, EngineEvent, parse_event, unreadable};
@@ -47,6 +48,13 @@ pub(in crate::attached) fn body(
     body
 }
 
+/// Returns the members of a chat for which vLLM takes these tokens in place of rendering the messages.
+pub(in crate::attached) fn with_prompt(chat: &Map<String, Value>, tokens: &[TokenId]) -> Map<String, Value> {
+    let mut chat = chat.clone();
+    chat.insert("kv_transfer_params".to_owned(), json!({ "prompt_token_ids": tokens }));
+    chat
+}
+
 /// Returns whether an engine's refusal is about the length of the prompt and the answer.
 pub(in crate::attached) fn is_overflow(message: &str) -> bool {
     OVERFLOW_PHRASES.iter().any(|phrase| message.contains(phrase))
@@ -58,6 +66,10 @@ pub(in crate::attached) struct ChatEvent {
     #[serde(default)]
     pub(in crate::attached) choices: Vec<ChatChoice>,
     pub(in crate::attached) usage: Option<ChatUsage>,
+    /// The rendered prompt, in the first event of vLLM.
+    pub(in crate::attached) prompt_token_ids: Option<Vec<TokenId>>,
+    /// Present while llama-server computes the prompt.
+    pub(in crate::attached) prompt_progress: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -151,7 +163,7 @@ impl ChatEvent {
 
 /// Reads only the tokens of an event, for the node to parse them.
 pub(in crate::attached) fn read_tokens(data: &[u8], names: &TokenNames) -> Result<EngineEvent, EngineError> {
-    let Some(ChatEvent { choices, usage }) = ChatEvent::read(data)? else {
+    let Some(ChatEvent { choices, usage, .. }) = ChatEvent::read(data)? else {
         return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
     };
     let usage = usage.unwrap_or_default();

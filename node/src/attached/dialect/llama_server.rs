@@ -3,6 +3,7 @@
 use helixflow_engine::sampling::Logprobs;
 use helixflow_model::{FinishReason, Sampling, TokenId};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, unreadable};
@@ -42,6 +43,10 @@ impl EngineApi for LlamaServer {
         false
     }
 
+    fn penalizes_prompt(&self) -> bool {
+        true
+    }
+
     fn path(&self) -> &'static str {
         "/completion"
     }
@@ -52,8 +57,8 @@ impl EngineApi for LlamaServer {
             "prompt": prompt,
             "stream": true,
             "n_predict": max_tokens,
-            // With all bits set, the engine would choose a seed.
-            "seed": (seed & u64::from(u32::MAX >> 1)),
+            // The engine has no metric that shows a long prefill.
+            "return_progress": true,
             // The engine's own defaults would apply further samplers, in another order.
             "samplers": ["penalties", "temperature", "min_p", "top_k", "top_p"],
             "temperature": sampling.temperature,
@@ -70,6 +75,10 @@ impl EngineApi for LlamaServer {
             // One alternative, since none would leave out the token's own.
             "n_probs": sampling.logprobs.map_or(0, |count| count.max(1)),
         });
+        if let Some(seed) = seed {
+            // With all bits set, the engine would choose a seed.
+            body["seed"] = json!(seed & u64::from(u32::MAX >> 1));
+        }
         if let Some(schema) = schema {
             body["json_schema"] = json!(schema);
         }
@@ -99,6 +108,7 @@ struct LlamaEvent {
     tokens_predicted: usize,
     #[serde(default)]
     completion_probabilities: Vec<LlamaProbability>,
+    prompt_progress: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -111,6 +121,10 @@ struct LlamaProbability {
 
 impl LlamaEvent {
     fn into_event(self, alternatives: usize) -> Result<EngineEvent, EngineError> {
+        // Such an event has a token that was never generated.
+        if self.prompt_progress.is_some() {
+            return Ok(EngineEvent { is_prefill_progress: true, ..EngineEvent::default() });
+        }
         if self.stop {
             let finish = match self.stop_type.as_str() {
                 "limit" => FinishReason::Length,
@@ -158,6 +172,10 @@ mod tests {
             ..EngineEvent::default()
         };
         assert_eq!(read(Dialect::LlamaServer, token), Ok(expected));
+        let progress =
+            r#"{"content":"","tokens":[0],"stop":false,"prompt_progress":{"total":4,"processed":2}}"#;
+        let expected = EngineEvent { is_prefill_progress: true, ..EngineEvent::default() };
+        assert_eq!(read(Dialect::LlamaServer, progress), Ok(expected));
         let end = r#"{"content":"","tokens":[],"stop":true,"stop_type":"limit","tokens_evaluated":50,"timings":{"prompt_n":10}}"#;
         let expected = EngineEvent {
             cached: None,

@@ -67,7 +67,8 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) sampling: &'a Sampling,
     /// At most `sampling.max_tokens`, and no more than fit into the context.
     pub(super) max_tokens: u32,
-    pub(super) seed: u64,
+    /// `None` leaves the seed to the engine.
+    pub(super) seed: Option<u64>,
     /// The tokens that end the answer.
     pub(super) ends: &'a [TokenId],
     /// Keeps the tenant's cached prefixes from other tenants.
@@ -109,6 +110,8 @@ pub(super) struct EngineEvent {
     pub(super) cached: Option<u32>,
     /// The tokens of a prompt that the engine has rendered.
     pub(super) prompt: Option<u32>,
+    /// Whether the engine has computed a further part of the prompt.
+    pub(super) is_prefill_progress: bool,
     pub(super) finish: Option<FinishReason>,
     /// Whether the engine sends nothing more.
     pub(super) is_last: bool,
@@ -138,6 +141,11 @@ pub(super) trait EngineApi: Sync {
     /// Returns whether the engine keeps the cached prefixes of tenants apart. Otherwise its count of cached tokens stays hidden.
     fn takes_cache_salt(&self) -> bool {
         true
+    }
+
+    /// Returns whether its presence and frequency penalties count the tokens of the prompt.
+    fn penalizes_prompt(&self) -> bool {
+        false
     }
 
     /// Returns whether the events of its chat route have token ids.
@@ -214,12 +222,14 @@ fn unreadable(error: impl std::fmt::Display) -> EngineError {
     EngineError::Failed(format!("cannot parse the engine's response: {error}"))
 }
 
-/// Returns the value of the first series with this name in Prometheus' text format.
+/// Returns the mean of the series with this name in Prometheus' text format. With data parallelism, each rank has one.
 fn gauge(metrics: &str, name: &str) -> Option<f64> {
-    metrics.lines().find_map(|line| {
+    let values = metrics.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
-        value.parse().ok().filter(|_| series.split('{').next() == Some(name))
-    })
+        value.parse::<f64>().ok().filter(|_| series.split('{').next() == Some(name))
+    });
+    let (sum, count) = values.fold((0.0, 0_u32), |(sum, count), value| (sum + value, count + 1));
+    (count > 0).then(|| sum / f64::from(count))
 }
 
 #[cfg(test)]
@@ -235,7 +245,8 @@ mod tests {
 
     #[test]
     fn each_engine_reads_its_own_metric_of_the_kv_cache() {
-        let metrics = "# HELP vllm:kv_cache_usage_perc KV-cache usage\nvllm:kv_cache_usage_perc{engine=\"0\"} 0.25\nsglang:token_usage 0.5\n";
+        let metrics = "# HELP vllm:kv_cache_usage_perc KV-cache usage\nvllm:kv_cache_usage_perc{engine=\"0\"} 0\n\
+                       vllm:kv_cache_usage_perc{engine=\"1\"} 0.5\nsglang:token_usage 0.5\n";
         let usage = [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaServer]
             .map(|dialect| dialect.api().kv_usage(metrics));
         assert_eq!(usage, [Some(0.25), Some(0.5), None]);

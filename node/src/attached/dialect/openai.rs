@@ -24,8 +24,6 @@ pub(super) fn body(request: &ChoiceRequest<'_>) -> Value {
         "cache_salt": format!("{:032x}", salt.0),
         "max_tokens": max_tokens,
         "min_tokens": sampling.min_tokens,
-        // Signed at the engine.
-        "seed": seed >> 1,
         "temperature": sampling.temperature,
         "min_p": sampling.min_p,
         "top_k": if sampling.top_k == 0 { -1 } else { i64::from(sampling.top_k) },
@@ -35,6 +33,10 @@ pub(super) fn body(request: &ChoiceRequest<'_>) -> Value {
         "frequency_penalty": sampling.frequency_penalty,
         "ignore_eos": sampling.ignore_eos,
     });
+    if let Some(seed) = seed {
+        // Signed at the engine.
+        body["seed"] = json!(seed >> 1);
+    }
     if !sampling.logit_bias.is_empty() {
         body["logit_bias"] = json!(sampling.logit_bias);
     }

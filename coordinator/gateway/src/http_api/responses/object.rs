@@ -47,6 +47,9 @@ pub(in crate::http_api) struct ResponseObject {
     /// Present if the answer comes from the semantic cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     cached: Option<bool>,
+    /// Present if another replica has continued the answer inexactly: the number of tokens before that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) other_numerics_from: Option<u32>,
     #[serde(flatten)]
     settings: ResponseSettings,
     #[serde(flatten)]

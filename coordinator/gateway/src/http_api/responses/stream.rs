@@ -223,6 +223,7 @@ impl ResponsesAdapter {
     /// Stores the response before the client learns of its end, and can refer to it.
     fn conclude(&mut self, usage: ChatUsage) {
         self.response.usage = Some(usage.into());
+        self.response.other_numerics_from = usage.tokens.other_numerics_from;
         if let Some(pending) = self.pending.take()
             && let Ok(object) = serde_json::to_vec(&self.response)
         {

@@ -1,0 +1,243 @@
+//! Generation on an attached engine, for an answer whose tokens the node decodes.
+
+use std::sync::Arc;
+
+use futures::stream::{BoxStream, StreamExt, try_unfold};
+use helixflow_engine::sampling::SampledToken;
+use helixflow_engine::schedule::{Request, RequestEvent, SinkResponse};
+use helixflow_model::{FinishReason, Sampling, TokenId, Usage};
+use tokio_stream::StreamMap;
+
+use super::choice::{ChoiceOptions, ChoiceReader, Step};
+use super::dialect::{ChoiceRequest, read_scores};
+use super::engine::Calls;
+use super::error::EngineError;
+use super::segments::{Segments, Verdict, raw_text};
+use super::traffic::PendingPrompt;
+use crate::shard::RequestSink;
+
+/// The steps of a choice.
+type Steps = BoxStream<'static, Result<Step, EngineError>>;
+
+impl Calls {
+    /// Runs all choices of a request. Returns its usage, or `None` if the client is gone.
+    pub(super) async fn run(
+        &self,
+        context: usize,
+        request: &Arc<Request>,
+        sink: &mut dyn RequestSink,
+        pending: &PendingPrompt<'_>,
+    ) -> Result<Option<Usage>, EngineError> {
+        let is_new = request.generated.iter().all(Vec::is_empty);
+        let alternatives = request.sampling.prompt_logprobs.filter(|_| is_new);
+        if let Some(alternatives) = alternatives
+            && sink.emit(RequestEvent::Prompt(self.score_prompt(request, alternatives).await?))
+                == SinkResponse::Disconnected
+        {
+            return Ok(None);
+        }
+        let mut choices = StreamMap::new();
+        for number in self.open_choices(request) {
+            choices.insert(number, self.choice(context, request, number));
+        }
+        let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
+        let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
+        let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
+        let prompt = self.options.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
+        let mut usage = Usage { prompt, generated: earlier, replayed: earlier, ..Usage::default() };
+        while let Some((choice, step)) = choices.next().await {
+            let (response, end) = match step? {
+                Step::Token { index, token, logprobs } => {
+                    pending.end();
+                    usage.generated += 1;
+                    let response = sink.emit(RequestEvent::Token { choice, index, token, logprobs });
+                    (response, (response == SinkResponse::Stop).then_some(FinishReason::Stop))
+                }
+                Step::Prompt(tokens) => {
+                    usage.prompt = tokens;
+                    continue;
+                }
+                Step::End { finish, cached } => {
+                    // Scoring has just put the prompt into the cache.
+                    usage.cached = if alternatives.is_some() { 0 } else { usage.cached.max(cached) };
+                    (SinkResponse::Continue, Some(finish))
+                }
+            };
+            if response == SinkResponse::Disconnected {
+                return Ok(None);
+            }
+            if let Some(finish) = end {
+                // Dropping its stream ends the choice at the engine.
+                choices.remove(&choice);
+                if sink.emit(RequestEvent::ChoiceEnd { choice, finish }) == SinkResponse::Disconnected {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(usage))
+    }
+
+    /// Returns the prompt's tokens with their log-probabilities. It takes a request of its own, which all choices share.
+    async fn score_prompt(
+        &self,
+        request: &Request,
+        alternatives: u32,
+    ) -> Result<Vec<SampledToken>, EngineError> {
+        let body = self.api.body(&ChoiceRequest {
+            model: &self.model,
+            prompt: &request.prompt,
+            sampling: &Sampling { logprobs: Some(alternatives), ..Sampling::default() },
+            max_tokens: 1,
+            seed: None,
+            ends: &[],
+            salt: request.salt,
+            schema: None,
+            echo: true,
+        });
+        let first = self.client.stream(self.api.path(), &body).await?.next().await?;
+        self.traffic.count_token();
+        read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
+    }
+
+    /// Returns the steps of one choice, which begins with the first call for a step.
+    fn choice(&self, context: usize, request: &Arc<Request>, number: u32) -> Steps {
+        let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
+        let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt();
+        let segments = Segments::new(&self.options, number, earlier, carries_penalties);
+        let state = (self.clone(), Arc::clone(request), segments, None);
+        let steps = try_unfold(state, move |(calls, request, mut segments, mut reader)| async move {
+            let step = calls.next_step(context, &request, number, &mut segments, &mut reader).await?;
+            Ok(step.map(|step| (step, (calls, request, segments, reader))))
+        });
+        steps.boxed()
+    }
+
+    /// `reader` reads the current segment. Dropping it ends the request at the engine.
+    async fn next_step(
+        &self,
+        context: usize,
+        request: &Request,
+        number: u32,
+        segments: &mut Segments,
+        reader: &mut Option<ChoiceReader>,
+    ) -> Result<Option<Step>, EngineError> {
+        while !segments.is_complete() {
+            let step = self.read_step(context, request, number, segments, reader).await;
+            if matches!(step, Err(EngineError::Refused(_))) && segments.drop_penalties() {
+                *reader = None;
+                continue;
+            }
+            let mut step = step?;
+            let verdict = match &mut step {
+                Some(Step::Token { token, .. }) => segments.push(*token)?,
+                Some(Step::End { finish, cached }) => {
+                    // The engine would count what an earlier segment has put into its cache.
+                    *cached = if segments.tokens().0.is_empty() { *cached } else { 0 };
+                    match finish {
+                        FinishReason::Length => Verdict::Continue,
+                        _ => segments.end(&request.sampling.end_tokens(&request.eos))?,
+                    }
+                }
+                _ => Verdict::Continue,
+            };
+            if verdict != Verdict::Continue {
+                *reader = None;
+            }
+            if verdict != Verdict::Discard {
+                return Ok(step);
+            }
+        }
+        Ok(Some(Step::End { finish: FinishReason::EndOfSequence, cached: 0 }))
+    }
+
+    async fn read_step(
+        &self,
+        context: usize,
+        request: &Request,
+        number: u32,
+        segments: &Segments,
+        reader: &mut Option<ChoiceReader>,
+    ) -> Result<Option<Step>, EngineError> {
+        if reader.is_none() {
+            *reader = self.begin_segment(context, request, number, segments).await?;
+        }
+        match reader {
+            Some(reader) => reader.next().await,
+            None => Ok(Some(Step::End { finish: FinishReason::Length, cached: 0 })),
+        }
+    }
+
+    /// Sends the request for a segment. Returns `None` if the choice may have no more tokens.
+    async fn begin_segment(
+        &self,
+        context: usize,
+        request: &Request,
+        number: u32,
+        segments: &Segments,
+    ) -> Result<Option<ChoiceReader>, EngineError> {
+        let Request { prompt, sampling, seed, eos, salt, .. } = request;
+        let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
+        let (appended, repeated) = segments.tokens();
+        let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
+        let max_tokens = sampling.max_tokens.min(room).saturating_sub(first_index);
+        if max_tokens == 0 {
+            return Ok(None);
+        }
+        let ends = sampling.end_tokens(eos);
+        let parameters = ChoiceRequest {
+            model: &self.model,
+            prompt: &[prompt, appended].concat(),
+            sampling: &segments.sampling(sampling),
+            max_tokens,
+            seed: self.choice_seed(*seed, number),
+            ends: &ends,
+            salt: *salt,
+            schema: self.options.json_schema.as_ref().filter(|_| segments.has_schema()),
+            echo: false,
+        };
+        let events = match &self.options.chat {
+            Some(chat) => {
+                let tokenizer = self.options.continuation.as_ref().and_then(|state| state.tokenizer.as_ref());
+                let answer =
+                    tokenizer.filter(|_| !appended.is_empty()).map(|tokenizer| raw_text(tokenizer, appended));
+                let members = answer.map(|answer| chat.with_raw_answer(&answer));
+                self.open_chat(members.as_ref().unwrap_or(&chat.members), &parameters, context).await?
+            }
+            None => self.client.stream(self.api.path(), &self.api.body(&parameters)).await?,
+        };
+        let options = ChoiceOptions {
+            api: self.api,
+            partial: Arc::clone(&self.partial),
+            names: Arc::clone(&self.names),
+            traffic: Arc::clone(&self.traffic),
+            logprobs: sampling.logprobs,
+            ends,
+            generated: repeated.to_vec(),
+            first_index,
+            is_chat: self.options.chat.is_some(),
+        };
+        Ok(Some(ChoiceReader::new(events, options)))
+    }
+
+    /// Generates one token.
+    pub(super) async fn try_out(&self, token: TokenId) -> Result<(), EngineError> {
+        let sampling = Sampling { max_tokens: 1, ignore_eos: true, ..Sampling::default() };
+        let request = Request {
+            prompt: vec![token],
+            generated: Vec::new(),
+            sampling,
+            constraints: Vec::new(),
+            seed: 0,
+            eos: Vec::new(),
+            salt: Default::default(),
+            priority: 0,
+        };
+        match self.choice(2, &Arc::new(request), 0).next().await {
+            Some(Ok(Step::Token { .. })) => Ok(()),
+            Some(Err(error)) => Err(error),
+            Some(Ok(Step::Prompt(_) | Step::End { .. })) | None => {
+                Err(EngineError::Failed("the engine has generated nothing".to_owned()))
+            }
+        }
+    }
+}

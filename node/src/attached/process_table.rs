@@ -1,0 +1,34 @@
+//! The machine's processes, from `/proc`.
+#![expect(clippy::disallowed_methods, reason = "reads the system's list of processes")]
+
+use std::fs;
+
+/// Returns the id of each process with that of its parent.
+pub(super) fn parents() -> Vec<(i32, i32)> {
+    let parent = |entry: fs::DirEntry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        // The name of a program may have spaces and parentheses.
+        Some((pid, stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?))
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(parent).collect()
+}
+
+/// Returns the bytes that a process and its descendants have read, plus their resident memory, which shows mapped files.
+pub(super) fn loaded_bytes(root: i32) -> u64 {
+    let (mut all, mut tree, mut sum) = (parents(), vec![root], 0_u64);
+    while let Some(pid) = tree.pop() {
+        tree.extend(all.extract_if(.., |(_, parent)| *parent == pid).map(|(child, _)| child));
+        let [io, status] = ["io", "status"]
+            .map(|file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default());
+        let counts = [field(&io, "rchar:"), field(&io, "read_bytes:"), field(&status, "VmRSS:") << 10];
+        sum = counts.into_iter().fold(sum, u64::saturating_add);
+    }
+    sum
+}
+
+fn field(text: &str, name: &str) -> u64 {
+    text.lines()
+        .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
+        .unwrap_or(0)
+}

@@ -1,0 +1,286 @@
+//! Streams survive on engines that do not repeat their tokens: they continue by prefill after a loss, and finish on their engine after a
+//! planned stop. Slow starts and long prefills are not taken for failures.
+//!
+//! The engine is the stand-in; `llamacpp_computes_for_nodes` and `make verify-vllm` run real ones.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::cell::Cell;
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use helixflow_client::v1::generate_request::Prompt;
+use helixflow_client::v1::{GenerateRequest, Sampling};
+use helixflow_client::{Client, ClientOptions, Env};
+use helixflow_gguf_reference::byte_model;
+use helixflow_tests::cluster::{TestCluster, new_data_dir};
+use helixflow_tests::engine_failover::{kill_busy_node, wait_for_two_replicas};
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::sse::EventStream;
+use helixflow_tests::stream::Answer;
+use helixflow_tests::{http, python, workspace_root};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const MODEL: &str = "bytes";
+const TOKENS: usize = 60;
+/// The tokens before a fault of the stand-in.
+const MIDDLE: usize = 20;
+
+/// Two nodes with the stand-in, and the folder of its orders and notes.
+struct Fleet {
+    cluster: TestCluster,
+    folder: TempDir,
+    exits: Cell<usize>,
+}
+
+impl Fleet {
+    /// `keys` are further keys of the engine.
+    fn start(mut keys: Value) -> Result<Self> {
+        let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
+        let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
+        fs::write(&model, byte_model::gguf_file())?;
+        keys["command"] = json!([
+            python()?,
+            workspace_root().join("tests/scripts/stand_in_engine.py"),
+            "{port}",
+            folder.path()
+        ]);
+        (keys["name"], keys["dialect"], keys["models"]) = (json!("stand-in"), json!("vllm"), json!([MODEL]));
+        fs::write(&file, toml::to_string(&json!({ "engines": [keys] }))?)?;
+        let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
+        let options = ["--coordinators=1", "--nodes=2", "--model", &model, "--engine", &file];
+        Ok(Self { cluster: TestCluster::start_in(data_dir, &options, &[])?, folder, exits: Cell::new(0) })
+    }
+
+    fn order(&self, name: &str, content: &str) -> Result<()> {
+        Ok(fs::write(self.folder.path().join(name), content)?)
+    }
+
+    fn notes(&self, prefix: &str) -> usize {
+        let files = fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
+        files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix)).count()
+    }
+
+    fn last_request(&self) -> Result<Value> {
+        Ok(serde_json::from_slice(&fs::read(self.folder.path().join("last-request"))?)?)
+    }
+
+    /// Streams a completion with these fields in place of the usual ones.
+    fn open(&self, fields: &Value, headers: &[&str]) -> Result<EventStream> {
+        let mut request = json!({ "model": MODEL, "prompt": "a", "max_tokens": TOKENS, "stream": true });
+        fields.as_object().into_iter().flatten().for_each(|(key, value)| request[key] = value.clone());
+        EventStream::open(&self.cluster, "/v1/completions", &request, headers)
+    }
+
+    /// Lets the engine of the next request exit in the middle of its answer, once both are ready.
+    fn order_exit(&self) -> Result<()> {
+        let exits = self.exits.replace(self.exits.get() + 1);
+        self.cluster.wait_for("the restart of the last one", |_| self.notes("key-") >= 2 + exits)?;
+        wait_for_two_replicas(&self.cluster)?;
+        self.order("exit", "")
+    }
+
+    fn rejoined(&self, node: &str) -> Result<(u16, String)> {
+        http::get(&self.cluster.process(node)?.http.context("a port for probes")?, "/readyz/rejoined")
+    }
+}
+
+fn check_prefill(fleet: &Fleet) -> Result<()> {
+    fleet.order_exit()?;
+    let (text, last) = fleet.open(&json!({ "frequency_penalty": 0.5 }), &[])?.completion(|_| Ok(()))?;
+    assert_eq!((text.len(), &last["other_numerics_from"]), (TOKENS, &json!(MIDDLE)), "{last}");
+    let sent = fleet.last_request()?;
+    let tokens: Vec<u32> =
+        text.bytes().take(MIDDLE).map(|byte| u32::from(byte) + byte_model::FIRST_BYTE).collect();
+    ensure!(serde_json::from_value::<Vec<u32>>(sent["prompt"].clone())?.ends_with(&tokens), "{sent}");
+    ensure!(sent["max_tokens"] == TOKENS - MIDDLE && sent["seed"].is_null(), "{sent}");
+    let occurrences = tokens.iter().filter(|token| **token == tokens[0]).count();
+    assert_eq!(sent["logit_bias"][tokens[0].to_string()], -0.5 * occurrences as f64);
+    let records = fleet.cluster.json(&["usage", "--requests", "--json"])?;
+    assert_eq!(
+        (&records[0]["other_numerics_from"], &records[0]["generated_tokens"]),
+        (&json!(MIDDLE), &json!(TOKENS))
+    );
+
+    fleet.order_exit()?;
+    let printed = fleet.cluster.json(&["generate", "a", "--max-tokens", "60", "--json"])?;
+    assert_eq!(printed["usage"]["other_numerics_from"], MIDDLE, "{printed}");
+    Ok(())
+}
+
+/// After the exit, the stand-in writes letters whatever the schema says.
+fn check_schema(fleet: &Fleet) -> Result<()> {
+    let properties = json!({ "port": { "type": "string", "maxLength": 12 }, "berth": { "type": "integer" } });
+    let schema = json!({ "type": "object", "properties": properties, "required": ["port", "berth"], "additionalProperties": false });
+    fleet.order("constrained", r#"{ "port": "Reykjavik", "berth": 3}"#)?;
+    fleet.order("hold-15", "")?;
+    fleet.cluster.wait_for("the restarts", |_| fleet.notes("key-") == 4)?;
+    wait_for_two_replicas(&fleet.cluster)?;
+    let format = json!({ "type": "json_schema", "json_schema": { "schema": schema, "strict": true } });
+    let kill = |events| if events == 15 { kill_busy_node(&fleet.cluster) } else { Ok(()) };
+    let (text, last) = fleet.open(&json!({ "response_format": format }), &[])?.completion(kill)?;
+    ensure!(
+        text.starts_with(r#"{ "port": "Reyk"#)
+            && jsonschema::is_valid(&schema, &serde_json::from_str(&text)?),
+        "{text}"
+    );
+    assert_eq!(
+        (&last["choices"][0]["finish_reason"], &last["other_numerics_from"]),
+        (&json!("stop"), &json!(15))
+    );
+    Ok(())
+}
+
+#[test]
+fn an_answer_continues_by_prefill_with_its_penalties_and_within_its_schema() -> Result<()> {
+    let fleet = Fleet::start(json!({}))?;
+    check_prefill(&fleet)?;
+    check_schema(&fleet)
+}
+
+/// The first of two choices gets the scripted answer, and the other one stops in its middle.
+#[test]
+fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()> {
+    let fleet = Fleet::start(json!({}))?;
+    fleet.order("script", &json!({ "harbour": "Twelve metres." }).to_string())?;
+    fleet.order("hold-7", "")?;
+    // Otherwise the text of the other choice would depend on whether it begins before the hold.
+    fleet.order("deterministic", "")?;
+    let mut stream = fleet.open(&json!({ "prompt": "harbour", "n": 2 }), &[])?;
+    let (mut texts, mut ends) = ([String::new(), String::new()], Vec::new());
+    while let Some(event) = stream.next_event()? {
+        let choice = &event["choices"][0];
+        let index = choice["index"].as_u64().with_context(|| event.to_string())? as usize;
+        texts[index].push_str(choice["text"].as_str().unwrap_or_default());
+        ends.extend(choice["finish_reason"].is_string().then(|| event["other_numerics_from"].is_u64()));
+        if ends == [false] && texts.concat().len() == 14 + 7 && fleet.notes("lost") == 1 {
+            kill_busy_node(&fleet.cluster)?;
+        }
+    }
+    assert_eq!((texts, ends), (["Twelve metres."; 2].map(str::to_owned), vec![false, true]));
+    ensure!(fleet.last_request()?["max_tokens"] == TOKENS - 7);
+    Ok(())
+}
+
+async fn read_native(client: &Client) -> Result<Option<u32>> {
+    let sampling = Some(Sampling { max_tokens: Some(TOKENS as u32), ..Default::default() });
+    let request = GenerateRequest {
+        model: MODEL.into(),
+        prompt: Some(Prompt::Text("a".into())),
+        sampling,
+        ..Default::default()
+    };
+    let mut stream = client.generate(request).await?;
+    let (answer, _) = Answer::read_from(&mut stream, |_, _| ()).await?;
+    ensure!(answer.token_count() == TOKENS, "{answer:?}");
+    Ok(stream.other_numerics_from())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strict_replay_fails_with_a_retryable_error_or_starts_again_if_nothing_was_sent() -> Result<()> {
+    let fleet = Fleet::start(json!({}))?;
+    fleet.order_exit()?;
+    let error = fleet.open(&json!({ "seed": 1 }), &[])?.last_event()?["error"].take();
+    assert_eq!([&error["code"], &error["type"]], ["CANNOT_RESUME", "overloaded_error"]);
+    ensure!(fleet.last_request()?["seed"].is_u64());
+
+    fleet.order_exit()?;
+    let strict = ["helixflow-any-numerics: false"];
+    let (text, answer) = fleet.open(&json!({ "stream": false }), &strict)?.completion(|_| Ok(()))?;
+    ensure!(
+        text.len() == TOKENS && answer["other_numerics_from"].is_null() && fleet.notes("exit") == 0,
+        "{answer}"
+    );
+
+    let client = Client::new(&Env::real(), &fleet.cluster.endpoints()?, ClientOptions::default())?;
+    fleet.order_exit()?;
+    let refusal = format!("{:?}", read_native(&client).await.expect_err("another answer"));
+    assert!(refusal.contains("did not reproduce"), "{refusal}");
+    fleet.order_exit()?;
+    assert_eq!(read_native(&client.with_any_numerics()).await?, Some(MIDDLE as u32));
+    Ok(())
+}
+
+#[test]
+fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout() -> Result<()> {
+    let fleet = Fleet::start(json!({}))?;
+    let stop_both = |events| {
+        if events == MIDDLE {
+            fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2"))
+        } else {
+            Ok(())
+        }
+    };
+    // Twelve seconds at least.
+    fleet.order("slow", "")?;
+    let (text, last) = fleet.open(&json!({ "max_tokens": 420 }), &[])?.completion(stop_both)?;
+    ensure!(text.len() == 420 && last["other_numerics_from"].is_null(), "{last}");
+
+    fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 4)?;
+    wait_for_two_replicas(&fleet.cluster)?;
+    ["node-1", "node-2"]
+        .into_iter()
+        .try_for_each(|node| fleet.cluster.configure(node, "drain_timeout_s = 1"))?;
+    fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 6)?;
+    wait_for_two_replicas(&fleet.cluster)?;
+    fleet.order("slow", "")?;
+    let (text, last) = fleet.open(&json!({ "max_tokens": 600 }), &[])?.completion(stop_both)?;
+    ensure!(text.len() == 600 && last["other_numerics_from"].is_u64(), "{last}");
+    Ok(())
+}
+
+#[test]
+fn a_start_may_outlast_its_stall_limit_while_it_logs_and_an_update_waits_for_it() -> Result<()> {
+    let fleet = Fleet::start(json!({ "start_stall_limit_s": 5 }))?;
+    let detail =
+        |cluster: &TestCluster| cluster.status().unwrap_or_default()["nodes"][0]["replicas"].to_string();
+    fleet.order("never-ready", "")?;
+    fleet.cluster.restart("node-1")?;
+    fleet.cluster.wait_for("the silent start", |_| fleet.notes("never-ready") == 0)?;
+    fleet.order("start-s", "8")?;
+    // The second node serves, but its model lacks a replica.
+    fleet.cluster.wait_for("the gate", |_| {
+        fleet.rejoined("node-2").is_ok_and(|(_, why)| why.contains("1 starting"))
+    })?;
+    assert_eq!(fleet.rejoined("node-1")?.0, 503);
+    fleet.cluster.wait_for("its timeout", |cluster| detail(cluster).contains("made no progress for 5s"))?;
+    fleet
+        .cluster
+        .wait_for("the slow start", |_| fleet.rejoined("node-1").is_ok_and(|(status, _)| status == 200))?;
+    assert_eq!(fleet.notes("worker-"), 4, "two first starts, the silent one and the slow one");
+    Ok(())
+}
+
+#[test]
+fn a_long_prefill_is_no_stall_and_a_prompt_that_stalls_an_engine_reaches_no_other() -> Result<()> {
+    let fleet = Fleet::start(json!({ "stall_limit_s": 6 }))?;
+    // Beyond the ten seconds after which the probe begins, and the stall limit.
+    fleet.order("prefill-s", "19")?;
+    let mut long = fleet.open(&json!({ "prompt": "a".repeat(500) }), &[])?;
+    fleet.cluster.wait_for("the prefill", |_| fleet.notes("salt-60-") == 1)?;
+    let error = fleet.open(&json!({ "prompt": "poison" }), &[])?.last_event()?["error"].take();
+    assert!(
+        error["type"] == "invalid_request_error" && error["message"].to_string().contains("stalled"),
+        "{error}"
+    );
+    let (text, last) = long.completion(|_| Ok(()))?;
+    assert_eq!((text.len(), fleet.notes("poisoned-")), (TOKENS, 1), "{last}");
+    wait_for_two_replicas(&fleet.cluster)?;
+    assert_eq!(fleet.notes("key-"), 3, "only the stalled engine has started again");
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes over two minutes: make verify-failover"]
+fn a_version_whose_engine_fails_late_is_rolled_back() -> Result<()> {
+    let fleet = Fleet::start(json!({}))?;
+    fleet.order("start-s", "45")?;
+    fleet.order("fail-late", "")?;
+    let model = fleet.cluster.data_dir().join("bytes.gguf").to_string_lossy().into_owned();
+    stdout_of(fleet.cluster.run(&["model", "add", &model, "--context", "512", "--replicas", "2"])?)?;
+    fleet.cluster.wait_for("the rollback", |cluster| {
+        cluster.run(&["events"]).and_then(stdout_of).is_ok_and(|events| events.contains("CUDA out of memory"))
+    })?;
+    assert_eq!(fleet.notes("worker-"), 2 + 3);
+    Ok(())
+}
