@@ -58,7 +58,8 @@ pub struct CoordinatorConfig {
     /// Seconds that a request for a model with autoscaling may wait for a replica to start.
     #[serde(default = "default_hold_timeout")]
     pub hold_timeout_s: u32,
-    /// Seconds for which running streams may finish after SIGTERM. Clients that can resume elsewhere do so at once.
+    /// Seconds for which running streams may finish after SIGTERM. Those on the built-in engine resume elsewhere at once if their
+    /// clients can.
     #[serde(default = "default_drain_timeout")]
     pub drain_timeout_s: u32,
     /// The stored responses of the Responses API.

@@ -95,7 +95,6 @@ pub fn streams_survive(
         (continued > 0) == (departure == Departure::Kill),
         "{continued} streams were continued after {departure:?}"
     );
-    stdout_of(cluster.run(&["node", "uncordon", "node-1"])?)?;
     Ok(continued)
 }
 

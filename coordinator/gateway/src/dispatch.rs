@@ -79,7 +79,7 @@ pub(super) struct Dispatch {
     /// How long a request may wait for its first token.
     pub(super) queue_timeout: Option<Duration>,
     pub(super) wake_queue: Arc<WakeQueue>,
-    /// Time for streams to finish once `stop` is cancelled, unless their clients resume them elsewhere.
+    /// Time for streams to finish once `stop` is cancelled, unless their clients can resume them exactly elsewhere.
     pub(super) drain_timeout: Duration,
     pub(super) stop: CancellationToken,
     /// The thread of the gateway that it runs on.
@@ -150,7 +150,9 @@ impl Dispatch {
             }
         };
         let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
-        let drain_period = if can_resume { Duration::ZERO } else { self.drain_timeout };
+        // A resume begins a new request, which an attached engine does not continue exactly.
+        let is_attached = matches!(&source, Source::Replica(stream, _) if stream.starts_attached());
+        let drain_period = if can_resume && !is_attached { Duration::ZERO } else { self.drain_timeout };
         let deadline =
             StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
         Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, meter, permits))

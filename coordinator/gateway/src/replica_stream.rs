@@ -56,6 +56,11 @@ impl ReplicaStream {
         }
     }
 
+    /// Whether the first message, while it has not been taken, names an attached engine.
+    pub(super) fn starts_attached(&self) -> bool {
+        matches!(self.arrived.front().and_then(|first| first.event.as_ref()), Some(Event::Start(start)) if start.is_attached)
+    }
+
     /// Returns the next message, or why there will be none.
     pub(super) fn poll_message(
         &mut self,

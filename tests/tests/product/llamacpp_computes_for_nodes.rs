@@ -204,11 +204,13 @@ fn eight_sampled_streams_survive_a_killed_node() -> Result<()> {
 #[ignore = "takes minutes: make verify-failover"]
 fn long_streams_chats_and_json_survive_kills_and_drains() -> Result<()> {
     let cluster = start_with(&["--nodes=2"], "1024", "engine")?;
+    chats_survive(&cluster, MODEL)?;
+    // The drain is last, since its replica need not return to the node.
     for departure in [Departure::Kill, Departure::Drain] {
         let continued = streams_survive(&cluster, MODEL, 200, departure)?;
         eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
     }
-    chats_survive(&cluster, MODEL)
+    Ok(())
 }
 
 #[test]

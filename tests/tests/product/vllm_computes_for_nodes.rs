@@ -79,7 +79,7 @@ fn post(cluster: &TestCluster, path: &str, request: &Value) -> Result<Value> {
     Ok(serde_json::from_str(&http::post_json(&address, path, &request.to_string())?.1)?)
 }
 
-/// Only a tenant's own earlier request fills the cache for it. With two replicas, the tenant's third request may be the first hit.
+/// Only a tenant's own earlier request fills the cache for it. Of three requests, two reach the same replica.
 fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> Result<()> {
     request["max_tokens"] = json!(1);
     let cached = |key: &str| {
@@ -93,7 +93,7 @@ fn tenants_share_no_cached_tokens(cluster: &TestCluster, mut request: Value) -> 
     let others =
         ["a", "b", "c", "d"].map(|tenant| cached(&key(tenant)?)).into_iter().collect::<Result<Vec<_>>>()?;
     ensure!(
-        own[0] == 0 && own[2] > 0 && others == [0; 4],
+        own[0] == 0 && own[1] + own[2] > 0 && others == [0; 4],
         "cached tokens: {own:?} of the first tenant, {others:?} of the others"
     );
     Ok(())
@@ -200,11 +200,13 @@ async fn vllm_renders_chats_itself_and_they_survive_the_death_of_their_node() ->
 #[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
 fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Result<()> {
     let cluster = start("2", &[REPOSITORY], "chat_renderer = \"engine\"\n")?;
+    chats_survive(&cluster, REPOSITORY)?;
+    // The drain is last, since its replica need not return to the node.
     for departure in [Departure::Kill, Departure::Drain] {
         let continued = streams_survive(&cluster, REPOSITORY, 100, departure)?;
         eprintln!("{departure:?}: {STREAMS} streams ended whole, {continued} of them on another replica");
     }
-    chats_survive(&cluster, REPOSITORY)
+    Ok(())
 }
 
 /// The weights are random, so the answers mean nothing. They still depend on the image, and on nothing else.

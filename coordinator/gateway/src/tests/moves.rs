@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use helixflow_model::{Epoch, NumericsClass, ShardPhase};
 use helixflow_policy::state::{Command, DeploymentChange, TargetVersion};
-use helixflow_proto::context::ANY_NUMERICS;
+use helixflow_proto::context::{ANY_NUMERICS, RESUMES};
 use helixflow_proto::error::Reason;
 use helixflow_proto::inference::infer_parameter::ParameterChoice;
 use helixflow_proto::v1::generate_response::Event;
@@ -16,7 +16,7 @@ use tonic::{Code, Request, Streaming};
 
 use super::node::{Behavior, FakeNode, TOKEN_TIME};
 use super::open_inference::infer;
-use super::{TEST_TIMEOUT, TestGateway, code_and_reason, prompt, report, spec};
+use super::{DRAIN_TIMEOUT, TEST_TIMEOUT, TestGateway, code_and_reason, prompt, report, spec};
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
@@ -326,4 +326,15 @@ async fn a_stream_ends_with_its_second_stalled_engine() {
     let gateway = attached(Behavior::EngineStalls, 4).await;
     gateway.generate(prompt("x")).await.expect_err("an end");
     assert_eq!(gateway.request_count(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_coordinator_keeps_the_stream_of_an_attached_engine_although_its_client_resumes() {
+    let mut request = Request::new(prompt("x"));
+    request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
+    let mut begun = Begun::on(attached(Behavior::BeatAfter(&["a"], true), 2).await, request, 1).await;
+    begun.gateway.stop.cancel();
+    assert!(timeout(DRAIN_TIMEOUT * 9 / 10, begun.next()).await.is_err());
+    let ended = begun.next().await.expect_err("an end");
+    assert_eq!(code_and_reason(&ended), (Code::Unavailable, "DRAINING".to_owned()));
 }
