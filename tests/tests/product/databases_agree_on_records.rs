@@ -94,6 +94,13 @@ fn wait_for_rows(database: &TestDatabase, expected: &str) -> Result<()> {
         .with_context(|| format!("{:?}\n{}", rows(), database.log()))
 }
 
+/// Waits until the initial table sync of a subscriber has ended and is on disk, so that a crash cannot interrupt it.
+fn wait_for_durable_sync(database: &TestDatabase) -> Result<()> {
+    let is_ready = "SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel";
+    wait_until("the table sync", || database.query(is_ready).is_ok_and(|ready| ready == "t"))?;
+    database.administer("CHECKPOINT").map(drop)
+}
+
 fn ends(outcome: &str, tokens: u32) -> impl FnOnce(&mut RecordEntry) {
     move |entry| (entry.outcome, entry.generated_tokens) = (outcome.to_owned(), tokens)
 }
@@ -211,6 +218,7 @@ fn regions_agree_on_what_both_have_changed_and_keep_restricted_records_to_themse
     }
     wait_for_rows(&eu, "a ok 9, b unfinished 40, restricted unfinished 0")?;
 
+    wait_for_durable_sync(&eu)?;
     eu.crash()?;
     in_eu.append("second", restricted);
     in_eu.append("c", ends("ok", 1));
@@ -232,6 +240,7 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     writer.replicate()?;
     writer.append("a", ends("ok", 1));
     wait_for_rows(&us, "a ok 1")?;
+    wait_for_durable_sync(&us)?;
     us.crash()?;
     writer.append("b", ends("unfinished", 2));
     writer.append("c", |entry| entry.tenant = "globex".to_owned());
@@ -247,7 +256,8 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     us.start()?;
     for database in [&eu, &us] {
         let rows = "SELECT string_agg(concat(request_id, generated_tokens), ' ' ORDER BY request_id, generated_tokens) FROM helixflow.usage";
-        wait_until("the same rows", || database.query(rows).is_ok_and(|rows| rows == "1 2 c0 d0"))?;
+        wait_until("the same rows", || database.query(rows).is_ok_and(|rows| rows == "1 2 c0 d0"))
+            .with_context(|| format!("{:?}\n{}", database.query(rows), database.log()))?;
     }
     assert_eq!((find(0, false)?, find(1, false)?), (0, 0));
     Ok(())

@@ -140,7 +140,8 @@ fn a_coordinator_tells_when_it_is_ready_makes_progress_and_stops() -> Result<()>
         assert_eq!(service.message()?, "WATCHDOG=1");
     }
     service.signal("-TERM")?;
-    while service.message()? != "STOPPING=1" {}
+    // The default drain timeout, and two minutes.
+    while service.message()? != "STOPPING=1\nEXTEND_TIMEOUT_USEC=720000000" {}
     ensure!(service.process.0.wait()?.success(), "it did not end well");
     Ok(())
 }
