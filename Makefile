@@ -9,6 +9,10 @@ unexport RUSTFLAGS
 PROFILE := release
 # Extra arguments for the program that a target starts: make up ARGS="--nodes 2".
 ARGS ?=
+# The test programs that `test-rust` builds and runs, with `lib` for the unit tests: make test-rust TEST=policy. All by default.
+TEST :=
+# The test programs without real clusters, real models or long simulations.
+QUICK_TESTS := lib actors client devices env files fleet gpu linearizability node physics policy scheduling text
 
 DEBUG   := $(CARGO_TARGET_DIR)/debug/helixflow
 RELEASE := $(CARGO_TARGET_DIR)/$(PROFILE)/helixflow
@@ -18,7 +22,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build check test test-rust test-deployment test-tools fmt lint lint-python docs audit clean
+.PHONY: help help-all up install release dist deb build build-selected check test test-rust test-deployment test-tools fmt lint lint-python docs audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -51,15 +55,24 @@ deb: $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary 
 build: ## Build the debug binary and all tests
 	cargo build --workspace --lib --bins --tests --locked
 
+export CARGO_TEST_TARGETS := $(patsubst --test=lib,--lib --bins,$(if $(TEST),$(addprefix --test=,$(TEST)),--tests))
+
+# Cargo does not know that `devices` and `product` load the NVML stub, and that `product` starts the binary.
+build-selected:
+	$(if $(filter devices product,$(TEST)),cargo build --workspace --locked --lib $(if $(filter product,$(TEST)),--bins) \
+	    $(filter --test=%,$(CARGO_TEST_TARGETS)))
+
 check: ## Format, lint and run the quick tests: what to run before each commit
 	$(MAKE) --no-print-directory fmt
 	$(MAKE) --no-print-directory lint
-	NEXTEST_PROFILE=quick $(MAKE) --no-print-directory test-rust
+	NEXTEST_PROFILE=quick $(MAKE) --no-print-directory test-rust TEST="$(QUICK_TESTS)"
 
 test: ## Install what the tests need, and run them all
-test-rust: ## Only the Rust tests; ARGS goes to cargo-nextest: make test-rust ARGS=quotas
+test-rust: ## Only the Rust tests; TEST selects programs, and ARGS goes to cargo-nextest: make test-rust TEST=policy ARGS=quotas
 test-deployment: ## Only the tests of alerts, dashboards, the Helm chart and Terraform; ARGS goes to pytest
-test test-rust test-deployment: build model test-tools
+test test-deployment: build
+test-rust: $(if $(TEST),build-selected,build)
+test test-rust test-deployment: model test-tools
 	$(PYTHON) -B tests/scripts/run_tests.py $(@:test-%=%) $(ARGS)
 
 # The tests of a program that cannot be installed are skipped.
@@ -87,6 +100,9 @@ audit: $(BIN)/cargo-deny ## Check the dependencies for bans, licences, sources a
 	$(BIN)/cargo-deny --offline check --hide-inclusion-graph bans licenses sources
 	@if $(BIN)/cargo-deny fetch db; then $(BIN)/cargo-deny --offline check advisories; \
 	else echo "NOT CHECKED: security advisories, because their database cannot be fetched"; fi
+
+prune: ## Free disk space: remove the incremental caches, and the debug artifacts that `build` and `lint` no longer use
+	python3 -B tests/scripts/prune_target.py $(CARGO_TARGET_DIR)/debug
 
 clean: ## Remove target/ with everything built, fetched or installed there
 	rm -rf $(CARGO_TARGET_DIR)

@@ -1,4 +1,5 @@
-//! Collects the phrases in the daemons' string literals: the only text that an event for Sentry may contain.
+//! Finds the commit for `--version`, and collects the phrases in the daemons' string literals: the only text that an event for Sentry
+//! may contain.
 //!
 //! Most errors are plain strings by the time they are logged, so only the source tells which of their words are HelixFlow's own.
 //! The scan is rough. That is safe: a phrase that it misses is masked, and whatever it finds is source code.
@@ -9,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::process::Command;
 use std::{env, fs, io};
 
 /// The code that runs in a daemon.
@@ -25,10 +27,26 @@ const SOURCES: [&str; 7] = [
 const SKIPPED: [&str; 4] = ["benches", "examples", "simulation", "tests"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo:rustc-env=HELIXFLOW_COMMIT={}", commit().as_deref().unwrap_or("unknown commit"));
     let mut phrases = BTreeSet::new();
     SOURCES.iter().try_for_each(|source| collect(Path::new(source), &mut phrases))?;
     let file = Path::new(&env::var("OUT_DIR")?).join("phrases.txt");
     Ok(fs::write(file, Vec::from_iter(phrases).join("\n"))?)
+}
+
+/// Returns the commit of the checkout. A source archive has none, even inside another repository.
+fn commit() -> Option<String> {
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").arg("--git-dir=../.git").args(arguments).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    for file in ["HEAD", "logs/HEAD"] {
+        // Cargo would run this script for every build if it watched a missing file.
+        if let Some(path) = git(&["rev-parse", "--git-path", file]).filter(|path| Path::new(path).exists()) {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=8", "HEAD"])
 }
 
 fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {

@@ -138,7 +138,7 @@ mod tests {
     use helixflow_env::disk::MemoryDisk;
     use helixflow_model::{
         Bytes, Epoch, Fence, Generation, Incarnation, LayerRange, ModelId, ModelSource, ModelSpec, ReplicaId,
-        Requirements, ShardAssignment,
+        ShardAssignment,
     };
 
     use super::*;
@@ -217,23 +217,11 @@ mod tests {
                 gpu_share: Default::default(),
             },
             spec: ModelSpec {
-                requires: Requirements::default(),
-                profile: None,
-                files: Vec::new(),
-                quantization: None,
-                aliases: [].into(),
-                gpus: None,
-                launch: Default::default(),
-                id: model,
-                version: "1".to_owned(),
-                architecture: "llama".parse().expect("a valid name"),
                 layers: 2,
                 context: 64,
-                memory: Bytes(1),
-                sha256: "0".repeat(64),
                 size: Bytes(3),
                 sources: vec![ModelSource::Path("/models/m.gguf".to_owned())],
-                replicas: 1,
+                ..ModelSpec::fixture(model, Bytes(1))
             },
         };
         let accepted = AcceptedState {

@@ -75,7 +75,7 @@ impl RejoinProbe {
             .map_err(|_| Status::unavailable(format!("{address} does not answer")))?
         {
             Ok(response) => Ok(response.into_inner().models),
-            // With coordinators of an earlier release, only the node's own replicas count.
+            // With coordinators of 0.1.3, only the node's own replicas count.
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
             Err(status) => Err(status),
         }

@@ -44,23 +44,16 @@ impl Reports {
 mod tests {
     use std::time::Duration;
 
-    use helixflow_model::{Bytes, NodeId, Region};
+    use helixflow_model::{NodeId, Region};
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn the_age_of_a_report_grows_until_it_is_read() {
         let report = NodeReport {
-            zone: None,
-            weight_rate: Bytes(0),
-            node: NodeId(1),
-            region: Region::new("eu-1").expect("a valid name"),
             advertise: "127.0.0.1:7100".to_owned(),
-            sequence: 1,
             age: Duration::from_millis(40),
-            gpus: Vec::new(),
-            replicas: Vec::new(),
-            process: Default::default(),
+            ..NodeReport::fixture(NodeId(1), Region::new("eu-1").expect("a valid name"))
         };
         let reports = watch::Sender::new(Some(TimedReport { report, at: Instant::now() }));
         let latest = Reports(reports.subscribe());

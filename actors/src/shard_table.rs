@@ -73,7 +73,6 @@ impl<R: RunningShard> ShardSlot<R> {
             phase: self.phase,
             detail: self.status_text.latest(),
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
-            takes_chat_input: true,
             requests: self.requests.counts(),
             failures: self.failures.clone(),
             load: running.map_or_else(LoadReport::default, RunningShard::load),

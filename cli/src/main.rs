@@ -38,7 +38,7 @@ use output::terminal::OutputClosed;
 #[derive(Debug, Parser)]
 #[command(
     name = "helixflow",
-    version,
+    version = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HELIXFLOW_COMMIT"), ")"),
     about,
     max_term_width = 110,
     after_help = "Start with `helixflow up`: it runs a local cluster and shows what to try next.\n\n\
@@ -221,5 +221,24 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Bench(args) => bench::run(&args),
         Command::Chaos { command } => chaos::run(command),
         Command::Completion(args) => completion::run(&args, Cli::command()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_is_the_newest_in_the_changelog_and_names_the_commit() {
+        let newest = include_str!("../../CHANGELOG.md")
+            .split("\n## ")
+            .nth(1)
+            .and_then(|section| section.split(' ').next());
+        let printed = Cli::command().render_version();
+        let commit = printed
+            .strip_prefix(&format!("helixflow {} (", newest.unwrap()))
+            .and_then(|rest| rest.strip_suffix(")\n"));
+        let is_commit = |text: &str| text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        assert!(commit.is_some_and(|commit| is_commit(commit) || commit == "unknown commit"), "{printed}");
     }
 }

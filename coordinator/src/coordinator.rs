@@ -22,10 +22,10 @@ use tonic::service::Routes;
 
 use crate::config::CoordinatorConfig;
 use crate::error::CoordinatorError;
-use crate::gauges;
 use crate::ports::{Addresses, Ports};
 use crate::tasks::{DRAIN_TIMEOUT, Tasks};
 use crate::threads::Threads;
+use crate::{gauges, outdated_peers};
 
 /// Open files for the connections of a thousand nodes, in both directions, and of clients. Fewer cause a warning.
 const MIN_OPEN_FILES: u64 = 4096;
@@ -113,9 +113,7 @@ impl CoordinatorServer {
             disk_runtime: threads.disk.handle().clone(),
         };
         let (raft, routes) = start_raft(setup, threads.raft.handle()).await?;
-        if tls.is_none() && raft.state().borrow().trust().is_closed() {
-            return Err(CoordinatorError::NoCertificate);
-        }
+        check_cluster(&raft, &config, &env, tls.is_some()).await?;
         let (stop, drained, running, recording) = Default::default();
         let (advice, latest_advice) = watch::channel(None);
         let mut tasks =
@@ -190,6 +188,25 @@ impl CoordinatorServer {
         self.recording.abort_all();
         outcome
     }
+}
+
+/// Checks that this coordinator can serve the cluster in its stored state. Stops Raft if it cannot.
+async fn check_cluster(
+    raft: &Handle,
+    config: &CoordinatorConfig,
+    env: &Env,
+    has_certificate: bool,
+) -> Result<(), CoordinatorError> {
+    let state = Arc::clone(&raft.state().borrow());
+    let checked = if !has_certificate && state.trust().is_closed() {
+        Err(CoordinatorError::NoCertificate)
+    } else {
+        outdated_peers::check(env, &Hello::new(config.cluster.clone()), config.id, state.coordinators()).await
+    };
+    if checked.is_err() {
+        raft.stop().await;
+    }
+    checked
 }
 
 /// Returns the error that a task ended with, if any.

@@ -22,6 +22,7 @@ mod models;
 mod offline;
 mod offload;
 mod operations;
+mod outdated_peers;
 mod ports;
 mod quotas;
 mod reconcile;

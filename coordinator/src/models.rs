@@ -11,6 +11,7 @@ use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
 use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::convert::{model_to_wire, parse_gpu_request};
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -129,13 +130,7 @@ impl Service {
         let request = FindEngineRequest { model: Some(wire), details };
         let groups = groups.values().take(MAX_ENGINE_SETS);
         let answers = join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &context, call))).await;
-        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>();
-        // A node of an earlier release runs such a model as it always has.
-        let answers = if model.spec.files.is_empty() && model.spec.launch.is_empty() {
-            answers.unwrap_or_default()
-        } else {
-            answers?
-        };
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
         Ok(answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect())
     }
 
@@ -157,8 +152,11 @@ impl Service {
             let refused = |why| status(Reason::Refused, format!("the node at {} {why}", node.advertise));
             match answer.unwrap_or_else(|_| Err(Status::cancelled(""))) {
                 Ok(answer) => return Ok(Some(answer.into_inner())),
-                Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    return Err(refused("runs an earlier release: upgrade the nodes first"));
+                Err(error) if error.code() == Code::Unimplemented => {
+                    return Err(status(
+                        Reason::Refused,
+                        outdated(format_args!("the node at {}", node.advertise)),
+                    ));
                 }
                 Err(error) if matches!(error.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                     return Err(refused(
@@ -199,10 +197,11 @@ fn within(context: &CallContext, limit: Duration) -> CallContext {
     }
 }
 
-fn offer(FoundEngine { name, refusal, memory_bytes }: FoundEngine) -> EngineOffer {
+fn offer(FoundEngine { name, refusal, memory_bytes, refuses_arguments }: FoundEngine) -> EngineOffer {
     EngineOffer {
         name,
         refusal: Some(refusal).filter(|refusal| !refusal.is_empty()),
+        refuses_arguments,
         memory: memory_bytes.map(Bytes),
     }
 }

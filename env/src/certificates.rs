@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use helixflow_model::{ClusterId, Identity, Role};
+use helixflow_base::{ClusterId, Identity, Role};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateSigningRequestParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
@@ -83,7 +83,7 @@ impl CertificateRequest {
     }
 }
 
-/// What the name of a CA begins with that was made for one cluster.
+/// Name prefix of a cluster's built-in CA.
 const AUTHORITY_PREFIX: &str = "HelixFlow ";
 
 /// Whether this is the certificate of a CA that [`CertificateAuthority::create`] has made, and that so serves one cluster.

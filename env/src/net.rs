@@ -24,7 +24,7 @@ use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, ready};
 use futures::stream::{BoxStream, Stream, StreamExt};
-use helixflow_model::Peer;
+use helixflow_base::Peer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helixflow_model::Region;
+use helixflow_base::Region;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use toml::Value;

@@ -4,6 +4,7 @@
 //! tokenizer translates text. Coordinators send the desired state; gateways send requests.
 
 mod attached;
+mod backend;
 mod background;
 mod config;
 mod describe;

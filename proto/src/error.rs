@@ -50,9 +50,9 @@ pub enum Reason {
     ///
     /// Next step: compare `cluster` and the coordinators' addresses in the configurations.
     WrongCluster,
-    /// The caller and the server have no protocol version in common, or the caller sent none.
+    /// The caller and the server have no protocol version in common, the caller sent none, or its release is too old.
     ///
-    /// Next step: upgrade the older process.
+    /// Next step: upgrade the older process, as `docs/upgrading.md` describes.
     ProtocolMismatch,
     /// The model has no ready replica.
     ///

@@ -37,6 +37,7 @@ def metadata() -> dict[str, bytes]:
         "general.architecture": struct.pack("<I", STRING) + text("llama"),
         "llama.attention.layer_norm_rms_epsilon": struct.pack("<If", FLOAT32, 1e-5),
         "tokenizer.ggml.model": struct.pack("<I", STRING) + text("llama"),
+        "tokenizer.chat_template": struct.pack("<I", STRING) + text("{{ messages[-1].content }}"),
         "tokenizer.ggml.tokens": array(STRING, [text(token) for token in TOKENS]),
         "tokenizer.ggml.token_type": array(INT32, [struct.pack("<i", kind) for kind in TOKENS.values()]),
         "tokenizer.ggml.scores": array(FLOAT32, [bytes(4)] * len(TOKENS)),

@@ -168,7 +168,7 @@ verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: build model $(VLLM)/installed ## Serve text, images, speech and a reranker with the real vLLM on the CPU, of which six gigabytes are installed
 	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture --test-threads 1
 
-# The binary that the next two verify, and that of an earlier release. Neither name may come from the environment.
+# The binary that the next two verify, and that of the previous release. Neither name may come from the environment.
 BINARY := $(DEBUG)
 FROM   :=
 BUILD_BINARY := $(if $(filter $(DEBUG),$(BINARY)),build)$(if $(filter $(RELEASE),$(BINARY)),release)
@@ -181,7 +181,7 @@ verify-transformers: build $(BUILD_BINARY) $(TRANSFORMERS)/installed ## Compare 
 	$(TRANSFORMERS)/bin/python tests/scripts/verify_transformers.py $(BINARY)
 
 verify-upgrade: $(if $(FROM),$(BUILD_BINARY) $(DEPLOYMENT)/installed) ## Upgrade a cluster under load; expect no failed request: make verify-upgrade FROM=older/helixflow
-	$(if $(FROM),,$(error name the binary of an earlier release: make verify-upgrade FROM=older/helixflow))
+	$(if $(FROM),,$(error name the binary of the previous release: make verify-upgrade FROM=older/helixflow))
 	$(DEPLOYMENT)/bin/python tests/scripts/verify_upgrade.py $(FROM) $(BINARY)
 
 PICTURES := $(CARGO_TARGET_DIR)/page

@@ -219,7 +219,7 @@ def arms(source: str, pattern: str, result: str) -> dict[str, str]:
 
 def reasons() -> Iterator[list[str]]:
     codes = arms(item("Reason").source, "Self", "Code")
-    statuses = arms((ROOT / "coordinator/gateway/src/http_api/error.rs").read_text(), "Code", "StatusCode")
+    statuses = arms((ROOT / "coordinator/gateway/src/api/http/error.rs").read_text(), "Code", "StatusCode")
     for reason in sorted(item("Reason").members, key=lambda member: member.name):
         cause, step = reason.doc.split(" Next step: ")
         code = codes[reason.name]

@@ -55,7 +55,9 @@ PROGRAMS = [
 
 
 def nextest(command: str, *arguments: str) -> list[str]:
-    return ["cargo", "nextest", command, "--workspace", "--tests", "--locked", *arguments]
+    # A selection of targets, unlike one of packages, keeps the features of the dependencies, and so rebuilds none.
+    targets = os.environ.get("CARGO_TEST_TARGETS", "--tests").split()
+    return ["cargo", "nextest", command, "--workspace", *targets, "--locked", *arguments]
 
 
 def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:

@@ -4,7 +4,7 @@
 
 The clients are the command lines of both releases. They know all coordinators and retry by themselves. This script
 repeats only a write that ends with OUTCOME_UNKNOWN, once, as that error asks; it reports each such write. The old
-release must be one that does not assign GPUs.
+binary must be that of the previous release.
 """
 
 import argparse
@@ -30,6 +30,8 @@ MODEL = "tiny"
 STREAMING_CLIENTS = 3
 # Nearly the model's whole context, so that a client spends as much of its time as possible within a stream.
 TOKENS = 240
+# Every so many streams are a chat. The number is coprime to those of the releases and the coordinators.
+CHAT_STRIDE = 5
 # The streams and the writes that must end in each state of the cluster before the next step.
 REQUESTS_PER_STEP = 20
 SHOWN_FAILURES = 10
@@ -78,8 +80,12 @@ class Load:
         with self.lock:
             self.sent[kind] += 1
 
+    def chat(self, **options: Any) -> None:
+        self.cluster.run("chat", "abc", "--model", MODEL, "--max-tokens=32", key=self.key, **options)
+
     def stream(self, number: int) -> None:
-        self.attempt("streams", lambda: self.generate(MODEL, **self.options(number)))
+        request = self.chat if number % CHAT_STRIDE == 0 else partial(self.generate, MODEL)
+        self.attempt("streams", partial(request, **self.options(number)))
 
     def change(self, *arguments: str, **options: Any) -> str:
         """Runs an admin's command. A client leaves it to the caller to repeat a write without a session."""
@@ -175,7 +181,6 @@ class Upgrade:
             if self.cluster.leader() != leader.number:
                 self.cluster.run("coordinator", "transfer-leader", str(leader.number))
             self.add_model(f"added-{len(self.models)}", self.model_file)
-            self.expect_refusal()
         self.expect_leader(leader)
 
     def expect_leader(self, leader: Machine) -> None:
@@ -195,16 +200,6 @@ class Upgrade:
         for coordinator in self.cluster.coordinators:
             self.load.generate(name, via=[coordinator])
         self.models.append(name)
-
-    def expect_refusal(self) -> None:
-        check = "--gpus is refused, with the advice to upgrade"
-        try:
-            self.add("too-early", self.model_file, "--gpus=1")
-        except CommandError as error:
-            self.report.add(check, str(error), any(word in str(error).lower() for word in ("upgrade", "update")))
-        else:
-            self.report.add(check, "the model was added", False)
-            self.cluster.run("model", "remove", "too-early")
 
     def send_snapshot(self, leader: Machine, follower: Machine, name: str) -> None:
         """An erasure purges the logs, so a follower that misses it can only catch up from a snapshot."""
@@ -245,6 +240,7 @@ class Upgrade:
 
     def roll(self) -> None:
         first, second, third = self.cluster.coordinators
+        classes_before = self.numerics_classes()
         with self.step("the old release is backed up"):
             self.cluster.run("cluster", "backup", str(self.cluster.folder / "state.backup"))
         self.replace(first)
@@ -255,20 +251,23 @@ class Upgrade:
         self.lead(third, "an old leader has new followers")
         self.send_snapshot(third, second, "an old leader sends a snapshot to a new follower")
         placed = self.placed()
-        for machine in (third, *self.cluster.nodes):
+        # The first node comes early, so that an old gateway calls a new node too.
+        for machine in (self.cluster.nodes[0], third, *self.cluster.nodes[1:]):
             self.replace(machine)
         with self.step("the remaining GPUs are filled"):
             self.fill_gpus()
         moved = len(placed - self.placed())
         self.report.add("no replica has moved", f"{moved} of {len(placed)} moved", moved == 0)
         with self.step("all processes are new"):
-            try:
-                self.add_model("safetensors", self.safetensors)
-                self.report.add("safetensors are served", "through each coordinator", True)
-            except (CommandError, AssertionError) as error:
-                self.report.add("safetensors are served", str(error), False)
-                with suppress(CommandError):
-                    self.cluster.run("model", "remove", "safetensors")
+            self.add_model("safetensors", self.safetensors)
+        classes = self.numerics_classes()
+        self.report.add("the numerics classes are unchanged", ", ".join(classes), classes == classes_before)
+
+    def numerics_classes(self) -> list[str]:
+        """Returns the classes of the built-in and the attached engine."""
+        command = ("generate", "abc", "--max-tokens=1", "--model")
+        answers = [self.cluster.read(*command, model, key=self.load.key) for model in (MODEL, ATTACHED[0])]
+        return [answer["numerics_class"] for answer in answers]
 
     def state(self, coordinator: Machine) -> dict[str, Any]:
         read = partial(self.cluster.read, binary=self.new, via=[coordinator])

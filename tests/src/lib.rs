@@ -10,6 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 pub mod answers;
+#[cfg(test)]
+mod architecture;
 pub mod bench;
 pub mod cached_answers;
 pub mod cluster;

@@ -1,7 +1,9 @@
 //! Style rules that clippy and rustfmt have no lint for, each a pure function from files to violations.
 //!
-//! The tests below show that each rule finds a violation; `tests/product/tidy.rs` applies them to the
-//! checkout.
+//! The tests below show that each rule finds a violation; the module `checkout` applies them to the source tree.
+
+#[cfg(test)]
+mod checkout;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, Bytes, ClockControl, DeviceKind, Epoch, Fence, Generation, GpuAssessment, GpuId, GpuInfo,
-    GpuReading, GpuReport, InvalidName, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille,
-    Region, ReplicaId, SchedulingState, ShardPhase, ShardReport,
+    Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, InvalidName,
+    LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, Region, ReplicaId, SchedulingState,
+    ShardReport,
 };
 use helixflow_physics::Parameters;
 use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
@@ -84,32 +84,16 @@ fn first_report(
     region: &Region,
 ) -> Result<NodeReport, InvalidName> {
     let mut report = NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node,
-        region: region.clone(),
         advertise: format!("node-{}:50051", node.0),
         sequence: 0,
-        age: Duration::ZERO,
-        gpus: Vec::new(),
-        replicas: Vec::new(),
-        process: Default::default(),
+        ..NodeReport::fixture(node, region.clone())
     };
     for number in numbers {
         let gpu = GpuId::new(format!("simulated-{number}"))?;
         report.replicas.push(ShardReport {
-            fence: Fence { replica: ReplicaId(number as u64), generation: Generation(1) },
-            epoch: Epoch(1),
-            model: model.clone(),
-            version: "1".to_owned(),
-            phase: ShardPhase::Ready,
-            detail: String::new(),
             numerics: NumericsClass("simulated".to_owned()),
-            takes_chat_input: true,
-            requests: Default::default(),
-            load: LoadReport::default(),
             gpus: vec![gpu.clone()],
-            failures: Default::default(),
+            ..ShardReport::fixture(model.clone(), ReplicaId(number as u64))
         });
         report.gpus.push(GpuReport {
             info: GpuInfo {

@@ -19,7 +19,7 @@ use helixflow_proto::v1::planned_change::Change;
 use tokio::sync::watch;
 
 pub(crate) use self::source::{
-    DescribedModel, describe_for_cluster, find, find_local, is_earlier_release, newest, quantization_parser,
+    DescribedModel, describe_for_cluster, find, find_local, newest, quantization_parser,
 };
 use crate::commands::plan;
 use crate::context::endpoint::{ClusterConnection, Target, runtime};

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use helixflow_base::{ModelId, TenantId};
 use helixflow_env::config::{self, ConfigError};
-use helixflow_model::{ModelId, TenantId};
 use serde::Deserialize;
 
 /// Whose answers are cached, and for how long.

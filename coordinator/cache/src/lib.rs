@@ -20,8 +20,8 @@ mod pool;
 mod qdrant;
 mod scope;
 
+use helixflow_base::TenantId;
 use helixflow_env::Disk;
-use helixflow_model::TenantId;
 use serde::{Deserialize, Serialize};
 
 pub use config::{QdrantConfig, SemanticCacheConfig};

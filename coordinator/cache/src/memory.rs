@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use helixflow_model::TenantId;
+use helixflow_base::TenantId;
 use parking_lot::{Mutex, RwLock};
 
 use crate::scope::{Scope, Serial};

@@ -3,8 +3,8 @@
 
 mod channel;
 
+use helixflow_base::TenantId;
 use helixflow_env::Disk;
-use helixflow_model::TenantId;
 use qdrant_client::Payload;
 use qdrant_client::qdrant::{
     CollectionExistsRequest, Condition, CountPointsBuilder, CreateCollectionBuilder,

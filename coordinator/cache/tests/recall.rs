@@ -7,9 +7,9 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
+use helixflow_base::TenantId;
 use helixflow_cache::{CachedAnswer, Question, SemanticCache, SemanticCacheConfig};
 use helixflow_env::{Env, Randomness, SeededRandom};
-use helixflow_model::TenantId;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 

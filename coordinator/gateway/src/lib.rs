@@ -1,39 +1,17 @@
 //! The gateway: routes clients' requests to nodes and relays their tokens. Any coordinator serves any request, with or without
 //! a quorum.
 //!
+//! Each module imports only from those below it.
+//!
 //! ```text
-//! server                      the connections of the gRPC port
-//! inference, open_inference   the two gRPC services for clients, found by `routes`
-//! http_api                    the same for clients of OpenAI's and Anthropic's interfaces
-//!        └─ dispatch          admits a request and sends it to a replica
-//!             ├─ hedging      picks a replica from the snapshot and calls its node, with retries and hedged requests
-//!             └─ stream       relays the tokens of a replica_stream, and goes on at another, its successor
-//! chat                        prepares a typed chat for a node, also for one of an earlier release
-//! semantic_cache              answers a request with the cached answer to a similar one
-//! embeddings, rerank          have texts embedded, or documents scored, by a replica
-//! transcription               has speech converted to text by a replica
-//! working_replica             a replica that works on one of these three
-//! images                      decodes, downloads and checks the images of a chat
-//! stored_responses            the responses that `previous_response_id` refers to
-//! model_name                  resolves an id or an alias to a model
-//! quotas                      admits a request within the rate limits of its tenant
-//! wake                        holds requests until their model has started
-//! telemetry                   the latest report of each node
-//! request_log                 what was decided for the latest requests
-//! meter, usage, footprint     a request's metrics, its record, and its regions and energy
-//! answer                      the messages of a stream as one answer
-//! client_request, transcript  what a replica needs to start a request, or to continue it
-//! tags                        prove to any coordinator what a stream has sent
-//! table                       builds the routing table from state and reports
-//! own_requests                how many requests were at each replica when it reported
-//! snapshot                    the current table, channels to nodes, requests in flight
-//! silence_timer               the idle timeout of a stream from a node
-//! circuit_breaker             avoids nodes that did not respond recently
-//! channels, upstream          calls to nodes, and the connections that they go over
-//! replies                     reads the messages of such a call
-//! when_woken                  keeps timers out of the way of tokens
-//! forward                     passes calls from other regions on to the nodes of this one
-//! health                      follows the snapshot
+//! api          gRPC, the Open Inference Protocol, and OpenAI's and Anthropic's HTTP interfaces
+//! inference    the request core: the operations that all APIs share
+//! streams      relays tokens, and continues a stream on another replica
+//! dispatch     picks a replica and calls it, with retries and hedged requests
+//! admission    rate limits, and the queue of requests for a model that starts
+//! nodes        reports, the routing table, and connections
+//! accounting   metrics, usage records, and the log of decisions
+//! request      chats, images, limits and errors
 //! ```
 //!
 //! The gateway has threads of its own, and a request stays on one of them: the tokens that arrive together leave together, with one
@@ -44,55 +22,16 @@
 //!
 //! The entry points return boxed futures. An `async fn` is compiled in the crate that awaits it, with that crate's optimisation level.
 
-mod answer;
-mod channels;
-mod chat;
-mod circuit_breaker;
-mod client_request;
-mod cors;
+mod accounting;
+mod admission;
+mod api;
 mod dispatch;
-mod embeddings;
-mod explain;
-mod footprint;
-mod forward;
-mod health;
-mod hedging;
-mod http_api;
-mod images;
 mod inference;
-mod meter;
-mod model_name;
-mod open_inference;
-mod own_requests;
-pub mod quotas;
-mod reflection;
-mod refusal;
-mod replica_stream;
-mod replies;
-mod request_error;
-mod request_log;
-mod rerank;
-mod routes;
-mod semantic_cache;
-mod server;
-mod silence_timer;
-mod snapshot;
-mod stored_responses;
-mod stream;
-mod successor;
-mod table;
-mod tags;
-pub mod telemetry;
+mod nodes;
+mod request;
+mod streams;
 #[cfg(test)]
 mod tests;
-mod transcript;
-mod transcription;
-mod unread_body;
-mod upstream;
-mod usage;
-mod wake;
-mod when_woken;
-mod working_replica;
 
 use std::io;
 use std::sync::Arc;
@@ -122,37 +61,40 @@ use tonic_reflection::server::Error as ReflectionError;
 use tower::ServiceBuilder;
 use tower::util::MapResponseLayer;
 
-use crate::quotas::Quotas;
-use crate::telemetry::NodeReports;
-use channels::Channels;
-use dispatch::MAX_PLACES;
-use dispatch::{Dispatch, MAX_REQUEST};
-use forward::Forwarder;
-use health::{HealthService, statuses};
-use http_api::{Bodies, HttpApi};
+use admission::quotas::Quotas;
+use api::grpc::explain::explain_reply;
+use api::grpc::forward::Forwarder;
+use api::grpc::health::{self, HealthService, statuses};
+use api::grpc::routes::GatewayRoutes;
+use api::grpc::{reflection, server};
+use api::http::stored_responses::{ResponseFinder, ResponseGrpcService};
+use api::http::{Bodies, HttpApi, translate_refusal, unread_body};
+use api::open_inference::OpenInference;
+use dispatch::{Dispatch, MAX_PLACES};
 use inference::Inference;
-use open_inference::OpenInference;
-use routes::GatewayRoutes;
-pub use semantic_cache::GatewayCache;
-use snapshot::{CurrentSnapshot, Snapshot};
-use stored_responses::{ResponseFinder, ResponseGrpcService};
-pub use stored_responses::{ResponseStore, ResponsesConfig};
+use nodes::channels::Channels;
+use nodes::snapshot::{CurrentSnapshot, Snapshot};
+use nodes::table;
+use nodes::telemetry::NodeReports;
+use request::images::ImageLoader;
+use request::limits::MAX_REQUEST;
 
-pub use cors::CorsConfig;
-use explain::explain_reply;
-use http_api::translate_refusal;
-use images::ImageLoader;
-pub use images::ImagesConfig;
-pub use server::WINDOW;
-pub use snapshot::RoutingView;
-pub use upstream::MAX_THREADS;
-pub use usage::{permitted_regions, shorten};
-pub use wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
+pub use accounting::usage::{permitted_regions, shorten};
+pub use admission::quotas;
+pub use admission::wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
+pub use api::grpc::server::WINDOW;
+pub use api::http::cors::CorsConfig;
+pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
+pub use dispatch::semantic_cache::GatewayCache;
+pub use nodes::snapshot::RoutingView;
+pub use nodes::telemetry;
+pub use nodes::upstream::MAX_THREADS;
+pub use request::images::ImagesConfig;
 
 /// The connections that one thread accepts.
 type Connections = BoxStream<'static, io::Result<Connection>>;
 
-/// What the gateway needs.
+/// The settings and services that the gateway needs.
 pub struct GatewaySetup {
     /// Clocks, randomness, network and disk.
     pub env: Env,
@@ -180,7 +122,7 @@ pub struct GatewaySetup {
     pub responses: Arc<ResponseStore>,
     /// The hosts from which images are downloaded.
     pub images: ImagesConfig,
-    /// How long a request may wait for its first token.
+    /// The longest wait of a request for its first token.
     pub queue_timeout: Option<Duration>,
     /// The longest wait of a request for its model to start.
     pub hold_timeout: Duration,

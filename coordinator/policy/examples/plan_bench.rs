@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use helixflow_model::{
     Bytes, ClusterId, DeviceKind, EngineGpus, EngineProfile, Fence, GpuId, GpuScaling, GpuTraits,
-    Incarnation, InventoryGpu, ModelId, ModelSpec, NodeId, NodeInventory, Region, Requirements, WeightFormat,
+    Incarnation, InventoryGpu, ModelId, ModelSpec, NodeId, NodeInventory, Region, WeightFormat,
 };
 use helixflow_policy::placement::{PlacementInputs, plan};
 use helixflow_policy::state::{Capacity, ClusterState, Command, CommandOutcome, NodeHealth, NodeUuid};
@@ -114,23 +114,15 @@ fn add_model(state: &mut ClusterState, random: &mut Random, most_replicas: u64) 
     let (number, gpus) = (state.models().len(), SIZES[usize::try_from(random.range(0, SIZES.len() as u64))?]);
     let replicas = u32::try_from(random.range(1, most_replicas + 1))?;
     let spec = ModelSpec {
-        id: ModelId::new(format!("model-{number}"))?,
-        version: "1".to_owned(),
-        architecture: "llama".parse()?,
         layers: 80,
         context: 8192,
-        memory: Bytes(gpus * GPU_MEMORY / 100 * random.range(50, 90)),
         sha256: format!("{number:064}"),
         size: Bytes(1 << 30),
-        sources: Vec::new(),
         replicas,
-        requires: Requirements::default(),
-        profile: None,
-        files: Vec::new(),
-        quantization: None,
-        aliases: [].into(),
-        gpus: None,
-        launch: Default::default(),
+        ..ModelSpec::fixture(
+            ModelId::new(format!("model-{number}"))?,
+            Bytes(gpus * GPU_MEMORY / 100 * random.range(50, 90)),
+        )
     };
     apply(state, Command::AddVersion { spec, settings: Some(Box::default()) })?;
     Ok(vec![gpus; replicas as usize])

@@ -50,6 +50,8 @@ pub struct EngineOffer {
     pub name: String,
     /// Why it cannot run the model.
     pub refusal: Option<String>,
+    /// Whether the refusal concerns an engine argument.
+    pub refuses_arguments: bool,
     /// The memory of the GPUs that one replica gets, if the node starts the engine.
     pub memory: Option<Bytes>,
 }

@@ -17,6 +17,7 @@ use helixflow_policy::state::{
     Capacity, ClusterState, Command, CommandOutcome, CommandRefusal, MAX_COORDINATORS, NodeUuid, SESSION_TTL,
     Voting,
 };
+use helixflow_proto::compatibility::refuse_outdated;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::cluster_service_server::ClusterService;
@@ -531,10 +532,14 @@ struct JoinCommands {
 }
 
 fn join_commands(request: JoinNodeRequest) -> Result<JoinCommands, Status> {
-    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, .. } = request;
+    let JoinNodeRequest { uuid, region, advertise, memory_bytes, boards: gpus, inventory, started_unix_ms } =
+        request;
     let uuid: NodeUuid = uuid.parse().map_err(|error| invalid_argument("uuid", format!("uuid: {error}")))?;
     let region = Region::new(region).map_err(|error| invalid_argument("region", error.to_string()))?;
     check_advertised(&advertise).map_err(|error| invalid_argument("advertise", error.to_string()))?;
+    if inventory.is_none() && started_unix_ms == 0 {
+        return Err(refuse_outdated(format_args!("the node at {advertise}")));
+    }
     let capacity = Capacity { gpus: 1, memory: Bytes(memory_bytes) };
     let gpus = gpus.into_iter().map(GpuTraits::try_from).collect::<Result<_, _>>()?;
     let inventory = inventory.unwrap_or_default().try_into()?;

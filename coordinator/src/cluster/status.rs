@@ -183,7 +183,7 @@ mod tests {
     use std::sync::Arc;
 
     use helixflow_gateway::telemetry::fixtures::{replica, report, reports_of};
-    use helixflow_model::{Bytes, Incarnation, ModelId, Region, Requirements, ShardPhase};
+    use helixflow_model::{Bytes, Incarnation, ModelId, Region, ShardPhase};
     use helixflow_policy::state::{Capacity, Command, NodeUuid};
     use helixflow_raft::{Consistency, RaftRole};
 
@@ -251,23 +251,8 @@ mod tests {
         let mut state = state(&ClusterId::new("alpha").expect("a valid name"));
         for (index, version) in (3..).zip(["b", "c", "a"]) {
             let spec = ModelSpec {
-                requires: Requirements::default(),
-                profile: None,
-                files: Vec::new(),
-                quantization: None,
-                aliases: [].into(),
-                gpus: None,
-                launch: Default::default(),
-                id: ModelId::new("m").expect("a valid name"),
                 version: version.to_owned(),
-                architecture: "llama".parse().expect("a valid name"),
-                layers: 4,
-                context: 128,
-                memory: Bytes(1),
-                sha256: "0".repeat(64),
-                size: Bytes(1),
-                sources: Vec::new(),
-                replicas: 1,
+                ..ModelSpec::fixture(ModelId::new("m").expect("a valid name"), Bytes(1))
             };
             state.apply(index, Command::AddVersion { spec, settings: Some(Box::default()) });
         }

@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt};
 use helixflow_env::net::grpc;
 use helixflow_model::{CoordinatorId, TenantId};
 use helixflow_policy::state::{ClusterState, Command};
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -163,7 +164,7 @@ fn fail_if_incomplete(findings: Findings) -> Findings {
 
 fn why_missing(error: &Status) -> String {
     match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented, _) => "it runs an earlier release: update it".to_owned(),
+        (Code::Unimplemented, _) => outdated("it"),
         (_, Some(_)) => error.message().to_owned(),
         (_, None) => "it does not answer: start it, or remove it and destroy its disk".to_owned(),
     }

@@ -14,7 +14,7 @@ use helixflow_proto::hello::{Hello, HelloClient};
 use helixflow_proto::v1::digest_service_client::DigestServiceClient;
 use helixflow_proto::v1::{ListSilenceRequest, NodeSilence};
 use tokio::time::timeout;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::peer::OPTIONS;
 
@@ -47,11 +47,6 @@ impl Others {
         }
         let asked = others.into_iter().map(|address| timeout(ANSWER_TIMEOUT, self.ask(address, nodes)));
         let answers = join_all(asked).await;
-        // Earlier releases cannot tell.
-        let is_old = |answer: &Result<Result<_, Status>, _>| matches!(answer, Ok(Err(status)) if status.code() == Code::Unimplemented);
-        if answers.iter().all(is_old) {
-            return None;
-        }
         let mut shortest: BTreeMap<NodeId, Duration> = BTreeMap::new();
         for NodeSilence { node, silent_ms } in answers.into_iter().flatten().flatten().flatten() {
             let silence = Duration::from_millis(silent_ms);

@@ -169,7 +169,6 @@ mod tests {
             phase: ShardPhase::Ready,
             detail: String::new(),
             numerics: NumericsClass("nvidia-h100-80gb-hbm3-cuda-12.8-bf16".to_owned()),
-            takes_chat_input: true,
             requests: Default::default(),
             load,
             gpus: (0..8).map(id).collect(),

@@ -9,6 +9,7 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use helixflow_env::Network;
 use helixflow_model::NodeId;
 use helixflow_policy::state::ClusterState;
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::Hello;
@@ -166,9 +167,7 @@ fn check(state: &ClusterState, request: &ReadLogsRequest) -> Result<(), Status> 
 
 fn explain(error: &Status) -> String {
     match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented | Code::PermissionDenied, _) => {
-            "the node runs an earlier release: upgrade it".to_owned()
-        }
+        (Code::Unimplemented, _) => outdated("the node"),
         (_, Some(_)) => error.message().to_owned(),
         (_, None) => "the node does not answer: read the log in its data_dir".to_owned(),
     }

@@ -1,7 +1,7 @@
 //! `OperationsService`: events, engine logs, the removal of nodes, unready models, and the state of the coordinators' disks.
 
 mod logs;
-mod storage;
+pub(crate) mod storage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::join_all;
 use helixflow_env::Env;
 use helixflow_env::net::grpc;
@@ -17,8 +18,8 @@ use helixflow_proto::v1::{CoordinatorStorage, DescribeStorageRequest};
 use helixflow_records::Recorder;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::config::CoordinatorConfig;
 use crate::digests::CHANNEL_OPTIONS;
@@ -72,22 +73,24 @@ impl StorageMonitor {
                 channels.entry((*id, other.grpc.clone())).or_insert_with(dial);
             }
             let open = channels.iter().filter_map(|((id, _), channel)| Some((*id, channel.clone()?)));
-            let answers =
-                join_all(open.map(|(id, channel)| self.ask(id, HelloClient::new(channel, hello.clone()))))
-                    .await;
+            let ask = |(id, channel)| {
+                describe_storage(&self.env, channel, &hello).map_ok(move |storage| (id, storage))
+            };
+            let answers = join_all(open.map(ask)).await;
             self.others.send_replace(answers.into_iter().flatten().collect());
         }
     }
+}
 
-    async fn ask(
-        &self,
-        id: CoordinatorId,
-        channel: HelloClient<Channel>,
-    ) -> Option<(CoordinatorId, CoordinatorStorage)> {
-        let mut request = Request::new(DescribeStorageRequest {});
-        attach(&CallContext::new(RequestId::from_random(self.env.random.next_u64())), request.metadata_mut());
-        let answer =
-            timeout(CALL_TIMEOUT, OperationsServiceClient::new(channel).describe_storage(request)).await;
-        Some((id, answer.ok()?.ok()?.into_inner()))
-    }
+/// Asks another coordinator for its storage.
+pub(crate) async fn describe_storage(
+    env: &Env,
+    channel: Channel,
+    hello: &Hello,
+) -> Result<CoordinatorStorage, Status> {
+    let mut request = Request::new(DescribeStorageRequest {});
+    attach(&CallContext::new(RequestId::from_random(env.random.next_u64())), request.metadata_mut());
+    let mut client = OperationsServiceClient::new(HelloClient::new(channel, hello.clone()));
+    let answer = timeout(CALL_TIMEOUT, client.describe_storage(request)).await;
+    Ok(answer.map_err(|_| Status::deadline_exceeded("the coordinator does not answer"))??.into_inner())
 }

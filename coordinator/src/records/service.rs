@@ -10,6 +10,7 @@ use helixflow_env::Env;
 use helixflow_env::net::grpc;
 use helixflow_model::CoordinatorId;
 use helixflow_policy::state::ClusterState;
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::hello::{Hello, HelloClient};
@@ -143,7 +144,7 @@ fn to_batch(chunk: Vec<Result<RecordEntry, String>>, warned: &mut BTreeSet<Strin
 
 fn missing(id: CoordinatorId, error: &Status) -> RecordBatch {
     let warning = match (error.code(), Reason::of(error)) {
-        (Code::Unimplemented, _) => format!("{id} runs an earlier release, which keeps no records"),
+        (Code::Unimplemented, _) => outdated(id),
         (_, Some(_)) => format!("{id}: {}", error.message()),
         (_, None) => format!("{id} does not answer"),
     };

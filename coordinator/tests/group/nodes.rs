@@ -15,6 +15,7 @@ use helixflow_proto::v1::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, eventually, model, write};
 
@@ -30,7 +31,7 @@ async fn join(cluster: &Cluster, at: u64, uuid: &str) -> u64 {
         advertise: node_address(cluster),
         memory_bytes: 1 << 30,
         boards: Vec::new(),
-        inventory: None,
+        inventory: Some(Default::default()),
         started_unix_ms: 0,
     };
     cluster.client(at).join_node(request).await.expect("a join").into_inner().node
@@ -40,12 +41,15 @@ async fn watch(cluster: &Cluster, at: u64, node: u64) -> Streaming<NodePart> {
     cluster.client(at).watch_node(WatchNodeRequest { node }).await.expect("a watch").into_inner()
 }
 
+fn telemetry(cluster: &Cluster, at: u64) -> TelemetryServiceClient<HelloClient<Channel>> {
+    let ours = Hello::new(ClusterId::new("alpha").expect("a valid name"));
+    TelemetryServiceClient::new(HelloClient::new(cluster.channel(&cluster.running[&at].addresses.grpc), ours))
+}
+
 /// Sends reports to one coordinator, each after the previous one is acknowledged, and returns the acknowledged ones. Reports without
 /// an address get that of the fake nodes.
 async fn report(cluster: &Cluster, to: u64, reports: Vec<NodeReport>) -> Vec<u64> {
-    let ours = Hello::new(ClusterId::new("alpha").expect("a valid name"));
-    let channel = cluster.channel(&cluster.running[&to].addresses.grpc);
-    let mut client = TelemetryServiceClient::new(HelloClient::new(channel, ours));
+    let mut client = telemetry(cluster, to);
     let (send, receive) = mpsc::channel(1);
     let mut acks = client.report(ReceiverStream::new(receive)).await.expect("a stream").into_inner();
     let mut acknowledged = Vec::new();
@@ -70,7 +74,7 @@ fn idle(node: u64, sequence: u64) -> NodeReport {
         weight_bytes_per_second: 0,
         boards: Vec::new(),
         replicas: Vec::new(),
-        process: Default::default(),
+        process: Some(Default::default()),
     }
 }
 
@@ -84,6 +88,23 @@ async fn the_same_node_gets_the_same_id_wherever_it_joins() {
     let bad = JoinNodeRequest { uuid: "1234".to_owned(), ..JoinNodeRequest::default() };
     let refused = cluster.client(1).join_node(bad).await.expect_err("a bad uuid");
     assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_before_the_previous_release_is_refused_by_name_when_it_joins_and_when_it_reports() {
+    let cluster = Cluster::bootstrapped(1).await;
+    let (region, advertise) = ("eu-1".to_owned(), "old-host:7400".to_owned());
+    let old = JoinNodeRequest { uuid: "1".repeat(32), region, advertise, ..JoinNodeRequest::default() };
+    let joined = cluster.client(1).join_node(old).await.expect_err("a refusal");
+
+    let node = join(&cluster, 1, &"2".repeat(32)).await;
+    let old = NodeReport { advertise: node_address(&cluster), process: None, ..idle(node, 1) };
+    let acks = telemetry(&cluster, 1).report(tokio_stream::once(old)).await;
+    let reported = acks.expect("a stream").into_inner().message().await.expect_err("a refusal");
+    for (refusal, name) in [(joined, "old-host:7400".to_owned()), (reported, format!("node-{node} at"))] {
+        let text = refusal.message();
+        assert!(text.contains(&name) && text.contains("upgrade the cluster to 0.1.3 first"), "{text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,7 +47,7 @@ impl Node {
             advertise: advertise.clone(),
             memory_bytes: 1 << 30,
             boards: gpus,
-            inventory: None,
+            inventory: Some(Default::default()),
             started_unix_ms: 0,
         };
         let id = cluster.client(at).join_node(request).await.expect("a join").into_inner().node;
@@ -56,6 +56,7 @@ impl Node {
             region: region.to_owned(),
             advertise,
             boards: vec![gpu(Duty::Full, Band::Cool)],
+            process: Some(Default::default()),
             ..NodeReport::default()
         };
         let (report, reports) = watch::channel(report);

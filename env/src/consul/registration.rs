@@ -8,7 +8,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use helixflow_model::{ClusterId, Region, Role, Zone};
+use helixflow_base::{ClusterId, Region, Role, Zone};
 use http::header::HOST;
 use http::{Method, Request, StatusCode};
 use serde_json::{Value, json};

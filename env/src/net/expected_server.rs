@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use helixflow_model::{Identity, Region, Role};
+use helixflow_base::{Identity, Region, Role};
 
 /// In place of a uuid in the certificate that the nodes of a region share, where its issuer does not know the machines.
 pub const ANY_NODE: &str = "any";

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
-use helixflow_model::Role;
+use helixflow_base::Role;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Mutex;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
-use helixflow_model::{ClusterId, Identity};
+use helixflow_base::{ClusterId, Identity};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

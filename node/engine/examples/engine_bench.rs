@@ -13,13 +13,13 @@ use std::io::{BufRead, stdin};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use helixflow_base::TokenId;
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{
     Batch, BatchRow, Compute, Hyperparameters, Input, Output, PAGE_POSITIONS, PageId,
 };
 use helixflow_engine::gguf::GgufFile;
-use helixflow_model::TokenId;
 
 /// Pages of the first sequence, which has the long prompts. The others have one each.
 const PAGES: u32 = 130;

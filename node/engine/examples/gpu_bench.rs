@@ -17,6 +17,7 @@ use std::process::Command;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
+use helixflow_base::{Sampling, TokenId};
 use helixflow_engine::compute::gpu::GpuModel;
 use helixflow_engine::compute::{Hyperparameters, Limits, OutputLayer};
 use helixflow_engine::gguf::GgufFile;
@@ -25,7 +26,6 @@ use helixflow_engine::schedule::{Request, RequestEvent, RequestFailure, SinkResp
 use helixflow_engine::{Engine, EngineOptions, Sink};
 use helixflow_gguf_reference::byte_model;
 use helixflow_gpu::{ComputeApi, DeviceProcess, DriverDevice, serve_device};
-use helixflow_model::{Sampling, TokenId};
 
 /// The batches of a node on a GPU, and pages for 64 sequences of 256 positions.
 const LIMITS: Limits = Limits { max_batched_tokens: 256, logit_rows: 128, pages: 256 };

@@ -5,7 +5,7 @@
 //! proportional to voltage squared, and grows with temperature by about 2 % a degree: exponentially, approximated by a
 //! quadratic over the range of a die.
 
-use helixflow_model::MegaHertz;
+use helixflow_base::MegaHertz;
 
 use crate::parameters::{Parameters, Power};
 use crate::step::Work;

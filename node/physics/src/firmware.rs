@@ -5,7 +5,7 @@
 //! it acts at once. The rates of the thermal slowdown are estimates: vendors publish its limits, but not how fast it
 //! acts.
 
-use helixflow_model::{ClockReasons, MegaHertz};
+use helixflow_base::{ClockReasons, MegaHertz};
 
 use crate::electrical::OperatingPoint;
 use crate::parameters::Parameters;

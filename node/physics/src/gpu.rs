@@ -2,7 +2,7 @@
 
 mod reading;
 
-use helixflow_model::{ClockReasons, MegaHertz, MilliWatts};
+use helixflow_base::{ClockReasons, MegaHertz, MilliWatts};
 
 use crate::electrical::{OperatingPoint, leakage};
 use crate::faults::{ActiveFaults, GpuFault, SensorReadError};

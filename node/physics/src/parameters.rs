@@ -1,6 +1,6 @@
 //! The parameters of a GPU product: its clocks, power, heat path and limits.
 
-use helixflow_model::{DeviceKind, GpuLimits, MegaHertz, MilliCelsius, MilliWatts};
+use helixflow_base::{DeviceKind, GpuLimits, MegaHertz, MilliCelsius, MilliWatts};
 
 use crate::noise::noise;
 

@@ -6,7 +6,7 @@
 //! chosen to match what is known of the product: its idle power, the clock of a dense matrix product at the power
 //! limit, and a die between 65 and 80 °C at the power limit with air of 25 °C.
 
-use helixflow_model::DeviceKind;
+use helixflow_base::DeviceKind;
 
 use crate::parameters::{Clocks, Cooling, HeatPath, Parameters, Power, TemperatureLimits, ThermalMass};
 

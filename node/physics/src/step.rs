@@ -1,6 +1,6 @@
 //! The inputs (cooling air and workload) and results of a simulation step.
 
-use helixflow_model::ClockReasons;
+use helixflow_base::ClockReasons;
 
 /// The air that cools a GPU.
 #[derive(Clone, Copy, Debug, PartialEq)]

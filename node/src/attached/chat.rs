@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use futures::TryStreamExt;
 use futures::stream::{BoxStream, StreamExt, once, select_all, try_unfold};
-use helixflow_engine::schedule::{Request, SinkResponse};
+use helixflow_engine::schedule::SinkResponse;
 use helixflow_model::{Sampling, TokenId, Usage};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{AnswerPrefix, ChoiceEnd, FinishReason};
@@ -18,7 +18,7 @@ use super::engine::Calls;
 use super::error::EngineError;
 use super::parsed_choice::{ParsedChoice, Prefill};
 use super::traffic::PendingPrompt;
-use crate::shard::{EngineChat, RequestSink};
+use crate::backend::{BackendRequest, EngineChat, RequestSink};
 
 /// A chunk or the end of a choice, and what the choice adds to the request's usage.
 type Message = (Event, Usage);
@@ -27,13 +27,14 @@ impl Calls {
     /// Sends one choice of a chat, and returns its events once the engine has accepted it.
     pub(super) async fn open_chat(
         &self,
+        request: &BackendRequest,
         members: &Map<String, Value>,
-        request: &ChoiceRequest<'_>,
+        choice: &ChoiceRequest<'_>,
         context: usize,
     ) -> Result<Events, EngineError> {
-        let mut body = chat::body(self.api, request, members, self.options.parsed_chat().is_some());
+        let mut body = chat::body(self.api, choice, members, request.parsed_chat().is_some());
         // Only the engine knows how much room the prompt leaves. It refuses a limit beyond that, and without one it stops at the context.
-        let mut has_limit = (request.max_tokens as usize) < context;
+        let mut has_limit = (choice.max_tokens as usize) < context;
         loop {
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
@@ -46,7 +47,7 @@ impl Calls {
                 }
                 Err(error) => return Err(error.on_optional_route()),
                 Ok(events) => {
-                    self.options.accepted.cancel();
+                    request.accepted.cancel();
                     return Ok(events);
                 }
             }
@@ -58,12 +59,12 @@ impl Calls {
         &self,
         chat: &EngineChat,
         context: usize,
-        request: &Request,
+        request: &BackendRequest,
         sink: &mut dyn RequestSink,
         pending: &PendingPrompt<'_>,
     ) -> Result<Option<Usage>, EngineError> {
         let choice = |number| once(self.parsed_choice(chat, context, request, number)).try_flatten().boxed();
-        let mut choices = select_all(self.open_choices(request).map(choice));
+        let mut choices = select_all(request.open_choices().map(choice));
         let replayed =
             u32::try_from(request.generated.iter().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
         let (mut usage, mut cached) =
@@ -87,25 +88,26 @@ impl Calls {
         &'a self,
         chat: &EngineChat,
         context: usize,
-        request: &Request,
+        request: &BackendRequest,
         number: u32,
     ) -> Result<BoxStream<'a, Result<Message, EngineError>>, EngineError> {
-        let Request { sampling, seed, salt, generated, .. } = request;
+        let BackendRequest { sampling, generated, .. } = request;
         let generated = generated.get(number as usize).cloned().unwrap_or_default();
-        let sent = self.options.sent_text.get(number as usize).cloned().unwrap_or_default();
-        let prefix = sent.prefix.as_ref().filter(|_| self.options.continuation.is_some());
+        let sent = request.sent_text.get(number as usize).cloned().unwrap_or_default();
+        let prefix = sent.prefix.as_ref().filter(|_| request.continuation.is_some());
         let mut parameters = ChoiceRequest {
             model: &self.model,
             prompt: &[],
             sampling,
             max_tokens: 1,
-            seed: self.choice_seed(*seed, number),
+            seed: request.choice_seed(number),
             ends: &sampling.end_tokens(&[]),
-            salt: *salt,
-            schema: self.options.json_schema.as_ref(),
+            salt: request.salt(),
+            schema: request.json_schema.as_ref(),
             echo: false,
         };
-        let (members, prefill) = self.prefill(chat, prefix, &generated, &parameters, context).await?;
+        let (members, prefill) =
+            self.prefill(request, chat, prefix, &generated, &parameters, context).await?;
         let prefilled = prefill.as_ref().map_or(0, |prefill| prefill.prefix.tokens);
         if prefilled >= sampling.max_tokens {
             let end =
@@ -121,7 +123,7 @@ impl Calls {
         parameters.sampling = &rest;
         parameters.max_tokens =
             (sampling.max_tokens - prefilled).min(u32::try_from(context).unwrap_or(u32::MAX));
-        let events = self.open_chat(&members, &parameters, context).await?;
+        let events = self.open_chat(request, &members, &parameters, context).await?;
         let state = Some((events, ParsedChoice::new(number, generated, &sent).after(prefill)));
         Ok(try_unfold(state, move |state| async move {
             let Some((mut events, mut choice)) = state else { return Ok(None) };
@@ -136,6 +138,7 @@ impl Calls {
     /// continue that. `one_token` is the request for a single token.
     async fn prefill<'a>(
         &self,
+        request: &BackendRequest,
         chat: &'a EngineChat,
         prefix: Option<&AnswerPrefix>,
         generated: &[TokenId],
@@ -147,7 +150,8 @@ impl Calls {
             self.api.returns_chat_token_ids() && !chat.has_images && one_token.sampling.stop.is_empty();
         match prefix.and_then(|prefix| Some((prefix.clone(), generated.get(..prefix.tokens as usize)?))) {
             Some((prefix, tokens)) if takes_tokens => {
-                let prompt = [&self.rendered_prompt(chat, one_token, context).await?, tokens].concat();
+                let prompt =
+                    [&self.rendered_prompt(request, chat, one_token, context).await?, tokens].concat();
                 Ok((
                     Cow::Owned(chat::with_prompt(&chat.members, &prompt)),
                     Some(Prefill::tokens(prefix, prompt.len())),
@@ -167,13 +171,14 @@ impl Calls {
     /// prefill is not wasted: the continuation finds it in the prefix cache.
     async fn rendered_prompt(
         &self,
+        request: &BackendRequest,
         chat: &EngineChat,
         one_token: &ChoiceRequest<'_>,
         context: usize,
     ) -> Result<Vec<TokenId>, EngineError> {
         let sampling = Sampling { min_tokens: 0, ..one_token.sampling.clone() };
-        let request = ChoiceRequest { sampling: &sampling, ..*one_token };
-        let first = self.open_chat(&chat.members, &request, context).await?.next().await?;
+        let choice = ChoiceRequest { sampling: &sampling, ..*one_token };
+        let first = self.open_chat(request, &chat.members, &choice, context).await?.next().await?;
         let tokens = ChatEvent::read(&first.ok_or_else(EngineError::unfinished)?)?
             .and_then(|event| event.prompt_token_ids);
         tokens

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::schedule::{Request, RequestEvent, RequestLimits, RequestRefusal};
+use helixflow_engine::schedule::{RequestEvent, RequestLimits};
 use helixflow_engine::{EngineProgress, check_texts};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
+use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::client::EngineClient;
@@ -17,16 +19,16 @@ use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
-use crate::shard::{
-    AttachedOptions, Backend, ChatRoute, EmbeddingSender, PROBE_PRIORITY, RequestSink, RunningRequest,
-    refusal_status, text_status, wrong_task,
+use crate::backend::{
+    Backend, BackendCall, BackendRequest, ChatRoute, EmbeddingSender, EngineChat, RequestSink, RerankTexts,
+    RunningRequest, refusal_status, text_status, wrong_task,
 };
 
 /// Texts that an engine embeds in one call: an answer of any model stays within its limit.
 const MAX_TEXTS_PER_CALL: usize = 64;
 /// Tokens of one call, unless its only text is longer. Only the end of a call shows that the engine makes progress.
 const MAX_TOKENS_PER_CALL: usize = 4096;
-/// How often the engine's metrics are read.
+/// The interval at which the engine's metrics are read.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The parameters that have the same name at the engine, which may allow a smaller range.
@@ -39,17 +41,17 @@ pub(crate) struct AttachedEngine {
     /// `None` for an engine that somebody else runs.
     pub(super) process: Option<EngineProcess>,
     pub(super) context: usize,
-    /// What computes the same tokens, apart from the model.
+    /// Its numerics class, without the part that names the model.
     pub(super) numerics: String,
     pub(super) stall_limit: Duration,
-    /// What its model computes.
+    /// The task of its model.
     pub(super) task: ModelTask,
     pub(super) chat_route: ChatRoute,
     /// Reads the engine's metrics.
-    pub(super) _metrics: AbortOnDrop,
+    pub(super) _metrics: AbortOnDropHandle<()>,
 }
 
-/// What a request to the engine needs.
+/// The connection to the engine, with the state that its requests share.
 #[derive(Clone)]
 pub(super) struct Calls {
     pub(super) client: EngineClient,
@@ -59,8 +61,6 @@ pub(super) struct Calls {
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
-    /// Those of this request.
-    pub(super) options: Arc<AttachedOptions>,
 }
 
 impl Backend for AttachedEngine {
@@ -72,25 +72,21 @@ impl Backend for AttachedEngine {
         self.context
     }
 
-    fn takes_schemas(&self) -> bool {
+    fn is_attached(&self) -> bool {
         true
     }
 
-    fn submit(
-        &self,
-        request: Request,
-        options: AttachedOptions,
-        sink: Box<dyn RequestSink>,
-    ) -> Result<RunningRequest, Status> {
+    fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
         if self.task != ModelTask::Generate {
             return Err(wrong_task(self.task, ModelTask::Generate));
         }
-        if options.parsed_chat().is_none() {
+        if request.parsed_chat().is_none() {
             // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
             let sampled = request.generated.iter().flatten().map(|token| token.0 as usize + 1);
             let vocab_size = sampled.fold(self.calls.partial.vocab_size as usize, usize::max);
             let limits = RequestLimits { context: self.context, vocab_size, pages: usize::MAX };
-            limits.check(&request).map_err(|refusal: RequestRefusal| refusal_status(&refusal))?;
+            let checked = limits.check_input(&request.prompt, &request.generated, &request.sampling);
+            checked.map_err(|refusal| refusal_status(&refusal))?;
         }
         if let Some(field) = self.calls.api.unsupported(&request.sampling) {
             return Err(invalid_argument(
@@ -98,19 +94,43 @@ impl Backend for AttachedEngine {
                 format!("unsupported parameter for this replica's engine: {field}"),
             ));
         }
-        let tenant = (request.priority != PROBE_PRIORITY).then_some(request.salt);
-        let place = self.enter(request.sampling.choices, tenant)?;
-        let calls = Calls { options: Arc::new(options), ..self.calls.clone() };
-        let task = tokio::spawn(serve(calls, self.context, request, sink, place));
-        Ok(Box::new(AbortOnDrop(task.abort_handle())))
+        let place = self.enter(request.sampling.choices, request.tenant)?;
+        let task = tokio::spawn(serve(self.calls.clone(), self.context, request, sink, place));
+        Ok(Box::new(AbortOnDropHandle::new(task)))
     }
 
     fn task(&self) -> ModelTask {
         self.task
     }
 
-    fn as_attached(&self) -> Option<&AttachedEngine> {
-        Some(self)
+    fn chat_route(&self) -> Option<ChatRoute> {
+        Some(self.chat_route)
+    }
+
+    fn tokenize(&self, chat: EngineChat, tenant: CacheSalt) -> BackendCall<'_, Vec<TokenId>> {
+        Box::pin(self.tokenize_chat(chat, tenant))
+    }
+
+    fn rerank(
+        &self,
+        texts: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        tenant: CacheSalt,
+    ) -> Result<RunningRequest, Status> {
+        self.start_rerank(texts, pairs, sender, tenant)
+    }
+
+    fn transcribe(
+        &self,
+        request: ShardTranscribeRequest,
+        tenant: CacheSalt,
+    ) -> Result<BackendCall<'static, Transcription>, Status> {
+        self.start_transcription(request, tenant)
+    }
+
+    fn probe(&self) -> Option<BackendCall<'static, ()>> {
+        self.probe_route()
     }
 
     fn embed(
@@ -126,7 +146,7 @@ impl Backend for AttachedEngine {
             let _place = place;
             calls.embed(&texts, &sender).await;
         });
-        Ok(Box::new(AbortOnDrop(task.abort_handle())))
+        Ok(Box::new(AbortOnDropHandle::new(task)))
     }
 
     fn load(&self) -> LoadReport {
@@ -178,26 +198,17 @@ impl AttachedEngine {
     }
 }
 
-/// Ends a task when it is dropped.
-pub(super) struct AbortOnDrop(pub(super) tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Lets the engine compute a request, and passes the tokens on.
 async fn serve(
     calls: Calls,
     context: usize,
-    request: Request,
+    request: BackendRequest,
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
     let (request, pending) = (Arc::new(request), calls.traffic.begin_prefill());
     let run = async {
-        match calls.options.parsed_chat() {
+        match request.parsed_chat() {
             Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
             None => calls.run(context, &request, sink.as_mut(), &pending).await,
         }
@@ -213,9 +224,9 @@ async fn serve(
         Ok(None) => {}
         Err(error) => {
             let is_continued = request.generated.iter().any(|tokens| !tokens.is_empty());
-            let field = match &*calls.options {
-                AttachedOptions { chat: Some(_), .. } => "messages",
-                AttachedOptions { json_schema: Some(_), .. } => "response_format",
+            let field = match &*request {
+                BackendRequest { chat: Some(_), .. } => "messages",
+                BackendRequest { json_schema: Some(_), .. } => "response_format",
                 _ => "prompt",
             };
             sink.fail(error_status(&error, field, is_continued));
@@ -225,7 +236,7 @@ async fn serve(
 
 impl Calls {
     /// Starts to read how full the KV cache is.
-    pub(super) fn read_metrics(&self) -> AbortOnDrop {
+    pub(super) fn read_metrics(&self) -> AbortOnDropHandle<()> {
         let calls = self.clone();
         let task = tokio::spawn(async move {
             let mut ticks = tokio::time::interval(METRICS_INTERVAL);
@@ -235,21 +246,7 @@ impl Calls {
                 calls.traffic.set_kv_usage(calls.api.kv_usage(&String::from_utf8_lossy(&metrics)));
             }
         });
-        AbortOnDrop(task.abort_handle())
-    }
-
-    /// Returns the choices of a request that have not ended at another replica.
-    pub(super) fn open_choices(&self, request: &Request) -> impl Iterator<Item = u32> {
-        let ended = self.options.continuation.as_ref().map_or(&[][..], |state| &state.ended);
-        (0..request.sampling.choices).filter(|number| !ended.contains(number))
-    }
-
-    /// Returns the seed of one choice: choices of a request differ, and the first one has the request's own seed.
-    pub(super) fn choice_seed(&self, seed: u64, number: u32) -> Option<u64> {
-        // An odd constant spreads the numbers over all bits.
-        self.options
-            .is_seeded
-            .then(|| seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+        AbortOnDropHandle::new(task)
     }
 
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
@@ -344,7 +341,7 @@ mod tests {
     #[test]
     fn a_refusal_names_the_parameter_that_is_out_of_the_engines_range() {
         for (message, parameter) in [
-            ("400 Bad Request: temperature must be in [0, 2], got 3.0.", Some("temperature")),
+            ("400 Bad BackendRequest: temperature must be in [0, 2], got 3.0.", Some("temperature")),
             ("repetition_penalty must be in (0, 2] (1.0 = no penalty), got 3.0.", Some("repetition_penalty")),
             ("the schema's property temperature has no type", None),
         ] {

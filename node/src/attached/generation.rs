@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt, try_unfold};
 use helixflow_engine::sampling::SampledToken;
-use helixflow_engine::schedule::{Request, RequestEvent, SinkResponse};
+use helixflow_engine::schedule::{RequestEvent, SinkResponse};
 use helixflow_model::{FinishReason, Sampling, TokenId, Usage};
 use tokio_stream::StreamMap;
 
@@ -14,7 +14,7 @@ use super::engine::Calls;
 use super::error::EngineError;
 use super::segments::{Segments, Verdict, raw_text};
 use super::traffic::PendingPrompt;
-use crate::shard::RequestSink;
+use crate::backend::{BackendRequest, RequestSink};
 
 /// The steps of a choice.
 type Steps = BoxStream<'static, Result<Step, EngineError>>;
@@ -24,7 +24,7 @@ impl Calls {
     pub(super) async fn run(
         &self,
         context: usize,
-        request: &Arc<Request>,
+        request: &Arc<BackendRequest>,
         sink: &mut dyn RequestSink,
         pending: &PendingPrompt<'_>,
     ) -> Result<Option<Usage>, EngineError> {
@@ -37,13 +37,13 @@ impl Calls {
             return Ok(None);
         }
         let mut choices = StreamMap::new();
-        for number in self.open_choices(request) {
+        for number in request.open_choices() {
             choices.insert(number, self.choice(context, request, number));
         }
         let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
         let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
         let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
-        let prompt = self.options.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
+        let prompt = request.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
         let mut usage = Usage { prompt, generated: earlier, replayed: earlier, ..Usage::default() };
         while let Some((choice, step)) = choices.next().await {
             let (response, end) = match step? {
@@ -80,7 +80,7 @@ impl Calls {
     /// Returns the prompt's tokens with their log-probabilities. It takes a request of its own, which all choices share.
     async fn score_prompt(
         &self,
-        request: &Request,
+        request: &BackendRequest,
         alternatives: u32,
     ) -> Result<Vec<SampledToken>, EngineError> {
         let body = self.api.body(&ChoiceRequest {
@@ -90,7 +90,7 @@ impl Calls {
             max_tokens: 1,
             seed: None,
             ends: &[],
-            salt: request.salt,
+            salt: request.salt(),
             schema: None,
             echo: true,
         });
@@ -100,10 +100,10 @@ impl Calls {
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
-    fn choice(&self, context: usize, request: &Arc<Request>, number: u32) -> Steps {
+    fn choice(&self, context: usize, request: &Arc<BackendRequest>, number: u32) -> Steps {
         let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
         let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt();
-        let segments = Segments::new(&self.options, number, earlier, carries_penalties);
+        let segments = Segments::new(request, number, earlier, carries_penalties);
         let state = (self.clone(), Arc::clone(request), segments, None);
         let steps = try_unfold(state, move |(calls, request, mut segments, mut reader)| async move {
             let step = calls.next_step(context, &request, number, &mut segments, &mut reader).await?;
@@ -116,7 +116,7 @@ impl Calls {
     async fn next_step(
         &self,
         context: usize,
-        request: &Request,
+        request: &BackendRequest,
         number: u32,
         segments: &mut Segments,
         reader: &mut Option<ChoiceReader>,
@@ -153,7 +153,7 @@ impl Calls {
     async fn read_step(
         &self,
         context: usize,
-        request: &Request,
+        request: &BackendRequest,
         number: u32,
         segments: &Segments,
         reader: &mut Option<ChoiceReader>,
@@ -171,11 +171,11 @@ impl Calls {
     async fn begin_segment(
         &self,
         context: usize,
-        request: &Request,
+        request: &BackendRequest,
         number: u32,
         segments: &Segments,
     ) -> Result<Option<ChoiceReader>, EngineError> {
-        let Request { prompt, sampling, seed, eos, salt, .. } = request;
+        let BackendRequest { prompt, sampling, eos, .. } = request;
         let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
         let (appended, repeated) = segments.tokens();
         let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
@@ -189,19 +189,20 @@ impl Calls {
             prompt: &[prompt, appended].concat(),
             sampling: &segments.sampling(sampling),
             max_tokens,
-            seed: self.choice_seed(*seed, number),
+            seed: request.choice_seed(number),
             ends: &ends,
-            salt: *salt,
-            schema: self.options.json_schema.as_ref().filter(|_| segments.has_schema()),
+            salt: request.salt(),
+            schema: request.json_schema.as_ref().filter(|_| segments.has_schema()),
             echo: false,
         };
-        let events = match &self.options.chat {
+        let events = match &request.chat {
             Some(chat) => {
-                let tokenizer = self.options.continuation.as_ref().and_then(|state| state.tokenizer.as_ref());
+                let tokenizer = request.continuation.as_ref().and_then(|state| state.tokenizer.as_ref());
                 let answer =
                     tokenizer.filter(|_| !appended.is_empty()).map(|tokenizer| raw_text(tokenizer, appended));
                 let members = answer.map(|answer| chat.with_raw_answer(&answer));
-                self.open_chat(members.as_ref().unwrap_or(&chat.members), &parameters, context).await?
+                self.open_chat(request, members.as_ref().unwrap_or(&chat.members), &parameters, context)
+                    .await?
             }
             None => self.client.stream(self.api.path(), &self.api.body(&parameters)).await?,
         };
@@ -214,24 +215,14 @@ impl Calls {
             ends,
             generated: repeated.to_vec(),
             first_index,
-            is_chat: self.options.chat.is_some(),
+            is_chat: request.chat.is_some(),
         };
         Ok(Some(ChoiceReader::new(events, options)))
     }
 
     /// Generates one token.
     pub(super) async fn try_out(&self, token: TokenId) -> Result<(), EngineError> {
-        let sampling = Sampling { max_tokens: 1, ignore_eos: true, ..Sampling::default() };
-        let request = Request {
-            prompt: vec![token],
-            generated: Vec::new(),
-            sampling,
-            constraints: Vec::new(),
-            seed: 0,
-            eos: Vec::new(),
-            salt: Default::default(),
-            priority: 0,
-        };
+        let request = BackendRequest::probe(vec![token], 1);
         match self.choice(2, &Arc::new(request), 0).next().await {
             Some(Ok(Step::Token { .. })) => Ok(()),
             Some(Err(error)) => Err(error),

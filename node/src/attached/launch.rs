@@ -1,4 +1,4 @@
-//! Engine startup: starts or connects to an attached engine for a shard.
+//! Engine startup: carries out the launch plan of a shard, or connects to a running engine.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,13 +9,12 @@ use std::sync::Arc;
 use helixflow_actors::{ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{LayerRange, ModelSpec, ModelTask, Permille};
+use helixflow_model::{LayerRange, ModelId, ModelSpec, ModelTask};
 use helixflow_proto::v1::ReadLogsRequest;
-use sha2::{Digest, Sha256};
 
 use super::api_key::EngineKey;
 use super::client::EngineClient;
-use super::config::{EngineConfig, Placeholders, RendererChoice, served_name};
+use super::config::EngineConfig;
 use super::dialect::{Dialect, EngineInfo};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
@@ -23,8 +22,8 @@ use super::error::LaunchError;
 use super::guard::guard_arguments;
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
-use super::parsers;
 use super::partial_tokens::PartialTokens;
+use super::plan::{LaunchPlan, LaunchRequest, ReadinessCheck, Resources, plan};
 use super::process::{EngineCommand, EngineProcess, Stopping};
 use super::readiness::StartupProbe;
 use super::search_path::search_path;
@@ -33,14 +32,13 @@ use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::token_names::TokenNames;
 use super::traffic::Traffic;
 use super::user::EngineUser;
+use super::{numerics, parsers};
+use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
-use crate::shard::{Backend, ModelInput};
 
-/// Digits of a hash that tells the settings of an engine apart.
-const SETTINGS_DIGITS: usize = 12;
-/// Where programs are searched if the node has no `PATH`.
+/// The search path for programs if the node has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The engines that this node can attach.
@@ -56,15 +54,6 @@ pub(crate) struct AttachedEngines {
     queue_length: Option<u32>,
     stopping: Stopping,
     log_names: LogNames,
-}
-
-/// What an engine needs of a shard.
-pub(crate) struct EngineShardFiles<'a> {
-    pub(crate) assignment: &'a DesiredShard,
-    /// The model's folder, or its GGUF file: the first one, if it has several parts.
-    pub(crate) model: PathBuf,
-    pub(crate) input: &'a ModelInput,
-    pub(crate) gpu: Option<&'a DeviceAllocation>,
 }
 
 impl AttachedEngines {
@@ -104,7 +93,7 @@ impl AttachedEngines {
     pub(crate) async fn launch(
         &self,
         config: &EngineConfig,
-        shard: EngineShardFiles<'_>,
+        shard: LaunchRequest<'_>,
         notes: &ShardStatusText,
     ) -> Result<Arc<dyn Backend>, ShardError> {
         let mut config = config.clone();
@@ -134,34 +123,49 @@ impl AttachedEngines {
     async fn attach(
         &self,
         config: &EngineConfig,
-        shard: &EngineShardFiles<'_>,
+        shard: &LaunchRequest<'_>,
         notes: &ShardStatusText,
     ) -> Result<AttachedEngine, LaunchError> {
         notes.set(format!("starting the engine {}", config.name));
         let start = |error| LaunchError::Start(config.name.clone(), error);
         let key = self.configured_key(config)?;
-        let (client, process) = match &config.address {
-            Some(address) => (EngineClient::new(address.clone(), key), None),
+        let (client, process, check) = match &config.address {
+            Some(address) => (EngineClient::new(address.clone(), key), None, ReadinessCheck::of(shard)),
             None => {
                 self.stopping.wait().await;
                 let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
                 let port = self.free_port().await.map_err(start)?;
-                let process = self.start(config, shard, port, &key).map_err(start)?;
-                (EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)), Some(process))
+                let plan = plan(config, shard, &Resources { port, key: &key, threads: self.threads });
+                let plan = plan.map_err(|unknown| {
+                    start(io::Error::other(format!("unknown placeholder {{{unknown}}}")))
+                })?;
+                let (check, process) =
+                    (plan.readiness, self.start(plan, &shard.spec.id, shard.gpu, &key).map_err(start)?);
+                (
+                    EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)),
+                    Some(process),
+                    check,
+                )
             }
         };
         let mut calls =
             new_calls(config, shard, client.map_err(start)?, self.queue_length).await.map_err(start)?;
-        let task = self.wait_until_ready(config, shard, &mut calls, process.as_ref(), notes).await?;
+        let task =
+            self.wait_until_ready(config, shard.spec, check, &mut calls, process.as_ref(), notes).await?;
         let info = identify(config.dialect, &mut calls).await;
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         Ok(AttachedEngine {
-            chat_route: parsers::chat_route(config, calls.api, &shard.assignment.spec, takes_images),
+            chat_route: parsers::chat_route(config, calls.api, shard.spec, takes_images),
             _metrics: calls.read_metrics(),
             calls,
             process,
-            context: usable_context(shard.assignment.spec.context, &info),
-            numerics: numerics(config, &shard.assignment.spec.launch.engine_args, &info, shard.gpu),
+            context: usable_context(shard.spec.context, &info),
+            numerics: numerics::class(
+                config,
+                &shard.spec.launch.engine_args,
+                info.version.as_deref(),
+                shard.gpu.map(DeviceAllocation::traits),
+            ),
             stall_limit: config.stall_limit(),
             task,
         })
@@ -178,20 +182,18 @@ impl AttachedEngines {
     async fn wait_until_ready(
         &self,
         config: &EngineConfig,
-        shard: &EngineShardFiles<'_>,
+        spec: &ModelSpec,
+        ReadinessCheck { task, prompt }: ReadinessCheck,
         calls: &mut Calls,
         process: Option<&EngineProcess>,
         notes: &ShardStatusText,
     ) -> Result<ModelTask, LaunchError> {
-        let (spec, disk) = (&shard.assignment.spec, self.env.disk.as_ref());
+        let disk = self.env.disk.as_ref();
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
         let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
         let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
-        let prompt = shard.input.text().ok().and_then(|text| text.tokenizer.bos()).unwrap_or_default();
         let model = ExpectedModel { config, id: &spec.id, pinned };
-        let ready = StartupProbe { model: &model, task: spec.task(), prompt, process, disk }
-            .wait(calls, notes)
-            .await?;
+        let ready = StartupProbe { model: &model, task, prompt, process, disk }.wait(calls, notes).await?;
         let Some(file) = file else { return Ok(ready.task) };
         if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
             file.write(disk, &calls.model).map_err(unusable)?;
@@ -201,56 +203,30 @@ impl AttachedEngines {
         Ok(ready.task)
     }
 
+    /// Carries out a plan: finds the program, prepares its user and its log, and starts it through its guard.
     fn start(
         &self,
-        config: &EngineConfig,
-        shard: &EngineShardFiles<'_>,
-        port: u16,
+        plan: LaunchPlan,
+        model: &ModelId,
+        gpu: Option<&DeviceAllocation>,
         key: &EngineKey,
     ) -> io::Result<EngineProcess> {
-        let spec = &shard.assignment.spec;
-        let values = Placeholders {
-            model: shard.model.to_string_lossy().into_owned(),
-            name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
-            api_key: key.as_str().to_owned(),
-            port,
-            context: spec.context,
-            sequences: config.sequences,
-            threads: self.threads,
-            gpus: config.gpus,
-            share: shard
-                .gpu
-                .and_then(DeviceAllocation::assigned_share)
-                .filter(|share| (1..Permille::WHOLE.0).contains(&share.0)),
-        };
-        let mut arguments = config
-            .command(spec.task(), &values)
-            .map_err(|unknown| io::Error::other(format!("unknown placeholder {{{unknown}}}")))?;
-        arguments.extend(parsers::arguments(config, spec, shard.input));
-        // A deployment's arguments get no placeholders, which would reveal the engine's key.
-        arguments.extend_from_slice(&spec.launch.engine_args);
-        let path = config.environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
+        let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
+        let path = environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
         let program = arguments.first().map_or("", String::as_str);
         let path = search_path(program, &path.unwrap_or_else(|| DEFAULT_PATH.into()))?;
-        let gpus = shard.gpu.and_then(DeviceAllocation::visible_devices);
-        let variables = gpus.into_iter().chain(config.environment.clone()).chain(key.variables());
-        let variables = variables.map(|(name, value)| (name, OsString::from(value)));
+        let variables =
+            devices.into_iter().chain(environment).map(|(name, value)| (name, OsString::from(value)));
         let environment = variables.chain([("PATH".to_owned(), path)]).collect();
-        let stem = format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-"));
-        let name = self.log_names.take(&stem, spec.id.clone(), key.clone());
+        let name = self.log_names.take(&log_stem, model.clone(), key.clone());
         let log = self.data_dir.join(&name.file);
         let user = self.user.as_deref().map(EngineUser::find).transpose()?;
         let base_environment = match &user {
-            Some(user) => user.prepare(&self.data_dir, &self.weights_dir, &shard.model)?,
+            Some(user) => user.prepare(&self.data_dir, &self.weights_dir, &readable)?,
             None => std::env::vars_os().collect(),
         };
-        let command = EngineCommand {
-            arguments,
-            base_environment,
-            environment,
-            log,
-            held: (name, shard.gpu.and_then(DeviceAllocation::lease)),
-        };
+        let held = (name, gpu.and_then(DeviceAllocation::lease));
+        let command = EngineCommand { arguments, base_environment, environment, log, held };
         let guard = DriverProgram::this_binary(&guard_arguments(user.as_ref()))?;
         EngineProcess::start(&guard, command, self.stopping.clone())
     }
@@ -282,11 +258,11 @@ fn check_gpus(config: &EngineConfig, gpus: Option<&DeviceAllocation>) -> Result<
 /// Prepares the calls to an engine. The startup probe sets the model's name.
 async fn new_calls(
     config: &EngineConfig,
-    shard: &EngineShardFiles<'_>,
+    shard: &LaunchRequest<'_>,
     client: EngineClient,
     queue_length: Option<u32>,
 ) -> io::Result<Calls> {
-    let tokenizer = shard.input.text().ok().map(|text| Arc::clone(&text.tokenizer));
+    let tokenizer = shard.input.tokenizer.clone();
     let indexed = background::run(move || match tokenizer {
         Some(tokenizer) => (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)),
         None => (PartialTokens::for_unknown_vocabulary(), TokenNames::default()),
@@ -300,7 +276,6 @@ async fn new_calls(
         partial: Arc::new(partial),
         names: Arc::new(names),
         traffic: Arc::new(Traffic::new(config.sequences, queue_length)),
-        options: Arc::default(),
     })
 }
 
@@ -318,22 +293,6 @@ async fn identify(dialect: Dialect, calls: &mut Calls) -> EngineInfo {
 /// Returns the tokens that a sequence may have.
 fn usable_context(context: u32, info: &EngineInfo) -> usize {
     usize::try_from(info.max_sequence.unwrap_or(u64::MAX).min(context.into())).unwrap_or(usize::MAX)
-}
-
-/// Returns what tells replicas apart that may compute different tokens: engine, version, settings and kind of GPU.
-fn numerics(
-    config: &EngineConfig,
-    arguments: &[String],
-    info: &EngineInfo,
-    gpu: Option<&DeviceAllocation>,
-) -> String {
-    let version = info.version.as_deref().unwrap_or("unknown");
-    let command = [&config.command, arguments].concat();
-    let settings = (command, &config.environment, config.gpus, gpu.map(DeviceAllocation::traits));
-    // Only appended, so that the class of other engines is the same as on nodes of earlier releases.
-    let renderer = if config.chat_renderer == RendererChoice::Engine { " engine" } else { "" };
-    let hash = hex::encode(Sha256::digest(format!("{version} {settings:?}{renderer}")));
-    format!("{}-{}", config.name, hash.get(..SETTINGS_DIGITS).unwrap_or(&hash))
 }
 
 #[cfg(test)]

@@ -23,7 +23,9 @@
 //! routes     rerank, transcriptions and tokenize
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica
-//! launch     starts an engine for a shard
+//! plan       the command, environment, files and readiness check of an engine for a shard; pure
+//! launch     carries out that plan
+//! numerics   the numerics class of an engine; pure
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
 //! process_table   the machine's processes
@@ -48,9 +50,11 @@ mod guard;
 mod launch;
 mod log_names;
 mod log_reader;
+mod numerics;
 mod parsed_choice;
 mod parsers;
 mod partial_tokens;
+mod plan;
 mod preflight;
 mod process;
 mod process_table;
@@ -69,9 +73,9 @@ mod user;
 pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};
 pub use dialect::Dialect;
-pub(crate) use engine::AttachedEngine;
 pub use guard::run_engine_guard;
-pub(crate) use launch::{AttachedEngines, EngineShardFiles};
+pub(crate) use launch::AttachedEngines;
 pub(crate) use log_reader::LogReader;
+pub(crate) use plan::{InputTraits, LaunchRequest};
 pub(crate) use selection::EngineChoice;
 pub use user::{DEFAULT_ENGINE_USER, EngineUser};

@@ -4,7 +4,8 @@ use helixflow_model::{ModelSpec, ModelTask};
 
 use super::config::{EngineConfig, RendererChoice};
 use super::dialect::{EngineApi, PARSER_FLAGS, Parsers};
-use crate::shard::{ChatRoute, ModelInput};
+use super::plan::InputTraits;
+use crate::backend::ChatRoute;
 
 fn names_parser(arguments: &[String]) -> bool {
     arguments.iter().any(|argument| PARSER_FLAGS.iter().any(|flag| argument.split('=').next() == Some(flag)))
@@ -24,10 +25,10 @@ pub(super) fn chat_route(
 
 /// Returns the arguments that select the engine's parsers. A model that the node parses gets none: with a reasoning parser, vLLM
 /// enforces no schema until the reasoning has ended.
-pub(super) fn arguments(config: &EngineConfig, spec: &ModelSpec, input: &ModelInput) -> Vec<String> {
+pub(super) fn arguments(config: &EngineConfig, spec: &ModelSpec, input: &InputTraits) -> Vec<String> {
     let (api, model_type) = (config.dialect.api(), spec.architecture.as_str());
     let is_needed = spec.task() == ModelTask::Generate
-        && chat_route(config, api, spec, input.takes_images).needs_parsers(input.support());
+        && chat_route(config, api, spec, input.takes_images).needs_parsers(input.support);
     if !is_needed || names_parser(&config.command) || names_parser(&spec.launch.engine_args) {
         return Vec::new();
     }

@@ -8,21 +8,18 @@ use helixflow_model::{ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1::{RerankQuery, ShardTranscribeRequest, Transcription};
 use serde_json::json;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::dialect::rerank;
 use super::dialect::transcription::{self, Form};
-use super::engine::{AbortOnDrop, AttachedEngine, Calls, calls, error_status};
+use super::engine::{AttachedEngine, Calls, calls, error_status};
 use super::error::EngineError;
-use crate::shard::{ChatRoute, EmbeddingSender, EngineChat, RerankTexts, RunningRequest};
+use crate::backend::{EmbeddingSender, EngineChat, RerankTexts, RunningRequest};
 
 impl AttachedEngine {
-    pub(crate) const fn chat_route(&self) -> ChatRoute {
-        self.chat_route
-    }
-
     /// Starts to score documents. `pairs` has the node's tokens of each, by which the documents are divided into calls.
-    pub(crate) fn rerank(
+    pub(super) fn start_rerank(
         &self,
         texts: RerankTexts,
         pairs: Vec<Vec<TokenId>>,
@@ -45,11 +42,11 @@ impl AttachedEngine {
                 }
             }
         });
-        Ok(Box::new(AbortOnDrop(task.abort_handle())))
+        Ok(Box::new(AbortOnDropHandle::new(task)))
     }
 
     /// Admits a transcription, and returns the work.
-    pub(crate) fn transcribe(
+    pub(super) fn start_transcription(
         &self,
         request: ShardTranscribeRequest,
         tenant: CacheSalt,
@@ -63,7 +60,7 @@ impl AttachedEngine {
     }
 
     /// Returns the token ids of a chat as the engine renders it.
-    pub(crate) async fn tokenize(
+    pub(super) async fn tokenize_chat(
         &self,
         EngineChat { mut members, .. }: EngineChat,
         tenant: CacheSalt,
@@ -80,7 +77,7 @@ impl AttachedEngine {
     }
 
     /// Returns the health probe of a model that neither generates nor embeds.
-    pub(crate) fn probe(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
+    pub(super) fn probe_route(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
         let (engine, task) = (self.calls.clone(), self.task);
         let probe = async move { engine.probe(task).await.map_err(|error| error_status(&error, "", false)) };
         matches!(task, ModelTask::Rerank | ModelTask::Transcribe).then(|| probe.boxed())

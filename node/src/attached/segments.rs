@@ -10,7 +10,7 @@ use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
 use super::bias::with_frequency_penalty;
 use super::error::EngineError;
 use super::schema_check::SchemaCheck;
-use crate::shard::{AttachedOptions, Continuation};
+use crate::backend::{BackendRequest, Continuation};
 
 /// The tokens of one choice, and the segment that the engine generates now.
 pub(super) struct Segments {
@@ -38,13 +38,13 @@ pub(super) enum Verdict {
 impl Segments {
     /// Begins choice `number` after the tokens that the client has.
     pub(super) fn new(
-        options: &AttachedOptions,
+        request: &BackendRequest,
         number: u32,
         earlier: &[TokenId],
         carries_penalties: bool,
     ) -> Self {
-        let guide = options.guide.clone();
-        let has_schema = guide.as_ref().map_or(options.json_schema.is_some(), applies);
+        let guide = request.guide.clone();
+        let has_schema = guide.as_ref().map_or(request.json_schema.is_some(), applies);
         let mut segments =
             Self { guide, tokens: Vec::new(), start: 0, has_schema, check: None, carries_penalties };
         for token in earlier {
@@ -52,9 +52,9 @@ impl Segments {
                 segments.add(*token);
             }
         }
-        let takes_answer = options.chat.as_ref().is_none_or(|chat| chat.takes_raw_answer());
-        if let Some(continuation) = options.continuation.as_ref().filter(|_| takes_answer) {
-            segments.prefill(continuation, number, options.chat.is_some());
+        let takes_answer = request.chat.as_ref().is_none_or(|chat| chat.takes_raw_answer());
+        if let Some(continuation) = request.continuation.as_ref().filter(|_| takes_answer) {
+            segments.prefill(continuation, number, request.chat.is_some());
         }
         segments
     }

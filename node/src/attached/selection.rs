@@ -10,12 +10,14 @@ use crate::weights::weight_format;
 const DEVICE_VARIABLES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"];
 
 /// The engine with which a node would run a model.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EngineChoice {
     /// `None` for the built-in engine.
     pub(crate) name: Option<String>,
     /// Why the engine cannot run the model, with the next step.
     pub(crate) refusal: Option<String>,
+    /// Whether the refusal concerns an engine argument.
+    pub(crate) refuses_arguments: bool,
     /// The GPUs of one replica, if the node starts the engine itself.
     pub(crate) gpus: Option<usize>,
 }
@@ -91,11 +93,13 @@ pub(super) fn choose(engines: &[EngineConfig], spec: &ModelSpec) -> EngineChoice
         Ok(engine) => EngineChoice {
             name: engine.map(|engine| engine.name.clone()),
             refusal: None,
+            refuses_arguments: false,
             gpus: engine.filter(|engine| engine.address.is_none()).map(|engine| engine.gpus),
         },
         Err(refusal) => EngineChoice {
             name: spec.requires.engine().map(str::to_owned),
             refusal: Some(refusal.to_string()),
+            refuses_arguments: matches!(refusal, EngineRefusal::Argument { .. }),
             gpus: None,
         },
     }
@@ -132,10 +136,9 @@ fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), Engine
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use helixflow_model::{
-        Bytes, FolderFile, ModelProfile, ModelSource, ModelTask, Quantization, Requirements, engine_feature,
+        Bytes, FolderFile, ModelProfile, ModelSource, ModelTask, Quantization, engine_feature,
     };
 
     use super::*;
@@ -157,27 +160,17 @@ mod tests {
         let listed =
             |path: &&str| FolderFile { path: (*path).to_owned(), size: Bytes(1), sha256: String::new() };
         ModelSpec {
-            id: "owner/name:Q4_K_M".parse().expect("an id"),
-            version: "1".to_owned(),
             architecture: architecture.parse().expect("a name"),
             layers: 1,
             context: 64,
-            memory: Bytes(2),
             sha256: String::new(),
-            size: Bytes(2),
             sources: vec![ModelSource::Hf {
                 repo: "owner/name".to_owned(),
                 revision: "0".repeat(40),
                 file: file.to_owned(),
             }],
-            replicas: 1,
-            requires: Requirements::default(),
-            profile: None,
             files: paths.iter().map(listed).collect(),
-            quantization: None,
-            aliases: BTreeSet::new(),
-            gpus: None,
-            launch: Default::default(),
+            ..ModelSpec::fixture("owner/name:Q4_K_M".parse().expect("an id"), Bytes(2))
         }
     }
 
@@ -222,12 +215,12 @@ mod tests {
     #[test]
     fn an_engine_without_a_list_claims_any_architecture_in_its_format() {
         for (format, name) in [(WeightFormat::Gguf, "llama"), (WeightFormat::Safetensors, "vllm")] {
-            let expected = EngineChoice { name: Some(name.to_owned()), refusal: None, gpus: Some(2) };
+            let expected = EngineChoice { name: Some(name.to_owned()), gpus: Some(2), ..Default::default() };
             assert_eq!(choose(&both(""), &spec("published-today", format)), expected);
         }
         assert_eq!(choose(&both(""), &reranker()).name.as_deref(), Some("vllm"));
         for spec in [quantized(), spec("bert", WeightFormat::Gguf)] {
-            assert_eq!(choose(&both(""), &spec), EngineChoice { name: None, refusal: None, gpus: None });
+            assert_eq!(choose(&both(""), &spec), EngineChoice::default());
         }
     }
 
@@ -239,7 +232,7 @@ mod tests {
         assert_eq!(choose(&engines, &safetensors).name.as_deref(), Some("vllm"));
         assert_eq!(choose(&engines[..1], &safetensors).name, None);
         let running = [engine("running", "llama-server", &format!("address = \"127.0.0.1:80\"\n{listed}"))];
-        let expected = EngineChoice { name: Some("running".to_owned()), refusal: None, gpus: None };
+        let expected = EngineChoice { name: Some("running".to_owned()), ..Default::default() };
         assert_eq!(choose(&running, &safetensors), expected);
     }
 

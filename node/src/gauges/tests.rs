@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::channel::mpsc;
 use helixflow_model::{
     Band, Bytes, ClockControl, ClockReasons, DeviceId, DeviceKind, DeviceReading, EccErrors, Epoch,
-    FaultEvent, Fence, Generation, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
-    LoadReport, MegaHertz, MilliCelsius, MilliWatts, ModelId, NodeId, NumericsClass, Partition, PcieLink,
-    Permille, RecoveryAction, Region, ReplicaId, RowRemapping, SchedulingState, SensorValue,
+    FaultEvent, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport, LoadReport, MegaHertz,
+    MilliCelsius, MilliWatts, ModelId, NodeId, Partition, PcieLink, Permille, RecoveryAction, Region,
+    ReplicaId, RowRemapping, SchedulingState, SensorValue,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -61,33 +61,19 @@ fn gpu() -> GpuReport {
 
 fn replica() -> ShardReport {
     ShardReport {
-        fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
         epoch: Epoch(7),
-        model: ModelId::new("m").expect("a valid name"),
-        version: "1".to_owned(),
-        phase: ShardPhase::Ready,
-        detail: String::new(),
-        numerics: NumericsClass("cpu-1".to_owned()),
-        takes_chat_input: true,
-        requests: Default::default(),
         load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..LoadReport::default() },
-        gpus: Vec::new(),
-        failures: Default::default(),
+        ..ShardReport::fixture(ModelId::new("m").expect("a valid name"), ReplicaId(1))
     }
 }
 
 pub(crate) fn report(sequence: u64, gpus: Vec<GpuReport>) -> NodeReport {
     NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(1),
-        region: Region::new("eu-1").expect("a valid name"),
         advertise: "127.0.0.1:7001".to_owned(),
         sequence,
-        age: Duration::ZERO,
         gpus,
         replicas: vec![replica()],
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(1), Region::new("eu-1").expect("a valid name"))
     }
 }
 

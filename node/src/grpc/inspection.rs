@@ -55,10 +55,12 @@ impl InspectionService for InspectionGrpcService {
         request: Request<FindEngineRequest>,
     ) -> Result<Response<FoundEngine>, Status> {
         let FindEngineRequest { model, details } = request.into_inner();
-        let EngineChoice { name, refusal, gpus } = self.engines.choose(&model_from_wire(model, details)?);
+        let EngineChoice { name, refusal, refuses_arguments, gpus } =
+            self.engines.choose(&model_from_wire(model, details)?);
         Ok(Response::new(FoundEngine {
             name: name.unwrap_or_default(),
             refusal: refusal.unwrap_or_default(),
+            refuses_arguments,
             memory_bytes: gpus.map(|gpus| self.gpu_memory.0.saturating_mul(gpus as u64)),
         }))
     }

@@ -6,8 +6,8 @@ use helixflow_proto::convert::TOKENS_PER_IMAGE;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
 use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
-    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
-    RenderOptions, RenderTime, SchemaScope,
+    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Opening, RenderOptions,
+    RenderTime, SchemaScope,
 };
 use serde_json::Value;
 use tonic::Status;
@@ -15,22 +15,16 @@ use tonic::Status;
 use super::engine_chat::{MarkedChat, MarkedImages};
 use super::model_input::ModelInput;
 use super::prompt::{EncodedPrompt, Tokenize};
-use super::renderer::{self, ChatRoute};
+use super::renderer;
+use crate::backend::ChatRoute;
 
 const MILLIS_PER_SECOND: i64 = 1000;
 /// Marker for the end of a message's content. It does not survive a template that escapes or quotes the content.
 const CONTENT_END: &str = "<\"helixflow\ncontent end\">";
 
-/// A chat as the gateway sends it. A stream that began on a node of an earlier release keeps one of the last two forms.
-pub(crate) enum ChatForm {
-    Input(Box<v1::ChatInput>),
-    Messages(Vec<v1::ChatMessage>),
-    Json(String),
-}
-
 /// A chat before its rendering.
 pub(crate) struct Chat {
-    pub(crate) form: ChatForm,
+    pub(crate) input: Box<v1::ChatInput>,
     pub(crate) render_time_unix_ms: i64,
     pub(crate) schema: SchemaScope,
     /// Whether an answer is continued by prefill.
@@ -39,13 +33,7 @@ pub(crate) struct Chat {
 
 impl Chat {
     pub(super) fn bytes(&self) -> usize {
-        match &self.form {
-            ChatForm::Input(input) => {
-                input.text_bytes() + input.images().map(|image| image.data.len()).sum::<usize>()
-            }
-            ChatForm::Messages(messages) => messages.iter().map(|message| message.content.len()).sum(),
-            ChatForm::Json(json) => json.len(),
-        }
+        self.input.text_bytes() + self.input.images().map(|image| image.data.len()).sum::<usize>()
     }
 
     pub(super) fn encode(
@@ -54,30 +42,15 @@ impl Chat {
         route: Option<ChatRoute>,
         tokenize: Tokenize<'_>,
     ) -> Result<EncodedPrompt, Status> {
-        let (time, schema) =
-            (RenderTime(self.render_time_unix_ms.div_euclid(MILLIS_PER_SECOND)), self.schema);
-        let conversation = match self.form {
-            ChatForm::Input(mut input) => {
-                let renderer = renderer::choose(route, model.support(), &mut input)?;
-                let chat = TypedChat { options: options(&input, time)?, input: *input, schema };
-                return match renderer {
-                    ChatRenderer::Node => chat.render(template(model)?, tokenize),
-                    ChatRenderer::EnginePrompt => {
-                        chat.for_engine_prompt(template(model)?, tokenize, self.is_continued)
-                    }
-                    ChatRenderer::Engine => chat.for_engine(),
-                };
-            }
-            ChatForm::Messages(messages) => {
-                let messages =
-                    messages.into_iter().map(|message| Message::new(message.role, message.content));
-                Conversation { messages: messages.collect(), tools: Vec::new() }
-            }
-            ChatForm::Json(json) => serde_json::from_str(&json).map_err(|error| unreadable(&error))?,
-        };
-        let template = template(model)?;
-        let Conversation { messages, tools } = template.adapt(conversation, schema == SchemaScope::Answer);
-        Ok(tokenize(&template.render(&messages, &tools, time).map_err(|error| chat_status(&error))?)?.into())
+        let Self { mut input, render_time_unix_ms, schema, is_continued } = self;
+        let time = RenderTime(render_time_unix_ms.div_euclid(MILLIS_PER_SECOND));
+        let renderer = renderer::choose(route, model.support(), &mut input)?;
+        let chat = TypedChat { options: options(&input, time)?, input: *input, schema };
+        match renderer {
+            ChatRenderer::Node => chat.render(template(model)?, tokenize),
+            ChatRenderer::EnginePrompt => chat.for_engine_prompt(template(model)?, tokenize, is_continued),
+            ChatRenderer::Engine => chat.for_engine(),
+        }
     }
 }
 

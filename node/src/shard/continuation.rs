@@ -3,25 +3,14 @@
 use std::sync::Arc;
 
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::sampling::TokenConstraint;
 use helixflow_model::TokenId;
-use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
+use helixflow_text::{Guidance, SchemaGuide};
 use tonic::Status;
 
 use super::engine_shard::ValidatedRequest;
 use super::schema;
 use super::text::ModelText;
-
-/// The state of a request whose answer so far is prefilled.
-#[derive(Default)]
-pub(crate) struct Continuation {
-    /// The choices that have ended.
-    pub(crate) ended: Vec<u32>,
-    /// For each choice in the middle of a JSON text: the schema after its tokens, unless the node cannot follow them.
-    pub(crate) schemas: Vec<Option<Box<dyn TokenConstraint>>>,
-    /// `None` if the engine parses the answer.
-    pub(crate) tokenizer: Option<Arc<Tokenizer>>,
-}
+use crate::backend::Continuation;
 
 impl Continuation {
     /// `text` is that of the model, if the node parses the answer.

@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
 use helixflow_engine::kv::CacheSalt;
-use helixflow_engine::schedule::Request;
 use helixflow_engine::{Embedder, EngineProgress};
 use helixflow_model::{LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, status};
 use tonic::Status;
 
-use super::backend::{
-    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, STALL_LIMIT, submit_status,
-    wrong_task,
-};
+use super::built_in::{STALL_LIMIT, submit_status};
+use crate::backend::{Backend, BackendRequest, EmbeddingSender, RequestSink, RunningRequest, wrong_task};
 
 impl Backend for Embedder {
     fn numerics(&self) -> &str {
@@ -24,16 +21,7 @@ impl Backend for Embedder {
         Self::context(self)
     }
 
-    fn takes_schemas(&self) -> bool {
-        false
-    }
-
-    fn submit(
-        &self,
-        _: Request,
-        _: AttachedOptions,
-        _: Box<dyn RequestSink>,
-    ) -> Result<RunningRequest, Status> {
+    fn submit(&self, _: BackendRequest, _: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
         Err(wrong_task(ModelTask::Embed, ModelTask::Generate))
     }
 

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::backend::RunningRequest;
+use crate::backend::RunningRequest;
 
 /// The most embeddings of a message: a megabyte with the longest known ones.
 const MAX_EMBEDDINGS_PER_MESSAGE: usize = 64;

@@ -10,9 +10,10 @@ use helixflow_proto::v1;
 use helixflow_text::{EncodeOptions, Tokenizer};
 use tonic::Status;
 
-use super::backend::text_status;
 use super::prompt::{LONG_TEXTS, SHORT_TEXT, encode_status};
 use super::text::ModelText;
+use crate::backend::RerankTexts;
+use crate::backend::text_status;
 
 /// The most texts of a request, and the most tokens of all of them, as in OpenAI's interface. On two cores, a small model computes
 /// so many in a minute.
@@ -29,15 +30,6 @@ pub(crate) struct EmbeddingInput {
     rerank: Option<v1::RerankQuery>,
     /// The number of tokens to which a text is truncated, if the context is no shorter; `None` refuses a text that is too long.
     truncate_to: Option<usize>,
-}
-
-/// A rerank request for an attached engine, which tokenizes the texts itself.
-#[derive(Default)]
-pub(crate) struct RerankTexts {
-    pub(crate) query: v1::RerankQuery,
-    pub(crate) documents: Vec<String>,
-    /// As in [`EmbeddingInput`].
-    pub(crate) truncate_to: Option<usize>,
 }
 
 impl EmbeddingInput {

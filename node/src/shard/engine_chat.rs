@@ -1,7 +1,5 @@
 //! Writes a chat in the format of OpenAI's Chat Completions, for an engine that renders it. Pure.
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use helixflow_proto::error::invalid_argument;
@@ -11,71 +9,12 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
+use crate::backend::EngineChat;
+
 /// The variables with which a client would replace the template, or change how the engine runs it.
 const RESERVED_VARIABLES: [&str; 2] = ["chat_template", "tokenize"];
 /// Stands for the images of a tool's result, which follow in the next message.
 const MOVED_IMAGE: &str = "[image attached below]";
-
-/// The members of a request to an engine's chat route, apart from the sampling parameters.
-pub(crate) struct EngineChat {
-    pub(crate) members: Map<String, Value>,
-    pub(crate) renderer: ChatRenderer,
-    /// The SHA-256 of the members.
-    pub(super) hash: Vec<u8>,
-    /// The length of the members as JSON.
-    pub(super) bytes: usize,
-    pub(crate) estimated_tokens: u32,
-    pub(crate) has_images: bool,
-    /// The text between the last message and the answer, if the node knows it.
-    pub(super) prompt_end: Option<String>,
-}
-
-impl EngineChat {
-    /// Whether [`Self::with_raw_answer`] can continue it.
-    pub(crate) const fn takes_raw_answer(&self) -> bool {
-        self.prompt_end.is_some()
-    }
-
-    /// Returns the members of a chat whose prompt ends with an answer and its markup. As a message of its own, the answer would be
-    /// rewritten by the template, so it extends the last one. The engine does not escape the control tokens between them.
-    pub(crate) fn with_raw_answer(&self, answer: &str) -> Map<String, Value> {
-        self.continued(&format!("{}{answer}", self.prompt_end.as_deref().unwrap_or_default()), false)
-    }
-
-    /// Returns the members of a chat whose last message is the beginning of its answer.
-    pub(crate) fn with_answer(&self, content: &str) -> Map<String, Value> {
-        self.continued(content, self.members.get("continue_final_message") != Some(&Value::Bool(true)))
-    }
-
-    fn continued(&self, text: &str, is_new_message: bool) -> Map<String, Value> {
-        let mut members = self.members.clone();
-        if let Some(messages) = members.get_mut("messages").and_then(Value::as_array_mut) {
-            messages.extend(is_new_message.then(|| json!({ "role": "assistant" })));
-            messages.last_mut().into_iter().for_each(|last| append_text(&mut last["content"], text));
-        }
-        members.insert("add_generation_prompt".to_owned(), false.into());
-        members.insert("continue_final_message".to_owned(), true.into());
-        members
-    }
-
-    /// Returns how long the start of the stream waits for the engine's verdict. vLLM answers once it has rendered the chat, but
-    /// other engines only with the first token, and after a little longer the gateway would ask another node.
-    pub(super) fn verdict_timeout(&self) -> Duration {
-        let for_images = if self.has_images { Duration::from_secs(2) } else { Duration::ZERO };
-        Duration::from_millis(300) + Duration::from_micros(5) * self.estimated_tokens + for_images
-    }
-}
-
-fn append_text(content: &mut Value, text: &str) {
-    match content {
-        Value::String(all) => all.push_str(text),
-        Value::Array(parts) => match parts.last_mut().and_then(|part| part.get_mut("text")) {
-            Some(last) => append_text(last, text),
-            None => parts.push(json!({ "type": "text", "text": text })),
-        },
-        _ => *content = text.into(),
-    }
-}
 
 /// The images of a chat while their places are marked in its texts, which keeps the places when messages are merged.
 pub(super) struct MarkedImages {

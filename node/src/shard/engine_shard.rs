@@ -8,7 +8,6 @@ use helixflow_actors::{RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
-use helixflow_engine::schedule::Request;
 use helixflow_model::{GpuId, LoadReport, ModelTask, NumericsClass, Sampling, TenantId, TokenId, Usage};
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
@@ -21,12 +20,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::backend::{AttachedOptions, Backend, wrong_task};
 use super::choice::Choice;
-use super::continuation::Continuation;
 use super::embedding::{self, EmbeddingStream};
 use super::embedding_input::EmbeddingInput;
-use super::engine_chat::EngineChat;
 use super::health_check::HealthCheck;
 use super::model_input::ModelInput;
 use super::prompt::{EncodedPrompt, Prompt};
@@ -36,7 +32,7 @@ use super::sink::ChunkSink;
 use super::stream::ResponseStream;
 use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
-use crate::attached::AttachedEngine;
+use crate::backend::{Backend, BackendRequest, Continuation, EngineChat, wrong_task};
 use crate::device::DeviceAllocation;
 
 /// Digits of the model file's hash in a numerics class.
@@ -117,21 +113,14 @@ impl EngineShard {
         limit: usize,
         tenant: &TenantId,
     ) -> Result<EncodedPrompt, Status> {
-        prompt
-            .tokenize(
-                &self.input,
-                self.engine.as_attached().map(AttachedEngine::chat_route),
-                limit,
-                cache_salt(tenant),
-            )
-            .await
+        prompt.tokenize(&self.input, self.engine.chat_route(), limit, cache_salt(tenant)).await
     }
 
     /// Returns the token ids of a prompt, from the engine if that would render it.
     pub(crate) async fn tokenize(&self, prompt: Prompt, tenant: &TenantId) -> Result<Vec<TokenId>, Status> {
         let encoded = self.encode(prompt, usize::MAX, tenant).await?;
-        match encoded.engine_chat.zip(self.engine.as_attached()) {
-            Some((chat, engine)) => engine.tokenize(chat, cache_salt(tenant)).await,
+        match encoded.engine_chat {
+            Some(chat) => self.engine.tokenize(chat, cache_salt(tenant)).await,
             None => Ok(encoded.tokens),
         }
     }
@@ -165,8 +154,7 @@ impl EngineShard {
         deadline: Option<Instant>,
     ) -> Result<EmbeddingStream, Status> {
         self.for_task(input.task())?;
-        let (text, attached) = (self.text()?, self.engine.as_attached());
-        let rerank = attached.and_then(|engine| Some((engine, input.rerank_texts()?)));
+        let (text, rerank) = (self.text()?, input.rerank_texts());
         let tenant = cache_salt(tenant);
         let texts = input.tokenize(text, self.context(), tenant).await?;
         let (count, tokens) = (texts.len(), texts.iter().map(Vec::len).sum::<usize>());
@@ -174,7 +162,7 @@ impl EngineShard {
         let has_unknown_tokens = texts.iter().flatten().any(|token| Some(*token) == unknown);
         let (sender, receiver) = mpsc::channel(count.max(1));
         let request = match rerank {
-            Some((engine, rerank)) => engine.rerank(rerank, texts, sender, tenant)?,
+            Some(rerank) => self.engine.rerank(rerank, texts, sender, tenant)?,
             None => self.engine.embed(texts, sender, Some(tenant))?,
         };
         self.request_notifier.send_replace(());
@@ -194,11 +182,10 @@ impl EngineShard {
         deadline: Option<Instant>,
     ) -> Result<TranscriptionStream, Status> {
         let task = self.assignment.spec.task();
-        let engine =
-            self.engine.as_attached().filter(|_| matches!(task, ModelTask::Generate | ModelTask::Transcribe));
-        let work = engine
-            .ok_or_else(|| wrong_task(task, ModelTask::Transcribe))?
-            .transcribe(request, cache_salt(tenant))?;
+        if !matches!(task, ModelTask::Generate | ModelTask::Transcribe) {
+            return Err(wrong_task(task, ModelTask::Transcribe));
+        }
+        let work = self.engine.transcribe(request, cache_salt(tenant))?;
         self.request_notifier.send_replace(());
         Ok(transcription::messages(self.model().1, work, deadline))
     }
@@ -215,28 +202,26 @@ impl EngineShard {
         let (sender, receiver) = mpsc::channel(ChunkSink::channel_capacity(&sampling, self.context()));
         let overflowed = Arc::new(AtomicBool::new(false));
         let sink = ChunkSink::new(choices, sender, Arc::clone(&overflowed), self.metrics.clone());
-        let engine_request = Request {
+        let accepted = CancellationToken::new();
+        let verdict_timeout = prompt.engine_chat.as_ref().map(EngineChat::verdict_timeout);
+        let backend_request = BackendRequest {
             prompt: prompt.tokens,
-            generated,
+            chat: prompt.engine_chat,
             sampling,
-            constraints,
             seed,
+            is_seeded,
             eos: self.text().iter().flat_map(|text| text.tokenizer.ends()).copied().collect(),
-            salt: cache_salt(&request.tenant),
-            priority: engine_priority(request.priority),
-        };
-        let (chat, accepted) = (prompt.engine_chat, CancellationToken::new());
-        let verdict_timeout = chat.as_ref().map(EngineChat::verdict_timeout);
-        let options = AttachedOptions {
+            tenant: Some(cache_salt(&request.tenant)),
+            priority: request.priority,
             json_schema,
             guide,
-            is_seeded,
-            continuation,
-            chat,
+            constraints,
+            generated,
             sent_text,
+            continuation,
             accepted: accepted.clone(),
         };
-        let handle = self.engine.submit(engine_request, options, Box::new(sink))?;
+        let handle = self.engine.submit(backend_request, Box::new(sink))?;
         self.request_notifier.send_replace(());
         let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);
         match verdict_timeout {
@@ -251,7 +236,7 @@ impl EngineShard {
         request: &ValidatedRequest,
         guide: Option<&SchemaGuide>,
     ) -> Result<Option<Continuation>, Status> {
-        if !request.any_numerics || self.engine.as_attached().is_none() {
+        if !request.any_numerics || !self.engine.is_attached() {
             return Ok(None);
         }
         let text = self.text().ok().filter(|_| !request.prompt.is_parsed_by_engine());
@@ -295,7 +280,7 @@ impl EngineShard {
                 ));
             }
         }
-        if self.engine.takes_schemas() {
+        if self.engine.is_attached() {
             return Ok(Vec::new());
         }
         schema::constraints(
@@ -325,7 +310,7 @@ impl EngineShard {
 
     /// Applies the model's default sampling, and returns the first message.
     fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
-        // A continuation has the parameters with which its stream began, also if that was on a node that knows no defaults.
+        // A continuation has the parameters with which its stream began.
         let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
         let default_sampling = self.input.sampling.apply(unset, &mut request.sampling);
         let fence = self.assignment.fence();
@@ -349,7 +334,7 @@ impl EngineShard {
             is_parsed_by_node: answer.is_some() || chat.is_some(),
             renderer: chat.as_ref().map(|chat| chat.renderer).unwrap_or_default().into(),
             knows_penalties: true,
-            is_attached: self.engine.as_attached().is_some(),
+            is_attached: self.engine.is_attached(),
         }
     }
 }
@@ -428,12 +413,4 @@ fn prompt_hash(prompt: &[TokenId]) -> Vec<u8> {
 fn cache_salt(tenant: &TenantId) -> CacheSalt {
     let digest = Sha256::digest(tenant.as_str().as_bytes());
     CacheSalt(digest.iter().take(size_of::<u128>()).fold(0, |salt, byte| (salt << 8) | u128::from(*byte)))
-}
-
-const fn engine_priority(priority: Priority) -> u8 {
-    match priority {
-        Priority::Low => 0,
-        Priority::Normal => 1,
-        Priority::High => 2,
-    }
 }

@@ -9,7 +9,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_gpu::{ComputeApi, DeviceProcess, Emulation, GpuError};
 use helixflow_model::{Bytes, DeviceKind, LayerRange};
 
-use super::backend::STALL_LIMIT;
+use super::built_in::STALL_LIMIT;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DriverProgram};
 

@@ -5,22 +5,19 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use helixflow_actors::ShardError;
-use helixflow_engine::schedule::{Request, RequestEvent, SinkResponse};
+use helixflow_engine::schedule::{RequestEvent, SinkResponse};
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{ModelTask, Sampling, TokenId};
+use helixflow_model::{ModelTask, TokenId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::{AttachedOptions, Backend, RequestSink, RunningRequest};
-use crate::attached::AttachedEngine;
+use crate::backend::{Backend, BackendRequest, RequestSink, RunningRequest};
 
 /// An engine without progress for this long gets a probe request. It costs one step, some hundredths of a second of
 /// one core.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Highest priority: the probe tests whether the engine works, not whether it has free capacity.
-pub(crate) const PROBE_PRIORITY: u8 = u8::MAX;
 /// Tokens of the probe after a load: the first tests the prompt phase, the others test decoding.
 const STARTUP_PROBE_TOKENS: u32 = 4;
 /// Tokens of a probe of an idle engine.
@@ -87,8 +84,7 @@ impl HealthCheck {
 /// Lets the engine compute a little, and discards the result.
 async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<(), ProbeError> {
     let refused = |status: Status| ProbeError::Refused(status.message().to_owned());
-    let own_probe = engine.as_attached().and_then(AttachedEngine::probe);
-    let (handle, end): (RunningRequest, _) = if let Some(probe) = own_probe {
+    let (handle, end): (RunningRequest, _) = if let Some(probe) = engine.probe() {
         (Box::new(()), probe.map(Some).boxed())
     } else if engine.task() == ModelTask::Embed {
         let (sender, mut embeddings) = mpsc::channel(1);
@@ -97,9 +93,7 @@ async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<
     } else {
         let (done, end) = oneshot::channel();
         let sink = Box::new(ProbeSink(Some(done)));
-        let handle = engine
-            .submit(probe_request(prompt, tokens), AttachedOptions::default(), sink)
-            .map_err(refused)?;
+        let handle = engine.submit(BackendRequest::probe(prompt.to_vec(), tokens), sink).map_err(refused)?;
         (handle, end.map(Result::ok).boxed())
     };
     let (limit, before) = (engine.stall_limit(), engine.progress());
@@ -115,20 +109,6 @@ async fn probe(engine: &dyn Backend, prompt: &[TokenId], tokens: u32) -> Result<
             engine.record_stall();
             Err(ProbeError::Stalled(limit))
         }
-    }
-}
-
-/// Returns a request for a few tokens.
-fn probe_request(prompt: &[TokenId], tokens: u32) -> Request {
-    Request {
-        prompt: prompt.to_vec(),
-        generated: Vec::new(),
-        sampling: Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() },
-        constraints: Vec::new(),
-        seed: 0,
-        eos: Vec::new(),
-        salt: Default::default(),
-        priority: PROBE_PRIORITY,
     }
 }
 

@@ -19,7 +19,7 @@ use super::load_error::ModelLoadError;
 use super::model_input::ModelInput;
 use super::node_shard::NodeShard;
 use super::text::ModelText;
-use crate::attached::{AttachedEngines, EngineConfig, EngineShardFiles};
+use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
@@ -157,8 +157,9 @@ impl ShardLoader {
         {
             return Err(ModelLoadError::NoTokenizer(problem.to_owned()).into());
         }
-        let files = EngineShardFiles { assignment, model, input: &input, gpu: gpu.as_ref() };
-        let engine = self.engines.launch(config, files, notes).await?;
+        let request =
+            LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
+        let engine = self.engines.launch(config, request, notes).await?;
         Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, input, gpu).await?)))
     }
 

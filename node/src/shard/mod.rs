@@ -4,7 +4,7 @@
 //! loader             fetches weights, loads them and probes the engine
 //! load_error         why a model could not be loaded
 //! engine_shard       a loaded model: engine, tokenizer, health check
-//! backend            the built-in engine, or an attached one
+//! built_in           the built-in engine as a backend
 //! gpu                puts the built-in engine's layers on GPUs
 //! embedder           the built-in engine for embedding models and rerankers
 //! embedding          a request for embeddings or relevance scores
@@ -25,7 +25,7 @@
 //! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 
-mod backend;
+mod built_in;
 mod chat;
 mod choice;
 mod continuation;
@@ -55,24 +55,16 @@ mod stream;
 mod text;
 mod transcription;
 
-pub(crate) use backend::{
-    AttachedOptions, Backend, EmbeddingSender, RequestSink, RunningRequest, refusal_status, text_status,
-    wrong_task,
-};
-pub(crate) use continuation::Continuation;
 pub(crate) use embedding::EmbeddingStream;
-pub(crate) use embedding_input::{EmbeddingInput, RerankTexts};
-pub(crate) use engine_chat::EngineChat;
+pub(crate) use embedding_input::EmbeddingInput;
 pub(crate) use engine_shard::ValidatedRequest;
 pub(crate) use gpu::ShardDevices;
-pub(crate) use health_check::PROBE_PRIORITY;
 pub(crate) use layer_shard::LayerStream;
 pub(crate) use loader::ShardLoader;
 pub(crate) use model_input::ModelInput;
 pub(crate) use node_shard::NodeShard;
 pub(crate) use pipeline_parallel::MAX_BATCH_BYTES;
 pub(crate) use prompt::Prompt;
-pub(crate) use renderer::ChatRoute;
 #[cfg(test)]
 pub(crate) use replica_metrics::record_everything;
 pub(crate) use schema::read_schema;

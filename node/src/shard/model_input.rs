@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::default_sampling::DefaultSampling;
 use super::text::{ModelText, TextError};
+use crate::attached::InputTraits;
 
 /// The files and keys that show that a model takes images.
 const VISION_KEYS: [(&str, &str); 7] = [
@@ -30,9 +31,9 @@ pub(crate) struct ModelInput {
     text: Result<Arc<ModelText>, String>,
     /// For the sampling parameters that a request leaves unset.
     pub(super) sampling: DefaultSampling,
-    pub(crate) takes_images: bool,
+    takes_images: bool,
     /// Whether `tokenizer_config.json` describes the format of answers, so that an engine needs no parser for the family.
-    pub(crate) has_response_template: bool,
+    has_response_template: bool,
 }
 
 impl From<ModelText> for ModelInput {
@@ -96,6 +97,16 @@ impl ModelInput {
                 format!("the model only answers chats, which its engine tokenizes: {problem}"),
             )
         })
+    }
+
+    /// Returns the part of it that the start of an attached engine needs.
+    pub(super) fn traits(&self) -> InputTraits {
+        InputTraits {
+            tokenizer: self.text.as_ref().ok().map(|text| Arc::clone(&text.tokenizer)),
+            support: self.support(),
+            takes_images: self.takes_images,
+            has_response_template: self.has_response_template,
+        }
     }
 
     /// Returns which chats the node can render and parse.

@@ -114,7 +114,7 @@ impl PeerNetwork {
         let failure: Arc<OnceLock<Status>> = Arc::default();
         let mut requests = Requests::Begun(begun);
         let ShardAssignment { peers, peer_uuids, .. } = &desired.replica;
-        // Earlier coordinators send no uuids.
+        // The ledger of an earlier release has no uuids.
         let uuids = peer_uuids.iter().map(Some).chain(std::iter::repeat(None));
         let peers: Vec<_> = peers.iter().zip(uuids).collect();
         let (&(last, last_uuid), others) = peers.split_last().ok_or_else(no_peers)?;

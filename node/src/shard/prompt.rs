@@ -7,18 +7,19 @@ use std::sync::{Arc, LazyLock};
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_model::TokenId;
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_generate_request::Prompt as Wire;
 use helixflow_text::{AnswerOptions, ChatPrompt, EncodeError, EncodeOptions, SchemaScope};
 use tonic::Status;
 
-use super::backend::context_overflow;
-use super::chat::{Chat, ChatForm};
-use super::engine_chat::EngineChat;
+use super::chat::Chat;
 use super::model_input::ModelInput;
-use super::renderer::ChatRoute;
 use super::slow_work::SlowWork;
+use crate::backend::ChatRoute;
+use crate::backend::EngineChat;
+use crate::backend::context_overflow;
 
 /// Text up to this length in bytes is tokenized on the calling thread: about a millisecond, less than a thread switch
 /// costs.
@@ -38,7 +39,7 @@ pub(crate) enum Prompt {
 /// The token ids of a prompt.
 pub(crate) struct EncodedPrompt {
     pub(crate) tokens: Vec<TokenId>,
-    /// How the answer is parsed, if it is that of a chat.
+    /// The options of the answer's parser, if the prompt is a chat.
     pub(crate) answer: Option<Arc<AnswerOptions>>,
     /// The chat, if the engine renders it. `tokens` then lacks the images, or is empty.
     pub(crate) engine_chat: Option<EngineChat>,
@@ -62,7 +63,7 @@ pub(super) type Tokenize<'a> = &'a dyn Fn(&ChatPrompt) -> Result<Vec<TokenId>, S
 impl Prompt {
     /// Takes the prompt out of a request.
     pub(crate) fn take(request: &mut v1::ShardGenerateRequest) -> Result<Self, Status> {
-        let form = match request.prompt.take() {
+        let input = match request.prompt.take() {
             None => {
                 return Err(invalid_argument(
                     "prompt",
@@ -71,9 +72,9 @@ impl Prompt {
             }
             Some(Wire::Text(text)) => return Ok(Self::Text(text, EncodeOptions::PROMPT)),
             Some(Wire::Tokens(tokens)) => return Ok(tokens.into()),
-            Some(Wire::ChatInput(input)) => ChatForm::Input(Box::new(input)),
-            Some(Wire::Chat(v1::ChatPrompt { messages })) => ChatForm::Messages(messages),
-            Some(Wire::Conversation(json)) => ChatForm::Json(json),
+            Some(Wire::ChatInput(input)) => Box::new(input),
+            // The deprecated forms of a chat.
+            Some(_) => return Err(status(Reason::Refused, outdated("the coordinator of this request"))),
         };
         let schema = match (request.json_schema.is_empty(), request.schema_is_for_calls) {
             (true, _) => SchemaScope::Nothing,
@@ -81,7 +82,7 @@ impl Prompt {
             (false, false) => SchemaScope::Answer,
         };
         let (render_time_unix_ms, is_continued) = (request.render_time_unix_ms, request.any_numerics);
-        Ok(Self::Chat(Chat { form, render_time_unix_ms, schema, is_continued }))
+        Ok(Self::Chat(Chat { input, render_time_unix_ms, schema, is_continued }))
     }
 
     /// Returns the prompt's token ids in the model's vocabulary. Refuses a text that has `limit` tokens or more.
@@ -144,12 +145,9 @@ impl From<v1::ShardTokenizeRequest> for Prompt {
         let v1::ShardTokenizeRequest { text, parse_special, add_special, render_time_unix_ms, .. } = request;
         let schema = if request.has_answer_schema { SchemaScope::Answer } else { SchemaScope::Nothing };
         match (request.chat_input, request.tokens) {
-            (Some(input), _) => Self::Chat(Chat {
-                form: ChatForm::Input(Box::new(input)),
-                render_time_unix_ms,
-                schema,
-                is_continued: false,
-            }),
+            (Some(input), _) => {
+                Self::Chat(Chat { input: Box::new(input), render_time_unix_ms, schema, is_continued: false })
+            }
             (None, Some(tokens)) => tokens.into(),
             (None, None) => Self::Text(text, EncodeOptions { parse_special, add_special }),
         }

@@ -7,35 +7,7 @@ use helixflow_proto::v1::{ChatInput, ChatRenderer};
 use helixflow_text::TemplateSupport;
 use tonic::Status;
 
-/// The chat route of an attached engine.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ChatRoute {
-    pub(crate) takes_images: bool,
-    /// Whether its events have token ids, from which the node can parse the answer.
-    pub(crate) returns_token_ids: bool,
-    /// Whether the configuration sends every chat there.
-    pub(crate) is_preferred: bool,
-}
-
-impl ChatRoute {
-    /// Whether the engine parses the answers to some chats, and so needs parsers.
-    pub(crate) fn needs_parsers(self, support: TemplateSupport) -> bool {
-        self.renderer(support, true, self.takes_images) == ChatRenderer::Engine
-    }
-
-    fn renderer(self, support: TemplateSupport, has_tools: bool, has_images: bool) -> ChatRenderer {
-        let is_supported = match support {
-            TemplateSupport::None => false,
-            TemplateSupport::WithoutTools => !has_tools,
-            TemplateSupport::Full => true,
-        };
-        match (is_supported && !self.is_preferred, has_images) {
-            (true, false) => ChatRenderer::Node,
-            (true, true) if self.returns_token_ids => ChatRenderer::EnginePrompt,
-            _ => ChatRenderer::Engine,
-        }
-    }
-}
+use crate::backend::ChatRoute;
 
 /// Returns the renderer of a chat, and omits the images that the replica cannot take. The built-in engine has no route.
 pub(super) fn choose(

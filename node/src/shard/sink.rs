@@ -17,9 +17,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::RequestSink;
 use super::choice::{Choice, GeneratedToken, PROMPT_TOKENS_PER_CHUNK, response};
 use super::replica_metrics::ReplicaMetrics;
+use crate::backend::RequestSink;
 
 /// Maximum unread messages of a client: minutes of one choice, about a megabyte.
 pub(super) const MAX_UNREAD_MESSAGES: usize = 4096;

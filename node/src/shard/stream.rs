@@ -20,9 +20,9 @@ use tokio::time::{Instant, Sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::backend::RunningRequest;
 use super::choice::response;
 use super::sink::{MAX_UNREAD_MESSAGES, StreamItem};
+use crate::backend::RunningRequest;
 
 /// The response stream of one request.
 pub(crate) struct ResponseStream {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use helixflow_engine::gguf::{GgufError, Metadata};
 use helixflow_model::{LaunchOptions, TokenId};
 use helixflow_text::{
-    ChatTemplate, HuggingFaceError, TokenType, Tokenizer, UnknownTokenType, Vocabulary, VocabularyError,
-    chat_template,
+    ChatTemplate, HuggingFaceError, ParserOverrides, TokenType, Tokenizer, UnknownTokenType, Vocabulary,
+    VocabularyError, chat_template,
 };
 
 use super::default_sampling::DefaultSampling;
@@ -90,7 +90,11 @@ impl ModelText {
             tracing::warn!(warning, "the model's vocabulary has a non-fatal problem");
         }
         let source = template.filter(|source| !source.trim().is_empty());
-        let template = match source.map(|source| ChatTemplate::with_parsers(source, &tokenizer, options)) {
+        let parsers = ParserOverrides {
+            tool_calls: options.tool_call_parser.as_deref(),
+            reasoning: options.reasoning_parser.as_deref(),
+        };
+        let template = match source.map(|source| ChatTemplate::with_parsers(source, &tokenizer, parsers)) {
             None => Err("this model has no chat template; call Generate with a text prompt".to_owned()),
             Some(template) => template.map_err(|error| {
                 let cause = error.source().map(|cause| format!(" ({cause})")).unwrap_or_default();
@@ -143,5 +147,18 @@ fn optional<T>(value: Result<T, GgufError>) -> Result<Option<T>, GgufError> {
         Ok(value) => Ok(Some(value)),
         Err(GgufError::MissingKey { .. }) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deployment_can_name_exactly_the_parsers_that_exist() {
+        let calls = std::collections::BTreeSet::from_iter(ParserOverrides::tool_call_parsers());
+        assert_eq!(calls, LaunchOptions::TOOL_CALL_PARSERS.into());
+        let reasoning = std::collections::BTreeSet::from_iter(ParserOverrides::reasoning_parsers());
+        assert_eq!(reasoning, LaunchOptions::REASONING_PARSERS.into());
     }
 }

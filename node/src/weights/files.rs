@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helixflow_engine::gguf::{Segment, split_file};
@@ -20,6 +22,9 @@ use super::source::is_path;
 
 /// Read buffer in bytes: large enough to hide the cost of a system call, small enough for the CPU cache.
 const BUFFER_BYTES: usize = 256 * 1024;
+
+/// Count of the links that this process has replaced, which gives each replacement its own temporary name.
+static REPLACED_LINKS: AtomicU64 = AtomicU64::new(0);
 
 /// The paths of one model's files in a weights directory.
 #[derive(Clone, Debug)]
@@ -198,13 +203,19 @@ pub(super) fn link(file: &Path, link: &Path) -> Result<(), FetchError> {
     let relative = inside.map(|inside| "../".repeat(inside.components().count().saturating_sub(1)));
     let target = relative
         .map_or_else(|| file.to_owned(), |up| Path::new(&up).join(file.file_name().unwrap_or_default()));
+    let failed = |error| FetchError::file("link", link, error);
+    // Replicas that start together create the same links, from several threads or processes.
+    match symlink(&target, link) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => return created.map_err(failed),
+    }
     if fs::read_link(link).is_ok_and(|known| known == target) {
         return Ok(());
     }
-    let temporary = link.with_added_extension(format!("{}.link", std::process::id()));
+    let number = REPLACED_LINKS.fetch_add(1, Ordering::Relaxed);
+    let temporary = link.with_added_extension(format!("{}-{number}.link", std::process::id()));
     remove(&temporary)?;
-    let created = std::os::unix::fs::symlink(target, &temporary);
-    created.and_then(|()| fs::rename(&temporary, link)).map_err(|error| FetchError::file("link", link, error))
+    symlink(target, &temporary).and_then(|()| fs::rename(&temporary, link)).map_err(failed)
 }
 
 /// Writes a small file, or replaces it.
@@ -310,4 +321,29 @@ pub(super) fn hash(
         Ok(())
     })?;
     Ok((digest, read))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_create_and_replace_the_same_links_at_the_same_time() {
+        const REPLICAS: usize = 8;
+        let (dir, together) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(REPLICAS));
+        let links: Vec<_> = (0..200).map(|number| dir.path().join(number.to_string())).collect();
+        for target in ["old", "new"] {
+            let replica = || {
+                let create = |path: &PathBuf| {
+                    together.wait();
+                    link(&dir.path().join(target), path).err()
+                };
+                let errors: Vec<_> = links.iter().filter_map(create).collect();
+                assert!(errors.is_empty(), "{errors:?}");
+            };
+            std::thread::scope(|scope| (0..REPLICAS).for_each(|_| drop(scope.spawn(replica))));
+            assert!(links.iter().all(|path| fs::read_link(path).unwrap() == Path::new(target)));
+        }
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), links.len());
+    }
 }

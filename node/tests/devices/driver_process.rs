@@ -24,7 +24,7 @@ pub(crate) fn program(environment: &[(&str, &OsStr)]) -> DriverProgram {
 }
 
 #[test]
-#[ignore = "the driver process that the other tests start; `cargo test -p helixflow-node --test devices` runs them"]
+#[ignore = "the driver process that the other tests start; `make test-rust TEST=devices` runs them"]
 fn reads_devices() {
     if std::env::var_os(MARK).is_some() {
         run_driver_process(DriverPaths::from_environment()).expect("requests that can be read");
@@ -35,7 +35,7 @@ fn reads_devices() {
 pub(crate) const UPGRADED: &str = "driver_process::finds_gpus_after_its_binary_was_replaced";
 
 #[tokio::test]
-#[ignore = "replaces its own file; `cargo test -p helixflow-node --test devices of_its_own_build` runs a copy of it"]
+#[ignore = "replaces its own file; `make test-rust TEST=devices ARGS=of_its_own_build` runs a copy of it"]
 async fn finds_gpus_after_its_binary_was_replaced() {
     let program = program(&[]);
     let path = std::env::current_exe().expect("this program's file");

@@ -8,8 +8,8 @@ mod chats;
 mod continuation;
 mod coordinator;
 mod describe;
+mod fetch;
 mod gpus;
-
 mod refusals;
 mod running;
 mod schemas;

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use crate::model::CONTEXT;
-use crate::streams::with_tool;
+use crate::streams::chat;
 use crate::test_node::{FENCE, TestNode, request};
 
 pub(crate) fn field(status: &Status) -> String {
@@ -31,9 +31,8 @@ async fn the_error_for_an_invalid_request_names_the_field() {
         (with(|r| r.prompt = None), "prompt"),
         (with(|r| r.prompt = Some(Prompt::Text(String::new()))), "prompt"),
         (with(|r| r.prompt = Some(Prompt::Tokens(v1::TokenIds::default()))), "prompt"),
-        (with(|r| r.prompt = Some(Prompt::Chat(v1::ChatPrompt::default()))), "messages"),
-        (with(|r| r.prompt = Some(Prompt::Conversation("{}".to_owned()))), "messages"),
-        (with(|r| r.prompt = Some(Prompt::Conversation(with_tool("a")))), "tools"),
+        (with(|r| r.prompt = Some(Prompt::ChatInput(v1::ChatInput::default()))), "messages"),
+        (with(|r| r.prompt = Some(chat("a", &["weather"]))), "tools"),
         (long, "prompt"),
         (v1::ShardGenerateRequest { prompt: tokens(vec![259]), ..request("", 4) }, "tokens"),
         (with(|r| r.sampling.get_or_insert_default().temperature = Some(-1.0)), "temperature"),
@@ -111,4 +110,15 @@ async fn a_call_may_have_an_access_token_of_a_hundred_kilobytes() {
     call.metadata_mut().insert("authorization", token);
     let answered = node.client().generate(call).await;
     assert!(answered.is_ok(), "{answered:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[expect(deprecated, reason = "the test plays a coordinator of 0.1.2")]
+async fn a_chat_of_a_coordinator_before_the_previous_release_is_refused_with_the_way_to_upgrade() {
+    let node = TestNode::ready().await;
+    for prompt in [Prompt::Chat(v1::ChatPrompt::default()), Prompt::Conversation("{}".to_owned())] {
+        let request = v1::ShardGenerateRequest { prompt: Some(prompt), ..request("", 4) };
+        let error = node.generate(request).await.expect_err("a refusal");
+        assert!(error.message().contains("upgrade the cluster to 0.1.3 first"), "{error:?}");
+    }
 }

@@ -4,10 +4,10 @@ use helixflow_env::Env;
 use helixflow_model::ShardPhase;
 use helixflow_node::{ActorKind, ActorReport, NodeError};
 use helixflow_proto::v1;
-use helixflow_proto::v1::shard_generate_request::Prompt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::model;
+use crate::streams::chat;
 use crate::test_node::{GRPC, HTTP, TestNode, metrics, read, request};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,8 +32,7 @@ async fn a_chat_template_that_cannot_be_read_costs_only_the_chats() {
     let node = TestNode::start(file, model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     assert_eq!(node.generate(request("abc", 4)).await.expect("a response").tokens(0).len(), 4);
-    let message = v1::ChatMessage { role: "user".to_owned(), content: "abc".to_owned() };
-    let chat = Some(Prompt::Chat(v1::ChatPrompt { messages: vec![message] }));
+    let chat = Some(chat("abc", &[]));
     let refused = node.generate(v1::ShardGenerateRequest { prompt: chat, ..request("", 4) }).await;
     let reason = refused.expect_err("no chats").message().to_owned();
     assert!(reason.contains("chat template is invalid") && reason.contains("syntax error"), "{reason}");

@@ -81,13 +81,7 @@ async fn a_stop_string_ends_the_text_before_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chat_is_rendered_by_the_models_own_template() {
     let node = TestNode::ready().await;
-    let message =
-        |role: &str, content: &str| v1::ChatMessage { role: role.to_owned(), content: content.to_owned() };
-    let messages = vec![message("user", "hi")];
-    let chat = v1::ShardGenerateRequest {
-        prompt: Some(Prompt::Chat(v1::ChatPrompt { messages })),
-        ..request("", 8)
-    };
+    let chat = v1::ShardGenerateRequest { prompt: Some(chat("hi", &[])), ..request("", 8) };
     let by_template = node.generate(chat).await.expect("a response");
     let by_hand = node.generate(request("user: hi\nassistant:", 8)).await.expect("a response");
     assert_eq!(by_template.start.prompt_hash, by_hand.start.prompt_hash);
@@ -152,15 +146,8 @@ async fn a_slow_client_delays_no_other_and_gets_its_whole_response() {
     assert_eq!(response.tokens(0).len(), 1500);
 }
 
-/// Returns a conversation with a tool and a message with this text.
-pub(crate) fn with_tool(text: &str) -> String {
-    let function = serde_json::json!({ "name": "weather", "parameters": {} });
-    let tools = [serde_json::json!({ "type": "function", "function": function })];
-    serde_json::json!({ "tools": tools, "messages": [{ "role": "user", "content": text }] }).to_string()
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conversation_is_a_chat_that_may_have_tools() {
+async fn the_tools_of_a_long_chat_are_rendered() {
     let template = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}{{ messages[0].content }}";
     let node = TestNode::start(model::writer(template).to_bytes(), model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
@@ -168,14 +155,19 @@ async fn a_conversation_is_a_chat_that_may_have_tools() {
         let request = v1::ShardGenerateRequest { prompt: Some(prompt), ..request("", 1) };
         node.generate(request).await.expect("a response").start.prompt_hash
     };
-    let chat = |text: &str| {
-        let message = v1::ChatMessage { role: "user".to_owned(), content: text.to_owned() };
-        Prompt::Chat(v1::ChatPrompt { messages: vec![message] })
-    };
-    let plain = r#"{"messages": [{"role": "user", "content": "abc"}]}"#;
-    assert_eq!(prompt_hash(Prompt::Conversation(plain.to_owned())).await, prompt_hash(chat("abc")).await);
     // Longer than what is tokenized on the calling thread.
     let long = "abc".repeat(2000);
-    let expected = prompt_hash(chat(&format!("weather{long}"))).await;
-    assert_eq!(prompt_hash(Prompt::Conversation(with_tool(&long))).await, expected);
+    let expected = prompt_hash(chat(&format!("weather{long}"), &[])).await;
+    assert_eq!(prompt_hash(chat(&long, &["weather"])).await, expected);
+}
+
+/// Returns a chat with one message of the user, and tools with these names.
+pub(crate) fn chat(text: &str, tools: &[&str]) -> Prompt {
+    let message = v1::ChatTurn { role: "user".to_owned(), content: text.to_owned(), ..Default::default() };
+    let tool = |name: &&str| v1::ToolDefinition { name: (*name).to_owned(), ..Default::default() };
+    Prompt::ChatInput(v1::ChatInput {
+        messages: vec![message],
+        tools: tools.iter().map(tool).collect(),
+        ..Default::default()
+    })
 }

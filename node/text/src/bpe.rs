@@ -4,7 +4,7 @@
 //! than its tokens, and encoding can stop after any word. Special tokens are split off before.
 
 use ahash::{AHashMap, AHashSet};
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use tokenizers::models::bpe::BPE;
 use tokenizers::utils::SysRegex;
 use tokenizers::{Model, Token};

@@ -1,6 +1,6 @@
 //! The output buffer, length limit and errors that all tokenization algorithms share.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// Maximum length of a text in bytes: more than twice what the longest context of a supported model (131,072 tokens)
 /// holds in English, and short enough that the worst case takes a few seconds.

@@ -1,6 +1,6 @@
 //! The special tokens around a single text or a pair of texts, and the truncation that makes them fit a limit.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// The special tokens that a model expects around its input.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

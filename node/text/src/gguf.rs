@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::bpe::{ByteLevelBpe, CharacterBpe};
 use crate::chat::ChatPrompt;

@@ -27,7 +27,8 @@ mod vocabulary;
 mod word_piece;
 
 pub use answer::{
-    AnswerDelta, AnswerFormat, AnswerOptions, AnswerParser, Guidance, Opening, SchemaGuide, SchemaScope,
+    AnswerDelta, AnswerFormat, AnswerOptions, AnswerParser, Guidance, Opening, ParserOverrides, SchemaGuide,
+    SchemaScope,
 };
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,

@@ -10,7 +10,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use ahash::AHashMap;
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::encoding::{EncodeError, Output};
 use crate::neighbours::Neighbours;

@@ -4,7 +4,7 @@
 //! User-defined tokens are always recognized, control and unknown ones only on request. Unlike in llama.cpp, a control
 //! token of a single character is never recognized, because no mark fits inside it (see `chat/marks.rs`).
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::vocabulary::{TokenType, Vocabulary};
 

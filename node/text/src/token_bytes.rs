@@ -3,7 +3,7 @@
 //! They need not be whole characters, because byte-level tokens can split characters. Control and unknown tokens have
 //! no bytes, because they are not part of the text.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::byte_alphabet::ByteAlphabet;
 use crate::sentence_piece;

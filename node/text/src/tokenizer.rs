@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::chat::ChatPrompt;
 use crate::encoding::{EncodeError, MAX_TEXT_BYTES, Output, Proceed};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// Maximum number of tokens in a vocabulary; the largest published ones have about 262,000.
 pub const MAX_TOKENS: usize = 1 << 20;

@@ -7,7 +7,7 @@
 //! combining marks, also vowels of Indian scripts.
 
 use ahash::AHashMap;
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use unicode_general_category::{GeneralCategory, get_general_category};
 use unicode_normalization_alignments::char::decompose_canonical;
 

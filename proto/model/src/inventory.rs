@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::is_name_byte;
-use crate::{Bytes, DeviceKind, GpuId, GpuTraits, ModelId, ModelSpec, ModelTask};
+use crate::{Bytes, DeviceKind, GpuId, GpuTraits, ModelId, ModelSpec, ModelTask, is_name_byte};
 
 const MAX_LABELS: usize = 32;
 const MAX_LABEL_BYTES: usize = 128;

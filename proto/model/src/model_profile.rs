@@ -3,25 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Bytes;
+use crate::{Bytes, ModelTask};
 
 /// Minimum KV cache of a replica in tokens: enough for several conversations at once.
 const MIN_KV_TOKENS: u32 = 16_384;
-
-/// What a model computes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ModelTask {
-    /// Text.
-    #[default]
-    Generate,
-    /// Embeddings.
-    Embed,
-    /// The relevance of a document to a query: the model is a cross-encoder.
-    Rerank,
-    /// The text of speech. Only attached engines run such a model.
-    Transcribe,
-}
 
 /// The task and the memory of a model on one engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

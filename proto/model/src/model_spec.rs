@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ArchitectureName, Bytes, GpuRequest, InvalidName, KvProfile, LaunchOptions, ModelId, ModelProfile,
-    ModelTask, Requirements, engine_feature,
+    ModelTask, Quantization, Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -99,40 +99,6 @@ impl FolderFile {
     pub const MAX_COUNT: usize = 1024;
     /// Maximum length of a path in bytes. With [`Self::MAX_COUNT`], it keeps a log entry under half a megabyte.
     pub const MAX_PATH_BYTES: usize = 256;
-}
-
-/// How the built-in engine quantizes safetensors weights while it loads them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Quantization {
-    /// The weights stay floating-point numbers.
-    #[serde(rename = "none")]
-    None,
-    /// 8.5 bits per weight.
-    #[default]
-    #[serde(rename = "q8_0")]
-    Q8_0,
-    /// 4.5 bits per weight.
-    #[serde(rename = "q4_k")]
-    Q4K,
-}
-
-impl Quantization {
-    /// All values.
-    pub const ALL: [Self; 3] = [Self::None, Self::Q8_0, Self::Q4K];
-
-    /// Returns the value with this name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(name))
-    }
-
-    /// Returns the name, as `--quantize` takes it.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Q8_0 => "q8_0",
-            Self::Q4K => "q4_k",
-        }
-    }
 }
 
 /// A model that the cluster serves.

@@ -2,28 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, Generation, GpuId, ModelId, Permille, ReplicaId, WeightChunk};
-
-/// A contiguous range of model layers, from `first` up to but not including `end`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct LayerRange {
-    /// The first layer.
-    pub first: u32,
-    /// One past the last layer.
-    pub end: u32,
-}
-
-impl LayerRange {
-    /// Returns the number of layers.
-    pub fn count(&self) -> u32 {
-        self.end.saturating_sub(self.first)
-    }
-
-    /// Returns whether the ranges have a layer in common.
-    pub const fn overlaps(&self, other: Self) -> bool {
-        self.first < other.end && other.first < self.end
-    }
-}
+use crate::{Epoch, Generation, GpuId, LayerRange, ModelId, Permille, ReplicaId, WeightChunk};
 
 /// A replica at one generation. Nodes refuse requests for another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

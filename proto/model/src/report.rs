@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, MegaHertz, MilliCelsius, ModelId,
-    NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
+    Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
+    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
 };
 
 /// The state of one GPU.
@@ -41,27 +41,6 @@ pub struct GpuAssessment {
     pub speed: Permille,
     /// The weight of this assessment in routing: lower while readings are late.
     pub weight: Permille,
-}
-
-/// The load of one replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadReport {
-    /// Requests waiting to enter the batch.
-    pub queued: u32,
-    /// Sequences in the batch.
-    pub active: u32,
-    /// Free KV pages.
-    pub kv_pages_free: u32,
-    /// All KV pages.
-    pub kv_pages_total: u32,
-    /// Prompt tokens that are not computed yet.
-    pub prefill_backlog: u32,
-    /// Tokens generated a second while busy, in thousandths, smoothed; an idle replica keeps its last value.
-    pub millitokens_per_second: u64,
-    /// Waiting requests plus sequences in the batch, in thousandths, smoothed.
-    pub busy_milli: u32,
-    /// The largest number of sequences in the batch; 0 from a node that does not report it.
-    pub sequences: u32,
 }
 
 /// The requests that a replica has ended since it was assigned to its node. Cancelled and invalid ones do not count.
@@ -103,9 +82,6 @@ pub struct ShardReport {
     pub load: LoadReport,
     /// The GPUs on which it runs, or that are assigned to it.
     pub gpus: Vec<GpuId>,
-    /// Whether its node takes typed chat requests. Those of earlier releases do not.
-    #[serde(default)]
-    pub takes_chat_input: bool,
     /// Its finished requests, by which the leader judges a canary.
     #[serde(default)]
     pub requests: RequestCounts,
@@ -114,7 +90,7 @@ pub struct ShardReport {
     pub failures: FailedAttempts,
 }
 
-/// The process of a node. A node of an earlier release reports the default.
+/// The process of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessReport {
     /// The start time in milliseconds since 1970. It distinguishes two processes that claim to be the same node.

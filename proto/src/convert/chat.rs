@@ -111,11 +111,6 @@ impl v1::ToolDefinition {
 }
 
 impl v1::ChatTurn {
-    /// Whether it has only a role and a text.
-    pub fn is_plain(&self) -> bool {
-        self.reasoning.is_empty() && self.tool_calls.is_empty() && self.tool_call_id.is_none()
-    }
-
     /// Puts a text in the place of each image for which `replacement` returns one, and keeps the other images.
     pub fn replace_images(&mut self, mut replacement: impl FnMut(&mut v1::ChatImage) -> Option<String>) {
         if self.images.is_empty() {

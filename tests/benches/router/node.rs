@@ -78,7 +78,7 @@ impl Node {
             advertise: address.clone(),
             memory_bytes: 1 << 30,
             boards: Vec::new(),
-            inventory: None,
+            inventory: Some(Default::default()),
             started_unix_ms: 0,
         };
         let id = cluster.join_node(join).await?.into_inner().node;

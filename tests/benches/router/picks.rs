@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use helixflow_env::{Randomness, SeededRandom};
-use helixflow_model::{
-    Bytes, Epoch, Fence, Generation, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Region,
-    ReplicaId, ShardPhase, ShardReport,
-};
+use helixflow_model::{ModelId, NodeId, NodeReport, NumericsClass, Region, ReplicaId, ShardReport};
 use helixflow_policy::routing::{InFlight, PickContext, RoutingTable, TimedReport, pick};
 use helixflow_policy::state::ClusterState;
 use rustix::time::{ClockId, clock_gettime};
@@ -46,30 +43,13 @@ pub(crate) fn p99() -> Result<f64> {
 
 fn report(id: u64, model: &ModelId, region: &Region) -> TimedReport {
     let replica = ShardReport {
-        fence: Fence { replica: ReplicaId(id), generation: Generation(1) },
-        epoch: Epoch(1),
-        model: model.clone(),
-        version: "1".to_owned(),
-        phase: ShardPhase::Ready,
-        detail: String::new(),
         numerics: NumericsClass(String::new()),
-        takes_chat_input: true,
-        requests: Default::default(),
-        load: LoadReport::default(),
-        gpus: Vec::new(),
-        failures: Default::default(),
+        ..ShardReport::fixture(model.clone(), ReplicaId(id))
     };
     let report = NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(id),
-        region: region.clone(),
         advertise: format!("node-{id}:50051"),
-        sequence: 1,
-        age: Duration::ZERO,
-        gpus: Vec::new(),
         replicas: vec![replica],
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(id), region.clone())
     };
     TimedReport { report: Arc::new(report), age: Duration::ZERO }
 }

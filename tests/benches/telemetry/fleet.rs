@@ -112,7 +112,7 @@ impl Fleet {
                     region: node_report::REGION.to_owned(),
                     advertise: advertise.clone(),
                     memory_bytes: MEMORY,
-                    inventory: None,
+                    inventory: Some(Default::default()),
                     started_unix_ms: 0,
                 };
                 let id = client.join_node(request).await?.into_inner().node;

@@ -28,7 +28,7 @@ pub(crate) fn report(node: u64, advertise: &str, sequence: u64, ready: Option<Fe
         weight_bytes_per_second: 0,
         replicas: ready.map(|fence| replica(fence, gpu(node), &mut noise)).into_iter().collect(),
         boards: vec![gpu_report(node, ready.is_some(), &mut noise)],
-        process: Default::default(),
+        process: Some(Default::default()),
     }
 }
 

@@ -21,9 +21,9 @@ pub use as_engine::AsEngine;
 pub use plain::Plain;
 
 use anyhow::Result;
+use helixflow_base::TokenId;
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::dequantize;
-use helixflow_model::TokenId;
 
 use self::rows::Rows;
 use self::shape::Shape;

@@ -1,4 +1,4 @@
-//! A folder that cc72f25 added has only one hash. It is still fetched, verified and served.
+//! A folder that 0.1.1 added has only one hash. It is still fetched, verified and served.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
@@ -16,7 +16,7 @@ use helixflow_tests::{python, workspace_root};
 use serde_json::json;
 use tokio::sync::watch;
 
-/// Folders in `tests/data/unlisted_folders`, with the hash and the size that the code of cc72f25 gives them.
+/// Folders in `tests/data/unlisted_folders`, with the hash and the size that the code of 0.1.1 gives them.
 const FOLDERS: [(&str, &str, u64); 2] = [
     ("byte_level", "313b6f78a7289b8adad6f82134c5d54188032153f075a88407869730cae34127", 1989),
     ("sentence_piece", "aa999739ea502eb6c87a932e1371d767472f0ff9b898f18aec4282d589118521", 1834),

@@ -87,7 +87,7 @@ async fn certificates_of_others_for_other_calls_or_out_of_date_are_refused() -> 
         advertise: "127.0.0.1:9".to_owned(),
         memory_bytes: 1,
         boards: Vec::new(),
-        inventory: None,
+        inventory: Some(Default::default()),
         started_unix_ms: 0,
     };
     let refused = client.join_node(claimed).await.map(drop);

@@ -4,8 +4,8 @@
 //! `HELIXFLOW_DEATHS` sets how many processes are killed.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,7 +17,7 @@ use helixflow_proto::v1::{GenerateRequest, Sampling};
 use helixflow_tests::cluster::{TestCluster, new_data_dir};
 use helixflow_tests::full_counts;
 use helixflow_tests::stream::Answer;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -37,19 +37,37 @@ const COORDINATOR_DEATHS: u64 = 40;
 struct Killer {
     cluster: TestCluster,
     model: String,
+    state: Mutex<KillerState>,
+}
+
+#[derive(Default)]
+struct KillerState {
     /// The last process of each name that was killed, so that none is killed twice.
-    killed: Mutex<BTreeMap<String, u32>>,
+    killed: BTreeMap<String, u32>,
+    running: BTreeSet<u64>,
+    /// The running streams that have had no chunk since the last kill.
+    silent: BTreeSet<u64>,
 }
 
 impl Killer {
-    /// Kills a process unless it is already dead. Returns whether it did.
-    fn kill(&self, name: &str) -> Result<bool> {
-        let mut killed = self.killed.lock().unwrap_or_else(PoisonError::into_inner);
-        let pid = self.cluster.process(name)?.pid;
-        if killed.insert(name.to_owned(), pid) == Some(pid) {
-            return Ok(false);
-        }
-        Ok(self.cluster.kill(name).is_ok())
+    fn state(&self) -> MutexGuard<'_, KillerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Kills a process unless it is already dead, and returns whether it did.
+    ///
+    /// Returns `None` until every stream has gone on after the last kill. A gateway ends a stream that loses three replicas without a
+    /// token in between, since its request may be the cause. On a busy machine, kills at a fixed rate would do that.
+    fn kill(&self, name: &str) -> Option<Result<bool>> {
+        let mut state = self.state();
+        state.silent.is_empty().then(|| {
+            let pid = self.cluster.process(name)?.pid;
+            if state.killed.insert(name.to_owned(), pid) == Some(pid) {
+                return Ok(false);
+            }
+            state.silent = state.running.clone();
+            Ok(self.cluster.kill(name).is_ok())
+        })
     }
 }
 
@@ -81,8 +99,8 @@ async fn nodes_of_replicas(client: &Client) -> Result<BTreeMap<u64, u64>> {
 }
 
 /// Reads one answer, and kills a process meanwhile. Returns the answer, whether a process was killed, and whether the
-/// stream had to continue elsewhere.
-async fn lose(killer: &Killer, number: u64) -> Result<(Answer, bool, bool)> {
+/// stream had to continue elsewhere. It holds its `turn` until the kill.
+async fn lose(killer: &Killer, number: u64, turn: OwnedSemaphorePermit) -> Result<(Answer, bool, bool)> {
     let mut endpoints = killer.cluster.endpoints()?;
     let count = endpoints.len();
     endpoints.rotate_left(number as usize % count);
@@ -90,17 +108,25 @@ async fn lose(killer: &Killer, number: u64) -> Result<(Answer, bool, bool)> {
     let nodes = nodes_of_replicas(&client).await?;
     let (mut outcome, after) = (None, (number * 7919 % (u64::from(MAX_TOKENS) / 4)) as usize);
     let asked = request(&killer.model, number % request_count());
+    let mut turn = Some(turn);
+    killer.state().running.insert(number);
     let reading = Answer::read(&client, asked, |answer, replica| {
-        if outcome.is_none() && answer.token_count() > after {
+        killer.state().silent.remove(&number);
+        if turn.is_some() && answer.token_count() > after {
             let victim = if number % COORDINATOR_DEATHS == COORDINATOR_DEATHS - 1 {
                 Some(format!("coordinator-{}", number / COORDINATOR_DEATHS % count as u64 + 1))
             } else {
                 nodes.get(&replica).map(|node| format!("node-{node}"))
             };
-            outcome = Some(victim.map_or(Ok(false), |victim| killer.kill(&victim)));
+            outcome = victim.map_or(Some(Ok(false)), |victim| killer.kill(&victim));
+            // Later, its node may have sent the whole answer.
+            turn.take_if(|_| outcome.is_some() || answer.token_count() > MAX_TOKENS as usize / 2);
         }
     });
     let (answer, replayed) = reading.await.with_context(|| format!("stream {number}"))?;
+    let mut state = killer.state();
+    state.running.remove(&number);
+    state.silent.remove(&number);
     Ok((answer, outcome.unwrap_or(Ok(false))?, replayed > 0))
 }
 
@@ -113,7 +139,7 @@ async fn start(nodes: u64) -> Result<Killer> {
     let cluster = TestCluster::start_in(data_dir, &options, &[])?;
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let model = client.status().await?.models.pop().and_then(|placed| placed.model).context("a model")?.id;
-    Ok(Killer { cluster, model, killed: Mutex::default() })
+    Ok(Killer { cluster, model, state: Mutex::default() })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,6 +154,8 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
         expected.insert(number, Answer::read(&client, request(&killer.model, number), |_, _| ()).await?.0);
     }
     let (mut running, limit) = (JoinSet::new(), Arc::new(Semaphore::new(STREAMS_AT_ONCE)));
+    // While kills wait for a slow machine, further streams would only slow it down more.
+    let turns = Arc::new(Semaphore::new(nodes as usize / 4));
     let mut ticks = interval(LIFE / nodes as u32);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut streams, mut killed, mut moved) = (0, 0, 0);
@@ -135,8 +163,9 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
         tokio::select! {
             _ = ticks.tick() => {
                 let (killer, permit) = (killer.clone(), limit.clone().acquire_owned().await?);
+                let turn = turns.clone().acquire_owned().await?;
                 running.spawn(async move {
-                    let outcome = lose(&killer, streams).await;
+                    let outcome = lose(&killer, streams, turn).await;
                     drop(permit);
                     (streams, outcome)
                 });

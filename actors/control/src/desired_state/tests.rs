@@ -1,6 +1,6 @@
 //! Tests of desired states: stale states are ignored, new generations replace old ones, and unlisted shards stop.
 
-use helixflow_model::{Bytes, Generation, LayerRange, ModelId, Requirements};
+use helixflow_model::{Bytes, Generation, LayerRange, ModelId};
 use proptest::prelude::*;
 
 use super::*;
@@ -22,25 +22,7 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             gpus: Vec::new(),
             gpu_share: Default::default(),
         },
-        spec: ModelSpec {
-            requires: Requirements::default(),
-            profile: None,
-            files: Vec::new(),
-            quantization: None,
-            aliases: [].into(),
-            gpus: None,
-            launch: Default::default(),
-            id: model,
-            version: "1".to_owned(),
-            architecture: "llama".parse().expect("a valid name"),
-            layers: 2,
-            context: 64,
-            memory: Bytes(1),
-            sha256: "0".repeat(64),
-            size: Bytes(1),
-            sources: Vec::new(),
-            replicas: 1,
-        },
+        spec: ModelSpec { layers: 2, context: 64, ..ModelSpec::fixture(model, Bytes(1)) },
     }
 }
 

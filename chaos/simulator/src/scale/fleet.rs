@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
 use helixflow_model::{
-    Bytes, Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ReplicaId, RequestCounts,
-    ShardPhase, ShardReport,
+    Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ReplicaId, ShardPhase, ShardReport,
 };
 use helixflow_policy::autoscale::GatewayDemand;
 use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
@@ -66,16 +65,10 @@ impl Engine {
         let shard = ShardReport {
             fence: Fence { replica: id, generation: replica.generation },
             epoch: replica.placed,
-            model: replica.model.id.clone(),
             version: replica.model.version.clone(),
             phase: ShardPhase::Loading,
-            detail: String::new(),
             numerics: NumericsClass(String::new()),
-            load: LoadReport::default(),
-            gpus: Vec::new(),
-            takes_chat_input: true,
-            requests: RequestCounts::default(),
-            failures: Default::default(),
+            ..ShardReport::fixture(replica.model.id.clone(), id)
         };
         Self {
             model: leader.models.iter().position(|name| *name == replica.model.id).unwrap_or_default(),
@@ -249,16 +242,8 @@ impl<'a> ElasticFleet<'a> {
             }
             let timed = self.reports.entry(*node).or_insert_with(|| {
                 let report = NodeReport {
-                    node: *node,
-                    region: leader.region.clone(),
-                    zone: None,
-                    advertise: String::new(),
                     sequence: second.into(),
-                    age: Duration::ZERO,
-                    weight_rate: Bytes(0),
-                    gpus: Vec::new(),
-                    replicas: Vec::new(),
-                    process: Default::default(),
+                    ..NodeReport::fixture(*node, leader.region.clone())
                 };
                 TimedReport { report: Arc::new(report), age: Duration::ZERO }
             });

@@ -80,23 +80,11 @@ impl SimulatedLeader {
         autoscaling: Option<Autoscaling>,
     ) -> Result<(), InvalidName> {
         let model = ModelSpec {
-            id: name.clone(),
             version: VERSION.to_owned(),
-            architecture: "llama".parse()?,
             layers: 1,
             context: 1,
-            memory: MEMORY,
-            sha256: "0".repeat(64),
-            size: MEMORY,
             replicas,
-            requires: Default::default(),
-            profile: None,
-            files: Vec::new(),
-            quantization: None,
-            aliases: [].into(),
-            gpus: None,
-            launch: Default::default(),
-            sources: Vec::new(),
+            ..ModelSpec::fixture(name.clone(), MEMORY)
         };
         let template = ReplicaTemplate { model: name.to_string(), ..ReplicaTemplate::default() };
         let change = DeploymentChange {

@@ -14,12 +14,14 @@ use clap::ValueHint;
 use helixflow_client::{Client, ClientError};
 use helixflow_env::config::expand_path;
 use helixflow_model::Quantization;
+use helixflow_proto::compatibility::outdated;
 use helixflow_proto::error::invalid_field;
 use helixflow_proto::v1::{ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 use serde_json::json;
+use tonic::Code;
 
 use self::file::DeploymentFile;
-use crate::commands::model::{find_local, is_earlier_release};
+use crate::commands::model::find_local;
 use crate::commands::plan;
 use crate::context::endpoint::Target;
 use crate::output::terminal;
@@ -147,17 +149,10 @@ async fn current(client: &Client) -> anyhow::Result<Vec<Deployment>> {
         .collect())
 }
 
-/// Explains the error of a coordinator that does not know a call yet.
+/// Explains the error of a coordinator that lacks a method of the previous release.
 pub(crate) fn with_upgrade_advice(error: ClientError) -> anyhow::Error {
-    let is_unknown = is_earlier_release(&error)
-        && error.status().is_some_and(|status| {
-            !status.message().contains("only admins") && !status.message().contains("read-only")
-        });
-    if is_unknown {
-        anyhow!("this command needs a later release: upgrade the coordinators first")
-    } else {
-        error.into()
-    }
+    let is_outdated = error.status().is_some_and(|status| status.code() == Code::Unimplemented);
+    if is_outdated { anyhow!(outdated("the coordinator")) } else { error.into() }
 }
 
 /// Returns the key in a deployment file that a refusal concerns, and the problem.

@@ -3,23 +3,16 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow};
 use clap::ValueHint;
 use helixflow_client::{Client, ClientError};
 use helixflow_model::{GpuRequest, ModelId, Quantization};
 use helixflow_node::weights::HubName;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::planned_change::Change;
-use helixflow_proto::v1::{
-    AddModelRequest, AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment,
-    DescribeModelRequest,
-};
+use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, ApplyDeploymentsResponse, Deployment};
 
 use super::scale::LimitArgs;
-use super::source::{
-    FoundModel, describe_for_cluster, find, find_local, has_reason, is_earlier_release, newest,
-    quantization_parser,
-};
+use super::source::{FoundModel, find, find_local, has_reason, quantization_parser};
 use crate::commands::deployment::{invalid_setting, report, wait, with_upgrade_advice};
 use crate::commands::plan;
 use crate::context::endpoint::Target;
@@ -162,10 +155,8 @@ impl Source {
 pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let session = args.target.open()?;
     let (client, (name, local)) = (&session.client, session.wait(args.source.find())?);
-    let mut deployment = match session.wait(current(client, &name)) {
-        Err(error) if is_earlier_release(&error) => return add_during_upgrade(args),
-        known => known?.unwrap_or(Deployment { name, ..Default::default() }),
-    };
+    let known = session.wait(current(client, &name)).map_err(with_upgrade_advice)?;
+    let mut deployment = known.unwrap_or(Deployment { name, ..Default::default() });
     set_replicas(&mut deployment, args.replicas);
     args.limits.apply_to(&mut deployment)?;
     deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
@@ -176,12 +167,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
         dry_run: args.dry_run,
         ..session.wait(args.source.request(deployment, local))?
     };
-    let answer = match session.wait(args.source.apply(client, request))? {
-        Err(error) if has_reason(&error, Reason::LevelTooLow) || is_earlier_release(&error) => {
-            return add_during_upgrade(args);
-        }
-        answer => answer.map_err(refusal)?,
-    };
+    let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
         return plan::print_dry_run(plan);
@@ -200,38 +186,6 @@ fn set_replicas(deployment: &mut Deployment, replicas: Option<u32>) {
     if replicas.is_some() {
         (deployment.replicas, deployment.autoscaling) = (replicas, None);
     }
-}
-
-/// Adds a version to a cluster with coordinators that do not know deployments.
-fn add_during_upgrade(
-    AddArgs { source, replicas, limits, regions, max_staleness, dry_run, target }: &AddArgs,
-) -> anyhow::Result<()> {
-    ensure!(
-        source.gpus.is_none(),
-        "--gpus needs a later release: upgrade the coordinators and the nodes first"
-    );
-    ensure!(!limits.is_given(), "autoscaling needs a later release: upgrade the coordinators first");
-    let session = target.open()?;
-    let request = DescribeModelRequest {
-        id: source.name.as_ref().map(ToString::to_string).unwrap_or_default(),
-        engine: source.engine.clone().unwrap_or_default(),
-        context: source.context,
-        replicas: *replicas,
-        regions: regions.clone(),
-        ..Default::default()
-    };
-    let description = newest(session.wait(find(&source.model, source.quantize))?, true)?;
-    let model = session.wait(describe_for_cluster(&session.client, description, request))?;
-    let request =
-        AddModelRequest { regions: regions.clone(), max_staleness_s: *max_staleness, ..model.addition() };
-    if *dry_run {
-        return plan::dry_run(&session, vec![Change::AddModel(request)]);
-    }
-    session.wait(session.client.add_version(request))?;
-    terminal::line(format_args!(
-        "{} version {} is added: `helixflow model list` shows its replicas",
-        model.spec.id, model.spec.version
-    ))
 }
 
 pub(super) fn roll_out(args: &RolloutArgs) -> anyhow::Result<ExitCode> {

@@ -44,7 +44,7 @@ pub(crate) struct Args {
 }
 
 impl LimitArgs {
-    pub(super) const fn is_given(&self) -> bool {
+    const fn is_given(&self) -> bool {
         self.min_replicas.is_some() || self.max_replicas.is_some()
     }
 
@@ -83,9 +83,8 @@ fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyh
         let request = ScaleModelRequest { model: id.clone(), version, replicas, write: None };
         return plan::dry_run(session, vec![Change::ScaleModel(request)]);
     }
-    // An earlier release lists no deployments, and has no autoscaling.
     let was_autoscaled =
-        session.wait(session.client.deployments()).unwrap_or_default().iter().any(|status| {
+        session.wait(session.client.deployments()).map_err(with_upgrade_advice)?.iter().any(|status| {
             status.version == version
                 && status
                     .deployment

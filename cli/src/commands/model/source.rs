@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use helixflow_checkpoints::is_store_address;
 use helixflow_client::{Client, ClientError};
@@ -17,7 +17,6 @@ use helixflow_proto::v1::{
     ModelSpec, ModelStatus, WeightChunk,
 };
 use tokio::sync::watch;
-use tonic::Code;
 
 use super::store::find_stored;
 use crate::output::progress::follow_fetch;
@@ -92,14 +91,8 @@ pub(crate) async fn describe_for_cluster(
     ModelDescription { model, chunks }: ModelDescription,
     request: DescribeModelRequest,
 ) -> anyhow::Result<DescribedModel> {
-    let (chunks, inspected) =
-        (chunks.into_iter().map(Into::into).collect(), Model::Inspected(model.clone().into()));
-    match client.describe_model(DescribeModelRequest { model: Some(inspected), ..request.clone() }).await {
-        Err(error) if is_earlier_release(&error) => {
-            Ok(DescribedModel { spec: for_earlier_release(&model, request)?, details: None, chunks })
-        }
-        answer => described(answer?, chunks),
-    }
+    let request = DescribeModelRequest { model: Some(Model::Inspected(model.into())), ..request };
+    described(client.describe_model(request).await?, chunks.into_iter().map(Into::into).collect())
 }
 
 fn described(answer: DescribeModelResponse, chunks: Vec<WeightChunk>) -> anyhow::Result<DescribedModel> {
@@ -108,28 +101,8 @@ fn described(answer: DescribeModelResponse, chunks: Vec<WeightChunk>) -> anyhow:
     Ok(DescribedModel { spec, details: answer.details, chunks })
 }
 
-/// Applies the options for a cluster that cannot describe models, and would drop a list of files.
-fn for_earlier_release(model: &InspectedModel, request: DescribeModelRequest) -> anyhow::Result<ModelSpec> {
-    ensure!(
-        model.spec.files.is_empty(),
-        "{} needs a later release: upgrade the coordinators and the nodes first",
-        model.spec.id
-    );
-    let mut spec = model.for_built_in().map_err(anyhow::Error::msg)?.within_context(request.context);
-    if !request.engine.is_empty() {
-        spec = spec.with_engine(&request.engine)?;
-    }
-    let id = if request.id.is_empty() { spec.id.to_string() } else { request.id };
-    Ok(ModelSpec { id, replicas: request.replicas.unwrap_or(1), ..spec.into() })
-}
-
 pub(super) fn has_reason(error: &ClientError, reason: Reason) -> bool {
     error.status().and_then(Reason::of).as_deref() == Some(reason.as_str())
-}
-
-/// With mTLS, a coordinator denies a method that it does not know. A caller without the right is refused by the next call.
-pub(crate) fn is_earlier_release(error: &ClientError) -> bool {
-    error.status().is_some_and(|status| matches!(status.code(), Code::Unimplemented | Code::PermissionDenied))
 }
 
 impl Place {

@@ -11,7 +11,7 @@ use tonic_types::StatusExt;
 
 use super::node::Behavior;
 use super::{TestGateway, code_and_reason, prompt};
-use crate::dispatch::MAX_REQUEST;
+use crate::request::limits::MAX_REQUEST;
 
 fn with(sampling: Sampling) -> GenerateRequest {
     GenerateRequest { sampling: Some(sampling), ..prompt("x") }

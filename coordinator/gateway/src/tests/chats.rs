@@ -1,10 +1,6 @@
-//! Tests of reasoning and tool calls in the chat APIs, and of chats on nodes of earlier releases.
+//! Tests of reasoning and tool calls in the chat APIs.
 
-use std::time::Duration;
-
-use helixflow_model::ShardPhase;
 use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{PromptEnding, ToolCallStart};
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -146,26 +142,4 @@ async fn a_last_message_of_the_assistant_is_continued_if_its_api_says_so() {
         let (status, body) = gateway.call_http(CHAT, Some(request(members))).await;
         assert_eq!((status, &body["error"]["param"]), (StatusCode::BAD_REQUEST, &json!(field)));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_model_with_a_replica_on_an_older_node_gets_the_older_requests_on_all_of_them() {
-    let answer = Behavior::Answer(&["Wait. <tool", r#"_call>{"name": "f", "arguments": {}}</tool_call>"#]);
-    let gateway = TestGateway::start([answer.clone(), answer]).await;
-    gateway.nodes[1].downgrade();
-    gateway.report(ShardPhase::Ready);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let tools = json!([{"type": "function", "function": {"name": "f", "strict": true}}]);
-    for _ in 0..4 {
-        let answer = whole(&gateway, CHAT, json!({"tools": tools, "max_tokens": null})).await;
-        let message = &answer["choices"][0]["message"];
-        assert_eq!([&message["content"], &message["tool_calls"][0]["function"]["name"]], ["Wait. ", "f"]);
-    }
-    let expected = r#"{"tools":[{"type":"function","function":{"name":"f","parameters":{}}}],"messages":[{"role":"user","content":"x"}]}"#;
-    for (request, _) in gateway.nodes.iter().flat_map(|node| node.requests()) {
-        assert_eq!(request.prompt, Some(Prompt::Conversation(expected.to_owned())));
-        assert_eq!((request.json_schema.as_str(), request.sampling.unwrap().max_tokens), ("", Some(2048)));
-    }
-    let (_, refusal) = gateway.call_http("/tokenize", Some(json!({"model": "m", "prompt": "x"}))).await;
-    assert!(refusal["error"]["message"].as_str().unwrap().contains("upgrade the nodes"), "{refusal}");
 }

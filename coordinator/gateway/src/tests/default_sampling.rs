@@ -45,28 +45,23 @@ async fn a_node_learns_what_an_http_request_has_left_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_continues_with_the_parameters_that_its_first_node_used() {
-    for (is_outdated, expected) in [(false, MODEL_TEMPERATURE), (true, 1.0)] {
-        let gateway = TestGateway::start([Behavior::BreakOffAfter(&["a"])]).await;
-        let node = &gateway.nodes[0];
-        if is_outdated {
-            node.downgrade();
+    let gateway = TestGateway::start([Behavior::BreakOffAfter(&["a"])]).await;
+    let node = &gateway.nodes[0];
+    let request = json!({"model": "m", "prompt": "x", "top_k": 5});
+    let recover = async {
+        while node.request_count() == 0 {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
-        let request = json!({"model": "m", "prompt": "x", "top_k": 5});
-        let recover = async {
-            while node.request_count() == 0 {
-                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-            }
-            node.set_behavior(ANSWER);
-        };
-        let ((_, body), ()) = tokio::join!(gateway.call_http("/v1/completions", Some(request)), recover);
-        assert_eq!(body["choices"][0]["text"], "ab", "{body}");
-        let continued = received(&gateway).pop().filter(|last| !last.generated.is_empty());
-        let sampling = continued.and_then(|last| last.sampling).expect("a continuation");
-        assert_eq!(
-            (sampling.temperature, sampling.top_k, sampling.max_tokens),
-            (Some(expected), Some(5), Some(16))
-        );
-    }
+        node.set_behavior(ANSWER);
+    };
+    let ((_, body), ()) = tokio::join!(gateway.call_http("/v1/completions", Some(request)), recover);
+    assert_eq!(body["choices"][0]["text"], "ab", "{body}");
+    let continued = received(&gateway).pop().filter(|last| !last.generated.is_empty());
+    let sampling = continued.and_then(|last| last.sampling).expect("a continuation");
+    assert_eq!(
+        (sampling.temperature, sampling.top_k, sampling.max_tokens),
+        (Some(MODEL_TEMPERATURE), Some(5), Some(16))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,7 +77,7 @@ async fn a_native_stream_takes_no_defaults_whatever_its_client_claims() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_parameter_reaches_the_node_unless_an_earlier_release_would_ignore_it() {
+async fn penalties_and_stop_tokens_reach_the_node() {
     let gateway = TestGateway::start([ANSWER]).await;
     let messages = json!([{"role": "user", "content": "x"}]);
     let request = json!({
@@ -92,10 +87,4 @@ async fn a_parameter_reaches_the_node_unless_an_earlier_release_would_ignore_it(
     let sent = received(&gateway).remove(0).sampling.expect("parameters");
     assert_eq!((sent.presence_penalty, sent.frequency_penalty), (1.5, -1.0));
     assert_eq!((sent.logit_bias, sent.stop_token_ids), ([(7, -100.0)].into(), vec![9]));
-
-    gateway.nodes[0].downgrade();
-    let (status, body) = gateway
-        .call_http("/v1/completions", Some(json!({"model": "m", "prompt": "x", "stop_token_ids": [9]})))
-        .await;
-    assert!(!status.is_success() && body.to_string().contains("lacks stop_token_ids: upgrade"), "{body}");
 }

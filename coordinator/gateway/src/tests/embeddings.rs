@@ -2,7 +2,6 @@
 
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{EmbedRequest, EmbedResponse};
-use http::StatusCode;
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -67,17 +66,5 @@ async fn texts_are_truncated_only_on_request() {
         let sent = status.is_success().then(|| gateway.nodes[0].last_embedded().truncate_prompt_tokens);
         assert_eq!(sent, expected, "{name}: {value}");
         assert!(sent.is_some() || body["error"]["param"] == name, "{body}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_of_the_previous_release_embeds_unless_it_would_ignore_a_limit() {
-    let gateway = TestGateway::start([Behavior::Answer(&[])]).await;
-    gateway.nodes[0].downgrade();
-    for (tokens, expected) in
-        [(0, StatusCode::OK), (-1, StatusCode::OK), (7, StatusCode::SERVICE_UNAVAILABLE)]
-    {
-        let request = json!({"model": "m", "input": "a", "truncate_prompt_tokens": tokens});
-        assert_eq!(gateway.call_http("/v1/embeddings", Some(request)).await.0, expected);
     }
 }

@@ -13,7 +13,7 @@ use tonic_reflection::pb::{v1, v1alpha};
 
 use super::node::Behavior;
 use super::{TestGateway, code_and_reason, prompt};
-use crate::reflection::SERVED;
+use crate::api::grpc::reflection::SERVED;
 
 async fn check(gateway: &TestGateway, name: &str) -> Result<ServingStatus, Code> {
     let request = HealthCheckRequest { service: name.to_owned() };

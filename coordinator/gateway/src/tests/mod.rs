@@ -32,9 +32,8 @@ use axum::{Extension, Router};
 use helixflow_env::Env;
 use helixflow_env::net::grpc::{self, ChannelOptions};
 use helixflow_model::{
-    Bytes, ClusterId, CoordinatorId, Epoch, Fence, Generation, Incarnation, LayerRange, LoadReport, ModelId,
-    ModelSpec, NodeId, NodeReport, NumericsClass, Peer, Region, ReplicaId, RequestId, Requirements,
-    ShardPhase, ShardReport,
+    Bytes, ClusterId, CoordinatorId, Epoch, Incarnation, LayerRange, ModelId, ModelSpec, NodeId, NodeReport,
+    Peer, Region, ReplicaId, RequestId, ShardPhase, ShardReport,
 };
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
@@ -64,8 +63,8 @@ use tonic_health::pb::health_client::HealthClient;
 use tower::{Layer, ServiceExt};
 
 use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference, WakeQueue};
-use crate::quotas::Quotas;
-use crate::telemetry::Telemetry;
+use crate::admission::quotas::Quotas;
+use crate::nodes::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
 
 /// On the paused clock, what has not happened by then never will.
@@ -190,8 +189,7 @@ impl TestGateway {
     /// Sends a report of each node, with its replica in this phase.
     fn report(&self, phase: ShardPhase) {
         for (id, node) in (1..).zip(&self.nodes) {
-            let mut report = report(id, &node.address, phase);
-            report.replicas[0].takes_chat_input = !node.is_outdated();
+            let report = report(id, &node.address, phase);
             self.telemetry.record_direct(report, 1, Instant::now()).expect("fewer nodes than the limit");
         }
     }
@@ -372,52 +370,17 @@ fn state_with(nodes: &[FakeNode], spec: ModelSpec) -> ClusterState {
 }
 
 fn spec() -> ModelSpec {
-    ModelSpec {
-        requires: Requirements::default(),
-        profile: None,
-        files: Vec::new(),
-        quantization: None,
-        aliases: [].into(),
-        gpus: None,
-        launch: Default::default(),
-        id: ModelId::new("m").expect("a valid name"),
-        version: "1".to_owned(),
-        architecture: "llama".parse().expect("a valid name"),
-        layers: 4,
-        context: 128,
-        memory: Bytes(1 << 20),
-        sha256: "0".repeat(64),
-        size: Bytes(1 << 20),
-        sources: Vec::new(),
-        replicas: 1,
-    }
+    ModelSpec::fixture(ModelId::new("m").expect("a valid name"), Bytes(1 << 20))
 }
 
 fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
     let replica = ShardReport {
-        fence: Fence { replica: ReplicaId(id), generation: Generation(1) },
-        epoch: Epoch(1),
-        model: ModelId::new("m").expect("a valid name"),
-        version: "1".to_owned(),
         phase,
-        detail: String::new(),
-        numerics: NumericsClass("cpu-1".to_owned()),
-        takes_chat_input: true,
-        requests: Default::default(),
-        load: LoadReport::default(),
-        gpus: Vec::new(),
-        failures: Default::default(),
+        ..ShardReport::fixture(ModelId::new("m").expect("a valid name"), ReplicaId(id))
     };
     NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(id),
-        region: region(),
         advertise: address.to_owned(),
-        sequence: 1,
-        age: Duration::ZERO,
-        gpus: Vec::new(),
         replicas: vec![replica],
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(id), region())
     }
 }

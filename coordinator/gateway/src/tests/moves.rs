@@ -136,7 +136,7 @@ async fn a_stream_goes_on_after_the_last_token_when_its_node_crashes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_heartbeats_loses_its_streams_within_two_seconds() {
-    let mut begun = Begun::start(Behavior::BeatAfter(&["a"], false), 1).await;
+    let mut begun = Begun::start(Behavior::FreezeAfter(&["a"]), 1).await;
     let started = Instant::now();
     begun.finish().await;
     let took = started.elapsed();
@@ -145,14 +145,14 @@ async fn a_node_without_heartbeats_loses_its_streams_within_two_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_keeps_its_streams() {
-    let mut begun = Begun::start(Behavior::BeatAfter(&["a"], true), 1).await;
+    let mut begun = Begun::start(Behavior::StallAfter(&["a"]), 1).await;
     assert!(timeout(Duration::from_secs(600), begun.next()).await.is_err());
     assert_eq!(begun.gateway.request_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_leaves_a_draining_replica() {
-    let mut begun = Begun::start(Behavior::BeatAfter(&["a"], true), 1).await;
+    let mut begun = Begun::start(Behavior::StallAfter(&["a"]), 1).await;
     begun.drain();
     begun.finish().await;
     begun.node().wait_for_running(0).await;
@@ -237,7 +237,7 @@ async fn a_stream_that_every_replica_breaks_off_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_outlasts_more_silent_nodes_than_failed_ones() {
-    let gateway = TestGateway::start(vec![Behavior::BeatAfter(&["a"], false); 2]).await;
+    let gateway = TestGateway::start(vec![Behavior::FreezeAfter(&["a"]); 2]).await;
     let recover = async {
         while gateway.request_count() < 6 {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -247,14 +247,14 @@ async fn a_stream_outlasts_more_silent_nodes_than_failed_ones() {
     let (answer, _) = tokio::join!(gateway.generate(prompt("x")), timeout(TEST_TIMEOUT, recover));
     assert_eq!(answer.expect("an answer").len(), 6, "a start, three tokens and two ends");
 
-    let gateway = TestGateway::start(vec![Behavior::BeatAfter(&["a"], false); 2]).await;
+    let gateway = TestGateway::start(vec![Behavior::FreezeAfter(&["a"]); 2]).await;
     gateway.generate(prompt("x")).await.expect_err("an end");
     assert_eq!(gateway.request_count(), 11);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_leaves_a_draining_replica_while_its_coordinator_stops() {
-    let mut begun = Begun::start(Behavior::BeatAfter(&["a"], true), 1).await;
+    let mut begun = Begun::start(Behavior::StallAfter(&["a"]), 1).await;
     begun.gateway.stop.cancel();
     tokio::time::sleep(Duration::from_secs(1)).await;
     begun.drain();
@@ -263,7 +263,7 @@ async fn a_stream_leaves_a_draining_replica_while_its_coordinator_stops() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_stays_on_the_attached_engine_of_a_draining_replica() {
-    let gateway = attached(Behavior::BeatAfter(&["a"], true), 2).await;
+    let gateway = attached(Behavior::StallAfter(&["a"]), 2).await;
     let mut begun = Begun::on(gateway, Request::new(prompt("x")), 1).await;
     begun.drain();
     assert!(timeout(Duration::from_secs(600), begun.next()).await.is_err());
@@ -293,12 +293,12 @@ async fn a_native_stream_is_prefilled_only_if_its_deployment_says_so_and_it_has_
 
 #[tokio::test(start_paused = true)]
 async fn other_apis_leave_the_numerics_class_of_an_attached_engine_and_say_so() {
-    let gateway = attached(Behavior::BeatAfter(&["a", "bc"], true), 2).await;
+    let gateway = attached(Behavior::StallAfter(&["a", "bc"]), 2).await;
     let call = gateway.call_http("/v1/completions", Some(json!({ "model": "m", "prompt": "x" })));
     let ((_, answer), ()) = tokio::join!(call, lose_class(&gateway));
     assert_eq!((&answer["choices"][0]["text"], &answer["other_numerics_from"]), (&json!("abcd"), &json!(2)));
 
-    let gateway = attached(Behavior::BeatAfter(&["a", "bc"], true), 2).await;
+    let gateway = attached(Behavior::StallAfter(&["a", "bc"]), 2).await;
     let mut client = gateway.open_inference();
     let (reply, ()) = tokio::join!(client.model_infer(infer("x")), lose_class(&gateway));
     let parameters = reply.expect("a reply").into_inner().parameters;
@@ -307,11 +307,11 @@ async fn other_apis_leave_the_numerics_class_of_an_attached_engine_and_say_so() 
 
 #[tokio::test(start_paused = true)]
 async fn a_strict_request_that_has_sent_nothing_starts_again_in_another_numerics_class() {
-    let gateway = attached(Behavior::BeatAfter(&[], true), 2).await;
+    let gateway = attached(Behavior::StallAfter(&[]), 2).await;
     let (answer, ()) = tokio::join!(gateway.generate(prompt("x")), lose_class(&gateway));
     assert_eq!(answer.expect("an answer").len(), 6, "a start, three tokens and two ends");
 
-    let gateway = attached(Behavior::BeatAfter(&["x", "y"], true), 2).await;
+    let gateway = attached(Behavior::StallAfter(&["x", "y"]), 2).await;
     let call = gateway.call_http("/v1/completions", Some(json!({ "model": "m", "prompt": "x", "seed": 7 })));
     let ((_, answer), ()) = tokio::join!(call, lose_class(&gateway));
     assert_eq!(
@@ -332,7 +332,7 @@ async fn a_stream_ends_with_its_second_stalled_engine() {
 async fn a_stopping_coordinator_keeps_the_stream_of_an_attached_engine_although_its_client_resumes() {
     let mut request = Request::new(prompt("x"));
     request.metadata_mut().insert(RESUMES, MetadataValue::from_static("true"));
-    let mut begun = Begun::on(attached(Behavior::BeatAfter(&["a"], true), 2).await, request, 1).await;
+    let mut begun = Begun::on(attached(Behavior::StallAfter(&["a"]), 2).await, request, 1).await;
     begun.gateway.stop.cancel();
     assert!(timeout(DRAIN_TIMEOUT * 9 / 10, begun.next()).await.is_err());
     let ended = begun.next().await.expect_err("an end");

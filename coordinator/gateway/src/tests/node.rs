@@ -66,10 +66,10 @@ pub(super) enum Behavior {
     EndAtOnce,
     /// Streams these tokens and ends without the last message.
     BreakOffAfter(&'static [&'static str]),
-    /// Streams these tokens and then stalls.
+    /// Streams these tokens, and then only heartbeats.
     StallAfter(&'static [&'static str]),
-    /// The same, with heartbeats at the start and, if set, while it stalls.
-    BeatAfter(&'static [&'static str], bool),
+    /// Streams these tokens, and then not even heartbeats.
+    FreezeAfter(&'static [&'static str]),
     /// Streams tokens of this many bytes for as long as they are read.
     StreamForever(usize),
     /// Never answers.
@@ -88,8 +88,6 @@ struct Activity {
     behavior: Mutex<Behavior>,
     requests: Mutex<Vec<(ShardGenerateRequest, CallContext)>>,
     embedded: Mutex<Vec<ShardEmbedRequest>>,
-    /// Whether it ignores the fields that the previous release does not have.
-    is_outdated: Mutex<bool>,
     is_attached: Mutex<bool>,
     /// Requests in flight.
     running: watch::Sender<usize>,
@@ -105,7 +103,6 @@ impl FakeNode {
             behavior: Mutex::new(behavior),
             requests: Mutex::default(),
             embedded: Mutex::default(),
-            is_outdated: Mutex::default(),
             is_attached: Mutex::default(),
             running: watch::channel(0).0,
             generated: Mutex::default(),
@@ -150,18 +147,9 @@ impl FakeNode {
         self.activity.embedded.lock().last().cloned().expect("a request for embeddings")
     }
 
-    /// Lets it behave as a node of the previous release.
-    pub(super) fn downgrade(&self) {
-        *self.activity.is_outdated.lock() = true;
-    }
-
     /// Lets it report an attached engine.
     pub(super) fn attach_engine(&self) {
         *self.activity.is_attached.lock() = true;
-    }
-
-    pub(super) fn is_outdated(&self) -> bool {
-        *self.activity.is_outdated.lock()
     }
 
     pub(super) fn request_count(&self) -> usize {
@@ -204,14 +192,13 @@ impl Service {
             },
             is_parsed_by_node: is_typed,
             is_attached: *self.0.is_attached.lock(),
-            knows_penalties: !*self.0.is_outdated.lock(),
             ..Default::default()
         }
     }
 
     fn default_sampling(&self, request: &ShardGenerateRequest) -> Option<Sampling> {
         let is_unset = request.unset_sampling.is_some_and(|unset| unset.temperature);
-        (is_unset && request.generated.is_empty() && !*self.0.is_outdated.lock())
+        (is_unset && request.generated.is_empty())
             .then(|| Sampling { temperature: Some(MODEL_TEMPERATURE), ..Default::default() })
     }
 }
@@ -245,7 +232,6 @@ impl ShardService for Service {
         let running = RunningRequest::begin(&self.0);
         let context = CallContext::of(&request)?.clone();
         let is_typed = matches!(request.get_ref().prompt, Some(Prompt::ChatInput(_)));
-        assert!(!(is_typed && *self.0.is_outdated.lock()), "this node knows no typed chats");
         let start = Event::Start(self.start(request.get_ref(), &context, is_typed));
         let request = request.into_inner();
         let received = request.generated.first().map_or(0, |tokens| tokens.ids.len());
@@ -286,14 +272,13 @@ impl ShardService for Service {
                 started(&[]).chain(paced).chain(stream::iter(last_events()).map(Some)).boxed()
             }
             Behavior::BreakOffAfter(texts) => started(texts).boxed(),
-            Behavior::StallAfter(texts) => started(texts).chain(stream::pending()).boxed(),
-            Behavior::BeatAfter(texts, goes_on) => {
+            Behavior::FreezeAfter(texts) => started(texts).chain(stream::pending()).boxed(),
+            Behavior::StallAfter(texts) => {
                 let beats = stream::unfold((), |()| async {
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     Some((None, ()))
                 });
-                let stalled = if goes_on { beats.boxed() } else { stream::pending().boxed() };
-                started(texts).chain(stream::iter([None])).chain(stalled).boxed()
+                started(texts).chain(beats).boxed()
             }
             Behavior::StreamForever(bytes) => {
                 let tokens = (0..)
@@ -345,7 +330,7 @@ impl ShardService for Service {
         };
         let start = EmbedStart {
             has_unknown_tokens: false,
-            knows_options: !*self.0.is_outdated.lock(),
+            knows_options: true,
             model: "m".to_owned(),
             model_version: "1".to_owned(),
             prompt_tokens: texts.iter().map(|text| text.len() as u32).sum(),

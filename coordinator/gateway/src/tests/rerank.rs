@@ -3,7 +3,7 @@
 use helixflow_proto::v1::{RerankQuery, RerankRequest, RerankResponse};
 use http::StatusCode;
 use serde_json::{Value, json};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::TestGateway;
 use super::node::Behavior;
@@ -49,18 +49,6 @@ async fn another_replica_scores_the_remaining_documents_after_a_loss() {
     for node in &gateway.nodes {
         assert_eq!(node.last_embedded().rerank.map(|rerank| rerank.query).as_deref(), Some("q"));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn embeddings_from_a_node_of_the_previous_release_never_become_scores() {
-    let gateway = TestGateway::start([ANSWER, ANSWER]).await;
-    gateway.nodes[0].downgrade();
-    for _ in 0..5 {
-        rerank(&gateway, &["a"]).await.expect("a ranking from the other node");
-    }
-    gateway.nodes[1].downgrade();
-    let refused = rerank(&gateway, &["a"]).await.expect_err("a refusal");
-    assert!(refused.code() == Code::Unavailable && refused.message().contains("update"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use tonic::Request;
 use super::node::Behavior;
 use super::resume::begin;
 use super::{TestGateway, collect, prompt, report};
-use crate::telemetry::fixtures::gpu;
+use crate::nodes::telemetry::fixtures::gpu;
 
 const ANSWER: Behavior = Behavior::Answer(&["a", "b"]);
 
@@ -50,7 +50,7 @@ async fn a_client_learns_the_end_only_after_it_is_written_unless_the_disk_hangs(
 #[tokio::test(start_paused = true)]
 async fn a_stream_is_one_record_from_its_start_to_its_end_at_another_coordinator() {
     let (first, second) =
-        (TestGateway::start([Behavior::BeatAfter(&["a"], true)]).await, TestGateway::start([ANSWER]).await);
+        (TestGateway::start([Behavior::StallAfter(&["a"])]).await, TestGateway::start([ANSWER]).await);
     let mut running = first.client().generate(prompt("y")).await.expect("a stream").into_inner();
     running.message().await.expect("a start");
     sleep(Duration::from_secs(1)).await;

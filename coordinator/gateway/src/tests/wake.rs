@@ -14,7 +14,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::node::Behavior;
 use super::{HOLD_TIMEOUT, TestGateway, code_and_reason, prompt};
-use crate::wake::MAX_HELD;
+use crate::admission::wake::MAX_HELD;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -14,25 +14,7 @@ use crate::state::{
 };
 
 fn spec() -> ModelSpec {
-    ModelSpec {
-        id: ModelId::new("m").unwrap(),
-        version: "1".to_owned(),
-        architecture: "llama".parse().expect("a valid name"),
-        layers: 4,
-        context: 16,
-        memory: Bytes(8),
-        sha256: "0".repeat(64),
-        size: Bytes(8),
-        sources: Vec::new(),
-        replicas: 1,
-        requires: Requirements::default(),
-        profile: None,
-        files: Vec::new(),
-        quantization: None,
-        aliases: [].into(),
-        gpus: None,
-        launch: Default::default(),
-    }
+    ModelSpec { context: 16, ..ModelSpec::fixture(ModelId::new("m").unwrap(), Bytes(8)) }
 }
 
 fn shard(node: u64, first: u32, end: u32) -> Shard {

@@ -10,7 +10,7 @@ pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Claimant<'a> {
     /// The address that it advertises.
     pub address: &'a str,
-    /// Its start time; 0 for a node of an earlier release.
+    /// Its start time.
     pub started_unix_ms: u64,
 }
 

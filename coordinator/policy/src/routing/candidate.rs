@@ -59,11 +59,6 @@ impl Candidate {
         own.map_or("", |shard| shard.numerics.0.as_str())
     }
 
-    /// Whether its node takes typed chat requests.
-    pub fn takes_chat_input(&self) -> bool {
-        self.report.replicas.iter().any(|shard| shard.takes_chat_input)
-    }
-
     /// Whether it computes the same tokens as this numerics class; any does if that is empty, or its own is not reported.
     pub fn computes_as(&self, class: &str) -> bool {
         let own = self.numerics_class();

@@ -10,6 +10,9 @@ use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
 pub const FEATURE_LEVEL: FeatureLevel = STREAM_FAILOVER;
 
+/// The level of the previous release. A coordinator does not start beside one below it.
+pub const PREVIOUS_LEVEL: FeatureLevel = AUTOSCALING;
+
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
 const BASE: FeatureLevel = FeatureLevel(1);
 /// The level of the first release.

@@ -51,7 +51,7 @@ pub use events::{ClusterEvent, MAX_EVENTS};
 pub use gpus::{GpuClaim, GpuSet};
 pub use heat::{Heat, HeatRecord};
 pub use legacy::{LegacyCommand, LegacyOutcome, LegacyStateV3, LegacyStateV4};
-pub use level::{FEATURE_LEVEL, NAMED_FIELDS};
+pub use level::{FEATURE_LEVEL, NAMED_FIELDS, PREVIOUS_LEVEL};
 use limits::MAX_HOLDERS;
 pub use limits::{
     MAX_ADDRESS_BYTES, MAX_CONSUMERS, MAX_COORDINATORS, MAX_DISPLAY_NAME_BYTES, MAX_ENGINES, MAX_FEATURES,

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use helixflow_model::{
-    Bytes, Fence, Generation, LoadReport, NodeId, NodeReport, NumericsClass, ReplicaId, ShardPhase,
-    ShardReport,
-};
+use helixflow_model::{LoadReport, NodeId, NodeReport, ReplicaId, ShardPhase, ShardReport};
 use helixflow_policy::{
     routing::{InFlight, NoReplica, PickContext, RoutingTable, TimedReport, pick},
     state::ClusterState,
@@ -27,31 +24,16 @@ pub(crate) fn served(regions: &[&str]) -> ClusterState {
 /// The report of node n with replica n in this phase and without load.
 pub(crate) fn report_with_phase(state: &ClusterState, node: u64, phase: ShardPhase) -> TimedReport {
     let replica = ShardReport {
-        fence: Fence { replica: ReplicaId(node), generation: Generation(1) },
         epoch: state.epoch(),
-        model: model("m"),
-        version: "1".to_owned(),
         phase,
-        detail: String::new(),
-        numerics: NumericsClass("cpu-1".to_owned()),
-        takes_chat_input: true,
-        requests: Default::default(),
         load: LoadReport { millitokens_per_second: 100_000, ..LoadReport::default() },
-        gpus: Vec::new(),
-        failures: Default::default(),
+        ..ShardReport::fixture(model("m"), ReplicaId(node))
     };
     let registered = &state.nodes()[&NodeId(node)];
     let report = NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(node),
-        region: registered.region.clone(),
         advertise: registered.advertise.clone(),
-        sequence: 1,
-        age: Duration::ZERO,
-        gpus: Vec::new(),
         replicas: vec![replica],
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(node), registered.region.clone())
     };
     TimedReport { report: Arc::new(report), age: Duration::from_millis(250) }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, Bytes, Epoch, InspectedModel, LoadReport, ModelSpec, NodeId, NodeInventory, NodeReport,
-    NumericsClass, Permille, SchedulingState, ShardPhase, ShardReport,
+    Band, Bytes, InspectedModel, ModelSpec, NodeId, NodeInventory, NodeReport, NumericsClass, Permille,
+    SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::{
     model_setup::{ModelChoices, set_up},
@@ -185,29 +185,14 @@ fn fail(state: &mut ClusterState, log: &mut FailureLog, failed: u64) -> Vec<Stri
     observed.ready.remove(&(fence(state, failed), NodeId(1)));
     let shard = |((fence, _), gpus): (&(helixflow_model::Fence, NodeId), &Vec<_>)| ShardReport {
         fence: *fence,
-        epoch: Epoch(1),
-        model: model("m"),
-        version: "1".to_owned(),
         phase: if fence.replica.0 == failed { ShardPhase::Failed } else { ShardPhase::Ready },
-        detail: String::new(),
         numerics: NumericsClass(String::new()),
-        takes_chat_input: true,
-        requests: Default::default(),
-        load: LoadReport::default(),
         gpus: gpus.clone(),
-        failures: Default::default(),
+        ..ShardReport::fixture(model("m"), fence.replica)
     };
     let report = NodeReport {
-        node: NodeId(1),
-        region: region("a"),
-        zone: None,
-        advertise: String::new(),
-        sequence: 1,
-        age: Duration::ZERO,
-        weight_rate: Bytes(0),
-        gpus: Vec::new(),
         replicas: observed.running_on.iter().map(shard).collect(),
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(1), region("a"))
     };
     log.record(&report, Duration::ZERO);
     step(state, &PlacementInputs { failures: log.recent(Duration::ZERO), ..observed })

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::support::{any_heat, apply, cluster, region, register, set_heat};
 use helixflow_model::{
-    Band, Bytes, ClockControl, DeviceKind, Epoch, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading,
-    GpuReport, NodeId, NodeReport, Permille, SchedulingState,
+    Band, ClockControl, DeviceKind, Epoch, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
+    NodeId, NodeReport, Permille, SchedulingState,
 };
 use helixflow_policy::{
     check::check,
@@ -39,16 +39,9 @@ fn gpu(Heat { scheduling, band }: Heat) -> GpuReport {
 
 pub(crate) fn report(node: u64, gpus: &[Heat]) -> NodeReport {
     NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(node),
-        region: region("a"),
         advertise: "h:1".to_owned(),
-        sequence: 1,
-        age: Duration::ZERO,
         gpus: gpus.iter().map(|heat| gpu(*heat)).collect(),
-        replicas: Vec::new(),
-        process: Default::default(),
+        ..NodeReport::fixture(NodeId(node), region("a"))
     }
 }
 

@@ -28,7 +28,12 @@ fn on_node(
 }
 
 fn vllm(refusal: Option<&str>, memory: Option<u64>) -> EngineOffer {
-    EngineOffer { name: "vllm".to_owned(), refusal: refusal.map(str::to_owned), memory: memory.map(Bytes) }
+    EngineOffer {
+        name: "vllm".to_owned(),
+        refusal: refusal.map(str::to_owned),
+        memory: memory.map(Bytes),
+        ..Default::default()
+    }
 }
 
 #[test]

@@ -3,8 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use helixflow_model::{
-    Bytes, Epoch, Fence, Generation, LoadReport, NodeId, NodeReport, NumericsClass, RegionStatus, ReplicaId,
-    ShardPhase, ShardReport, Zone,
+    Bytes, Fence, Generation, NodeId, NodeReport, RegionStatus, ReplicaId, ShardPhase, ShardReport, Zone,
 };
 use helixflow_policy::{
     check::check,
@@ -301,29 +300,9 @@ fn a_cluster_without_nodes_reports_that_no_node_is_live() {
 #[test]
 fn a_failure_counts_until_the_model_is_ready_on_the_node_or_it_is_too_old() {
     let report = |phase| NodeReport {
-        zone: None,
-        weight_rate: Bytes(0),
-        node: NodeId(1),
-        region: region("a"),
         advertise: "h:1".to_owned(),
-        sequence: 1,
-        age: Duration::ZERO,
-        gpus: Vec::new(),
-        replicas: vec![ShardReport {
-            fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
-            epoch: Epoch(1),
-            model: model("m"),
-            version: "1".to_owned(),
-            phase,
-            detail: String::new(),
-            numerics: NumericsClass("cpu-1".to_owned()),
-            takes_chat_input: true,
-            requests: Default::default(),
-            load: LoadReport::default(),
-            gpus: Vec::new(),
-            failures: Default::default(),
-        }],
-        process: Default::default(),
+        replicas: vec![ShardReport { phase, ..ShardReport::fixture(model("m"), ReplicaId(1)) }],
+        ..NodeReport::fixture(NodeId(1), region("a"))
     };
     let mut log = FailureLog::default();
     let at = Duration::from_secs;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, DeploymentSpec, Epoch, Fence, LoadReport, ModelSpec, NodeId, NodeReport, NumericsClass,
-    ReplicaTemplate, RequestCounts, ShardPhase, ShardReport,
+    DeploymentSpec, Epoch, Fence, LoadReport, ModelSpec, NodeId, NodeReport, NumericsClass, ReplicaTemplate,
+    RequestCounts, ShardPhase, ShardReport,
 };
 use helixflow_policy::check::check;
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
@@ -140,18 +140,7 @@ impl Fleet {
     }
 
     fn reports(&mut self) -> BTreeMap<NodeId, NodeReport> {
-        let empty = |node: &NodeId| NodeReport {
-            node: *node,
-            region: region("a"),
-            zone: None,
-            advertise: String::new(),
-            sequence: 1,
-            age: Duration::ZERO,
-            weight_rate: Bytes(0),
-            gpus: Vec::new(),
-            replicas: Vec::new(),
-            process: Default::default(),
-        };
+        let empty = |node: &NodeId| NodeReport::fixture(*node, region("a"));
         let mut reports: BTreeMap<_, _> =
             self.state.nodes().keys().map(|node| (*node, empty(node))).collect();
         for (id, replica) in self.state.replicas() {
@@ -167,17 +156,14 @@ impl Fleet {
             let shard = replica.shards[0];
             reports.get_mut(&shard.node).unwrap().replicas.push(ShardReport {
                 fence,
-                epoch: Epoch(1),
-                model,
                 version,
                 phase,
                 detail: "out of memory".to_owned(),
                 numerics: NumericsClass(String::new()),
                 load: LoadReport { active: stream.min(1), ..Default::default() },
                 gpus: shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect(),
-                takes_chat_input: true,
                 requests: *requests,
-                failures: Default::default(),
+                ..ShardReport::fixture(model, fence.replica)
             });
         }
         reports.retain(|node, _| !self.silent.contains(node));

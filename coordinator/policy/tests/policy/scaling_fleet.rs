@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helixflow_model::{
-    Autoscaling, Bytes, CoordinatorId, DeploymentSpec, Epoch, Fence, LoadReport, NodeId, NodeReport,
-    NumericsClass, RequestCounts, ShardPhase, ShardReport,
+    Autoscaling, CoordinatorId, DeploymentSpec, Fence, LoadReport, NodeId, NodeReport, NumericsClass,
+    RequestCounts, ShardPhase, ShardReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
@@ -172,8 +172,6 @@ impl ScalingFleet {
         };
         ShardReport {
             fence,
-            epoch: Epoch(1),
-            model: replica.model.id.clone(),
             version: replica.model.version.clone(),
             phase: Self::phase(engine),
             detail: "out of memory".to_owned(),
@@ -185,29 +183,20 @@ impl ScalingFleet {
                 .ids(&self.state.nodes()[&replica.shards[0].node].inventory)
                 .cloned()
                 .collect(),
-            takes_chat_input: true,
             requests: RequestCounts { succeeded: engine.finished, failed: 0 },
-            failures: Default::default(),
+            ..ShardReport::fixture(replica.model.id.clone(), fence.replica)
         }
     }
 
     fn report(&self, node: NodeId) -> NodeReport {
         let replicas = self.state.replicas().iter().filter(|(_, replica)| replica.runs_on(node));
         NodeReport {
-            node,
-            region: region("a"),
-            zone: None,
-            advertise: String::new(),
-            sequence: 1,
-            age: Duration::ZERO,
-            weight_rate: Bytes(0),
-            gpus: Vec::new(),
             replicas: replicas
                 .map(|(id, replica)| {
                     self.shard(Fence { replica: *id, generation: replica.generation }, replica)
                 })
                 .collect(),
-            process: Default::default(),
+            ..NodeReport::fixture(node, region("a"))
         }
     }
 

@@ -31,23 +31,10 @@ pub(crate) fn tenant(name: &str) -> TenantId {
 
 pub(crate) fn spec(name: &str, memory: u64, replicas: u32) -> ModelSpec {
     ModelSpec {
-        id: model(name),
-        version: "1".to_owned(),
-        architecture: "llama".parse().expect("a valid name"),
-        layers: 4,
         context: 2048,
-        memory: Bytes(memory),
         sha256: "0123456789abcdef".repeat(4),
-        size: Bytes(memory),
-        sources: Vec::new(),
         replicas,
-        requires: Requirements::default(),
-        profile: None,
-        files: Vec::new(),
-        quantization: None,
-        aliases: [].into(),
-        gpus: None,
-        launch: Default::default(),
+        ..ModelSpec::fixture(model(name), Bytes(memory))
     }
 }
 

@@ -95,12 +95,7 @@ fn put_key(id: &str, secret: u8, expires: Option<UnixMillis>) -> Command {
 
 fn spec(name: &str, requires: Requirements) -> ModelSpec {
     ModelSpec {
-        id: ModelId::new(name).expect("a valid name"),
-        version: "1".to_owned(),
-        architecture: "llama".parse().expect("a valid name"),
-        layers: 4,
         context: 2048,
-        memory: Bytes(300),
         sha256: "0123456789abcdef".repeat(4),
         size: Bytes(70_000),
         sources: vec![
@@ -110,12 +105,7 @@ fn spec(name: &str, requires: Requirements) -> ModelSpec {
         ],
         replicas: 2,
         requires,
-        profile: None,
-        files: Vec::new(),
-        quantization: None,
-        aliases: [].into(),
-        gpus: None,
-        launch: Default::default(),
+        ..ModelSpec::fixture(ModelId::new(name).expect("a valid name"), Bytes(300))
     }
 }
 

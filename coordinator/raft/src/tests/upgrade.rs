@@ -1,4 +1,4 @@
-//! Tests of the change from positional to named fields: what cc72f25 wrote, what it is sent, and the golden named formats.
+//! Tests of the change from positional to named fields: what 0.1.1 wrote, what it is sent, and the golden named formats.
 
 use helixflow_model::{
     Bytes, CoordinatorId, FolderFile, KvProfile, ModelProfile, ModelSpec, ModelTask, Quantization, RequestId,

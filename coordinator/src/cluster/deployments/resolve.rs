@@ -154,7 +154,7 @@ impl Resolver<'_> {
             .map_err(|error| in_model(name, &error))?;
         set_up(state, &model, &choices, &offers).map_err(|refusal| {
             let key = match &template.engine {
-                Some(_) if refusal.contains("allowed_flags") => "engine_args",
+                Some(_) if offers.first().is_some_and(|offer| offer.refuses_arguments) => "engine_args",
                 Some(_) => "engine",
                 None => "model",
             };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{ClusterId, Identity};
+use helixflow_base::{ClusterId, Identity};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use helixflow_model::Peer;
+use helixflow_base::Peer;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;

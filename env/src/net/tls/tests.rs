@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use futures::StreamExt;
-use helixflow_model::{CoordinatorId, Peer, Region, Role};
+use helixflow_base::{CoordinatorId, Peer, Region, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;

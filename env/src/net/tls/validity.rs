@@ -30,7 +30,7 @@ fn first_to_end(text: &str) -> Option<(i64, i64)> {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::ClusterId;
+    use helixflow_base::ClusterId;
 
     use super::*;
     use crate::certificates::CertificateAuthority;

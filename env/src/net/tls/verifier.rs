@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_model::{ClusterId, Role};
+use helixflow_base::{ClusterId, Role};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};

@@ -1,6 +1,6 @@
 //! Model hyperparameters (hidden size, intermediate size, heads and so on), and how they are read from GGUF metadata.
 
-use helixflow_model::LayerRange;
+use helixflow_base::LayerRange;
 
 use super::architecture::{Architecture, PairOrder};
 use super::rotation::{ROTATION_FACTORS, Rotation, Scaling};

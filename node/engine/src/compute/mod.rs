@@ -13,8 +13,8 @@ pub(crate) mod rotation;
 mod step;
 mod weights;
 
+use helixflow_base::{LayerRange, TokenId};
 use helixflow_gpu::GpuError;
-use helixflow_model::{LayerRange, TokenId};
 
 pub use self::architecture::Architecture;
 pub use self::error::LoadError;

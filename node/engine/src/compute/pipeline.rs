@@ -1,6 +1,6 @@
 //! Pipeline parallelism within one node: chains layer ranges into one, for a shard that does not fit on a single GPU.
 
-use helixflow_model::LayerRange;
+use helixflow_base::LayerRange;
 
 use super::{Batch, Compute, ComputeError, Input, Limits, LocalLayers, Output, Shape};
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use helixflow_model::LayerRange;
+use helixflow_base::LayerRange;
 
 use super::architecture::{PairOrder, has_tensor};
 use super::rotation::ROTATION_FACTORS;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-use helixflow_model::LoadReport;
+use helixflow_base::LoadReport;
 
 use super::{EngineProgress, Sink, SubmitError};
 use crate::kv::CacheSalt;

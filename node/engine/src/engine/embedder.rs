@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use helixflow_model::{FairLimit, FairPermit, LoadReport, TokenId};
+use helixflow_base::{FairLimit, FairPermit, LoadReport, TokenId};
 use parking_lot::Mutex;
 
 use super::pace::{Throttle, Unthrottled, delay_after_step};

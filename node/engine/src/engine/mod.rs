@@ -16,7 +16,7 @@ mod worker;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use helixflow_model::{LayerRange, LoadReport};
+use helixflow_base::{LayerRange, LoadReport};
 use parking_lot::Mutex;
 
 use crate::compute::Compute;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use helixflow_model::LoadReport;
+use helixflow_base::LoadReport;
 
 use super::command_queue::{CommandQueue, PendingCommands, Submission, Wait};
 use super::pace::{Throttle, delay_after_step};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use super::prefix::{CacheSalt, Entry, Key, Parent, PrefixIndex};
 use crate::compute::{PAGE_POSITIONS, PageId};

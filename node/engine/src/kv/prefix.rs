@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::compute::PageId;
 

@@ -1,6 +1,6 @@
 //! The parameters of a BERT model, from its `config.json` and the files of sentence-transformers.
 
-use helixflow_model::ModelTask;
+use helixflow_base::ModelTask;
 use serde_json::{Value, json};
 
 use super::SafetensorsError;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use helixflow_model::{Bytes, LayerRange, ModelTask, Quantization};
+use helixflow_base::{Bytes, LayerRange, ModelTask, Quantization};
 use safetensors::tensor::TensorInfo;
 
 use super::config::{Settings, SmallFiles};

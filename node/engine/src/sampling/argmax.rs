@@ -1,6 +1,6 @@
 //! Argmax for greedy sampling: finds the likeliest token in one pass that compilers can vectorize.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// Number of parallel maxima: sixteen f32 fill two AVX2 or four SSE registers.
 const LANES: usize = 16;

@@ -2,7 +2,7 @@
 //!
 //! Sums run in the order of ids or of ranks. Both depend only on the logits, so results are reproducible.
 
-use helixflow_model::Sampling;
+use helixflow_base::Sampling;
 
 use super::draw::{draw, total};
 use super::exp::exp;

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// Restricts the tokens of one choice, for instance to those of a JSON text. Called on the engine's thread, between two steps.
 pub trait TokenConstraint: Debug + Send + Sync {

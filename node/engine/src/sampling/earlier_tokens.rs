@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{Sampling, TokenId};
+use helixflow_base::{Sampling, TokenId};
 
 /// The distinct tokens of prompt and response, each with the number of times that the response has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Log-probabilities of the unmodified logits: before penalty, temperature and truncation.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use super::argmax::argmax;
 use super::draw::total;

@@ -1,6 +1,6 @@
 //! Samples one token from one row of logits.
 
-use helixflow_model::{Sampling, TokenId};
+use helixflow_base::{Sampling, TokenId};
 
 use super::argmax::argmax;
 use super::candidates::Candidates;

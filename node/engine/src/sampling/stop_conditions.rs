@@ -1,6 +1,6 @@
 //! Stop conditions: end a choice by token or by length. Stop strings are handled by the text layer.
 
-use helixflow_model::{Sampling, TokenId};
+use helixflow_base::{Sampling, TokenId};
 
 /// The stop conditions of one choice.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Admission control: admits waiting sequences to the batch in order, as long as there are free slots and KV pages.
 
-use helixflow_model::FinishReason;
+use helixflow_base::FinishReason;
 
 use super::request::positions;
 use super::scheduler::{Deliver, Scheduler, count};

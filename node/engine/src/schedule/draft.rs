@@ -5,7 +5,7 @@
 
 use std::fmt::Debug;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 /// The most tokens of a draft. Beyond this, a step is limited by arithmetic, and longer drafts gain little.
 const MAX_DRAFT: usize = 15;

@@ -1,6 +1,6 @@
 //! The events of a running request, and the receiver's responses.
 
-use helixflow_model::{FinishReason, TokenId, Usage};
+use helixflow_base::{FinishReason, TokenId, Usage};
 
 use crate::compute::ComputeError;
 use crate::sampling::{ConstraintFailure, Logprobs, NoFiniteLogit, SampledToken};

@@ -1,6 +1,6 @@
 //! Requests and their validation.
 
-use helixflow_model::{InvalidSampling, Sampling, TokenId};
+use helixflow_base::{InvalidSampling, Sampling, TokenId};
 
 use crate::compute::{Limits, PAGE_POSITIONS, Shape};
 use crate::kv::CacheSalt;
@@ -96,27 +96,41 @@ impl RequestLimits {
 
     /// Validates a request.
     pub fn check(&self, request: &Request) -> Result<(), RequestRefusal> {
-        request.sampling.validate()?;
-        let (prompt, context) = (request.prompt.len(), self.context);
+        self.check_input(&request.prompt, &request.generated, &request.sampling)?;
+        let needed = positions(request.prompt.len(), &self.stop_conditions(request)).div_ceil(PAGE_POSITIONS);
+        if needed > self.pages {
+            return Err(RequestRefusal::TooLarge { needed, total: self.pages });
+        }
+        Ok(())
+    }
+
+    /// Checks the prompt, the generated tokens and the parameters of a request, but not its size in the KV cache.
+    ///
+    /// # Errors
+    /// When no engine with this context and vocabulary can run it.
+    pub fn check_input(
+        &self,
+        tokens: &[TokenId],
+        generated: &[Vec<TokenId>],
+        sampling: &Sampling,
+    ) -> Result<(), RequestRefusal> {
+        sampling.validate()?;
+        let (prompt, context) = (tokens.len(), self.context);
         if prompt == 0 {
             return Err(RequestRefusal::EmptyPrompt);
         }
         if prompt >= context {
             return Err(RequestRefusal::PromptTooLong { prompt, context });
         }
-        request.sampling.validate_for(self.vocab_size, prompt)?;
-        let choices = request.sampling.choices;
-        let given = request.generated.len();
+        sampling.validate_for(self.vocab_size, prompt)?;
+        let choices = sampling.choices;
+        let given = generated.len();
         if given != 0 && given != choices as usize {
             return Err(RequestRefusal::WrongContinuation { given, choices });
         }
         let unknown = |token: &&TokenId| token.0 as usize >= self.vocab_size;
-        if let Some(token) = request.prompt.iter().chain(request.generated.iter().flatten()).find(unknown) {
+        if let Some(token) = tokens.iter().chain(generated.iter().flatten()).find(unknown) {
             return Err(RequestRefusal::UnknownToken { token: token.0, vocab_size: self.vocab_size });
-        }
-        let needed = positions(prompt, &self.stop_conditions(request)).div_ceil(PAGE_POSITIONS);
-        if needed > self.pages {
-            return Err(RequestRefusal::TooLarge { needed, total: self.pages });
         }
         Ok(())
     }

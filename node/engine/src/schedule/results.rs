@@ -1,6 +1,6 @@
 //! Processes a computed step: samples tokens, sends events and ends choices.
 
-use helixflow_model::{FinishReason, Sampling};
+use helixflow_base::{FinishReason, Sampling};
 
 use super::event::{RequestEvent, RequestFailure, SinkResponse};
 use super::plan::Span;

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use helixflow_model::{LoadReport, Sampling, TokenId, Usage};
+use helixflow_base::{LoadReport, Sampling, TokenId, Usage};
 
 use super::draft::{Drafter, allowance};
 use super::event::{RequestEvent, RequestFailure, SinkResponse};

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use helixflow_model::{FinishReason, TokenId};
+use helixflow_base::{FinishReason, TokenId};
 
 use super::draft::Drafter;
 use super::request::RequestNumber;

@@ -3,10 +3,10 @@
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use helixflow_base::TokenId;
 use helixflow_engine::gguf::TensorType;
 use helixflow_engine::schedule::RequestFailure;
 use helixflow_engine::{Embedder, EmbeddingHandle, KernelSet, SubmitError, TextRefusal};
-use helixflow_model::TokenId;
 
 use crate::encoder::{MEAN, load, text};
 

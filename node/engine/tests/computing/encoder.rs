@@ -1,12 +1,12 @@
 //! Tests of the encoder: an embedding does not depend on the batch, the number of threads or the kernel set, and
 //! unsupported models are rejected.
 
+use helixflow_base::TokenId;
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::LoadError;
 use helixflow_engine::compute::cpu::{CpuModel, Encoder};
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
-use helixflow_model::TokenId;
 
 use crate::golden::hash;
 use crate::run::{bits, tokens};

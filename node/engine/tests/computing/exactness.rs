@@ -1,9 +1,9 @@
 //! Determinism tests: results are bit-identical for any chunk size, batch, number of threads, kernel set and layer split.
 
+use helixflow_base::LayerRange;
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::CpuOptions;
 use helixflow_engine::gguf::TensorType;
-use helixflow_model::LayerRange;
 
 use crate::run::{bits, in_chunks, in_mixed_batches, last_of_prompt, load, options, tokens};
 use crate::synthetic::SyntheticModel;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use half::{bf16, f16};
+use helixflow_base::Quantization;
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_engine::safetensors::{SafetensorsError, SafetensorsFile, SafetensorsModel};
 use helixflow_gguf_reference::GgufWriter;
-use helixflow_model::Quantization;
 use serde_json::{Value, json};
 
 use crate::synthetic::Numbers;

@@ -44,7 +44,7 @@ fn the_results_have_the_golden_bits_of_this_revision() {
             };
             let file = model_spec.file();
             let options = CpuOptions { kernels, threads: 2, ..options() };
-            let range = helixflow_model::LayerRange { first: 0, end: model_spec.num_hidden_layers as u32 };
+            let range = helixflow_base::LayerRange { first: 0, end: model_spec.num_hidden_layers as u32 };
             let logits = in_chunks(&mut [load(&file, range, &options)], &tokens(300), 100);
             assert!(logits.iter().all(|logit| logit.is_finite()));
             (kind, hash(&bits(&logits)))

@@ -1,6 +1,7 @@
 //! Tests that GPU results are bit-identical to the CPU's: on the emulated device, or on the GPU that
 //! `HELIXFLOW_TEST_DEVICE` names (`cuda` or `hip`).
 
+use helixflow_base::{LayerRange, Sampling, TokenId};
 use helixflow_engine::compute::gpu::GpuModel;
 use helixflow_engine::compute::{
     Batch, BatchRow, Compute, ComputeError, Input, Limits, LocalLayers, Output, OutputLayer, PageId,
@@ -9,7 +10,6 @@ use helixflow_engine::compute::{
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_engine::sampling::{RandomKey, Sampler, SamplingContext};
 use helixflow_gpu::{ComputeApi, DriverDevice, Emulation};
-use helixflow_model::{LayerRange, Sampling, TokenId};
 
 use crate::run::{bits, in_chunks, in_mixed_batches, last_of_prompt, load, options, row, step, tokens};
 use crate::synthetic::{Numbers, SyntheticModel};

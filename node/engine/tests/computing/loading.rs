@@ -1,12 +1,12 @@
 //! Tests of validation: unsupported models and invalid batches are refused with an error that names the cause.
 
+use helixflow_base::{LayerRange, TokenId};
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{
     Batch, BatchRow, Compute, ComputeError, Hyperparameters, Input, LoadError, Output, PageId,
 };
 use helixflow_engine::gguf::{GgufError, GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
-use helixflow_model::{LayerRange, TokenId};
 
 use crate::run::{load, options, row};
 use crate::synthetic::SyntheticModel;

@@ -1,9 +1,9 @@
 //! Test helpers: compute the logits of all positions of a sequence in different ways.
 
+use helixflow_base::{LayerRange, TokenId};
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{Batch, BatchRow, Compute, Input, Output, PAGE_POSITIONS, PageId};
 use helixflow_engine::tensors::TensorSource;
-use helixflow_model::{LayerRange, TokenId};
 
 /// Pages per sequence. The pages of the sequences alternate, in reverse order.
 pub(crate) const PAGES: u32 = 13;

@@ -1,8 +1,8 @@
 //! Tests of the safetensors reader: invalid headers are refused with their cause, and no bytes make it panic.
 
+use helixflow_base::Quantization;
 use helixflow_engine::compute::cpu::{CpuModel, Encoder};
 use helixflow_engine::safetensors::{SafetensorsError, SafetensorsFile, header_length};
-use helixflow_model::Quantization;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

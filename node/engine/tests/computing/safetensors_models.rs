@@ -2,13 +2,13 @@
 
 use std::f64::consts::TAU;
 
+use helixflow_base::{LayerRange, ModelTask, Quantization, TokenId};
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::cpu::{CpuModel, Encoder};
 use helixflow_engine::compute::{Hyperparameters, LocalLayers, Output, OutputLayer};
 use helixflow_engine::gguf::TensorType;
 use helixflow_engine::tensors::TensorSource;
 use helixflow_gguf_reference::dequantize;
-use helixflow_model::{LayerRange, ModelTask, Quantization, TokenId};
 use serde_json::{Value, json};
 
 use crate::encoder::text;

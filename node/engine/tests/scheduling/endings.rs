@@ -1,9 +1,9 @@
 //! Tests of finish reasons: every request ends exactly once, with the right reason.
 
+use helixflow_base::{FinishReason, Sampling, TokenId};
 use helixflow_engine::compute::ComputeError;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_engine::schedule::{Budget, Request, RequestFailure, StepError};
-use helixflow_model::{FinishReason, Sampling, TokenId};
 
 use crate::oracle::streams;
 use crate::test_scheduler::{AMPLE_LIMITS, ClientBehavior, EOS, TestScheduler, prompt, request, warm};

@@ -1,9 +1,9 @@
 //! Batch invariance tests: a stream does not depend on other requests, chunk sizes or the prefix cache.
 
+use helixflow_base::Sampling;
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Budget, Request};
-use helixflow_model::Sampling;
 
 use crate::oracle::streams;
 use crate::test_scheduler::{AMPLE_LIMITS, TestScheduler, prompt, request, warm};

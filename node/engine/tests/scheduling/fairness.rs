@@ -1,9 +1,9 @@
 //! Fairness tests: the order of requests, and the latency of running streams.
 
+use helixflow_base::{Sampling, TokenId};
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Budget, Request, RequestNumber};
-use helixflow_model::{Sampling, TokenId};
 
 use crate::test_scheduler::{AMPLE_LIMITS, TestScheduler, prompt, request, warm};
 use crate::toy_model::PipelinedModel;

@@ -1,8 +1,8 @@
 //! Tests of the KV cache limit: memory is bounded, and running requests can always finish.
 
+use helixflow_base::Sampling;
 use helixflow_engine::compute::Limits;
 use helixflow_engine::schedule::{Budget, RequestNumber, RequestRefusal};
-use helixflow_model::Sampling;
 
 use crate::oracle::streams;
 use crate::test_scheduler::{AMPLE_LIMITS, TestScheduler, prompt, request, warm};

@@ -1,10 +1,10 @@
 //! The test oracle: computes the expected streams one token at a time.
 
+use helixflow_base::{FinishReason, TokenId};
 use helixflow_engine::sampling::{
     EarlierTokens, Logprobs, RandomKey, SampledToken, Sampler, SamplingContext, StopConditions,
 };
 use helixflow_engine::schedule::Request;
-use helixflow_model::{FinishReason, TokenId};
 
 use crate::toy_model::{CONTEXT, logits_after};
 

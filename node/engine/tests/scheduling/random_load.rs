@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use helixflow_base::Sampling;
 use helixflow_engine::compute::Limits;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Budget, Request, RequestNumber};
-use helixflow_model::Sampling;
 use proptest::prelude::*;
 
 use crate::oracle::{scored_prompt, streams};

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use helixflow_base::Sampling;
 use helixflow_engine::KernelSet;
 use helixflow_engine::compute::Compute;
 use helixflow_engine::compute::cpu::CpuOptions;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Budget, Request};
-use helixflow_model::Sampling;
 
 use crate::oracle::Stream;
 use crate::synthetic::{LAYERS, split, whole};

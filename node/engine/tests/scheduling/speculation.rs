@@ -1,9 +1,9 @@
 //! Tests of speculative decoding: whatever is drafted, every event is the same as without drafts.
 
+use helixflow_base::{Sampling, TokenId};
 use helixflow_engine::compute::Limits;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_engine::schedule::{Budget, Drafter, NgramDrafter, Request};
-use helixflow_model::{Sampling, TokenId};
 use proptest::prelude::*;
 
 use crate::test_scheduler::{

@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
+use helixflow_base::LayerRange;
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::{
     Batch, Compute, ComputeError, Input, Limits, LocalLayers, Output, OutputLayer, Shape, TokenDraw,
 };
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
-use helixflow_model::LayerRange;
 
 pub(crate) const LAYERS: u32 = 3;
 const HIDDEN_SIZE: usize = 64;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use helixflow_base::{FinishReason, LoadReport, Sampling, TokenId, Usage};
 use helixflow_engine::compute::{Compute, Limits};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::SampledToken;
@@ -9,7 +10,6 @@ use helixflow_engine::schedule::{
     Budget, Request, RequestEvent, RequestFailure, RequestLimits, RequestNumber, Scheduler, SinkResponse,
     StepError, StepStats,
 };
-use helixflow_model::{FinishReason, LoadReport, Sampling, TokenId, Usage};
 
 use crate::oracle::Stream;
 use crate::toy_model::ToyModel;

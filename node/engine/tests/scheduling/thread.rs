@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use helixflow_base::{LayerRange, TokenId};
 use helixflow_engine::compute::{Batch, Compute, ComputeError, Input, Limits, Output, Shape};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{Request, RequestEvent, RequestFailure, RequestRefusal, SinkResponse};
 use helixflow_engine::{Engine, EngineOptions, EngineStartError, Sink, SubmitError};
-use helixflow_model::{LayerRange, TokenId};
 
 use crate::oracle::streams;
 use crate::test_scheduler::{AMPLE_LIMITS, RecordedEvents, prompt, request, warm};

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
+use helixflow_base::{LayerRange, TokenId};
 use helixflow_engine::compute::{
     Batch, BatchRow, Compute, ComputeError, Input, Limits, Output, PAGE_POSITIONS, PageId, Shape, TokenDraw,
 };
-use helixflow_model::{LayerRange, TokenId};
 
 pub(crate) const VOCABULARY: usize = 40;
 pub(crate) const CONTEXT: usize = 512;

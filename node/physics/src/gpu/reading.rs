@@ -1,7 +1,7 @@
 //! The readings of a GPU, as a driver would return them: rounded like real sensors, with a little noise, and with the
 //! effects of faults.
 
-use helixflow_model::{
+use helixflow_base::{
     DeviceKind, EccErrors, FaultEvent, GpuReading, MegaHertz, MilliCelsius, MilliWatts, PcieLink, Permille,
     RecoveryAction, RowRemapping, SensorValue,
 };

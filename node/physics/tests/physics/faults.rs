@@ -1,6 +1,6 @@
 //! Tests of fault injection: each fault has its effect, which ends when the fault is cleared.
 
-use helixflow_model::{ClockReasons, FaultEvent, SensorValue};
+use helixflow_base::{ClockReasons, FaultEvent, SensorValue};
 use helixflow_physics::{GpuFault, H100_SXM, MI300X, SensorReadError, ThermalModel, Work};
 
 use crate::loads::{SETTLED, gpu, run};

@@ -1,6 +1,6 @@
 //! Tests of firmware throttling: the limits it enforces, when each begins and ends, and the reported throttle reasons.
 
-use helixflow_model::{ClockReasons, MegaHertz, MilliWatts};
+use helixflow_base::{ClockReasons, MegaHertz, MilliWatts};
 use helixflow_physics::{Airflow, GpuFault, H100_SXM, PRODUCTS, ThermalModel, Work};
 use proptest::prelude::*;
 

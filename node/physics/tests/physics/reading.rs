@@ -1,6 +1,6 @@
 //! Tests of simulated sensor readings.
 
-use helixflow_model::{MilliCelsius, SensorValue};
+use helixflow_base::{MilliCelsius, SensorValue};
 use helixflow_physics::{H100_SXM, L4, PRODUCTS, Parameters, Work};
 use proptest::prelude::*;
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::EngineApi;
 use crate::attached::error::EngineError;
-use crate::shard::RerankTexts;
+use crate::backend::RerankTexts;
 
 pub(in crate::attached) const PATH: &str = "/v1/rerank";
 

@@ -1,4 +1,4 @@
-//! The hash of a model folder that has no list of files, as releases cc72f25 and 5f0cb59 added them.
+//! The hash of a model folder that has no list of files, as releases 0.1.1 and 0.1.2 added them.
 //!
 //! The hash covers a GGUF header with the folder's vocabulary, and then the files in the order of their names. Clusters store it, so
 //! this module is frozen, and shares no tokenizer code with the rest: any change makes those models fail verification.

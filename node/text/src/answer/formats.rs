@@ -154,19 +154,23 @@ pub(super) static FORMATS: [CallFormat; 14] = [
     ])},
 ];
 
-#[cfg(test)]
-mod tests {
-    use helixflow_model::LaunchOptions;
+/// The parsers that replace those which a chat template implies.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ParserOverrides<'a> {
+    /// The format of tool calls: one of [`Self::tool_call_parsers`].
+    pub tool_calls: Option<&'a str>,
+    /// The markers around reasoning: one of [`Self::reasoning_parsers`].
+    pub reasoning: Option<&'a str>,
+}
 
-    use super::*;
+impl ParserOverrides<'_> {
+    /// Returns the names of the formats of tool calls.
+    pub fn tool_call_parsers() -> impl Iterator<Item = &'static str> {
+        FORMATS.iter().map(|format| format.name).chain([JSON.name])
+    }
 
-    #[test]
-    fn a_deployment_can_name_exactly_the_parsers_that_exist() {
-        let mut calls: Vec<_> = FORMATS.iter().chain([&JSON]).map(|format| format.name).collect();
-        let mut reasoning: Vec<_> = REASONING.iter().map(|(name, ..)| *name).chain(["none"]).collect();
-        calls.sort_unstable();
-        reasoning.sort_unstable();
-        assert_eq!(calls, LaunchOptions::TOOL_CALL_PARSERS);
-        assert_eq!(reasoning, LaunchOptions::REASONING_PARSERS);
+    /// Returns the names of the markers around reasoning.
+    pub fn reasoning_parsers() -> impl Iterator<Item = &'static str> {
+        REASONING.iter().map(|(name, ..)| *name).chain(["none"])
     }
 }

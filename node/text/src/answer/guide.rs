@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use super::machine::{Constraint, State};
 use super::markers::Symbol;

@@ -5,8 +5,9 @@
 
 use std::collections::VecDeque;
 
-use helixflow_model::{LaunchOptions, TokenId};
+use helixflow_base::TokenId;
 
+use super::ParserOverrides;
 use super::formats::{
     CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
 };
@@ -45,18 +46,18 @@ pub struct AnswerFormat {
 
 impl AnswerFormat {
     /// Chooses the format that the options name, or else the one whose texts a chat template writes.
-    pub(crate) fn detect(template_text: &str, tokenizer: &Tokenizer, options: &LaunchOptions) -> Self {
+    pub(crate) fn detect(template_text: &str, tokenizer: &Tokenizer, parsers: ParserOverrides<'_>) -> Self {
         let has = |sign: &&str| template_text.contains(sign);
-        let is_chosen = |parser: &Option<String>, name: &str, is_implied: bool| {
-            parser.as_ref().map_or(is_implied, |parser| parser == name)
+        let is_chosen = |parser: Option<&str>, name: &str, is_implied: bool| {
+            parser.map_or(is_implied, |parser| parser == name)
         };
         let calls = FORMATS
             .iter()
-            .find(|format| is_chosen(&options.tool_call_parser, format.name, format.signs.iter().all(has)));
+            .find(|format| is_chosen(parsers.tool_calls, format.name, format.signs.iter().all(has)));
         let calls = calls.unwrap_or(&JSON);
-        let reasoning = REASONING.iter().filter(|(name, open, close)| {
-            is_chosen(&options.reasoning_parser, name, has(open) || has(close))
-        });
+        let reasoning = REASONING
+            .iter()
+            .filter(|(name, open, close)| is_chosen(parsers.reasoning, name, has(open) || has(close)));
         let reasoning: Vec<_> = reasoning.map(|(_, open, close)| (*open, *close)).collect();
         let is_control = |(id, text): &(TokenId, &str)| {
             text.len() > 1 && tokenizer.token_bytes(*id).is_ok_and(<[u8]>::is_empty)

@@ -31,6 +31,7 @@ mod tags;
 mod typed_value;
 
 pub use deltas::AnswerDelta;
+pub use formats::ParserOverrides;
 pub use guide::{Guidance, SchemaGuide};
 pub use markers::AnswerFormat;
 pub use parser::{AnswerOptions, AnswerParser, Opening, SchemaScope};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use serde_json::Value;
 
 use super::deltas::AnswerDelta;

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::sync::{Arc, OnceLock};
 
-use helixflow_model::LaunchOptions;
 use minijinja::{Environment, ErrorKind, Value};
 use serde_json::{Map, Value as Json};
 
@@ -19,6 +18,7 @@ use super::prompt::{CONTENT, ChatPrompt, Conversation, Message, RenderTime, visi
 use super::sorting::MARK_VARIABLE;
 use super::support::TemplateSupport;
 use super::values::{ChatValues, value};
+use crate::ParserOverrides;
 use crate::answer::{AnswerFormat, Opening};
 use crate::encoding::MAX_TEXT_BYTES;
 use crate::tokenizer::Tokenizer;
@@ -119,14 +119,14 @@ struct Globals {
 impl ChatTemplate {
     /// Parses a template. `tokenizer` must belong to the same model.
     pub fn new(source: &str, tokenizer: &Tokenizer) -> Result<Self, ChatError> {
-        Self::with_parsers(source, tokenizer, &LaunchOptions::default())
+        Self::with_parsers(source, tokenizer, ParserOverrides::default())
     }
 
-    /// Parses a template whose answers are read by the parsers that the options name.
+    /// Parses a template whose answers are read by these parsers.
     pub fn with_parsers(
         source: &str,
         tokenizer: &Tokenizer,
-        options: &LaunchOptions,
+        parsers: ParserOverrides<'_>,
     ) -> Result<Self, ChatError> {
         if source.len() > MAX_TEMPLATE_BYTES {
             return Err(ChatError::TemplateTooLong(source.len()));
@@ -136,8 +136,8 @@ impl ChatTemplate {
         let jinja = Jinja { environment, named_tokens: tokenizer.named_tokens.clone() };
         // Some templates assemble their markers from parts, and others name them only in their instructions.
         let written = jinja.render_probe(&history::probe()).unwrap_or_default() + source;
-        let format = AnswerFormat::detect(&written, tokenizer, options);
-        let is_format_known = options.tool_call_parser.is_some() || !format.is_fallback();
+        let format = AnswerFormat::detect(&written, tokenizer, parsers);
+        let is_format_known = parsers.tool_calls.is_some() || !format.is_fallback();
         let render = |Conversation { messages, tools }: &Conversation| {
             jinja.render(&ChatValues::new(messages, tools, '\u{e000}', &str::to_owned), &Globals::default())
         };

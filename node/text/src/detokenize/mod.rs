@@ -9,7 +9,7 @@ mod utf8;
 
 use std::sync::Arc;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use crate::token_bytes::UnknownToken;
 use crate::tokenizer::Tokenizer;

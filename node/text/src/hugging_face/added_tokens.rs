@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use tokenizers::AddedToken;
 use tokenizers::utils::SysRegex;
 

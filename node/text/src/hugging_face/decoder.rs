@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use tokenizers::decoders::byte_fallback::ByteFallback;
 use tokenizers::decoders::byte_level::ByteLevel;
 use tokenizers::decoders::metaspace::Metaspace;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use tokenizers::normalizer::Range as Referential;
 use tokenizers::{AddedToken, Model, ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper};
 

@@ -2,7 +2,7 @@
 //!
 //! `tests/scripts/llamacpp_synthetic_tokens.py` creates the data: vocabularies, and llama.cpp's ids for 623 strings.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{EncodeOptions, TokenType, Tokenizer, Vocabulary};
 use serde::Deserialize;
 

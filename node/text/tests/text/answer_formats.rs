@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{
     AnswerDelta, AnswerOptions, AnswerParser, ChatTemplate, Opening, SchemaScope, TextDelta, TokenType,
     Tokenizer,
@@ -207,13 +207,10 @@ pub(crate) struct Model {
 impl Model {
     /// Returns the model with these parsers in place of those that its template implies.
     pub(crate) fn with_parsers(self, tool_calls: &str, reasoning: &str) -> Self {
-        let options = helixflow_model::LaunchOptions {
-            tool_call_parser: Some(tool_calls.to_owned()),
-            reasoning_parser: Some(reasoning.to_owned()),
-            ..Default::default()
-        };
+        let parsers =
+            helixflow_text::ParserOverrides { tool_calls: Some(tool_calls), reasoning: Some(reasoning) };
         let source = "<think></think><tool_call><arg_key>";
-        Self { template: ChatTemplate::with_parsers(source, &self.tokenizer, &options).unwrap(), ..self }
+        Self { template: ChatTemplate::with_parsers(source, &self.tokenizer, parsers).unwrap(), ..self }
     }
 
     pub(crate) fn options(&self, tools: impl IntoIterator<Item = (String, Value)>) -> AnswerOptions {

@@ -1,7 +1,7 @@
 //! Tests of validation: an invalid vocabulary gives an error that names the problem, never a panic.
 
 use crate::support::{byte_level, decode, encode, sentence_piece};
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{EncodeOptions, TokenType, Tokenizer, Vocabulary, VocabularyError};
 use proptest::prelude::*;
 

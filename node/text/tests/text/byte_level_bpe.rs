@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::{Arc, LazyLock};
 
 use crate::support::{byte_level, decode, encode, ids, sentence_piece, smollm, tokenizer};
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{EncodeError, EncodeOptions, MAX_TEXT_BYTES, TokenType, Tokenizer};
 use proptest::prelude::*;
 

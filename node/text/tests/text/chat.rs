@@ -1,6 +1,6 @@
 //! Tests of chat templates: the features of published templates, the limits for templates, and the safety of messages.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{
     ChatError, ChatTemplate, EncodeOptions, MAX_MESSAGES, MAX_TEMPLATE_BYTES, MAX_TEXT_BYTES, Message,
     RenderTime, TokenType, Tokenizer,

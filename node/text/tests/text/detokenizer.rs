@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::support::{byte_level, decode, encode, ids, smollm};
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{Detokenizer, EncodeOptions, TextDelta, Tokenizer};
 use proptest::prelude::*;
 

@@ -1,6 +1,6 @@
 //! Tests of the pre-tokenizers and end tokens that GGUF files of the popular model families name.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{EncodeOptions, TokenType, Vocabulary};
 
 use crate::support::{byte_alphabet, byte_level, decode, encode, ids, sentence_piece, tokenizer};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{ChatTemplate, EncodeError, EncodeOptions, Message, RenderTime, Tokenizer};
 use proptest::prelude::*;
 use serde_json::{Value, json};

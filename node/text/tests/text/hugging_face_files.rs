@@ -1,6 +1,6 @@
 //! Tests of the files of a Hugging Face folder: special tokens, end tokens, chat templates, and damaged files.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{ChatTemplate, EncodeOptions, Message, RenderTime, Tokenizer, chat_template};
 use serde_json::{Value, json};
 

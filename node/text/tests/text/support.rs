@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{
     ChatPrompt, EncodeError, EncodeOptions, TokenType, Tokenizer, UnknownToken, Vocabulary,
 };

@@ -1,6 +1,6 @@
 //! Tests of tool calling in chat templates: tools, calls and results in the formats of Qwen, Llama and Mistral.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{ChatError, ChatTemplate, Conversation, RenderTime};
 use proptest::prelude::*;
 use serde_json::{Value, json};

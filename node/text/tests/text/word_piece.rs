@@ -1,7 +1,7 @@
 //! Tests of WordPiece through the public interface. The expected tokens are those of llama.cpp for vocabularies with
 //! the same words.
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 use helixflow_text::{EncodeOptions, TokenType, Tokenizer, Vocabulary};
 use proptest::prelude::*;
 

@@ -21,7 +21,7 @@ mod weight_rate;
 
 pub use encoder::{Encoder, EncoderParameters};
 pub(crate) use encoder::{Pooling, STEP_TEXTS};
-use helixflow_model::LayerRange;
+use helixflow_base::LayerRange;
 
 use self::barrier::TeamFailed;
 use self::cache::Cache;

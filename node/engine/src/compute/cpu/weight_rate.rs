@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::Bytes;
+use helixflow_base::Bytes;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::gguf::TensorType;

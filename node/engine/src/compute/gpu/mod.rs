@@ -13,8 +13,8 @@ mod memory;
 use std::collections::VecDeque;
 
 use bytemuck::{cast_slice, pod_collect_to_vec};
+use helixflow_base::{Bytes, LayerRange, TokenId};
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError};
-use helixflow_model::{Bytes, LayerRange, TokenId};
 
 use self::batch::{StepSize, StepTables};
 use self::memory::DeviceModel;

@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use helixflow_model::{ModelTask, TokenId};
+use helixflow_base::{ModelTask, TokenId};
 use parking_lot::RwLock;
 
 use super::weights::{EncoderLayer, EncoderWeights, Linear, Norm};

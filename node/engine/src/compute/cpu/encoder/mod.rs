@@ -15,7 +15,7 @@ mod parameters;
 mod pooling;
 mod weights;
 
-use helixflow_model::TokenId;
+use helixflow_base::TokenId;
 
 use self::layers::EncoderLayers;
 pub use self::parameters::EncoderParameters;

@@ -1,6 +1,6 @@
 //! The parameters of an encoder, and how they are read from GGUF metadata.
 
-use helixflow_model::ModelTask;
+use helixflow_base::ModelTask;
 
 use super::pooling::Pooling;
 use crate::compute::hyperparameters::{

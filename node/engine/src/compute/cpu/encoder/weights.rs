@@ -1,6 +1,6 @@
 //! The weights of an encoder: validated and packed into one memory region.
 
-use helixflow_model::ModelTask;
+use helixflow_base::ModelTask;
 
 use super::EncoderParameters;
 use crate::compute::LoadError;

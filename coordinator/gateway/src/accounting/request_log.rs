@@ -1,0 +1,116 @@
+//! The log of this gateway's decisions for recent requests, for `helixflow explain`. It holds no prompt or answer text.
+
+use std::collections::VecDeque;
+use std::fmt::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_model::{Fence, NodeId, RequestId, TenantId};
+use helixflow_policy::routing::{Candidate, Compared, Pick};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::v1::{ExplainResponse, RequestStep};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The number of requests that are remembered: some megabytes.
+const MAX_REQUESTS: usize = 4096;
+/// The most steps of one request that are kept.
+const MAX_STEPS: usize = 64;
+
+/// The latest requests, the newest last.
+#[derive(Default)]
+pub(crate) struct RequestLog(Mutex<VecDeque<Arc<RequestRecord>>>);
+
+/// What was decided for one request.
+pub(crate) struct RequestRecord {
+    id: RequestId,
+    tenant: TenantId,
+    model: String,
+    began: Instant,
+    steps: Mutex<Vec<(Duration, Step)>>,
+}
+
+/// A decision, or what led to the next one.
+pub(crate) enum Step {
+    /// A replica was picked among some that were compared.
+    Picked { fence: Fence, node: NodeId, version: String, compared: Box<Compared> },
+    /// Anything else.
+    Told(String),
+}
+
+impl Step {
+    pub(crate) fn picked(pick: &Pick<'_>) -> Self {
+        let Candidate { fence, node, .. } = pick.candidate;
+        Self::Picked {
+            fence: *fence,
+            node: *node,
+            version: pick.version.to_owned(),
+            compared: Box::new(pick.compared),
+        }
+    }
+}
+
+impl RequestLog {
+    /// Begins the record of a request.
+    pub(crate) fn begin(&self, context: &CallContext, model: &str) -> Arc<RequestRecord> {
+        let record = Arc::new(RequestRecord {
+            id: context.request_id.clone(),
+            tenant: context.tenant.clone(),
+            model: model.to_owned(),
+            began: Instant::now(),
+            steps: Mutex::default(),
+        });
+        if !context.priority.is_normal() {
+            record.add(Step::Told(format!("the priority is {}", <&str>::from(context.priority))));
+        }
+        let mut requests = self.0.lock();
+        if requests.len() == MAX_REQUESTS {
+            requests.pop_front();
+        }
+        requests.push_back(Arc::clone(&record));
+        record
+    }
+
+    /// Returns the steps of the latest request with this id that the caller may see.
+    pub(crate) fn explain(&self, id: &str, caller: &CallContext) -> Option<ExplainResponse> {
+        let is_visible =
+            |request: &RequestRecord| caller.sees_all_tenants() || request.tenant == caller.tenant;
+        let requests = self.0.lock();
+        let found = requests.iter().rev().find(|request| request.id.as_str() == id && is_visible(request));
+        found.map(|request| request.explain())
+    }
+}
+
+impl RequestRecord {
+    pub(crate) fn add(&self, step: Step) {
+        let mut steps = self.steps.lock();
+        if steps.len() == MAX_STEPS {
+            // The first half says how it began, the rest what happened last.
+            steps.remove(MAX_STEPS / 2);
+        }
+        steps.push((self.began.elapsed(), step));
+    }
+
+    fn explain(&self) -> ExplainResponse {
+        let step = |(after, step): &(Duration, Step)| {
+            let after_micros = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
+            RequestStep { after_micros, text: text(step) }
+        };
+        ExplainResponse { model: self.model.clone(), steps: self.steps.lock().iter().map(step).collect() }
+    }
+}
+
+fn text(step: &Step) -> String {
+    let (fence, node, version, compared) = match step {
+        Step::Told(text) => return text.clone(),
+        Step::Picked { fence, node, version, compared } => (fence, node, version, compared),
+    };
+    let mut text = format!("{} on {node} is picked, version {version}", fence.replica);
+    for (index, one) in compared.iter().enumerate() {
+        let separator = if index == 0 { "; expected times:" } else { "," };
+        // Writing to a String cannot fail.
+        let _ = write!(text, "{separator} {} {:.0?}", one.replica, one.expected);
+        text.push_str(if one.is_near { "" } else { " in another region" });
+    }
+    text
+}

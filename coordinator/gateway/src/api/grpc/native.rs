@@ -1,0 +1,166 @@
+//! The native gRPC inference service of `helixflow.v1`: Generate, Chat, Resume, Tokenize, Explain, Embed and Rerank.
+
+use helixflow_proto::context::{BodyNamesSpan, CallContext, IDEMPOTENCY_KEY, RESUMES};
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::generate_request::Prompt;
+use helixflow_proto::v1::inference_service_server::InferenceService;
+use helixflow_proto::v1::resume_request::Request as Begun;
+use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
+use helixflow_proto::v1::{
+    ChatInput, ChatRequest, EmbedRequest, EmbedResponse, ExplainRequest, ExplainResponse, GenerateRequest,
+    RerankRequest, RerankResponse, ResumeRequest, ShardTokenizeRequest, TokenizeRequest, TokenizeResponse,
+};
+use helixflow_records::entry::digest;
+use tonic::{Extensions, Request, Response, Status};
+
+use crate::dispatch::model_name::ModelName;
+use crate::inference::{ClientPrompt, Inference, NativeClient};
+use crate::request::chat::{self, EnforcedSchema, NO_TOKEN_LIMIT};
+use crate::request::error::RequestError;
+use crate::request::ignored_fields::IgnoredFields;
+use crate::streams::relay::{NativeStream, Relay};
+
+impl NativeClient {
+    fn of<T>(request: &Request<T>) -> Self {
+        let resumes = request.metadata().get(RESUMES);
+        Self { resumes: resumes.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true")) }
+    }
+}
+
+impl TryFrom<GenerateRequest> for ClientPrompt {
+    type Error = RequestError;
+
+    fn try_from(request: GenerateRequest) -> Result<Self, RequestError> {
+        let GenerateRequest { model, version, adapter, prompt, sampling, seed } = request;
+        check_adapter(&adapter)?;
+        let prompt = match prompt {
+            Some(Prompt::Text(text)) if !text.is_empty() => ShardPrompt::Text(text),
+            Some(Prompt::Tokens(tokens)) if !tokens.ids.is_empty() => ShardPrompt::Tokens(tokens),
+            _ => {
+                return Err(RequestError::invalid(
+                    "prompt",
+                    "the prompt is empty: give some text or token ids to continue",
+                ));
+            }
+        };
+        Ok(Self { sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
+    }
+}
+
+impl TryFrom<ChatRequest> for ClientPrompt {
+    type Error = RequestError;
+
+    fn try_from(request: ChatRequest) -> Result<Self, RequestError> {
+        let ChatRequest { model, version, adapter, messages, mut sampling, seed, input } = request;
+        check_adapter(&adapter)?;
+        let (input, schema) = match input {
+            Some(_) if !messages.is_empty() => {
+                return Err(RequestError::invalid(
+                    "messages",
+                    "messages and input are both set: use only input",
+                ));
+            }
+            Some(mut input) => {
+                sampling.get_or_insert_default().max_tokens.get_or_insert(NO_TOKEN_LIMIT);
+                let schema = chat::prepare(&mut input, &IgnoredFields::default())?;
+                (input, schema)
+            }
+            None => {
+                chat::check_messages(messages.len())?;
+                let messages = messages.into_iter().map(Into::into).collect();
+                (ChatInput { messages, ..ChatInput::default() }, EnforcedSchema::default())
+            }
+        };
+        let model = ModelName { name: model, version };
+        Ok(Self { sampling, seed, schema, ..Self::new(model, ShardPrompt::ChatInput(input)) })
+    }
+}
+
+#[tonic::async_trait]
+impl InferenceService for Inference {
+    type GenerateStream = NativeStream;
+    type ChatStream = NativeStream;
+    type ResumeStream = NativeStream;
+
+    async fn generate(&self, request: Request<GenerateRequest>) -> Result<Response<NativeStream>, Status> {
+        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
+        let idempotency = idempotency(&request, &context);
+        let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
+        Ok(answer(self.run(prompt, &context).await?))
+    }
+
+    async fn chat(&self, request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
+        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
+        let idempotency = idempotency(&request, &context);
+        let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
+        Ok(answer(self.run(prompt, &context).await?))
+    }
+
+    async fn resume(&self, request: Request<ResumeRequest>) -> Result<Response<NativeStream>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let ResumeRequest { request, start, choices } = request.into_inner();
+        let missing =
+            |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
+        let prompt: ClientPrompt = match request.ok_or_else(|| missing("request"))? {
+            Begun::Generate(request) => request.try_into()?,
+            Begun::Chat(request) => request.try_into()?,
+        };
+        let start = start.filter(|start| !start.stream_id.is_empty()).ok_or_else(|| missing("start"))?;
+        Ok(answer(self.run_resumed(prompt, start, choices, &context).await?))
+    }
+
+    async fn tokenize(
+        &self,
+        mut request: Request<TokenizeRequest>,
+    ) -> Result<Response<TokenizeResponse>, Status> {
+        let TokenizeRequest { model, version, text, parse_special } = std::mem::take(request.get_mut());
+        let context = CallContext::of(&request)?;
+        let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
+        Ok(Response::new(self.run_tokenize(&ModelName { name: model, version }, request, context).await?))
+    }
+
+    async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
+        let (context, id) = (CallContext::of(&request)?, &request.get_ref().request_id);
+        let unknown = || {
+            let message = "this coordinator has no record of the request: ask the coordinator that served it";
+            RequestError::new(Reason::UnknownRequest, message)
+        };
+        Ok(Response::new(self.decisions(id, context).ok_or_else(unknown)?))
+    }
+
+    async fn embed(&self, request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let idempotency = idempotency(&request, &context);
+        Ok(self.run_embedding(request.into_inner(), &context, idempotency).await?)
+    }
+
+    async fn rerank(&self, request: Request<RerankRequest>) -> Result<Response<RerankResponse>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let idempotency = idempotency(&request, &context);
+        Ok(self.run_rerank(request.into_inner(), &context, idempotency).await?)
+    }
+}
+
+/// Hashes the idempotency key of a call together with its caller, so that the keys of others do not matter.
+fn idempotency<T>(request: &Request<T>, context: &CallContext) -> Option<u128> {
+    let key = request.metadata().get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
+    let (user, api_key) = (context.user.as_deref(), context.key.as_ref().map(|key| key.as_str()));
+    let [tenant, user, api_key] =
+        [Some(context.tenant.as_str()), user, api_key].map(|name| name.unwrap_or_default().as_bytes());
+    Some(digest(&[tenant, user, api_key, key.as_bytes()]))
+}
+
+fn answer(relay: Relay) -> Response<NativeStream> {
+    let quota_headers = relay.quota_headers();
+    let mut extensions = Extensions::new();
+    extensions.insert(BodyNamesSpan);
+    Response::from_parts(quota_headers, relay.for_native_client(), extensions)
+}
+
+fn check_adapter(adapter: &str) -> Result<(), RequestError> {
+    if adapter.is_empty() {
+        return Ok(());
+    }
+    let message = format!("unsupported adapter {adapter:?}: leave the field empty");
+    Err(RequestError { reason: Reason::UnknownAdapter, ..RequestError::invalid("adapter", message) })
+}

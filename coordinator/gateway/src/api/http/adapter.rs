@@ -1,0 +1,58 @@
+//! Runs a chat for any of the chat APIs. An API only translates its request into a [`Chat`], and the deltas into its response.
+
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{ChatInput, Sampling};
+use serde::Serialize;
+
+use super::deltas::{self, ChatAnswer, ChatEvent};
+use super::events::{self, Convert};
+use crate::inference::{ClientPrompt, Inference};
+use crate::request::chat;
+use crate::request::error::RequestError;
+use crate::request::ignored_fields::IgnoredFields;
+
+/// A request for the next message of a conversation.
+pub(super) struct Chat {
+    pub(super) model: String,
+    pub(super) input: ChatInput,
+    pub(super) sampling: Sampling,
+    pub(super) seed: Option<u64>,
+    pub(super) is_stream: bool,
+}
+
+/// Writes the responses of one API: as events for a stream, or as one object.
+pub(super) trait Adapter: Convert<ChatEvent> {
+    fn whole(self, answer: ChatAnswer) -> impl Serialize;
+}
+
+impl Chat {
+    pub(super) async fn serve(
+        self,
+        inference: &Inference,
+        context: &CallContext,
+        ignored: &IgnoredFields,
+        adapter: impl Adapter,
+    ) -> Result<Response, RequestError> {
+        let Self { model, mut input, sampling, seed, is_stream } = self;
+        let schema = chat::prepare(&mut input, ignored)?;
+        let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
+        let prompt = ClientPrompt { seed, schema, ..prompt };
+        let may_wake = is_stream && inference.may_wake(&prompt.model, context);
+        let (inference, context) = (inference.clone(), context.clone());
+        let request = async move {
+            let relay = inference.run(prompt, &context).await?;
+            Ok((relay.quota_headers().into_headers(), deltas::events(relay.messages(is_stream))))
+        };
+        let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;
+        let response = if is_stream {
+            events::respond(deltas, adapter)
+        } else {
+            let answer = ChatAnswer::read(deltas).await?;
+            Json(adapter.whole(answer)).into_response()
+        };
+        Ok((quota_headers, response).into_response())
+    }
+}

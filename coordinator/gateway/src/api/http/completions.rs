@@ -1,0 +1,201 @@
+//! OpenAI-compatible `POST /v1/completions`: text completion for one or more prompts.
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use futures::future::try_join_all;
+use futures::stream::{self, BoxStream, select_all};
+use futures::{StreamExt, TryStreamExt};
+use helixflow_model::ModelSpec;
+use helixflow_proto::context::CallContext;
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{GenerateResponse, TokenIds};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::chat::{ResponseFormat, StreamOptions};
+use super::completions_reply::{Completion, CompletionEvents};
+use super::echo::{Echo, EchoOptions};
+use super::error::ApiError;
+use super::parameters::{self, SamplingOptions};
+use super::{HttpApi, context, events, tokenize, unsupported};
+use crate::inference::ClientPrompt;
+use crate::request::chat::{EnforcedSchema, answer_schema};
+use crate::request::error::RequestError;
+use crate::request::ignored_fields::IgnoredFields;
+use crate::streams::relay::Relay;
+
+/// The longest answer unless the request says otherwise, as the interface defines it.
+const DEFAULT_MAX_TOKENS: u32 = 16;
+/// The most prompts of one request. Each counts as a request of its own.
+const MAX_PROMPTS: usize = 128;
+
+/// A request to continue a text.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct CompletionRequest {
+    /// The id or an alias of a served model.
+    model: String,
+    prompt: Prompts,
+    /// Sends the answer in pieces, as server-sent events.
+    #[serde(default)]
+    stream: Option<bool>,
+    #[serde(default)]
+    stream_options: Option<StreamOptions>,
+    /// Tells the log-probability of each token and of this many alternatives.
+    #[serde(default)]
+    logprobs: Option<u32>,
+    /// Begins each answer with its prompt, and `logprobs` with those of the prompt. Allows a `max_tokens` of 0.
+    #[serde(default)]
+    echo: Option<bool>,
+    #[serde(default)]
+    response_format: Option<ResponseFormat>,
+}
+
+/// One prompt or several, as text or as token ids.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected a string, a list of token ids, or a list of either")]
+pub(super) enum Prompts {
+    Text(String),
+    Texts(Vec<String>),
+    Tokens(Vec<u32>),
+    Lists(Vec<Vec<u32>>),
+}
+
+impl Prompts {
+    fn into_list(self) -> Result<Vec<Prompt>, RequestError> {
+        let tokens = |ids| Prompt::Tokens(TokenIds { ids });
+        let prompts: Vec<_> = match self {
+            Self::Text(text) => vec![Prompt::Text(text)],
+            Self::Texts(texts) => texts.into_iter().map(Prompt::Text).collect(),
+            Self::Tokens(ids) => vec![tokens(ids)],
+            Self::Lists(lists) => lists.into_iter().map(tokens).collect(),
+        };
+        let is_empty = |prompt: &Prompt| match prompt {
+            Prompt::Tokens(tokens) => tokens.ids.is_empty(),
+            Prompt::Text(text) => text.is_empty(),
+            _ => false,
+        };
+        if prompts.is_empty() || prompts.iter().any(is_empty) {
+            return Err(RequestError::invalid(
+                "prompt",
+                "a prompt is empty: give some text or token ids to continue",
+            ));
+        }
+        if prompts.len() > MAX_PROMPTS {
+            let text = format!("there are {} prompts: send at most {MAX_PROMPTS} at a time", prompts.len());
+            return Err(RequestError::invalid("prompt", text));
+        }
+        Ok(prompts)
+    }
+}
+
+impl CompletionRequest {
+    /// Returns a request for each prompt, and the options of `echo` if it is set.
+    fn into_prompts(
+        self,
+        options: SamplingOptions,
+        ignored: &IgnoredFields,
+    ) -> Result<(Vec<ClientPrompt>, Option<EchoOptions>), RequestError> {
+        // Each prompt gets a copy of the name.
+        if self.model.len() > ModelSpec::MAX_ALIAS_BYTES {
+            return Err(RequestError::invalid(
+                "model",
+                "the model's name is too long: GET /v1/models lists the models",
+            ));
+        }
+        let schema = self.response_format.and_then(ResponseFormat::into_schema);
+        let json = schema
+            .map(|schema| answer_schema(&schema, ignored))
+            .transpose()?
+            .map(|schema| schema.to_string());
+        let schema = EnforcedSchema { json: json.unwrap_or_default(), is_for_calls: false };
+        let seed = options.seed();
+        let mut sampling = options.into_sampling(DEFAULT_MAX_TOKENS);
+        sampling.logprobs = self.logprobs;
+        let echo = self.echo.unwrap_or_default().then(|| EchoOptions {
+            choices: sampling.n.unwrap_or(1),
+            alternatives: self.logprobs.unwrap_or(0),
+            is_prompt_only: sampling.max_tokens == Some(0),
+        });
+        if echo.is_some() {
+            sampling.prompt_logprobs = self.logprobs;
+            sampling.max_tokens = sampling.max_tokens.max(Some(1));
+        }
+        let prompts = self.prompt.into_list()?;
+        let request = |prompt| ClientPrompt {
+            seed,
+            schema: schema.clone(),
+            ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())
+        };
+        Ok((prompts.into_iter().map(request).collect(), echo))
+    }
+}
+
+/// Joins the streams of several prompts. The choices of the second follow those of the first.
+fn join(
+    relays: Vec<Relay>,
+    choices: u32,
+    is_stream: bool,
+) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
+    let numbered = (0..).zip(relays).map(|(index, relay): (u32, Relay)| {
+        let first = index.saturating_mul(choices);
+        relay.messages(is_stream).map_ok(move |mut message| {
+            match &mut message.event {
+                Some(Event::Chunk(chunk)) => chunk.choice += first,
+                Some(Event::ChoiceEnd(end)) => end.choice += first,
+                Some(Event::Start(_) | Event::End(_)) | None => {}
+            }
+            message
+        })
+    });
+    select_all(numbered).boxed()
+}
+
+async fn prompt_text(
+    api: &HttpApi,
+    request: &ClientPrompt,
+    context: &CallContext,
+) -> Result<String, RequestError> {
+    match &request.prompt {
+        Prompt::Tokens(tokens) => {
+            tokenize::text_of(api, request.model.name.clone(), tokens.clone(), context).await
+        }
+        Prompt::Text(text) => Ok(text.clone()),
+        _ => Ok(String::new()),
+    }
+}
+
+pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
+    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let body = api.bodies.read(request).await?;
+    let (request, options) =
+        parameters::read::<CompletionRequest>(body, unsupported::FOR_COMPLETIONS, &ignored)?;
+    let (is_stream, stream_options) =
+        (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
+    let choices = options.choices();
+    let (prompts, echo) = request.into_prompts(options, &ignored)?;
+    let may_wake =
+        is_stream && prompts.first().is_some_and(|prompt| api.inference.may_wake(&prompt.model, &context));
+    let request = async move {
+        let echoed =
+            prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &context));
+        let echoed = try_join_all(echoed).await?;
+        let relays =
+            try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
+        let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
+        let mut messages = join(relays, choices, is_stream);
+        if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {
+            let add = move |message| echo.add(message?).map(|messages| stream::iter(messages).map(Ok));
+            messages = messages.map(add).try_flatten().boxed();
+        }
+        Ok((quota_headers, messages))
+    };
+    let (quota_headers, messages) = events::start(may_wake, Box::pin(request)).await?;
+    let reply = if is_stream {
+        events::respond(messages, CompletionEvents::new(stream_options.include_usage))
+    } else {
+        Json(Completion::read(messages).await?).into_response()
+    };
+    Ok((quota_headers, reply).into_response())
+}

@@ -1,0 +1,188 @@
+//! The stream of events behind all chat APIs, and their sum.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt};
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{
+    ChatDelta, ChoiceEnd, FinishReason, GenerateResponse, StreamStart, TokenChunk, TokenLogprobs,
+    ToolCallStart, Usage,
+};
+
+use crate::request::error::RequestError;
+
+pub(super) type EventStream = BoxStream<'static, Result<ChatEvent, RequestError>>;
+
+/// One step of a chat's answer.
+#[derive(Debug)]
+pub(super) enum ChatEvent {
+    Start(Box<StreamStart>),
+    /// Tokens that add nothing yet have no `kind`, and an event only for their log-probabilities.
+    Delta {
+        choice: u32,
+        kind: Option<Kind>,
+        logprobs: Vec<TokenLogprobs>,
+    },
+    Finish {
+        choice: u32,
+        finish: Finish,
+    },
+    End(ChatUsage),
+}
+
+/// Why a choice has ended.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Finish {
+    pub(super) reason: FinishReason,
+    /// The stop string that ended it.
+    pub(super) stop: Option<String>,
+    /// Whether the client is to run its calls.
+    pub(super) has_calls: bool,
+    /// The number of tokens before an inexact continuation.
+    pub(super) other_numerics_from: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ChatUsage {
+    pub(super) tokens: Usage,
+    /// The generated tokens up to the end of the reasoning.
+    pub(super) reasoning_tokens: u32,
+}
+
+/// What a choice has had so far.
+#[derive(Debug, Default)]
+struct Tally {
+    calls: u32,
+    is_last_call_malformed: bool,
+    /// The tokens since the last delta.
+    silent_tokens: u32,
+}
+
+#[derive(Default)]
+struct EventReader {
+    tallies: BTreeMap<u32, Tally>,
+    reasoning_tokens: u32,
+}
+
+/// Converts the messages of a generation into events.
+pub(super) fn events(
+    messages: impl Stream<Item = Result<GenerateResponse, RequestError>> + Send + 'static,
+) -> EventStream {
+    let mut reader = EventReader::default();
+    messages.map_ok(move |message| stream::iter(reader.push(message)).map(Ok)).try_flatten().boxed()
+}
+
+impl EventReader {
+    fn push(&mut self, message: GenerateResponse) -> Vec<ChatEvent> {
+        match message.event {
+            Some(Event::Start(start)) => vec![ChatEvent::Start(Box::new(start))],
+            Some(Event::Chunk(TokenChunk { choice, token_ids, logprobs, deltas, .. })) => {
+                self.tallies.entry(choice).or_default().silent_tokens += token_ids.len() as u32;
+                self.deltas(choice, deltas, logprobs)
+            }
+            Some(Event::ChoiceEnd(end)) => self.finish(end),
+            Some(Event::End(end)) => {
+                let (tokens, reasoning_tokens) = (end.usage.unwrap_or_default(), self.reasoning_tokens);
+                vec![ChatEvent::End(ChatUsage { tokens, reasoning_tokens })]
+            }
+            None => Vec::new(),
+        }
+    }
+
+    fn deltas(
+        &mut self,
+        choice: u32,
+        deltas: Vec<ChatDelta>,
+        mut logprobs: Vec<TokenLogprobs>,
+    ) -> Vec<ChatEvent> {
+        let (tally, mut events) = (self.tallies.entry(choice).or_default(), Vec::new());
+        for kind in deltas.into_iter().filter_map(|delta| delta.kind) {
+            let tokens = std::mem::take(&mut tally.silent_tokens);
+            match kind {
+                Kind::Reasoning(_) => self.reasoning_tokens += tokens,
+                Kind::Call(_) => (tally.calls, tally.is_last_call_malformed) = (tally.calls + 1, false),
+                Kind::MalformedCall(_) => {
+                    (tally.calls, tally.is_last_call_malformed) = (tally.calls.saturating_sub(1), true);
+                }
+                Kind::Text(_) | Kind::Arguments(_) => {}
+            }
+            events.push(ChatEvent::Delta {
+                choice,
+                kind: Some(kind),
+                logprobs: std::mem::take(&mut logprobs),
+            });
+        }
+        events.extend((!logprobs.is_empty()).then_some(ChatEvent::Delta { choice, kind: None, logprobs }));
+        events
+    }
+
+    fn finish(&mut self, end: ChoiceEnd) -> Vec<ChatEvent> {
+        let (choice, reason) = (end.choice, end.reason());
+        let mut events = self.deltas(choice, end.deltas, Vec::new());
+        let tally = self.tallies.remove(&choice).unwrap_or_default();
+        // The client must learn that the limit has cut a call off.
+        let has_calls = tally.calls > 0 && !(tally.is_last_call_malformed && reason == FinishReason::Length);
+        let stop = Some(end.stop).filter(|stop| !stop.is_empty());
+        let finish = Finish { reason, stop, has_calls, other_numerics_from: end.other_numerics_from };
+        events.push(ChatEvent::Finish { choice, finish });
+        events
+    }
+}
+
+/// The sum of all events.
+#[derive(Debug, Default)]
+pub(super) struct ChatAnswer {
+    pub(super) start: StreamStart,
+    pub(super) choices: BTreeMap<u32, ChatAnswerChoice>,
+    pub(super) usage: ChatUsage,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ChatAnswerChoice {
+    pub(super) reasoning: String,
+    pub(super) text: String,
+    pub(super) logprobs: Vec<TokenLogprobs>,
+    /// The valid calls, each with its arguments.
+    pub(super) calls: Vec<(ToolCallStart, String)>,
+    pub(super) finish: Finish,
+}
+
+impl ChatAnswer {
+    /// Waits for the end of a stream.
+    pub(super) async fn read(mut events: EventStream) -> Result<Self, RequestError> {
+        let mut answer = Self::default();
+        while let Some(event) = events.try_next().await? {
+            answer.add(event);
+        }
+        Ok(answer)
+    }
+
+    fn add(&mut self, event: ChatEvent) {
+        match event {
+            ChatEvent::Start(start) => self.start = *start,
+            ChatEvent::Delta { choice, kind, logprobs } => {
+                let choice = self.choices.entry(choice).or_default();
+                choice.logprobs.extend(logprobs);
+                kind.into_iter().for_each(|kind| choice.add(kind));
+            }
+            ChatEvent::Finish { choice, finish } => self.choices.entry(choice).or_default().finish = finish,
+            ChatEvent::End(usage) => self.usage = usage,
+        }
+    }
+}
+
+impl ChatAnswerChoice {
+    fn add(&mut self, kind: Kind) {
+        match kind {
+            Kind::Text(text) => self.text.push_str(&text),
+            Kind::Reasoning(text) => self.reasoning.push_str(&text),
+            Kind::Call(call) => self.calls.push((call, String::new())),
+            Kind::Arguments(json) => {
+                self.calls.last_mut().into_iter().for_each(|(_, all)| all.push_str(&json));
+            }
+            Kind::MalformedCall(_) => drop(self.calls.pop()),
+        }
+    }
+}

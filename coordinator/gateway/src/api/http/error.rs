@@ -1,0 +1,176 @@
+//! Error responses of the HTTP API, in one format that both OpenAI and Anthropic clients can read.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::http::header::RETRY_AFTER;
+use axum::http::{HeaderName, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use helixflow_proto::error::Reason;
+use schemars::JsonSchema;
+use serde::Serialize;
+use tonic::Code;
+
+use crate::request::error::RequestError;
+
+/// OpenAI's own libraries prefer it to `Retry-After`, which has only whole seconds.
+const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
+
+/// Tells OpenAI's and Anthropic's libraries not to send the request again.
+const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+
+/// OpenAI's error code for a prompt that exceeds the context.
+const CONTEXT_OVERFLOW: &str = "context_length_exceeded";
+
+/// OpenAI's error code for a failed response whose request must not be repeated.
+const INVALID_PROMPT: &str = "invalid_prompt";
+
+/// An error as clients read it.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ErrorBody {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    error: ErrorObject,
+}
+
+#[derive(Debug, PartialEq, Serialize, JsonSchema)]
+struct ErrorObject {
+    /// What is wrong, and what to do next.
+    message: String,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The parameter that is wrong.
+    param: Option<String>,
+    /// The reason, the same as by gRPC.
+    code: &'static str,
+}
+
+/// A refused or failed request.
+#[derive(Debug)]
+pub(super) struct ApiError {
+    code: StatusCode,
+    error: RequestError,
+    /// The `code` of the body.
+    name: &'static str,
+}
+
+impl ApiError {
+    /// Answers with another code than that of the reason.
+    pub(super) fn with_code(code: StatusCode, error: RequestError) -> Self {
+        Self { code, name: error.reason.as_str(), error }
+    }
+
+    /// Gives OpenAI's codes to the errors that a repetition cannot cure, since Codex reads only the code. The other APIs keep their own.
+    pub(super) fn for_responses(mut self) -> Self {
+        if self.error.reason == Reason::PromptTooLong {
+            self.name = CONTEXT_OVERFLOW;
+        }
+        if self.error.is_stall && self.error.reason == Reason::InvalidParameter {
+            self.name = INVALID_PROMPT;
+        }
+        self
+    }
+
+    /// Gives it a code that OpenAI's clients know.
+    pub(super) const fn named(mut self, name: &'static str) -> Self {
+        self.name = name;
+        self
+    }
+
+    pub(super) const fn name(&self) -> &'static str {
+        self.name
+    }
+
+    pub(super) fn body(&self) -> ErrorBody {
+        let RequestError { reason, message, .. } = &self.error;
+        let message = match reason {
+            // Agents look for the words of Anthropic or the code of OpenAI, and then compact their history.
+            Reason::PromptTooLong => format!("prompt is too long: {message} ({CONTEXT_OVERFLOW})"),
+            _ => message.clone(),
+        };
+        let error = ErrorObject {
+            message,
+            kind: kind(self.code),
+            param: self.error.field.clone().filter(|field| !field.is_empty()),
+            code: self.name,
+        };
+        ErrorBody { kind: "error", error }
+    }
+}
+
+impl From<RequestError> for ApiError {
+    fn from(error: RequestError) -> Self {
+        Self::with_code(http_code(error.reason.code()), error)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let mut reply = (self.code, Json(self.body())).into_response();
+        let retry_after = self.error.retry_after();
+        if let Some(quota) = self.error.quota {
+            reply.headers_mut().extend(quota.headers.into_headers());
+        }
+        if self.error.reason == Reason::InsufficientQuota {
+            reply.headers_mut().insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+        }
+        if let Some(after) = retry_after {
+            let seconds = after.as_millis().div_ceil(Duration::from_secs(1).as_millis()) as u64;
+            reply.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+            reply.headers_mut().insert(RETRY_AFTER_MS, HeaderValue::from(after.as_millis() as u64));
+        }
+        reply
+    }
+}
+
+/// Returns the HTTP status for the gRPC code of a reason.
+const fn http_code(code: Code) -> StatusCode {
+    match code {
+        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound | Code::Unimplemented => StatusCode::NOT_FOUND,
+        Code::FailedPrecondition => StatusCode::CONFLICT,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        // Agents repeat a request after `overloaded_error`, also in the middle of a stream.
+        Code::Unavailable | Code::Aborted | Code::DataLoss => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+/// Names the kind of error, as both interfaces do.
+const fn kind(code: StatusCode) -> &'static str {
+    match code {
+        StatusCode::UNAUTHORIZED => "authentication_error",
+        StatusCode::FORBIDDEN => "permission_error",
+        StatusCode::NOT_FOUND => "not_found_error",
+        StatusCode::PAYLOAD_TOO_LARGE => "request_too_large",
+        StatusCode::TOO_MANY_REQUESTS => "rate_limit_error",
+        StatusCode::SERVICE_UNAVAILABLE => "overloaded_error",
+        code if code.as_u16() < 500 => "invalid_request_error",
+        _ => "api_error",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_its_reason_its_parameter_and_when_to_try_again() {
+        let bad = ApiError::from(RequestError::invalid("temperature", "temperature must be a number"));
+        assert_eq!(bad.code, StatusCode::BAD_REQUEST);
+        let expected = ErrorObject {
+            message: "temperature must be a number".to_owned(),
+            kind: "invalid_request_error",
+            param: Some("temperature".to_owned()),
+            code: "INVALID_PARAMETER",
+        };
+        assert_eq!(bad.body().error, expected);
+        let busy = ApiError::from(RequestError::new(Reason::QueueFull, "try again")).into_response();
+        assert_eq!(busy.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(busy.headers()[RETRY_AFTER], "1");
+        assert_eq!(busy.headers()[RETRY_AFTER_MS], "500");
+    }
+}

@@ -1,0 +1,197 @@
+//! The OpenAI- and Anthropic-compatible HTTP API. Its requests take the same path as gRPC requests.
+//!
+//! ```text
+//! completions                   continues a text
+//! chat, messages, responses     the three chat APIs
+//! adapter, deltas               run a chat for any of them, as one stream of text, reasoning and tool calls
+//! embeddings, rerank            vectors of texts, and documents by their relevance
+//! transcriptions                speech to text
+//! truncation                    what these two do with a text that is too long
+//! models                        what is served
+//! status                        the cluster, for operators
+//! page                          shows it to people, and lets them chat
+//! body, encoding, surrogates    read, decompress and parse a request within bounds
+//! parameters                    reads its fields, and defines the sampling parameters
+//! known_fields, ignored         find and report unknown fields
+//! unsupported                   the parameters that are rejected
+//! turns, content, tools         the messages and tools of a chat
+//! template_options              the fields that switch reasoning or continue a message
+//! tokenize                      texts and chats to tokens, and back
+//! openapi                       describes all of it
+//! stored_responses              the responses that `previous_response_id` refers to
+//! cors                          the web pages that may call it
+//! unread_body                   reads the rest of a request that is refused early
+//! events                        server-sent events
+//! error                         errors, in a form that both kinds of client read
+//! ```
+
+mod adapter;
+mod body;
+mod chat;
+mod chat_reply;
+mod completions;
+mod completions_reply;
+mod content;
+pub(crate) mod cors;
+mod deltas;
+mod echo;
+mod embeddings;
+mod encoding;
+mod error;
+mod events;
+mod ignored;
+mod known_fields;
+mod messages;
+mod messages_reply;
+mod models;
+mod openapi;
+mod page;
+mod parameters;
+mod reply;
+mod rerank;
+mod responses;
+mod status;
+pub(crate) mod stored_responses;
+mod surrogates;
+mod template_options;
+mod tokenize;
+mod tools;
+mod transcriptions;
+mod truncation;
+mod turns;
+pub(crate) mod unread_body;
+mod unsupported;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderName, HeaderValue, Response as HttpResponse};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use tonic::Status;
+use tonic::service::Routes;
+
+use self::cors::CorsConfig;
+use self::stored_responses::ResponseFinder;
+use crate::inference::Inference;
+use crate::nodes::snapshot::CurrentSnapshot;
+use crate::request::error::RequestError;
+pub(crate) use body::Bodies;
+use error::ApiError;
+
+/// The header by which a client names its request, and learns its name.
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+
+/// What the handlers share.
+#[derive(Clone)]
+pub(crate) struct HttpApi {
+    inference: Inference,
+    current: Arc<CurrentSnapshot>,
+    bodies: Bodies,
+    responses: Arc<ResponseFinder>,
+    cluster: ClusterServiceClient<Routes>,
+}
+
+impl HttpApi {
+    pub(crate) fn new(
+        inference: Inference,
+        current: Arc<CurrentSnapshot>,
+        bodies: Bodies,
+        responses: Arc<ResponseFinder>,
+        cluster: ClusterServiceClient<Routes>,
+    ) -> Self {
+        Self { inference, current, bodies, responses, cluster }
+    }
+
+    pub(crate) fn router(self, cors: &CorsConfig) -> Router {
+        let forms = from_fn_with_state(cors.clone(), refuse_foreign_forms);
+        Router::new()
+            .route("/v1/chat/completions", post(chat::create))
+            .route("/v1/completions", post(completions::create))
+            .route("/v1/messages", post(messages::create))
+            .route("/v1/messages/count_tokens", post(messages::count_tokens))
+            .route("/tokenize", post(tokenize::encode))
+            .route("/detokenize", post(tokenize::decode))
+            .route("/v1/responses", post(responses::create))
+            .route("/v1/responses/{id}", get(responses::stored::retrieve).delete(responses::stored::delete))
+            .route("/v1/embeddings", post(embeddings::create))
+            .route("/v1/audio/transcriptions", post(transcriptions::create).layer(forms))
+            .route("/v1/rerank", post(rerank::create))
+            .route("/v2/rerank", post(rerank::create))
+            .route("/rerank", post(rerank::create))
+            .route("/v1/models", get(models::list))
+            .route("/openapi.json", get(async || Json(openapi::document())))
+            .route("/v1/models/{*id}", get(models::find))
+            .route("/v1/status", get(status::show))
+            .merge(page::router())
+            .fallback(async |request: Request| unknown_path(request.uri().path()))
+            .method_not_allowed_fallback(async |request: Request| {
+                not_served(&format!(
+                    "{} does not support the method {}",
+                    request.uri().path(),
+                    request.method()
+                ))
+            })
+            .layer(from_fn(ignored::report))
+            .layer(from_fn(name_answer))
+            .with_state(self)
+    }
+}
+
+fn unknown_path(path: &str) -> ApiError {
+    if !path.starts_with("/v1/v1/") {
+        return not_served(&format!("unknown path {path}"));
+    }
+    let text = format!("unknown path {path}: remove /v1 from the base URL, because this client adds it");
+    RequestError::new(Reason::NotServed, text).into()
+}
+
+fn not_served(what: &str) -> ApiError {
+    RequestError::new(Reason::NotServed, format!("{what}: docs/api.md lists the endpoints")).into()
+}
+
+/// Keeps web pages from posting a form to a server that needs no key on this machine.
+async fn refuse_foreign_forms(State(cors): State<CorsConfig>, request: Request, next: Next) -> Response {
+    if cors.is_foreign(&request) {
+        let text =
+            "pages of this origin may not call the API: ask an admin to add it to cors.allowed_origins";
+        return ApiError::from(RequestError::new(Reason::NotAllowed, text)).into_response();
+    }
+    next.run(request).await
+}
+
+/// Returns the context of a call.
+fn context(request: &Request) -> Result<CallContext, RequestError> {
+    let missing =
+        || RequestError::new(Reason::Internal, "the server lacks its context layer: please report this bug");
+    request.extensions().get().cloned().ok_or_else(missing)
+}
+
+/// Adds the id by which `helixflow explain` knows the request to its answer.
+async fn name_answer(request: Request, next: Next) -> Response {
+    let id =
+        context(&request).ok().and_then(|context| HeaderValue::from_str(context.request_id.as_str()).ok());
+    let mut reply = next.run(request).await;
+    if let Some(id) = id {
+        reply.headers_mut().insert(REQUEST_ID, id);
+    }
+    reply
+}
+
+/// Translates the refusal of a call by the layers that all ports share: they answer as gRPC does.
+pub(crate) fn translate_refusal<B>(reply: HttpResponse<B>) -> HttpResponse<Body>
+where
+    B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
+    B::Error: Into<axum::BoxError>,
+{
+    match Status::from_header_map(reply.headers()) {
+        Some(status) => ApiError::from(RequestError::from(status)).into_response(),
+        None => reply.map(Body::new),
+    }
+}

@@ -1,0 +1,291 @@
+//! Builds a response from deltas, and writes the events that describe each step.
+
+use axum::response::sse::Event;
+use helixflow_proto::v1::chat_delta::Kind;
+use helixflow_proto::v1::{StreamStart, TokenLogprobs, ToolCallStart};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::custom_input;
+use super::object::{
+    CallHead, OutputItem, OutputText, ReasoningText, ResponseError, ResponseObject, ResponseSettings,
+    ResponseStatus,
+};
+use super::tools::ToolSet;
+use crate::api::http::adapter::Adapter;
+use crate::api::http::chat_reply::TokenObject;
+use crate::api::http::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
+use crate::api::http::error::ApiError;
+use crate::api::http::events::{Convert, named};
+use crate::api::http::stored_responses::PendingResponse;
+use crate::request::error::RequestError;
+
+/// The item that is being generated.
+enum OpenItem {
+    Message(OutputText),
+    Reasoning(ReasoningText),
+    Call(OpenCall),
+}
+
+struct OpenCall {
+    head: CallHead,
+    is_custom: bool,
+    arguments: String,
+    /// The bytes of the arguments from which a custom tool's input has been sent.
+    read: usize,
+}
+
+impl OpenCall {
+    /// Returns the prefix of its events, and the field that they fill.
+    const fn names(&self) -> (&'static str, &'static str) {
+        if self.is_custom {
+            ("response.custom_tool_call_input", "input")
+        } else {
+            ("response.function_call_arguments", "arguments")
+        }
+    }
+
+    fn item(&self, status: ResponseStatus, text: String) -> OutputItem {
+        let mut head = self.head.clone();
+        head.status = status;
+        if self.is_custom {
+            OutputItem::CustomToolCall { head, input: text }
+        } else {
+            OutputItem::FunctionCall { head, arguments: text }
+        }
+    }
+}
+
+/// Writes the responses of the Responses API.
+pub(super) struct ResponsesAdapter {
+    response: ResponseObject,
+    tools: ToolSet,
+    /// `None` unless the response is stored.
+    pending: Option<PendingResponse>,
+    open: Option<OpenItem>,
+    /// The events that have not been taken yet.
+    events: Vec<Event>,
+    sequence_number: u64,
+}
+
+impl ResponsesAdapter {
+    pub(super) fn new(settings: ResponseSettings, tools: ToolSet, pending: Option<PendingResponse>) -> Self {
+        Self {
+            response: ResponseObject::new(settings),
+            tools,
+            pending,
+            open: None,
+            events: Vec::new(),
+            sequence_number: 0,
+        }
+    }
+
+    fn emit(&mut self, kind: &str, mut data: Value) {
+        data["sequence_number"] = self.sequence_number.into();
+        self.sequence_number += 1;
+        self.events.push(named(kind, data));
+    }
+
+    fn emit_response(&mut self, kind: &str) {
+        self.emit(kind, json!({ "response": self.response }));
+    }
+
+    /// Emits an event about the item that is being generated.
+    fn emit_item(&mut self, kind: &str, mut data: Value) {
+        data["output_index"] = self.response.output.len().into();
+        self.emit(kind, data);
+    }
+
+    fn emit_part(&mut self, id_prefix: &str, kind: &str, mut data: Value) {
+        (data["item_id"], data["content_index"]) = (self.response.item_id(id_prefix).into(), 0.into());
+        self.emit_item(kind, data);
+    }
+
+    fn add_item(&mut self, item: OutputItem) {
+        self.emit_item("response.output_item.done", json!({ "item": item }));
+        self.response.output.push(item);
+    }
+
+    /// Ends the open item, and begins another one.
+    fn begin_item(&mut self, item: impl FnOnce(&ResponseObject) -> OutputItem) {
+        self.close_item(ResponseStatus::Completed);
+        self.emit_item("response.output_item.added", json!({ "item": item(&self.response) }));
+    }
+
+    fn open_message(&mut self) {
+        let part = OutputText::new(String::new(), Vec::new());
+        self.begin_item(|response| response.message(ResponseStatus::InProgress, None));
+        self.emit_part("msg", "response.content_part.added", json!({ "part": part }));
+        self.open = Some(OpenItem::Message(part));
+    }
+
+    fn add_text(&mut self, text: &str, logprobs: Vec<TokenLogprobs>) {
+        if !matches!(self.open, Some(OpenItem::Message(_))) {
+            self.open_message();
+        }
+        let logprobs: Vec<TokenObject> = logprobs.into_iter().map(TokenObject::new).collect();
+        self.emit_part("msg", "response.output_text.delta", json!({ "delta": text, "logprobs": logprobs }));
+        if let Some(OpenItem::Message(part)) = &mut self.open {
+            part.text.push_str(text);
+            part.logprobs.extend(logprobs);
+        }
+    }
+
+    fn add_reasoning(&mut self, text: &str) {
+        if !matches!(self.open, Some(OpenItem::Reasoning(_))) {
+            self.begin_item(|response| response.reasoning(ResponseStatus::InProgress, None));
+            self.emit_part("rs", "response.content_part.added", json!({ "part": ReasoningText::new() }));
+            self.open = Some(OpenItem::Reasoning(ReasoningText::new()));
+        }
+        self.emit_part("rs", "response.reasoning_text.delta", json!({ "delta": text }));
+        if let Some(OpenItem::Reasoning(part)) = &mut self.open {
+            part.text.push_str(text);
+        }
+    }
+
+    fn open_call(&mut self, call: ToolCallStart) {
+        self.close_item(ResponseStatus::Completed);
+        let (head, is_custom) = self.response.call(call, &self.tools);
+        let call = OpenCall { head, is_custom, arguments: String::new(), read: 0 };
+        self.begin_item(|_| call.item(ResponseStatus::InProgress, String::new()));
+        self.open = Some(OpenItem::Call(call));
+    }
+
+    fn add_arguments(&mut self, json: String) {
+        let Some(OpenItem::Call(call)) = &mut self.open else { return };
+        call.arguments.push_str(&json);
+        let text =
+            if call.is_custom { custom_input::next_part(&call.arguments, &mut call.read) } else { json };
+        if !text.is_empty() {
+            let (kind, data) =
+                (format!("{}.delta", call.names().0), json!({ "item_id": call.head.id, "delta": text }));
+            self.emit_item(&kind, data);
+        }
+    }
+
+    fn close_item(&mut self, status: ResponseStatus) {
+        let item = match self.open.take() {
+            None => return,
+            Some(OpenItem::Message(part)) => {
+                self.emit_part(
+                    "msg",
+                    "response.output_text.done",
+                    json!({ "text": part.text, "logprobs": part.logprobs }),
+                );
+                self.emit_part("msg", "response.content_part.done", json!({ "part": part }));
+                self.response.message(status, Some(part))
+            }
+            Some(OpenItem::Reasoning(part)) => {
+                self.emit_part("rs", "response.reasoning_text.done", json!({ "text": part.text }));
+                self.emit_part("rs", "response.content_part.done", json!({ "part": part }));
+                self.response.reasoning(status, Some(part))
+            }
+            Some(OpenItem::Call(call)) => {
+                let (events, field) = call.names();
+                let text = if call.is_custom {
+                    custom_input::whole(&call.arguments)
+                } else {
+                    call.arguments.clone()
+                };
+                let done = json!({ "item_id": call.head.id, "name": call.head.name, field: text });
+                self.emit_item(&format!("{events}.done"), done);
+                call.item(status, text)
+            }
+        };
+        self.add_item(item);
+    }
+
+    fn add(&mut self, kind: Option<Kind>, logprobs: Vec<TokenLogprobs>) {
+        match kind {
+            Some(Kind::Text(text)) => self.add_text(&text, logprobs),
+            Some(Kind::Reasoning(text)) => self.add_reasoning(&text),
+            Some(Kind::Call(call)) => self.open_call(call),
+            Some(Kind::Arguments(json)) => self.add_arguments(json),
+            Some(Kind::MalformedCall(_)) => self.close_item(ResponseStatus::Incomplete),
+            None if matches!(self.open, Some(OpenItem::Message(_))) => self.add_text("", logprobs),
+            None => {}
+        }
+    }
+
+    fn finish(&mut self, finish: &Finish) {
+        // Clients expect an item even if the model has written nothing.
+        if self.open.is_none() {
+            self.open_message();
+        }
+        self.close_item(finish.into());
+        self.response.finish(finish);
+    }
+
+    fn begin(&mut self, start: StreamStart) {
+        self.response.begin(start, self.pending.as_ref().map(|pending| pending.id.clone()));
+    }
+
+    /// Stores the response before the client learns of its end, and can refer to it.
+    fn conclude(&mut self, usage: ChatUsage) {
+        self.response.usage = Some(usage.into());
+        self.response.other_numerics_from = usage.tokens.other_numerics_from;
+        if let Some(pending) = self.pending.take()
+            && let Ok(object) = serde_json::to_vec(&self.response)
+        {
+            pending.finish(object.into_boxed_slice().into());
+        }
+    }
+
+    fn complete(&mut self, usage: ChatUsage) {
+        self.conclude(usage);
+        let is_complete = self.response.status == ResponseStatus::Completed;
+        self.emit_response(if is_complete { "response.completed" } else { "response.incomplete" });
+    }
+}
+
+impl Convert<ChatEvent> for ResponsesAdapter {
+    fn next(&mut self, event: ChatEvent) -> Vec<Event> {
+        match event {
+            ChatEvent::Start(start) => {
+                self.begin(*start);
+                self.emit_response("response.created");
+                self.emit_response("response.in_progress");
+            }
+            ChatEvent::Delta { kind, logprobs, .. } => self.add(kind, logprobs),
+            ChatEvent::Finish { finish, .. } => self.finish(&finish),
+            ChatEvent::End(usage) => self.complete(usage),
+        }
+        std::mem::take(&mut self.events)
+    }
+
+    fn fail(&mut self, error: RequestError) -> Vec<Event> {
+        self.close_item(ResponseStatus::Incomplete);
+        let error = ApiError::from(error).for_responses();
+        let (code, error) = (error.name(), json!(error.body())["error"].take());
+        let message = error["message"].as_str().unwrap_or_default().to_owned();
+        // OpenAI's SDKs raise the nested object, its reference has the flat fields, and Codex reads only the last event.
+        self.emit(
+            "error",
+            json!({ "code": code, "message": message, "param": error["param"], "error": error }),
+        );
+        (self.response.status, self.response.error) =
+            (ResponseStatus::Failed, Some(ResponseError { code, message }));
+        self.emit_response("response.failed");
+        std::mem::take(&mut self.events)
+    }
+}
+
+impl Adapter for ResponsesAdapter {
+    fn whole(mut self, ChatAnswer { start, choices, usage }: ChatAnswer) -> impl Serialize {
+        let choice = choices.into_values().next().unwrap_or_default();
+        self.begin(start);
+        if !choice.reasoning.is_empty() {
+            self.add_reasoning(&choice.reasoning);
+        }
+        if !choice.text.is_empty() {
+            self.add_text(&choice.text, choice.logprobs);
+        }
+        for (call, arguments) in choice.calls {
+            self.open_call(call);
+            self.add_arguments(arguments);
+        }
+        self.finish(&choice.finish);
+        self.conclude(usage);
+        self.response
+    }
+}

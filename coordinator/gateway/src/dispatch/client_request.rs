@@ -1,0 +1,87 @@
+//! A client's request, kept until its stream ends and sent to several replicas without copying the prompt.
+
+use std::sync::Arc;
+
+use helixflow_model::{ModelId, TenantId};
+use helixflow_policy::routing::{PrefixHashes, StreamFailover};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
+
+use crate::accounting::footprint::Footprint;
+use crate::accounting::request_log::RequestRecord;
+use crate::request::target::Target;
+
+/// The number of token ids that are hashed together.
+const IDS_AT_ONCE: usize = 64;
+/// The last bytes of an image stand for it. All of them would count as a very long prefix.
+const IMAGE_SAMPLE: usize = 1024;
+
+/// A request with everything that a replica needs to start or to continue it.
+pub(crate) struct ClientRequest {
+    pub(crate) target: Target,
+    /// The message that all replicas get.
+    pub(crate) message: ShardGenerateRequest,
+    /// The beginnings of its prompt, which replicas may have in their caches.
+    pub(crate) prefix: PrefixHashes,
+    pub(crate) context: CallContext,
+    pub(crate) after_loss: AfterLoss,
+    /// Whether its client leaves the answer to chance, so that an earlier one does as well.
+    pub(crate) may_be_cached: bool,
+    /// The log of its routing decisions.
+    pub(crate) record: Arc<RequestRecord>,
+    pub(crate) footprint: Footprint,
+}
+
+/// The behaviour of a stream after the loss of its replica or its coordinator.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AfterLoss {
+    /// Whether its client resumes it elsewhere when this coordinator stops.
+    pub(crate) resumes: bool,
+    pub(crate) failover: StreamFailover,
+    /// Whether nobody will ask an attached engine to repeat the answer.
+    pub(crate) is_unseeded: bool,
+}
+
+/// Hashes the beginnings of a prompt. A chat that goes on keeps those of its earlier messages.
+pub(crate) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt) -> PrefixHashes {
+    let empty = PrefixHashes::new(model, tenant.as_str());
+    match prompt {
+        Prompt::Text(text) => empty.with(text.as_bytes()),
+        Prompt::ChatInput(chat) => {
+            let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
+            let messages = chat.messages.iter().flat_map(|turn| {
+                let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
+                let images = turn
+                    .images
+                    .iter()
+                    .map(|image| &image.data[image.data.len().saturating_sub(IMAGE_SAMPLE)..]);
+                [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes).chain(images)
+            });
+            tools.map(str::as_bytes).chain(messages).fold(empty, PrefixHashes::with)
+        }
+        Prompt::Tokens(tokens) => tokens.ids.chunks(IDS_AT_ONCE).fold(empty, |prefix, ids| {
+            let mut bytes = [[0; size_of::<u32>()]; IDS_AT_ONCE];
+            bytes.iter_mut().zip(ids).for_each(|(to, id)| *to = id.to_le_bytes());
+            prefix.with(bytes.get(..ids.len()).unwrap_or_default().as_flattened())
+        }),
+        // The deprecated forms, which no gateway writes.
+        _ => empty,
+    }
+}
+
+impl ClientRequest {
+    /// The number of choices.
+    pub(crate) fn choices(&self) -> u32 {
+        self.message.sampling.as_ref().and_then(|sampling| sampling.n).unwrap_or(1)
+    }
+
+    /// Returns the conversation, if the request is a chat.
+    pub(crate) const fn chat(&self) -> Option<&ChatInput> {
+        if let Some(Prompt::ChatInput(input)) = &self.message.prompt { Some(input) } else { None }
+    }
+
+    pub(crate) fn has_images(&self) -> bool {
+        self.chat().is_some_and(|chat| chat.images().next().is_some())
+    }
+}

@@ -1,0 +1,159 @@
+//! Embedding and rerank requests: sends texts to a replica of the model. If that replica is lost, another one computes the rest.
+
+use futures::TryStreamExt;
+use helixflow_model::ReplicaId;
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::{EmbedResponse, EmbedStart, ShardEmbedRequest, ShardEmbedResponse, Usage};
+use prost::Message;
+use tokio::time::Instant;
+use tonic::{Extensions, Response};
+
+use super::hedging::{Call, HedgedCall};
+use super::working_replica::{MAX_LOSSES, WorkingReplica};
+use super::{Dispatch, text_tokens};
+use crate::accounting::footprint::Footprint;
+use crate::accounting::meter::Meter;
+use crate::admission::quotas::{Admission, Arrival};
+use crate::nodes::refusal::{is_retryable, lost};
+use crate::request::error::RequestError;
+use crate::request::target::Target;
+
+/// The value of `truncate_prompt_tokens` that stands for the model's context length.
+pub(crate) const TRUNCATE_TO_CONTEXT: i32 = -1;
+
+impl Dispatch {
+    /// Returns the embeddings of texts, or of their tokens, in their order. Those of a reranker are its logits.
+    pub(crate) async fn embed(
+        &self,
+        target: Target,
+        message: ShardEmbedRequest,
+        context: &CallContext,
+        salt: u64,
+    ) -> Result<Response<EmbedResponse>, RequestError> {
+        if message.truncate_prompt_tokens < TRUNCATE_TO_CONTEXT {
+            let text =
+                "truncate_prompt_tokens must be a number of tokens, or -1 for the model's context length";
+            return Err(RequestError::invalid("truncate_prompt_tokens", text));
+        }
+        // The name of the operation in metrics and records.
+        let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
+        let footprint = Footprint::default();
+        let mut meter = self.begin_call_meter(operation, &target, &message, context, salt, &footprint);
+        let response = self.embed_admitted(target, message, context, &footprint, &mut meter).await;
+        meter.end(response.as_ref().err()).wait().await;
+        response
+    }
+
+    /// Returns the embedding of a question for the semantic cache, with the model's version; `None` if the model cannot
+    /// read all of it.
+    pub(crate) async fn embed_question(
+        &self,
+        target: &Target,
+        text: &str,
+        context: &CallContext,
+        footprint: &Footprint,
+    ) -> Result<Option<(String, Vec<f32>)>, RequestError> {
+        let message = ShardEmbedRequest { texts: vec![text.to_owned()], ..Default::default() };
+        let (start, mut replica) = match self.begin_embedding(target, &message, context, footprint, &[]).await
+        {
+            Err(error) if error.reason == Reason::PromptTooLong => return Ok(None),
+            Ok((start, _)) if start.has_unknown_tokens => return Ok(None),
+            begun => begun?,
+        };
+        loop {
+            if let Some(embedding) = replica.next().await?.embeddings.pop() {
+                return Ok(Some((start.model_version, embedding.values)));
+            }
+        }
+    }
+
+    /// Counts the request towards the quotas of its client.
+    async fn embed_admitted(
+        &self,
+        target: Target,
+        message: ShardEmbedRequest,
+        context: &CallContext,
+        footprint: &Footprint,
+        meter: &mut Meter,
+    ) -> Result<Response<EmbedResponse>, RequestError> {
+        let mut permits = self.permit(context, Arrival::New, message.encoded_len()).await?;
+        let response =
+            self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
+        Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))
+    }
+
+    async fn embed_all(
+        &self,
+        mut target: Target,
+        mut message: ShardEmbedRequest,
+        context: &CallContext,
+        footprint: &Footprint,
+        admission: &mut Admission,
+        meter: &mut Meter,
+    ) -> Result<EmbedResponse, RequestError> {
+        let mut response = EmbedResponse::default();
+        let mut lost_replicas = Vec::new();
+        loop {
+            let (start, mut replica) =
+                self.begin_embedding(&target, &message, context, footprint, &lost_replicas).await?;
+            if lost_replicas.is_empty() {
+                // Other versions have other vectors.
+                target.version = Some(start.model_version.clone());
+                // They count from now on, also if the client leaves.
+                admission.spend(start.prompt_tokens.into(), Instant::now());
+                meter.accept(&start.model_version, start.prompt_tokens);
+                let usage = Usage { prompt_tokens: start.prompt_tokens, ..Default::default() };
+                let EmbedStart { model, model_version, .. } = start;
+                response = EmbedResponse { model, model_version, usage: Some(usage), embeddings: Vec::new() };
+            }
+            let mut missing = message.texts.len() + message.tokens.len();
+            let failure = loop {
+                if missing == 0 {
+                    return Ok(response);
+                }
+                match replica.next().await {
+                    Ok(ShardEmbedResponse { embeddings, .. }) => {
+                        missing = missing.saturating_sub(embeddings.len());
+                        response.embeddings.extend(embeddings);
+                    }
+                    Err(error) => break error,
+                }
+            };
+            if !is_retryable(&failure) || lost_replicas.len() >= MAX_LOSSES {
+                return Err(failure);
+            }
+            lost_replicas.push(replica.id);
+            // A request has texts or tokens, and the missing ones are the last.
+            message.texts.drain(..message.texts.len().saturating_sub(missing));
+            message.tokens.drain(..message.tokens.len().saturating_sub(missing));
+        }
+    }
+
+    /// Finds a replica that accepts the texts.
+    async fn begin_embedding(
+        &self,
+        target: &Target,
+        message: &ShardEmbedRequest,
+        context: &CallContext,
+        footprint: &Footprint,
+        lost_replicas: &[ReplicaId],
+    ) -> Result<(EmbedStart, WorkingReplica<ShardEmbedResponse>), RequestError> {
+        let ids = message.tokens.iter().map(|tokens| u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX));
+        let query = message.rerank.as_ref().map_or(0, |rerank| text_tokens(&rerank.query));
+        let texts = message.texts.iter().map(|text| text_tokens(text).saturating_add(query));
+        let tokens = texts.chain(ids).fold(0, u32::saturating_add);
+        let call = |call: Call<'_>| {
+            let (fence, incarnation) = (Some(call.candidate.fence.into()), call.snapshot.incarnation());
+            let own = ShardEmbedRequest { fence, incarnation, ..Default::default() };
+            let (node, begin) = (call.candidate.node, WorkingReplica::begin(&call, tokens, footprint));
+            let channel = call.channel;
+            async move {
+                let mut rest = channel.call([message, &own], context).await?;
+                let start = rest.try_next().await?.and_then(|first| first.start).ok_or_else(|| lost(node))?;
+                Ok((start, begin(rest)))
+            }
+        };
+        HedgedCall::new(self, target, context, None, tokens, call).without(lost_replicas).run().await
+    }
+}

@@ -1,0 +1,234 @@
+//! Request dispatch: admits a validated request, and sends it to a replica that accepts it.
+//!
+//! ```text
+//! model_name          resolves an id or an alias to a model
+//! client_request      a request to generate, as all its replicas get it
+//! hedging             picks a replica from the snapshot and calls its node, with retries and hedged requests
+//! semantic_cache      answers a request with the cached answer to a similar one
+//! embeddings, rerank  have texts embedded, or documents scored, by a replica
+//! transcription       has speech converted to text by a replica
+//! working_replica     a replica that works on one of these three
+//! ```
+
+pub(crate) mod client_request;
+pub(crate) mod embeddings;
+pub(crate) mod hedging;
+pub(crate) mod model_name;
+pub(crate) mod rerank;
+pub(crate) mod semantic_cache;
+mod transcription;
+mod working_replica;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use helixflow_model::{FairLimit, FairPermit, Region, TenantId};
+use helixflow_policy::routing::PrefixMemory;
+use helixflow_proto::context::CallContext;
+use helixflow_proto::convert::BYTES_PER_TOKEN;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenizeResponse};
+use helixflow_records::Recorder;
+use prost::Message;
+use tokio::sync::futures::Notified;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use self::hedging::{Call, HedgedCall};
+use self::semantic_cache::GatewayCache;
+use crate::accounting::footprint::Footprint;
+use crate::accounting::meter::Meter;
+use crate::accounting::request_log::RequestLog;
+use crate::accounting::usage::{RequestUsage, usage_id};
+use crate::admission::quotas::{Admission, Arrival, Quotas};
+use crate::admission::wake::WakeQueue;
+use crate::nodes::refusal::lost;
+use crate::nodes::snapshot::CurrentSnapshot;
+use crate::nodes::upstream::MAX_STREAMS;
+use crate::request::error::RequestError;
+use crate::request::images::ImageLoader;
+use crate::request::target::Target;
+
+/// The total size of all requests that are kept while they run, in KiB.
+const MAX_PROMPTS_KIB: usize = 2 << 20;
+/// All requests that a coordinator serves, with the reserve for tenants that have few.
+pub(crate) const MAX_PLACES: usize = MAX_STREAMS * 3 / 2;
+/// The time after its start in which a coordinator lets requests wait for the first reports: nodes reconnect within three seconds.
+const WARM_UP: Duration = Duration::from_secs(5);
+
+/// Sends requests to replicas. Clones share everything but the thread.
+#[derive(Clone)]
+pub(crate) struct Dispatch {
+    pub(crate) current: Arc<CurrentSnapshot>,
+    /// The end of the warm-up, in which nodes may not have reported yet.
+    warm_until: Instant,
+    pub(crate) region: Region,
+    pub(crate) random: Arc<dyn helixflow_env::Randomness>,
+    streams: Arc<Semaphore>,
+    requests: FairLimit<TenantId>,
+    prompts_kib: FairLimit<TenantId>,
+    pub(crate) log: Arc<RequestLog>,
+    /// Which replicas probably have the beginning of a prompt in their caches.
+    pub(crate) prefixes: Arc<PrefixMemory>,
+    quotas: Arc<Quotas>,
+    pub(crate) recorder: Recorder,
+    pub(crate) cache: Option<Arc<GatewayCache>>,
+    pub(crate) images: Arc<ImageLoader>,
+    /// The longest wait of a request for its first token.
+    pub(crate) queue_timeout: Option<Duration>,
+    pub(crate) wake_queue: Arc<WakeQueue>,
+    /// Time for streams to finish once `stop` is cancelled, unless their clients can resume them exactly elsewhere.
+    pub(crate) drain_timeout: Duration,
+    pub(crate) stop: CancellationToken,
+    /// The thread of the gateway that it runs on.
+    pub(crate) thread: usize,
+}
+
+/// The permits that a request holds until it ends.
+pub(crate) struct Permits {
+    pub(crate) admission: Admission,
+    _place: OwnedSemaphorePermit,
+    _request: FairPermit<TenantId>,
+    /// Memory for its prompt.
+    _prompt: FairPermit<TenantId>,
+}
+
+impl Dispatch {
+    /// Each request takes one of `streams`. New ones are refused once `stop` is cancelled.
+    pub(crate) fn new(
+        current: Arc<CurrentSnapshot>,
+        streams: Arc<Semaphore>,
+        region: Region,
+        random: Arc<dyn helixflow_env::Randomness>,
+        quotas: Arc<Quotas>,
+        recorder: Recorder,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            current,
+            warm_until: Instant::now() + WARM_UP,
+            region,
+            random,
+            streams,
+            requests: FairLimit::new(MAX_STREAMS),
+            prompts_kib: FairLimit::new(MAX_PROMPTS_KIB),
+            log: Arc::default(),
+            prefixes: Arc::default(),
+            quotas,
+            recorder,
+            cache: None,
+            images: Arc::default(),
+            queue_timeout: None,
+            wake_queue: Arc::default(),
+            drain_timeout: Duration::ZERO,
+            stop,
+            thread: 0,
+        }
+    }
+
+    /// Returns one for another thread of the gateway.
+    pub(crate) fn on_thread(&self, thread: usize) -> Self {
+        Self { thread, ..self.clone() }
+    }
+
+    /// Begins to measure a request that is not a stream. `salt` tells its record from that of an equal request.
+    pub(crate) fn begin_call_meter(
+        &self,
+        operation: &'static str,
+        target: &Target,
+        message: &impl Message,
+        context: &CallContext,
+        salt: u64,
+        footprint: &Footprint,
+    ) -> Meter {
+        let snapshot = self.current.load();
+        let usage = self.recorder.records_usage().then(|| {
+            let id = usage_id(context, target, message, salt);
+            RequestUsage::begin(
+                &self.recorder,
+                id,
+                operation,
+                context,
+                target,
+                &snapshot.state,
+                footprint.clone(),
+            )
+        });
+        Meter::begin(operation, snapshot.label(&target.model), usage)
+    }
+
+    /// Tokenizes on a replica of the model.
+    pub(crate) async fn tokenize(
+        &self,
+        target: &Target,
+        request: &ShardTokenizeRequest,
+        context: &CallContext,
+        arrival: Arrival,
+    ) -> Result<TokenizeResponse, RequestError> {
+        let _permits = self.permit(context, arrival, request.encoded_len()).await?;
+        let tokens = request
+            .chat_input
+            .as_ref()
+            .map_or_else(|| text_tokens(&request.text), ChatInput::estimated_tokens);
+        // Tokenizing takes no slot in a batch, so it does not count as a request in flight.
+        let call = |Call { snapshot, candidate, channel, .. }: Call<'_>| {
+            let (fence, incarnation) = (Some(candidate.fence.into()), snapshot.incarnation());
+            let (own, node) =
+                (ShardTokenizeRequest { fence, incarnation, ..Default::default() }, candidate.node);
+            async move {
+                let mut reply = channel.call([request, &own], context).await?;
+                let answer = reply.try_next().await?.ok_or_else(|| lost(node))?;
+                while reply.try_next().await?.is_some() {}
+                Ok(answer)
+            }
+        };
+        HedgedCall::new(self, target, context, None, tokens, call).run().await
+    }
+
+    /// Admits a request, which is kept while it runs.
+    pub(crate) async fn permit(
+        &self,
+        context: &CallContext,
+        arrival: Arrival,
+        bytes: usize,
+    ) -> Result<Permits, RequestError> {
+        let place = self.admit()?;
+        let request = self.requests.try_acquire(&context.tenant, 1).ok_or_else(too_many_requests)?;
+        let prompt = self.prompts_kib.try_acquire(&context.tenant, bytes >> 10).ok_or_else(|| {
+            let message =
+                "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
+            RequestError::new(Reason::QueueFull, message)
+        })?;
+        let admission = self.quotas.admit(context, arrival).await?;
+        Ok(Permits { admission, _place: place, _request: request, _prompt: prompt })
+    }
+
+    /// Takes one of the places for requests.
+    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, RequestError> {
+        if self.stop.is_cancelled() {
+            return Err(RequestError::new(
+                Reason::Draining,
+                "this coordinator is shutting down: send the request to another",
+            ));
+        }
+        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| too_many_requests())
+    }
+
+    /// Waits for the next snapshot; returns false once this coordinator is warm.
+    pub(crate) async fn wait_for_reports(&self, replaced: Notified<'_>, context: &CallContext) -> bool {
+        let until = context.deadline.map_or(self.warm_until, |deadline| deadline.min(self.warm_until));
+        let next = self.stop.run_until_cancelled(timeout_at(until, replaced));
+        Instant::now() < until && matches!(next.await, Some(Ok(())))
+    }
+}
+
+fn too_many_requests() -> RequestError {
+    let message = format!("this coordinator serves {MAX_STREAMS} requests already: try another, or wait");
+    RequestError::new(Reason::QueueFull, message)
+}
+
+pub(crate) fn text_tokens(text: &str) -> u32 {
+    u32::try_from(text.len() / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
+}

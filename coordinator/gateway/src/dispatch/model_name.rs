@@ -1,0 +1,92 @@
+//! Model names: resolves the id or alias in a request to a model's id. Quotas, metrics and records see only the id.
+
+use helixflow_model::{ModelId, ModelSpec, TenantId};
+use helixflow_policy::routing::{NoReplica, ServedVersion};
+use helixflow_policy::state::ModelKey;
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
+
+use super::Dispatch;
+use crate::nodes::snapshot::Snapshot;
+use crate::request::error::RequestError;
+use crate::request::target::Target;
+
+/// A model as a request names it.
+#[derive(Clone, Debug)]
+pub(crate) struct ModelName {
+    /// An id or an alias.
+    pub(crate) name: String,
+    /// Any version if empty.
+    pub(crate) version: String,
+}
+
+impl ModelName {
+    pub(crate) const fn any_version(name: String) -> Self {
+        Self { name, version: String::new() }
+    }
+
+    /// Returns the model with this id, or else the one with this alias. An id that is not served is left for routing to refuse.
+    /// A model that the tenant may not use is refused as if it did not exist.
+    pub(crate) fn resolve(&self, snapshot: &Snapshot, tenant: &TenantId) -> Result<Target, RequestError> {
+        let (model, aliased_version) = match ModelId::new(self.name.as_str()) {
+            Ok(id) if snapshot.table.contains(&id) => (id, None),
+            id => match (
+                find_alias(snapshot, &self.name).filter(|(model, _)| snapshot.state.may_use(tenant, model)),
+                id,
+            ) {
+                (Some(found), _) => found,
+                (None, Ok(id)) => (id, None),
+                (None, Err(_)) if self.has_revision() => return Err(not_served(snapshot, &self.name)),
+                (None, Err(error)) => return Err(RequestError::invalid("model", error.to_string())),
+            },
+        };
+        if !snapshot.state.may_use(tenant, &model) {
+            return Err(snapshot.no_replica_error(&NoReplica::UnknownModel { model }));
+        }
+        let version = if self.version.is_empty() { aliased_version } else { Some(self.version.clone()) };
+        Ok(Target { model, version, numerics_class: String::new() })
+    }
+
+    /// Whether it has the form `OWNER/NAME@REVISION`, which no id can have.
+    fn has_revision(&self) -> bool {
+        self.name.len() <= ModelSpec::MAX_ALIAS_BYTES && self.name.contains('@')
+    }
+}
+
+/// Returns the model with this alias. If only some of its versions have the alias, also the newest of those, a ready one if possible: during
+/// a rollout, a request for one revision must not be answered by another.
+fn find_alias(snapshot: &Snapshot, alias: &str) -> Option<(ModelId, Option<String>)> {
+    let id = snapshot.state.resolve_model(alias)?;
+    let has_alias = |served: &ServedVersion<'_>| {
+        let key = ModelKey { id: id.clone(), version: served.version.to_owned() };
+        snapshot.state.models().get(&key).is_some_and(|spec| spec.aliases.contains(alias))
+    };
+    let (named, others): (Vec<_>, Vec<_>) =
+        snapshot.table.served().filter(|served| served.model == id).partition(has_alias);
+    let newest = named.iter().find(|served| served.ready > 0).or(named.first());
+    let version = newest.filter(|_| !others.is_empty()).map(|served| served.version.to_owned());
+    Some((id.clone(), version))
+}
+
+fn not_served(snapshot: &Snapshot, alias: &str) -> RequestError {
+    let text =
+        format!("model {alias:?} is not served here: `GET /v1/models` lists the models and their aliases");
+    snapshot.without_cluster_error().unwrap_or_else(|| RequestError::new(Reason::UnknownModel, text))
+}
+
+impl Dispatch {
+    /// Returns the model that a request names. A coordinator that has just started knows no aliases yet, so it waits for the state.
+    pub(crate) async fn resolve(
+        &self,
+        name: &ModelName,
+        context: &CallContext,
+    ) -> Result<Target, RequestError> {
+        while self.current.load().incarnation() == 0 {
+            let replaced = self.current.replaced();
+            if self.current.load().incarnation() > 0 || !self.wait_for_reports(replaced, context).await {
+                break;
+            }
+        }
+        name.resolve(&self.current.load(), &context.tenant)
+    }
+}

@@ -1,0 +1,245 @@
+//! gRPC channels to nodes: direct within the region, and through the remote region's gateways otherwise.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes};
+use helixflow_env::Network;
+use helixflow_env::net::check_address;
+use helixflow_env::net::grpc::ExpectedServer;
+use helixflow_model::{Identity, NodeId, Region};
+use helixflow_policy::state::{ClusterState, NodeUuid};
+use helixflow_proto::context::{CallContext, attach};
+use helixflow_proto::hello::{Handshake, Hello};
+use helixflow_proto::v1::{
+    GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest, ShardTokenizeRequest,
+    ShardTranscribeRequest, ShardTranscribeResponse, TokenizeResponse,
+};
+use http::header::{CONTENT_TYPE, TE};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use prost::Message;
+use tokio::time::Instant;
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Code, Status};
+
+use super::replies::{FRAME_HEADER, Replies};
+use super::upstream::{ReplyBody, Upstream};
+use crate::request::limits::MAX_MESSAGE;
+
+/// Tells another region's gateway which node a call is for.
+pub(crate) const NODE: HeaderName = HeaderName::from_static("helixflow-node");
+/// Room for the headers of a call.
+const HEADERS: usize = 12;
+
+/// The request of a method of `ShardService`.
+pub(crate) trait NodeRequest: Message {
+    const PATH: &'static str;
+    type Reply: Message + Default + 'static;
+}
+
+impl NodeRequest for ShardGenerateRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Generate";
+    type Reply = GenerateResponse;
+}
+
+impl NodeRequest for ShardTokenizeRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Tokenize";
+    type Reply = TokenizeResponse;
+}
+
+impl NodeRequest for ShardEmbedRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Embed";
+    type Reply = ShardEmbedResponse;
+}
+
+impl NodeRequest for ShardTranscribeRequest {
+    const PATH: &'static str = "/helixflow.v1.ShardService/Transcribe";
+    type Reply = ShardTranscribeResponse;
+}
+
+/// The gateways of each other region.
+pub(crate) type RegionGateways = BTreeMap<Region, Arc<[Upstream]>>;
+
+/// Makes the upstreams of a gateway.
+#[derive(Debug)]
+pub(crate) struct Channels {
+    network: Arc<dyn Network>,
+    pub(crate) handshake: Arc<Handshake>,
+    region: Region,
+}
+
+impl Channels {
+    pub(crate) fn new(network: Arc<dyn Network>, hello: Hello, region: Region) -> Self {
+        Self { network, handshake: Handshake::new(hello), region }
+    }
+
+    /// Returns the node with this uuid at `host:port`; `None` when the address is invalid.
+    pub(crate) fn node(&self, node: NodeUuid, region: &Region, address: &str) -> Option<Upstream> {
+        self.upstream(address, ExpectedServer::node(node, region))
+    }
+
+    /// Returns the coordinators of the other regions.
+    pub(crate) fn gateways(&self, state: &ClusterState) -> RegionGateways {
+        let mut regions: BTreeMap<Region, Vec<Upstream>> = BTreeMap::new();
+        for (id, other) in state.coordinators().iter().filter(|(_, other)| other.region != self.region) {
+            let server = ExpectedServer::Holder(Identity::coordinator(*id, other.region.clone()));
+            regions.entry(other.region.clone()).or_default().extend(self.upstream(&other.grpc, server));
+        }
+        regions.into_iter().map(|(region, gateways)| (region, gateways.into())).collect()
+    }
+
+    fn upstream(&self, address: &str, server: ExpectedServer) -> Option<Upstream> {
+        let authority = check_address(address).ok().and_then(|_| address.parse().ok());
+        if authority.is_none() {
+            tracing::warn!(address, "member has an invalid address; correct its grpc.advertise");
+        }
+        Some(Upstream::new(Arc::clone(&self.network), authority?, server))
+    }
+}
+
+/// The ways from one thread of the gateway to a node, which must belong to the same cluster.
+pub(crate) struct NodeChannel {
+    pub(crate) id: NodeId,
+    pub(crate) node: Arc<Upstream>,
+    /// Those of its region, unless that is this gateway's.
+    pub(crate) gateways: Option<Arc<[Upstream]>>,
+    pub(crate) handshake: Arc<Handshake>,
+    pub(crate) thread: usize,
+}
+
+impl NodeChannel {
+    /// Calls the node with a request in two parts, that for all replicas and that for this one: protobuf merges the fields of messages that
+    /// follow each other.
+    pub(crate) async fn call<M: NodeRequest>(
+        &self,
+        parts: [&M; 2],
+        context: &CallContext,
+    ) -> Result<Replies<M::Reply>, Status> {
+        let (path, body) = (PathAndQuery::from_static(M::PATH), encode(parts)?);
+        let forwarded = match &self.gateways {
+            Some(gateways) => Box::pin(self.call_through(gateways, &path, &body, context)).await,
+            None => None,
+        };
+        let reply = match forwarded {
+            Some(reply) => reply,
+            None => {
+                self.node.post(self.thread, path, self.headers(context), body).await.map_err(unreachable)?
+            }
+        };
+        let (head, body) = reply.into_parts();
+        self.handshake.check(&head.headers, "server")?;
+        if let Some(refusal) = Status::from_header_map(&head.headers) {
+            return Err(refusal);
+        }
+        Ok(Replies::new(body))
+    }
+
+    /// Returns the reply through the first gateway that passes the call on. If none does, the node itself may still be within reach.
+    async fn call_through(
+        &self,
+        gateways: &[Upstream],
+        path: &PathAndQuery,
+        body: &Bytes,
+        context: &CallContext,
+    ) -> Option<Response<ReplyBody>> {
+        let (last, first) = gateways.split_at((self.id.0 as usize).checked_rem(gateways.len())?);
+        for gateway in first.iter().chain(last) {
+            if gateway.breaker().is_open() {
+                continue;
+            }
+            let mut headers = self.headers(context);
+            headers.insert(NODE, self.id.0.into());
+            let (pending_call, began) = (gateway.breaker().begin_call(), Instant::now());
+            let reply = gateway.post(self.thread, path.clone(), headers, body.clone()).await;
+            pending_call.end(reply.is_ok(), began.elapsed());
+            let Ok(reply) = reply else { continue };
+            // A gateway that cannot forward to the node answers so, and the next one may.
+            if Status::from_header_map(reply.headers())
+                .is_none_or(|status| status.code() != Code::Unimplemented)
+            {
+                return Some(reply);
+            }
+        }
+        None
+    }
+
+    fn headers(&self, context: &CallContext) -> HeaderMap {
+        let mut metadata = MetadataMap::with_capacity(HEADERS);
+        attach(context, &mut metadata);
+        let mut headers = metadata.into_headers();
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        self.handshake.write(&mut headers);
+        headers
+    }
+}
+
+fn encode(parts: [&impl Message; 2]) -> Result<Bytes, Status> {
+    let length: usize = parts.iter().map(|part| part.encoded_len()).sum();
+    if length > MAX_MESSAGE {
+        return Err(Status::out_of_range("the request is too large for a node"));
+    }
+    let mut frame = Vec::with_capacity(FRAME_HEADER + length);
+    frame.put_u8(0);
+    frame.put_u32(length as u32);
+    for part in parts {
+        part.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
+    }
+    Ok(frame.into())
+}
+
+/// Returns the status of a call whose connection has failed. It has no reason, since only a node gives one.
+pub(crate) fn unreachable(error: io::Error) -> Status {
+    let mut status = Status::unavailable(error.to_string());
+    status.set_source(Arc::new(error));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use helixflow_env::Env;
+    use helixflow_env::certificates::{CertificateAuthority, Subject};
+    use helixflow_env::net::{Tls, TlsConfig, grpc};
+    use helixflow_model::{ClusterId, RequestId};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_goes_only_to_the_node_that_it_is_meant_for() -> Result<(), Box<dyn std::error::Error>>
+    {
+        let (env, cluster, life) = (Env::simulated(1), ClusterId::new("a")?, Duration::from_secs(3600));
+        let now = helixflow_env::Env::real().wall_clock.now_unix_ms();
+        let files = CertificateAuthority::create(&cluster, now)?;
+        let certified = |node: NodeUuid| {
+            let identity = Identity::node(node, Region::new("eu-1")?);
+            let subject = Subject { cluster: &cluster, identity: &identity, hosts: &[], issued_at: 1, life };
+            let own = CertificateAuthority::open(&files)?.issue_with_key(&subject, now, 1)?;
+            let text = format!("{own}{}", files.certificate);
+            env.disk.write_durably("/certificate.pem".as_ref(), text.as_bytes())?;
+            let tls = Tls::open(TlsConfig::new("/certificate.pem".into()), Arc::clone(&env.disk))?;
+            Ok::<_, Box<dyn std::error::Error>>(env.clone().with_tls(tls))
+        };
+        let node = certified(NodeUuid(1))?;
+        let listener = node.network.bind(([127, 0, 0, 1], 0).into()).await?;
+        let address = listener.local_addr().to_string();
+        let server = grpc::server().add_routes(tonic::service::Routes::default());
+        tokio::spawn(server.serve_with_incoming(grpc::incoming(listener)));
+
+        let gateway =
+            Channels::new(certified(NodeUuid(3))?.network, Hello::new(cluster.clone()), Region::new("eu-1")?);
+        let (request, context) = (ShardGenerateRequest::default(), CallContext::new(RequestId::new("r")?));
+        // This server has no methods, so an answer of its own is an error too.
+        for (expected, code) in [(NodeUuid(1), Code::FailedPrecondition), (NodeUuid(2), Code::Unavailable)] {
+            let node = Arc::new(gateway.node(expected, &gateway.region, &address).ok_or("an address")?);
+            let handshake = Arc::clone(&gateway.handshake);
+            let channel = NodeChannel { id: NodeId(1), node, gateways: None, handshake, thread: 0 };
+            let answer = channel.call([&request; 2], &context).await;
+            assert_eq!(answer.map(drop).map_err(|status| status.code()), Err(code));
+        }
+        Ok(())
+    }
+}

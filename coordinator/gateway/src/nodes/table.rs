@@ -1,0 +1,71 @@
+//! Rebuilds the routing table when the state or the reports change, and regularly since reports age.
+//!
+//! Reports arrive at the pace of their publisher: at most ten times a second, and sooner after an urgent change. Changes of the
+//! state are collected for as long.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_model::{CoordinatorId, NodeId, ReplicaId};
+use helixflow_policy::routing::{RoutingTable, SlowStart, TimedReport};
+use helixflow_policy::state::ClusterState;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::own_requests::OwnRequests;
+use super::telemetry::NodeReports;
+
+/// Changes of the state within this time make one table, since most of them concern no request.
+const STATE_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time without a new table: reports age even when nothing changes.
+const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after each table, as a multiple of the time that it took: tables never use more than a fifth of a core.
+const PAUSE_FACTOR: u32 = 4;
+
+/// Publishes each new table, with the state that it is built from, for as long as it is polled. `requests` returns the
+/// gateway's requests at the replicas. Table and state are empty until the state has added this coordinator, so that it serves nobody before.
+pub(crate) async fn keep_current(
+    coordinator: CoordinatorId,
+    mut state: watch::Receiver<Arc<ClusterState>>,
+    mut reports: watch::Receiver<Arc<NodeReports>>,
+    requests: impl Fn() -> Vec<(ReplicaId, u32)>,
+    mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
+) {
+    let (mut own, mut slow_start, origin) = (OwnRequests::default(), SlowStart::default(), Instant::now());
+    loop {
+        let started = Instant::now();
+        own.record(started, requests());
+        let current = Arc::clone(&state.borrow_and_update());
+        let latest = Arc::clone(&reports.borrow_and_update());
+        let (current, latest) =
+            if current.has_added(coordinator) { (current, latest) } else { Default::default() };
+        let mut table = build(&current, &latest, &own, started);
+        slow_start.apply(&mut table, &current, started - origin);
+        publish(table, current);
+        let took = started.elapsed();
+        metrics::histogram!("helixflow_routing_table_seconds").record(took.as_secs_f64());
+        sleep(took * PAUSE_FACTOR).await;
+        let next_state = async {
+            let changed = state.changed().await;
+            sleep_until(started + STATE_INTERVAL).await;
+            changed
+        };
+        tokio::select! {
+            Ok(()) = reports.changed() => {}
+            Ok(()) = next_state => {}
+            () = sleep(MAX_INTERVAL) => {}
+        }
+    }
+}
+
+fn build(state: &ClusterState, reports: &NodeReports, own: &OwnRequests, now: Instant) -> RoutingTable {
+    let reports: BTreeMap<NodeId, TimedReport> = reports
+        .iter()
+        .map(|(node, received)| {
+            let age = now.saturating_duration_since(received.at);
+            (node, TimedReport { report: Arc::clone(&received.report), age })
+        })
+        .collect();
+    RoutingTable::build(state, &reports, |replica, age| own.at(replica, now, age))
+}

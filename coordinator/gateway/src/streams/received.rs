@@ -1,0 +1,93 @@
+//! The state from which a replica continues a stream, and the call that sends it with the request.
+
+use helixflow_model::{Fence, ReplicaId};
+use helixflow_proto::v1::{
+    ChatRenderer, GenerateResponse, Sampling, SentText, ShardGenerateRequest, TokenIds,
+};
+use tonic::Status;
+
+use super::transcript::Transcript;
+use crate::dispatch::client_request::{AfterLoss, ClientRequest};
+use crate::nodes::channels::NodeChannel;
+use crate::nodes::replies::Replies;
+
+/// The state from which a replica continues a stream; empty for a new one.
+#[derive(Clone, Default)]
+pub(super) struct Received {
+    generated: Vec<TokenIds>,
+    sent_text: Vec<SentText>,
+    ended_choices: Vec<u32>,
+    /// Whether the node renders the prompt, which lets nodes of 0.1.3 extend it.
+    has_token_prompt: bool,
+    /// Whether an attached engine has sent the latest tokens.
+    pub(super) is_attached: bool,
+    /// Whether the last replica still sends, so that the next one must compute the same tokens.
+    pub(super) is_planned: bool,
+    /// The parameters that the first replica took from the model's defaults.
+    default_sampling: Option<Sampling>,
+    pub(super) numerics_class: String,
+    pub(super) version: Option<String>,
+    /// The replica that probably still has these tokens in its cache.
+    pub(super) earlier: Option<ReplicaId>,
+}
+
+impl Received {
+    pub(super) fn of(transcript: &Transcript) -> Self {
+        let start = transcript.start();
+        Self {
+            generated: transcript.generated(),
+            sent_text: transcript.sent_text(),
+            ended_choices: transcript.ended().collect(),
+            has_token_prompt: start.renderer() == ChatRenderer::Node,
+            is_attached: transcript.is_attached(),
+            is_planned: false,
+            default_sampling: start.default_sampling.clone(),
+            numerics_class: transcript.numerics_class().to_owned(),
+            version: Some(start.model_version.clone()),
+            earlier: None,
+        }
+    }
+
+    pub(super) fn has_tokens(&self) -> bool {
+        self.generated.iter().any(|tokens| !tokens.ids.is_empty())
+    }
+
+    /// Returns the state of a stream that has lost its coordinator and not its replica. Without tokens there is no tag, and any new request
+    /// could choose its replica this way.
+    pub(super) fn resumed(transcript: &Transcript) -> Self {
+        let earlier = (transcript.sent_tokens() > 0).then_some(ReplicaId(transcript.start().replica));
+        Self { earlier, ..Self::of(transcript) }
+    }
+}
+
+impl ClientRequest {
+    /// Sends the request to a replica.
+    pub(super) async fn send(
+        &self,
+        channel: NodeChannel,
+        fence: Fence,
+        incarnation: u64,
+        received: Received,
+    ) -> Result<Replies<GenerateResponse>, Status> {
+        let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
+        let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
+        let is_plain = received.ended_choices.is_empty() && self.message.json_schema.is_empty();
+        let Received { generated, sent_text, ended_choices, default_sampling, numerics_class, .. } = received;
+        let own = ShardGenerateRequest {
+            fence: Some(fence.into()),
+            // It is merged into the request's parameters. The start of a resumed stream is the client's word, and takes no defaults.
+            sampling: default_sampling.filter(|_| self.message.unset_sampling.is_some()),
+            generated,
+            sent_text,
+            numerics_class,
+            any_numerics,
+            extends_prompt: any_numerics && is_plain && received.has_token_prompt,
+            ended_choices,
+            is_unseeded: is_unseeded && !received.is_planned,
+            heartbeats: true,
+            incarnation,
+            ..Default::default()
+        };
+        channel.call([&self.message, &own], &self.context).await
+    }
+}

@@ -1,0 +1,521 @@
+//! Relays a token stream from a node to a client: checks that it is complete, bounds its time and measures it.
+//!
+//! If the replica is lost, another one continues the stream after the last token that the client has. If a replica with the built-in
+//! engine drains, it goes on sending until another one has caught up. An attached engine finishes its streams instead.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
+use helixflow_model::{NodeId, ReplicaId};
+use helixflow_proto::context::OTHER_NUMERICS_FROM;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::GenerateResponse;
+use helixflow_proto::v1::generate_response::Event;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tracing::{Instrument, Span};
+
+use super::received::Received;
+use super::replica_stream::ReplicaStream;
+use super::start::CONTINUE_TIMEOUT;
+use super::successor::Successor;
+use super::tags::StreamTags;
+use super::transcript::Transcript;
+use crate::accounting::meter::Meter;
+use crate::accounting::request_log::Step;
+use crate::dispatch::client_request::ClientRequest;
+use crate::dispatch::semantic_cache::PendingAnswer;
+use crate::dispatch::{Dispatch, Permits};
+use crate::nodes::refusal::{is_late_refusal, is_movable};
+use crate::nodes::when_woken::WhenWoken;
+use crate::request::chat::add_call_ids;
+use crate::request::error::RequestError;
+
+/// A stream may lose this many replicas without a message in between. The request itself may be what breaks them, so few are tried.
+const MAX_LOSSES: usize = 2;
+/// The limit for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
+const MAX_SILENCES: usize = 10;
+/// Stalled engines that a stream may leave. It ends with the next one, since it may be the cause.
+const MAX_STALLS: usize = 1;
+/// The trailers of a stream that has moved: how often, and which nodes it has left.
+const MOVES: &str = "helixflow-moves";
+const LEFT_NODES: &str = "helixflow-left-nodes";
+
+/// The deadline of a stream, and the stop of its coordinator.
+pub(crate) struct StreamDeadline {
+    pub(crate) deadline: Option<Instant>,
+    pub(crate) stop: CancellationToken,
+    /// The time for which the stream may continue after the stop.
+    pub(crate) drain_period: Duration,
+}
+
+impl StreamDeadline {
+    /// Waits until the stream must end, and returns why.
+    async fn expired(self) -> RequestError {
+        let deadline = async {
+            match self.deadline {
+                Some(deadline) => sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        let shutdown = async {
+            self.stop.cancelled().await;
+            sleep(self.drain_period).await;
+        };
+        tokio::select! {
+            () = deadline => RequestError::new(Reason::DeadlineExceeded, "the deadline passed while tokens were generated"),
+            () = shutdown => {
+                RequestError::new(Reason::Draining, "this coordinator is shutting down: send the request to another")
+            }
+        }
+    }
+}
+
+async fn queue_expired(limit: Duration) -> RequestError {
+    sleep(limit).await;
+    RequestError::new(
+        Reason::QueueFull,
+        format!("the request got no token within the queue timeout of {limit:?}: retry later"),
+    )
+}
+
+/// The first source of a stream.
+#[expect(clippy::large_enum_variant, reason = "the larger variant is the usual one")]
+pub(crate) enum Source {
+    /// With what collects the answer for the semantic cache.
+    Replica(ReplicaStream, Option<Box<PendingAnswer>>),
+    Cache(Vec<GenerateResponse>),
+}
+
+/// A stream that is about to continue at another replica.
+struct Continuation {
+    /// With the number of tokens that it has computed.
+    stream: BoxFuture<'static, Result<(ReplicaStream, u32), RequestError>>,
+    /// The replica that the stream leaves; `None` if the request starts again.
+    leaving: Option<ReplicaId>,
+    /// Whether that one was still sending when the search began.
+    is_planned: bool,
+    /// The number of tokens that the next replica computes again.
+    replaying: u32,
+}
+
+/// The replicas that a stream has lost since the last message for its client.
+#[derive(Default)]
+struct Losses {
+    failed: usize,
+    silent: usize,
+}
+
+impl Losses {
+    /// Counts one more. Returns whether the stream may go on.
+    const fn add(&mut self, is_silent: bool) -> bool {
+        *(if is_silent { &mut self.silent } else { &mut self.failed }) += 1;
+        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES
+    }
+}
+
+/// A request's stream as the client receives it, whichever replicas send it. Dropping it cancels the request on its node.
+pub(crate) struct Relay {
+    dispatch: Arc<Dispatch>,
+    request: Arc<ClientRequest>,
+    transcript: Transcript,
+    /// The replica that sends; none after its loss.
+    current: Option<ReplicaStream>,
+    /// The rest of an answer from the semantic cache.
+    cached: std::vec::IntoIter<GenerateResponse>,
+    pending: Option<Box<PendingAnswer>>,
+    /// The next replica, while it is being found.
+    next: Option<Continuation>,
+    /// The replica that takes over from a draining one.
+    successor: Option<Successor>,
+    /// Whether no other replica can continue the stream, so that it stays on its draining one.
+    stays: bool,
+    /// The nodes that the stream has left.
+    left: Vec<NodeId>,
+    losses: Losses,
+    /// The number of its engines that have stalled.
+    stalls: usize,
+    /// Whether the request may start again, because its client gets nothing before the end.
+    may_restart: bool,
+    expired: WhenWoken<BoxFuture<'static, RequestError>>,
+    /// Ends the wait for the first token.
+    queue_timer: Option<WhenWoken<BoxFuture<'static, RequestError>>>,
+    meter: Meter,
+    is_finished: bool,
+    /// The end of the stream, while it waits for its record to be written.
+    last: Option<BoxFuture<'static, Result<GenerateResponse, RequestError>>>,
+    /// Whether the client gets tags.
+    has_tags: bool,
+    tags: Option<StreamTags>,
+    permits: Permits,
+    /// The span of the call, outside of which the stream may be polled.
+    span: Span,
+}
+
+impl Relay {
+    pub(crate) fn new(
+        dispatch: Arc<Dispatch>,
+        request: Arc<ClientRequest>,
+        transcript: Transcript,
+        source: Source,
+        deadline: StreamDeadline,
+        meter: Meter,
+        permits: Permits,
+    ) -> Self {
+        let (current, pending, cached) = match source {
+            Source::Replica(stream, pending) => (Some(stream), pending, Vec::new()),
+            Source::Cache(messages) => (None, None, messages),
+        };
+        let queue_timeout = dispatch.queue_timeout.filter(|_| !transcript.is_begun());
+        Self {
+            queue_timer: queue_timeout.map(|limit| WhenWoken::new(queue_expired(limit).boxed())),
+            dispatch,
+            transcript: transcript.for_request(&request),
+            request,
+            current,
+            cached: cached.into_iter(),
+            pending,
+            next: None,
+            successor: None,
+            stays: false,
+            left: Vec::new(),
+            losses: Losses::default(),
+            stalls: 0,
+            may_restart: false,
+            expired: WhenWoken::new(deadline.expired().boxed()),
+            meter,
+            is_finished: false,
+            last: None,
+            has_tags: false,
+            tags: None,
+            permits,
+            span: Span::current(),
+        }
+    }
+
+    /// Adds what only native clients understand: tags, and trailers if the stream has moved.
+    pub(crate) fn for_native_client(mut self) -> NativeStream {
+        self.has_tags = true;
+        if self.transcript.is_begun() {
+            self.begin_tags();
+        }
+        NativeStream(Some(self))
+    }
+
+    /// Returns the messages. Unless the client streams them, they all come at the end, so that a request that cannot be continued
+    /// can start again.
+    pub(crate) fn messages(
+        mut self,
+        is_stream: bool,
+    ) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
+        if is_stream {
+            return self.boxed();
+        }
+        self.may_restart = true;
+        let all = self.try_fold(Vec::new(), async |mut all, message| {
+            if matches!(message.event, Some(Event::Start(_))) {
+                all.clear();
+            }
+            all.push(message);
+            Ok(all)
+        });
+        all.map_ok(|all| stream::iter(all).map(Ok)).try_flatten_stream().boxed()
+    }
+
+    /// Returns how much is left of the client's quotas.
+    pub(crate) fn quota_headers(&self) -> MetadataMap {
+        self.permits.admission.headers()
+    }
+
+    fn begin_tags(&mut self) {
+        let (start, sent) = (self.transcript.start(), self.transcript.generated());
+        self.tags = self.dispatch.stream_tags(&self.request, start, &sent);
+    }
+
+    /// Makes one step: returns a message for the client, or `None` if there is none yet.
+    fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
+        if let Some(next) = &mut self.next
+            && let Poll::Ready(found) = next.stream.as_mut().poll(cx)
+        {
+            let Continuation { leaving, is_planned, replaying, .. } = *next;
+            self.next = None;
+            return Poll::Ready(self.begin_move(found, leaving, is_planned, replaying).map(|()| None));
+        }
+        if let Some(successor) = &mut self.successor {
+            match ready!(successor.poll(cx, self.transcript.sent_tokens())) {
+                Ok(false) => {}
+                Ok(true) => {
+                    self.finish_move();
+                    return Poll::Ready(Ok(None));
+                }
+                // Once the draining replica ends, the search begins again.
+                Err(_) => (self.successor, self.stays) = (None, true),
+            }
+        }
+        let Some(current) = &mut self.current else { return self.poll_cached() };
+        let received = ready!(current.poll_message(cx));
+        let ReplicaStream { node, fence, is_silent, .. } = *current;
+        match received {
+            Ok(message) => {
+                match &message.event {
+                    // Heartbeats too show that the request runs.
+                    None => self.permits.admission.spend(0, Instant::now()),
+                    Some(Event::Start(start)) => self.meter.accept(&start.model_version, start.prompt_tokens),
+                    // The client gets no chunk whose tokens the node holds back, but the request has left the queue.
+                    Some(Event::Chunk(_)) => self.queue_timer = None,
+                    Some(_) => {}
+                }
+                let message = self.transcript.add(message)?;
+                let stays = self.stays || self.transcript.is_attached();
+                if !stays
+                    && self.next.is_none()
+                    && self.successor.is_none()
+                    && self.dispatch.is_draining(fence)
+                {
+                    tracing::info!(parent: &self.span, %node, replica = %fence.replica, "stream leaves its draining replica");
+                    self.tell(format!("{} on {node} is draining", fence.replica));
+                    self.find_next(Some(fence.replica), CONTINUE_TIMEOUT);
+                }
+                Poll::Ready(Ok(message))
+            }
+            Err(_) if self.successor.is_some() => {
+                self.finish_move();
+                Poll::Ready(Ok(None))
+            }
+            Err(error) if self.survives(&error, is_silent) => {
+                tracing::info!(parent: &self.span, %node, replica = %fence.replica, %error, "stream lost its replica; failing over");
+                self.tell(format!("{node} is lost after {} tokens", self.transcript.sent_tokens()));
+                self.current = None;
+                self.left.push(node);
+                let is_refused = is_late_refusal(&error, self.transcript.sent_tokens());
+                self.find_next(
+                    Some(fence.replica),
+                    if is_refused { Duration::ZERO } else { CONTINUE_TIMEOUT },
+                );
+                Poll::Ready(Ok(None))
+            }
+            Err(error) => Poll::Ready(Err(error)),
+        }
+    }
+
+    /// Counts the loss of the current replica. Returns whether the stream goes on at another one.
+    fn survives(&mut self, error: &RequestError, is_silent: bool) -> bool {
+        self.stalls += usize::from(error.is_stall);
+        is_movable(error, self.transcript.sent_tokens())
+            && self.stalls <= MAX_STALLS
+            && self.losses.add(is_silent)
+    }
+
+    fn poll_cached(&mut self) -> Poll<Result<Option<GenerateResponse>, RequestError>> {
+        let Some(message) = self.cached.next() else { return Poll::Pending };
+        if let Some(Event::Start(start)) = &message.event {
+            self.meter.accept_cached(start);
+        }
+        Poll::Ready(self.transcript.add(message))
+    }
+
+    /// Whether the request starts again after this error: no replica can continue its answer, or its version is gone.
+    const fn restarts_after(&self, error: &RequestError) -> bool {
+        self.may_restart && matches!(error.reason, Reason::CannotResume | Reason::UnknownModel)
+    }
+
+    /// Discards the answer so far, and sends the request as a new one.
+    fn restart(&mut self, error: &RequestError, timeout: Duration) {
+        self.tell(format!("the request starts again, since its client has received nothing: {error}"));
+        self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
+        self.may_restart = false;
+        (self.current, self.successor, self.pending) = (None, None, None);
+        self.search(Received::default(), None, timeout);
+    }
+
+    /// Goes on at a replica that was found, or lets it take over from one that still sends.
+    fn begin_move(
+        &mut self,
+        found: Result<(ReplicaStream, u32), RequestError>,
+        leaving: Option<ReplicaId>,
+        is_planned: bool,
+        replaying: u32,
+    ) -> Result<(), RequestError> {
+        match found {
+            Ok((stream, computed)) => {
+                let sent = self.transcript.sent_tokens();
+                self.successor = Some(Successor::new(stream, replaying, computed, sent));
+                if self.current.is_none() {
+                    self.finish_move();
+                }
+            }
+            Err(_) if self.current.is_some() => self.stays = true,
+            // The search for a draining replica's successor may have begun long before its loss.
+            Err(_) if is_planned => self.find_next(leaving, CONTINUE_TIMEOUT),
+            // Only the replicas that could continue the answer may be gone. The search has waited already.
+            Err(error) if self.may_restart && error.reason == Reason::NoReplica => {
+                self.restart(&error, Duration::ZERO);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Begins to look for a replica that continues the stream, unless one is being found.
+    fn find_next(&mut self, leaving: Option<ReplicaId>, timeout: Duration) {
+        if self.next.is_none() {
+            let mut received = Received::of(&self.transcript);
+            received.is_planned = self.current.is_some();
+            self.search(received, leaving, timeout);
+        }
+    }
+
+    fn search(&mut self, received: Received, leaving: Option<ReplicaId>, timeout: Duration) {
+        let (dispatch, request) = (Arc::clone(&self.dispatch), Arc::clone(&self.request));
+        let is_planned = received.is_planned;
+        let stream = async move {
+            let mut stream = dispatch.continue_stream(request, received, leaving, timeout).await?;
+            let computed = if is_planned { stream.wait_for_tokens().await? } else { 0 };
+            Ok((stream, computed))
+        };
+        let stream = Box::pin(stream.instrument(self.span.clone()));
+        let replaying = self.transcript.sent_tokens();
+        self.next = Some(Continuation { stream, leaving, is_planned, replaying });
+    }
+
+    /// Goes on at the successor.
+    fn finish_move(&mut self) {
+        let Some(Successor { stream, replaying, .. }) = self.successor.take() else { return };
+        if self.transcript.is_begun() {
+            self.transcript.record_move(replaying);
+        }
+        self.stays = false;
+        metrics::counter!("helixflow_gateway_stream_moves_total").increment(1);
+        self.left.extend(self.current.replace(stream).map(|left| left.node));
+    }
+
+    fn record(&mut self, message: &mut GenerateResponse) {
+        if self.request.chat().is_some() {
+            add_call_ids(message, &self.transcript.start().stream_id);
+        }
+        self.pending.iter_mut().for_each(|pending| pending.add(message));
+        match &mut message.event {
+            Some(Event::Chunk(chunk)) => {
+                if let Some(tags) = &mut self.tags {
+                    tags.add_to(chunk);
+                }
+                if let Some(in_flight) = self.current.as_mut().and_then(|current| current.in_flight.as_mut())
+                {
+                    in_flight.record_first_token();
+                }
+                let now = Instant::now();
+                self.meter.tokens(chunk.token_ids.len(), now);
+                self.permits.admission.spend(chunk.token_ids.len() as u64, now);
+            }
+            Some(Event::End(end)) => {
+                let prompt_tokens = end.usage.as_ref().map_or(0, |usage| usage.prompt_tokens);
+                self.permits.admission.spend_prompt(prompt_tokens);
+                self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
+                end.usage.iter().for_each(|usage| self.meter.set_usage(usage));
+            }
+            Some(Event::Start(_)) if self.has_tags => self.begin_tags(),
+            Some(Event::Start(_) | Event::ChoiceEnd(_)) | None => {}
+        }
+    }
+
+    fn tell(&self, text: String) {
+        self.request.record.add(Step::Told(text));
+    }
+
+    /// Leaves the replicas, and ends the stream with this once it is recorded.
+    fn finish(&mut self, last: Result<GenerateResponse, RequestError>) {
+        self.is_finished = true;
+        self.current = None;
+        self.next = None;
+        self.successor = None;
+        if let Some(pending) = self.pending.take().filter(|_| last.is_ok()) {
+            pending.keep(&self.request.footprint);
+        }
+        self.last = Some(self.meter.end(last.as_ref().err()).wait().map(|()| last).boxed());
+    }
+
+    fn fail(&mut self, error: RequestError) {
+        tracing::debug!(parent: &self.span, reason = error.reason.as_str(), %error, "stream failed");
+        self.tell(format!("the stream ends with an error: {error}"));
+        self.finish(Err(error));
+    }
+
+    /// Returns the trailers of a stream that has moved, as a status without an error.
+    fn trailers(&self) -> Option<Status> {
+        if self.left.is_empty() {
+            return None;
+        }
+        let nodes: Vec<String> = self.left.iter().map(ToString::to_string).collect();
+        let mut trailers = MetadataMap::new();
+        trailers.insert(MOVES, self.left.len().into());
+        if let Ok(nodes) = nodes.join(", ").parse() {
+            trailers.insert(LEFT_NODES, nodes);
+        }
+        if let Some(tokens) = self.transcript.other_numerics_from() {
+            trailers.insert(OTHER_NUMERICS_FROM, tokens.into());
+        }
+        Some(Status::with_metadata(Code::Ok, "", trailers))
+    }
+}
+
+impl Stream for Relay {
+    type Item = Result<GenerateResponse, RequestError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while !self.is_finished {
+            match self.poll_step(cx) {
+                Poll::Ready(Ok(Some(mut message))) => {
+                    self.losses = Losses::default();
+                    self.record(&mut message);
+                    if !matches!(message.event, Some(Event::End(_))) {
+                        return Poll::Ready(Some(Ok(message)));
+                    }
+                    self.finish(Ok(message));
+                }
+                Poll::Ready(Ok(None)) => {}
+                Poll::Ready(Err(error)) if self.restarts_after(&error) => {
+                    self.restart(&error, CONTINUE_TIMEOUT);
+                }
+                Poll::Ready(Err(error)) => self.fail(error),
+                // A message that has arrived is still sent.
+                Poll::Pending => {
+                    let error = match self.queue_timer.as_mut().map(|timer| timer.poll_unpin(cx)) {
+                        Some(Poll::Ready(error)) => error,
+                        _ => ready!(self.expired.poll_unpin(cx)),
+                    };
+                    self.fail(error);
+                }
+            }
+        }
+        let Some(last) = &mut self.last else { return Poll::Ready(None) };
+        let last = ready!(last.poll_unpin(cx));
+        self.last = None;
+        Poll::Ready(Some(last))
+    }
+}
+
+/// A stream as native clients receive it.
+pub(crate) struct NativeStream(Option<Relay>);
+
+impl Stream for NativeStream {
+    type Item = Result<GenerateResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(relay) = &mut self.0 else { return Poll::Ready(None) };
+        let message = ready!(Pin::new(&mut *relay).poll_next(cx));
+        let result = match message {
+            Some(Ok(message)) => return Poll::Ready(Some(Ok(message))),
+            Some(Err(error)) => Some(error.into()),
+            None => relay.trailers(),
+        };
+        self.0 = None;
+        Poll::Ready(result.map(Err))
+    }
+}

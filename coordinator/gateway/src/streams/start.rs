@@ -1,0 +1,258 @@
+//! Starts a stream on a replica, or continues it on one that its failover mode allows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use helixflow_model::{Fence, ReplicaId};
+use helixflow_proto::context::CallContext;
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{ReceivedChoice, StreamStart, TokenIds};
+use prost::Message;
+use tokio::time::{Instant, sleep};
+
+use super::received::Received;
+use super::relay::{Relay, Source, StreamDeadline};
+use super::replica_stream::ReplicaStream;
+use super::tags::{StreamDigest, StreamTags};
+use super::transcript::Transcript;
+use crate::accounting::meter::{Meter, operation};
+use crate::accounting::usage::{RequestUsage, usage_id};
+use crate::admission::quotas::Arrival;
+use crate::dispatch::client_request::ClientRequest;
+use crate::dispatch::hedging::{Call, HedgedCall};
+use crate::dispatch::semantic_cache::Lookup;
+use crate::dispatch::{Dispatch, Permits, text_tokens};
+use crate::nodes::refusal::{is_retryable, lost};
+use crate::request::error::RequestError;
+use crate::request::target::Target;
+
+/// The longest wait of a stream for a replica that can continue it: a node restarts and loads a small model within this time.
+pub(super) const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause before the replicas are tried again; it doubles each time up to the longest one.
+const CONTINUE_PAUSE: Duration = Duration::from_millis(100);
+const MAX_CONTINUE_PAUSE: Duration = Duration::from_millis(1600);
+
+impl Dispatch {
+    /// Starts a stream on a replica of the model, or continues one that the client has begun elsewhere.
+    pub(crate) async fn generate(
+        self: &Arc<Self>,
+        mut request: ClientRequest,
+        transcript: Transcript,
+        arrival: Arrival,
+    ) -> Result<Relay, RequestError> {
+        let mut meter = self.begin_meter(&mut request, &transcript);
+        let request = Arc::new(request);
+        let (permits, source) = match self.start_first(&request, &transcript, arrival).await {
+            Ok(started) => started,
+            Err(error) => {
+                meter.end(Some(&error)).wait().await;
+                return Err(error);
+            }
+        };
+        let can_resume = request.after_loss.resumes && !self.current.load().state.stream_keys().is_empty();
+        // A resume begins a new request, which an attached engine does not continue exactly.
+        let is_attached = matches!(&source, Source::Replica(stream, _) if stream.starts_attached());
+        let drain_period = if can_resume && !is_attached { Duration::ZERO } else { self.drain_timeout };
+        let deadline =
+            StreamDeadline { deadline: request.context.deadline, stop: self.stop.clone(), drain_period };
+        Ok(Relay::new(Arc::clone(self), request, transcript, source, deadline, meter, permits))
+    }
+
+    fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
+        let ClientRequest { context, target, message, footprint, .. } = request;
+        let (snapshot, operation) = (self.current.load(), operation(message.prompt.as_ref()));
+        let usage = self.recorder.records_usage().then(|| {
+            // A repetition has another time.
+            let time = std::mem::take(&mut message.render_time_unix_ms);
+            let id = usage_id(context, target, message, 0);
+            message.render_time_unix_ms = time;
+            let mut usage = RequestUsage::begin(
+                &self.recorder,
+                id,
+                operation,
+                context,
+                target,
+                &snapshot.state,
+                footprint.clone(),
+            );
+            if transcript.sent_tokens() > 0 {
+                usage.resume(time, transcript.sent_tokens());
+            }
+            usage
+        });
+        Meter::begin(operation, snapshot.label(&target.model), usage)
+    }
+
+    async fn start_first(
+        self: &Arc<Self>,
+        request: &Arc<ClientRequest>,
+        transcript: &Transcript,
+        arrival: Arrival,
+    ) -> Result<(Permits, Source), RequestError> {
+        let mut permits = self.permit(&request.context, arrival, request.message.encoded_len()).await?;
+        let source = if transcript.is_begun() {
+            let received = Received::resumed(transcript);
+            Source::Replica(
+                Arc::clone(self)
+                    .continue_stream(Arc::clone(request), received, None, CONTINUE_TIMEOUT)
+                    .await?,
+                None,
+            )
+        } else {
+            self.start_new(request).await?
+        };
+        permits.admission.begin(prompt_tokens(request.message.prompt.as_ref()).max(1));
+        Ok((permits, source))
+    }
+
+    async fn start_new(&self, request: &ClientRequest) -> Result<Source, RequestError> {
+        let lookup = match &self.cache {
+            Some(cache) => Box::pin(cache.look_up(self, request)).await,
+            None => Lookup::Skipped,
+        };
+        let pending = match lookup {
+            Lookup::Hit(messages) => return Ok(Source::Cache(messages)),
+            Lookup::Miss(pending) => Some(pending),
+            Lookup::Skipped => None,
+        };
+        Ok(Source::Replica(self.start(request, &request.target, Received::default(), &[]).await?, pending))
+    }
+
+    /// Starts a stream, or continues it after what the client has received, on a replica that is not excluded.
+    async fn start(
+        &self,
+        request: &ClientRequest,
+        target: &Target,
+        received: Received,
+        exclude: &[ReplicaId],
+    ) -> Result<ReplicaStream, RequestError> {
+        let tokens = prompt_tokens(request.message.prompt.as_ref());
+        let is_new = received.version.is_none();
+        let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
+            let in_flight = snapshot.count_request(candidate, tokens, &request.footprint);
+            let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
+            if target.numerics_class.is_empty() {
+                candidate.numerics_class().clone_into(&mut received.numerics_class);
+            }
+            let (id, incarnation) = (candidate.node, snapshot.incarnation());
+            async move {
+                let mut rest = request.send(channel, fence, incarnation, received).await?;
+                let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
+                Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
+            }
+        };
+        let hedged = HedgedCall::new(self, target, &request.context, Some(request), tokens, call);
+        hedged.without(exclude).with_queue(is_new).with_earlier(received.earlier).run().await
+    }
+
+    /// Continues a stream on a replica that it has not just left, or on that one after its restart. It prefers the stream's numerics
+    /// class, and leaves that if the failover mode allows it or no token has been sent.
+    pub(super) async fn continue_stream(
+        self: Arc<Self>,
+        request: Arc<ClientRequest>,
+        received: Received,
+        left: Option<ReplicaId>,
+        timeout: Duration,
+    ) -> Result<ReplicaStream, RequestError> {
+        let Received { is_attached, is_planned, .. } = received;
+        let version = received.version.clone().or_else(|| request.target.version.clone());
+        let numerics_class = received.numerics_class.clone();
+        let mut target = Target { version, numerics_class, ..request.target.clone() };
+        let mut pause = CONTINUE_PAUSE;
+        let latest = Instant::now() + timeout;
+        let mut exclude: Vec<ReplicaId> = left.into_iter().collect();
+        loop {
+            let error = match self.start(&request, &target, received.clone(), &exclude).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => error,
+            };
+            let (needs_class, is_late) = (error.reason == Reason::CannotResume, Instant::now() >= latest);
+            let may_leave_class = !received.has_tokens()
+                || request.after_loss.failover.allows_other_class(is_attached, is_late);
+            let is_class_unavailable = needs_class || ((is_attached || is_late) && is_retryable(&error));
+            if may_leave_class && is_class_unavailable && !is_planned && !target.numerics_class.is_empty() {
+                target.numerics_class.clear();
+                continue;
+            }
+            // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
+            let may_pass = is_retryable(&error)
+                || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
+            if !may_pass || is_late || (needs_class && is_planned) {
+                return Err(error);
+            }
+            exclude.clear();
+            // All streams of a lost node look for another one at the same time.
+            let jitter = 50 + (self.random.next_u64() % 51) as u32;
+            sleep(pause * jitter / 100).await;
+            pause = (pause * 2).min(MAX_CONTINUE_PAUSE);
+        }
+    }
+
+    /// Returns what makes the tags of a stream after the tokens that it has sent; `None` while the cluster has no key for them.
+    pub(super) fn stream_tags(
+        &self,
+        request: &ClientRequest,
+        start: &StreamStart,
+        sent: &[TokenIds],
+    ) -> Option<StreamTags> {
+        let snapshot = self.current.load();
+        // The newest key may not have reached every coordinator yet.
+        let keys = snapshot.state.stream_keys();
+        let key = keys.get(1).or(keys.first())?;
+        Some(StreamTags::new(key, &StreamDigest::of(request, start), sent))
+    }
+
+    /// Checks that a stream has sent what a client says.
+    pub(crate) async fn check_received(
+        &self,
+        request: &ClientRequest,
+        start: &StreamStart,
+        choices: &[ReceivedChoice],
+    ) -> Result<(), RequestError> {
+        if choices.iter().any(|choice| !choice.token_ids.is_empty()) {
+            self.wait_for_stream_keys(&request.context).await?;
+        }
+        let (snapshot, digest) = (self.current.load(), StreamDigest::of(request, start));
+        let is_proven = |(number, choice): (u32, &ReceivedChoice)| {
+            let ReceivedChoice { token_ids, tag, .. } = choice;
+            token_ids.is_empty() || digest.is_proven(snapshot.state.stream_keys(), number, token_ids, tag)
+        };
+        if (0..).zip(choices).all(is_proven) {
+            return Ok(());
+        }
+        let message = "a tag does not match the tokens of this request: send them as received, or send the request again";
+        Err(RequestError::invalid("choices", message))
+    }
+
+    /// A coordinator that has just started or joined has no keys yet, and would take every tag for a wrong one.
+    async fn wait_for_stream_keys(&self, context: &CallContext) -> Result<(), RequestError> {
+        loop {
+            let replaced = self.current.replaced();
+            if !self.current.load().state.stream_keys().is_empty() {
+                return Ok(());
+            }
+            if !self.wait_for_reports(replaced, context).await {
+                let message = "this coordinator cannot check tags yet: continue the stream at another one";
+                return Err(RequestError::new(Reason::WrongCoordinator, message));
+            }
+        }
+    }
+
+    /// Whether a replica is to end soon, so that its streams have to leave it.
+    pub(super) fn is_draining(&self, fence: Fence) -> bool {
+        self.current.load().table.is_draining(fence)
+    }
+}
+
+/// Estimates the length of a prompt. Text is not tokenized here.
+fn prompt_tokens(prompt: Option<&Prompt>) -> u32 {
+    match prompt {
+        // The largest request has fewer.
+        Some(Prompt::Tokens(tokens)) => u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX),
+        Some(Prompt::Text(text)) => text_tokens(text),
+        Some(Prompt::ChatInput(chat)) => chat.estimated_tokens(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,186 @@
+//! The launch plan: everything that decides how an engine starts for a shard. Pure.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use helixflow_model::{ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_text::{TemplateSupport, Tokenizer};
+
+use super::api_key::EngineKey;
+use super::config::{EngineConfig, Placeholders, served_name};
+use super::parsers;
+use crate::device::DeviceAllocation;
+
+/// The replica for which an engine starts.
+pub(crate) struct LaunchRequest<'a> {
+    pub(crate) spec: &'a ModelSpec,
+    /// The model's folder, or its GGUF file: the first one, if it has several parts.
+    pub(crate) model: PathBuf,
+    pub(crate) input: InputTraits,
+    pub(crate) gpu: Option<&'a DeviceAllocation>,
+}
+
+/// The input of a model, as the node has read it from the model's files.
+pub(crate) struct InputTraits {
+    /// `None` if only the engine can tokenize.
+    pub(crate) tokenizer: Option<Arc<Tokenizer>>,
+    /// The chats that the node can render and parse.
+    pub(crate) support: TemplateSupport,
+    pub(crate) takes_images: bool,
+    /// Whether the model describes the format of its answers, so that an engine needs no parser for the family.
+    pub(crate) has_response_template: bool,
+}
+
+/// The values that the node chooses for one start.
+pub(super) struct Resources<'a> {
+    pub(super) port: u16,
+    pub(super) key: &'a EngineKey,
+    pub(super) threads: usize,
+}
+
+/// The process of an engine. It contains the engine's key, and so has no `Debug`.
+pub(super) struct LaunchPlan {
+    /// The program and its arguments.
+    pub(super) arguments: Vec<String>,
+    /// The variable that limits the engine to its GPUs, unless `environment` replaces it.
+    pub(super) devices: Option<(String, String)>,
+    /// The variables in addition to the inherited ones.
+    pub(super) environment: BTreeMap<String, String>,
+    /// The file or folder that the engine's user must be able to read.
+    pub(super) readable: PathBuf,
+    /// The name of its log, without a number and an extension.
+    pub(super) log_stem: String,
+    pub(super) readiness: ReadinessCheck,
+}
+
+/// The request that shows that an engine has started.
+#[derive(Clone, Copy)]
+pub(super) struct ReadinessCheck {
+    pub(super) task: ModelTask,
+    pub(super) prompt: TokenId,
+}
+
+impl ReadinessCheck {
+    pub(super) fn of(shard: &LaunchRequest<'_>) -> Self {
+        let prompt = shard.input.tokenizer.as_ref().and_then(|tokenizer| tokenizer.bos());
+        Self { task: shard.spec.task(), prompt: prompt.unwrap_or_default() }
+    }
+}
+
+/// Returns the plan, or the name of an unknown placeholder in the engine's command.
+pub(super) fn plan(
+    config: &EngineConfig,
+    shard: &LaunchRequest<'_>,
+    resources: &Resources<'_>,
+) -> Result<LaunchPlan, String> {
+    let (spec, share) = (shard.spec, shard.gpu.and_then(DeviceAllocation::assigned_share));
+    let values = Placeholders {
+        model: shard.model.to_string_lossy().into_owned(),
+        name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
+        api_key: resources.key.as_str().to_owned(),
+        port: resources.port,
+        context: spec.context,
+        sequences: config.sequences,
+        threads: resources.threads,
+        gpus: config.gpus,
+        share: share.filter(|share| (1..Permille::WHOLE.0).contains(&share.0)),
+    };
+    let mut arguments = config.command(spec.task(), &values)?;
+    arguments.extend(parsers::arguments(config, spec, &shard.input));
+    // A deployment's arguments get no placeholders, which would reveal the engine's key.
+    arguments.extend_from_slice(&spec.launch.engine_args);
+    Ok(LaunchPlan {
+        arguments,
+        devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
+        environment: config.environment.clone().into_iter().chain(resources.key.variables()).collect(),
+        readable: shard.model.clone(),
+        log_stem: format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-")),
+        readiness: ReadinessCheck::of(shard),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_env::Env;
+    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Requirements};
+
+    use super::*;
+    use crate::device::DeviceAllocator;
+
+    fn key() -> EngineKey {
+        EngineKey::generate(Env::simulated(1).random.as_ref())
+    }
+
+    fn kimi() -> ModelSpec {
+        let spec = ModelSpec::fixture("moonshotai/Kimi-K2.5:awq".parse().unwrap(), Bytes(1));
+        ModelSpec { architecture: "kimi_k25".parse().unwrap(), context: 4096, ..spec }
+    }
+
+    /// Returns the plan of a shipped engine on two NVIDIA GPUs.
+    fn shipped(engine: &str, spec: &ModelSpec, support: TemplateSupport) -> LaunchPlan {
+        let config = EngineConfig { gpus: 2, ..EngineConfig::known(engine).unwrap().remove(0) };
+        let traits = GpuTraits { kind: DeviceKind::Nvidia, features: [].into() };
+        let allocator =
+            DeviceAllocator::new(["GPU-a", "GPU-b"].map(|id| (id.parse().unwrap(), traits.clone(), None)));
+        let gpu = allocator.allocate(&Requirements::default(), 2, Bytes(1), |_| true);
+        let input =
+            InputTraits { tokenizer: None, support, takes_images: false, has_response_template: false };
+        let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
+        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3 }).unwrap()
+    }
+
+    fn value<'a>(plan: &'a LaunchPlan, flag: &str) -> Option<&'a str> {
+        plan.arguments.iter().skip_while(|argument| *argument != flag).nth(1).map(String::as_str)
+    }
+
+    #[test]
+    fn each_shipped_engine_gets_the_model_the_port_the_gpus_and_its_key() {
+        for engine in ["vllm", "sglang", "llama-server"] {
+            let plan = shipped(engine, &kimi(), TemplateSupport::Full);
+            assert_eq!(
+                [value(&plan, "--host"), value(&plan, "--port")],
+                [Some("127.0.0.1"), Some("9000")],
+                "{engine}"
+            );
+            assert!(plan.arguments.iter().any(|argument| argument == "/models/my model"), "{engine}");
+            assert_eq!(plan.devices, Some(("CUDA_VISIBLE_DEVICES".to_owned(), "GPU-a,GPU-b".to_owned())));
+            assert_eq!(plan.environment["VLLM_API_KEY"], key().as_str());
+            assert_eq!(
+                (plan.readable, plan.log_stem),
+                ("/models/my model".into(), format!("{engine}-moonshotai-Kimi-K2.5-awq"))
+            );
+        }
+    }
+
+    #[test]
+    fn vllm_gets_the_size_and_the_task_of_the_model_and_parsers_only_if_the_node_cannot_parse() {
+        let plan = shipped("vllm", &kimi(), TemplateSupport::Full);
+        let flags = [
+            "--served-model-name",
+            "--max-model-len",
+            "--tensor-parallel-size",
+            "--runner",
+            "--reasoning-parser",
+        ];
+        assert_eq!(
+            flags.map(|flag| value(&plan, flag)),
+            [Some("moonshotai/Kimi-K2.5-awq"), Some("4096"), Some("2"), None, None]
+        );
+        assert_eq!(
+            value(&shipped("vllm", &kimi(), TemplateSupport::None), "--reasoning-parser"),
+            Some("kimi_k2")
+        );
+
+        let profile = Some(ModelProfile { task: ModelTask::Embed, ..ModelProfile::default() });
+        let plan = shipped("vllm", &ModelSpec { profile, ..kimi() }, TemplateSupport::None);
+        assert_eq!((value(&plan, "--runner"), plan.readiness.task), (Some("pooling"), ModelTask::Embed));
+    }
+
+    #[test]
+    fn the_arguments_of_a_deployment_come_last_and_keep_their_braces() {
+        let mut spec = kimi();
+        spec.launch.engine_args = vec!["--seed={api_key}".to_owned()];
+        assert!(shipped("vllm", &spec, TemplateSupport::None).arguments.ends_with(&spec.launch.engine_args));
+    }
+}

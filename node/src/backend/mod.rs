@@ -1,0 +1,137 @@
+//! The interface between a shard and the engine that computes for it, whether built in or attached.
+//!
+//! ```text
+//! request   a request to generate or to rerank, for any engine
+//! chat      a chat that the engine renders, and which chats it gets; pure
+//! refusals  the statuses of requests that no backend can run
+//! ```
+
+mod chat;
+mod refusals;
+mod request;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
+use helixflow_engine::kv::CacheSalt;
+use helixflow_engine::schedule::SinkResponse;
+use helixflow_engine::{EngineProgress, Sink};
+use helixflow_model::{LoadReport, ModelTask, TokenId};
+use helixflow_proto::error::invalid_argument;
+use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+pub(crate) use chat::{ChatRoute, EngineChat};
+pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_task};
+pub(crate) use request::{BackendRequest, Continuation, RerankTexts};
+
+/// Work that ends with one result.
+pub(crate) type BackendCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
+
+/// A request that runs. Dropping it cancels the request.
+pub(crate) type RunningRequest = Box<dyn Send + Sync>;
+
+/// Receives the embeddings of a request in the order of its texts, with room for all of them, or why there are no more.
+pub(crate) type EmbeddingSender = mpsc::Sender<Result<Vec<f32>, Status>>;
+
+/// Receives the events of a request.
+pub(crate) trait RequestSink: Sink {
+    /// Ends the request with an error that the built-in engine does not have.
+    fn fail(&mut self, status: Status);
+
+    /// Sends a chunk or the end of a choice from an engine that parses the answer itself.
+    fn forward(&mut self, _: Event) -> SinkResponse {
+        SinkResponse::Continue
+    }
+}
+
+/// Computes the tokens of one replica.
+pub(crate) trait Backend: Send + Sync {
+    /// Returns the name that all backends share which compute the same tokens from the same model.
+    fn numerics(&self) -> &str;
+
+    /// Returns the context length in tokens.
+    fn context(&self) -> usize;
+
+    /// Returns whether it is an attached engine, which enforces schemas by itself and cannot continue another's answer exactly.
+    fn is_attached(&self) -> bool {
+        false
+    }
+
+    /// Starts a request, whose events are sent to `sink`.
+    fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status>;
+
+    /// Returns what it computes. For a reranker, [`Self::embed`] gives the logit as an embedding with one value.
+    fn task(&self) -> ModelTask {
+        ModelTask::Generate
+    }
+
+    /// Returns its own route for chats, if it can render them.
+    fn chat_route(&self) -> Option<ChatRoute> {
+        None
+    }
+
+    /// Returns the token ids of a chat as its [`Self::chat_route`] renders it.
+    fn tokenize(&self, _: EngineChat, _tenant: CacheSalt) -> BackendCall<'_, Vec<TokenId>> {
+        ready(Err(invalid_argument("messages", "the engine renders no chats: send token ids"))).boxed()
+    }
+
+    /// Starts to score documents. `pairs` has the node's tokens of the query with each of them.
+    fn rerank(
+        &self,
+        _: RerankTexts,
+        pairs: Vec<Vec<TokenId>>,
+        sender: EmbeddingSender,
+        tenant: CacheSalt,
+    ) -> Result<RunningRequest, Status> {
+        self.embed(pairs, sender, Some(tenant))
+    }
+
+    /// Admits a transcription, and returns the work.
+    fn transcribe(
+        &self,
+        _: ShardTranscribeRequest,
+        _tenant: CacheSalt,
+    ) -> Result<BackendCall<'static, Transcription>, Status> {
+        Err(wrong_task(self.task(), ModelTask::Transcribe))
+    }
+
+    /// Returns the health probe of a model that neither generates nor embeds.
+    fn probe(&self) -> Option<BackendCall<'static, ()>> {
+        None
+    }
+
+    /// Starts to compute the embeddings of texts. A health check has no tenant, and is admitted while the engine is full.
+    fn embed(
+        &self,
+        _: Vec<Vec<TokenId>>,
+        _: EmbeddingSender,
+        _tenant: Option<CacheSalt>,
+    ) -> Result<RunningRequest, Status> {
+        Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
+    }
+
+    /// Returns the present load.
+    fn load(&self) -> LoadReport;
+
+    /// Returns the progress since the start.
+    fn progress(&self) -> EngineProgress;
+
+    /// Returns why no more requests can run; `None` while all is well.
+    fn failure(&self) -> Option<String>;
+
+    /// Returns how long a health check may wait for tokens, of whatever request.
+    fn stall_limit(&self) -> Duration;
+
+    /// Records that a health check has found no progress, before the backend is shut down.
+    fn record_stall(&self) {}
+
+    /// Refuses further requests and lets the others finish.
+    fn drain(&self);
+
+    /// Ends all requests, and waits for the thread that computes.
+    fn shut_down(&self);
+}

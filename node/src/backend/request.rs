@@ -1,0 +1,97 @@
+//! The requests that a shard gives its backend.
+
+use std::sync::Arc;
+
+use helixflow_engine::kv::CacheSalt;
+use helixflow_engine::sampling::TokenConstraint;
+use helixflow_model::{Priority, Sampling, TokenId};
+use helixflow_proto::v1::{self, ChatRenderer, SentText};
+use helixflow_text::{SchemaGuide, Tokenizer};
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+use super::EngineChat;
+
+/// A request to generate. Each engine reads the fields that it can act on.
+#[derive(Default)]
+pub(crate) struct BackendRequest {
+    pub(crate) prompt: Vec<TokenId>,
+    /// The chat that the engine renders, in place of the prompt.
+    pub(crate) chat: Option<EngineChat>,
+    pub(crate) sampling: Sampling,
+    pub(crate) seed: u64,
+    /// Whether the answer must follow from the seed. The built-in engine's always does.
+    pub(crate) is_seeded: bool,
+    /// The model's end-of-sequence tokens.
+    pub(crate) eos: Vec<TokenId>,
+    /// The tenant's salt for the prefix cache. A health probe has no tenant, and is admitted while the engine is full.
+    pub(crate) tenant: Option<CacheSalt>,
+    pub(crate) priority: Priority,
+    /// The schema that the answers must match.
+    pub(crate) json_schema: Option<Value>,
+    /// The part of an answer to which the schema applies; all of it if there is none.
+    pub(crate) guide: Option<SchemaGuide>,
+    /// The compiled schema of each choice, for an engine that does not enforce schemas by itself.
+    pub(crate) constraints: Vec<Box<dyn TokenConstraint>>,
+    /// The tokens that an earlier stream has generated for each choice; empty for a new request.
+    pub(crate) generated: Vec<Vec<TokenId>>,
+    /// The text that each choice of that stream has sent, if the engine parses the answer.
+    pub(crate) sent_text: Vec<SentText>,
+    /// Set if the answer so far is prefilled, instead of being generated again and compared.
+    pub(crate) continuation: Option<Continuation>,
+    /// Cancelled when the engine has accepted the chat.
+    pub(crate) accepted: CancellationToken,
+}
+
+impl BackendRequest {
+    /// Returns a request that tests the engine with a few tokens.
+    pub(crate) fn probe(prompt: Vec<TokenId>, max_tokens: u32) -> Self {
+        Self {
+            prompt,
+            sampling: Sampling { max_tokens, ignore_eos: true, ..Sampling::default() },
+            ..Self::default()
+        }
+    }
+
+    /// Returns the salt of its entries in the prefix cache.
+    pub(crate) fn salt(&self) -> CacheSalt {
+        self.tenant.unwrap_or_default()
+    }
+
+    /// Returns the chat if the engine also parses its answer.
+    pub(crate) fn parsed_chat(&self) -> Option<&EngineChat> {
+        self.chat.as_ref().filter(|chat| chat.renderer == ChatRenderer::Engine)
+    }
+
+    /// Returns the choices that have not ended at another replica.
+    pub(crate) fn open_choices(&self) -> impl Iterator<Item = u32> {
+        let ended = self.continuation.as_ref().map_or(&[][..], |state| &state.ended);
+        (0..self.sampling.choices).filter(|number| !ended.contains(number))
+    }
+
+    /// Returns the seed of one choice: choices of a request differ, and the first one has the request's own seed.
+    pub(crate) fn choice_seed(&self, number: u32) -> Option<u64> {
+        // An odd constant spreads the numbers over all bits.
+        self.is_seeded.then(|| self.seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+    }
+}
+
+/// The state of a request whose answer so far is prefilled.
+#[derive(Default)]
+pub(crate) struct Continuation {
+    /// The choices that have ended.
+    pub(crate) ended: Vec<u32>,
+    /// For each choice in the middle of a JSON text: the schema after its tokens, unless the node cannot follow them.
+    pub(crate) schemas: Vec<Option<Box<dyn TokenConstraint>>>,
+    /// `None` if the engine parses the answer.
+    pub(crate) tokenizer: Option<Arc<Tokenizer>>,
+}
+
+/// The texts of a rerank request, for an engine that tokenizes them itself.
+#[derive(Default)]
+pub(crate) struct RerankTexts {
+    pub(crate) query: v1::RerankQuery,
+    pub(crate) documents: Vec<String>,
+    /// The number of tokens to which a pair is truncated; `None` refuses one that is too long.
+    pub(crate) truncate_to: Option<usize>,
+}
