@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use helixflow_coordinator::CoordinatorError;
+use helixflow_node::device::DriverProgram;
 
 use commands::{
     bench, certificate, chaos, chat, check, cluster, completion, compliance, coordinator, database,
@@ -187,6 +188,10 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             if is_simulation { ["off", "helixflow=info", "debug"] } else { ["warn", "info", "debug"] },
             verbose,
         )?;
+    }
+    // Commands that inspect a model run its template too.
+    if let Ok(program) = DriverProgram::this_binary(&["node", "run-template"]) {
+        helixflow_node::isolate_templates(program);
     }
     match command {
         Command::Up(args) => up::run(args),

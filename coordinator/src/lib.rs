@@ -42,6 +42,7 @@ pub use error::CoordinatorError;
 pub use helixflow_cache::SemanticCacheConfig;
 pub use helixflow_gateway::quotas::{OnRedisFailure, RedisConfig, RedisError, RedisMode};
 pub use helixflow_gateway::{CorsConfig, RoutingView};
+pub use helixflow_policy::state::NOBODY;
 pub use helixflow_raft::{self as raft, OfflineDataDir};
 pub use helixflow_records::RecordsConfig;
 pub use ports::Addresses;

@@ -34,3 +34,4 @@ pub use identity::{IdentityError, machine_uuid, named_uuid};
 pub use preflight::check_machine;
 pub use release::release_clocks;
 pub use run::run;
+pub use shard::{isolate_templates, serve_template};

@@ -6,6 +6,7 @@ pub mod context;
 pub mod convert;
 pub mod error;
 pub mod hello;
+pub mod json;
 pub mod shown;
 
 /// Messages and services of `helixflow.v1`, generated from the .proto files.

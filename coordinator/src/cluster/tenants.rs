@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{Epoch, KeyId, Priority, Region, TenantId, UnixMillis};
+use helixflow_policy::state::NOBODY;
 use helixflow_policy::state::{
     ClusterState, Command, Consumer, Key, KeyDigest, Month, Quota, Tenant, TenantQuotas, TenantSettings,
 };
@@ -24,6 +25,11 @@ pub(super) fn key(id: String) -> Result<KeyId, Status> {
 
 pub(super) fn put_tenant(request: PutTenantRequest) -> Result<Command, Status> {
     let PutTenantRequest { tenant: name, display_name, expected_revision, .. } = request;
+    if name == NOBODY {
+        let text =
+            format!("tenant: {NOBODY} is reserved for models that no tenant may use: choose another name");
+        return Err(invalid_argument("tenant", text));
+    }
     Ok(Command::PutTenant { tenant: tenant(name)?, display_name, expected: expected_revision.map(Epoch) })
 }
 

@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use helixflow_env::net::grpc;
 use helixflow_model::{CoordinatorId, TenantId};
-use helixflow_policy::state::{ClusterState, Command};
+use helixflow_policy::state::ClusterState;
 use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -211,7 +211,7 @@ impl ComplianceService for Service {
     async fn erase_tenant(&self, request: Request<EraseTenantRequest>) -> Result<Response<Findings>, Status> {
         let (context, tenant) =
             (CallContext::of(&request)?.clone(), read_tenant(request.into_inner().tenant)?);
-        let removal = Command::RemoveTenant { tenant: tenant.clone() };
+        let removal = self.stores.raft.state().borrow().erasure(tenant.clone());
         check_outcome(self.stores.raft.propose(removal, context.clone()).await?)?;
         let findings = self.run(self.round(context).await?.erase(tenant))?;
         Ok(findings.map(fail_if_incomplete))

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::ErrorKind::{IsADirectory, NotFound};
 use std::path::Path;
 
-use helixflow_model::TenantId;
+use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::v1::Finding;
 use helixflow_raft::Backup;
@@ -139,8 +139,14 @@ impl Stores {
             Err(error) => return problem(place, error),
         };
         let leftovers: Vec<_> = files.keys().filter(|path| is_leftover(path)).cloned().collect();
+        let deployments: Vec<_> = state.deployments_allowing(tenant).map(ModelId::as_str).collect();
         let note = if !leftovers.is_empty() {
             format!("remove the files left by a recovery: {}", leftovers.join(", "))
+        } else if !deployments.is_empty() {
+            let names = deployments.join(", ");
+            format!(
+                "in the tenants of deployment {names}: an erasure removes it once all coordinators are upgraded"
+            )
         } else if is_in_state && !state.tenants().contains_key(tenant) {
             "a refused command names the tenant; it is dropped at the first change after ten minutes"
                 .to_owned()

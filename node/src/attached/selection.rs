@@ -1,6 +1,6 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, WeightFormat};
+use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, LaunchOptions, ModelSpec, WeightFormat};
 
 use super::config::EngineConfig;
 use super::dialect::Dialect;
@@ -118,20 +118,31 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
 
 /// Refuses every argument but the allowed flags and their values, so that an admin's credential cannot run commands on a node.
 fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
-    let arguments = spec.launch.engine_args.iter().map(String::as_str);
+    let mut arguments = spec.launch.engine_args.iter().map(String::as_str);
     let unlisted =
         spec.launch.flags().find(|flag| !engine.allowed_flags.iter().any(|allowed| allowed == flag));
-    let positional =
-        arguments.clone().next().filter(|first| spec.launch.flags().next() != first.split('=').next());
     // Python's argparse and other parsers can read further arguments from `@FILE`.
     let Some(argument) =
-        unlisted.or(positional).or_else(|| arguments.clone().find(|one| one.starts_with('@')))
+        unlisted.or_else(|| positional(&spec.launch)).or_else(|| arguments.find(|one| one.starts_with('@')))
     else {
         return Ok(());
     };
     let allowed =
         if engine.allowed_flags.is_empty() { "none".to_owned() } else { engine.allowed_flags.join(", ") };
     Err(EngineRefusal::Argument { engine: engine.name.clone(), argument: argument.to_owned(), allowed })
+}
+
+/// Returns the first argument that is neither a flag nor its value. A flag without `=` may take one value, or a list of numbers.
+fn positional(launch: &LaunchOptions) -> Option<&str> {
+    let (mut flags, mut values) = (launch.flags().peekable(), None);
+    launch.engine_args.iter().map(String::as_str).find(|argument| {
+        if flags.next_if(|flag| argument.split('=').next() == Some(flag)).is_some() {
+            values = (!argument.contains('=')).then_some(0);
+            return false;
+        }
+        values = values.map(|count| count + 1).filter(|count| *count == 1 || argument.parse::<f64>().is_ok());
+        values.is_none()
+    })
 }
 
 #[cfg(test)]
@@ -200,12 +211,16 @@ mod tests {
             }
         };
         assert_eq!(refused(&["--dtype=half", "--seed", "-1"]), None);
+        assert_eq!(refused(&["--seed", "1", "2", "4", "--dtype", "a=b"]), None);
         for (arguments, culprit) in [
             (&["--seed", "1", "--trust-remote-code"][..], "--trust-remote-code"),
             (&["--dtyp=half"], "--dtyp"),
             (&["--dtype", "--config=/file"], "--config"),
             (&["--seed", "--", "x"], "--"),
             (&["other/model", "--seed=1"], "other/model"),
+            (&["--dtype=half", "other/model"], "other/model"),
+            (&["--dtype", "half", "other/model"], "other/model"),
+            (&["--seed=1", "2"], "2"),
             (&["--seed", "@/file"], "@/file"),
         ] {
             assert_eq!(refused(arguments).as_deref(), Some(culprit));

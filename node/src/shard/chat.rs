@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use helixflow_proto::convert::TOKENS_PER_IMAGE;
-use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
     AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Opening, RenderOptions,
@@ -167,6 +167,7 @@ fn chat_status(error: &ChatError) -> Status {
         ChatError::TooLong(_) => {
             invalid_argument_because(Reason::PromptTooLong, "messages", error.to_string())
         }
+        ChatError::Unavailable(_) => status(Reason::QueueFull, error.to_string()),
         ChatError::NoTools => invalid_argument("tools", error.to_string()),
         _ => invalid_argument("messages", error.to_string()),
     }

@@ -52,6 +52,7 @@ mod schema;
 mod sink;
 mod slow_work;
 mod stream;
+mod template_process;
 mod text;
 mod transcription;
 
@@ -69,4 +70,5 @@ pub(crate) use prompt::Prompt;
 pub(crate) use replica_metrics::record_everything;
 pub(crate) use schema::read_schema;
 pub(crate) use stream::ResponseStream;
+pub use template_process::{isolate_templates, serve_template};
 pub(crate) use transcription::TranscriptionStream;

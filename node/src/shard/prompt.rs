@@ -17,6 +17,7 @@ use tonic::Status;
 use super::chat::Chat;
 use super::model_input::ModelInput;
 use super::slow_work::SlowWork;
+use super::template_process;
 use crate::backend::ChatRoute;
 use crate::backend::EngineChat;
 use crate::backend::context_overflow;
@@ -26,6 +27,9 @@ use crate::backend::context_overflow;
 pub(super) const SHORT_TEXT: usize = 4096;
 /// Two long texts are tokenized at a time; a hundred of the longest may wait, or thousands of usual ones.
 pub(super) static LONG_TEXTS: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10));
+/// Short chats wait for their template's process on threads of their own, and not behind long texts.
+static SHORT_CHATS: LazyLock<SlowWork> =
+    LazyLock::new(|| SlowWork::new("chat template", 2, 256 << 10).with_usual_priority());
 
 /// A prompt before tokenization.
 pub(crate) enum Prompt {
@@ -93,11 +97,13 @@ impl Prompt {
         limit: usize,
         tenant: CacheSalt,
     ) -> Result<EncodedPrompt, Status> {
-        if self.len() <= SHORT_TEXT {
-            return self.encode(model, route, limit, &|| true);
-        }
+        let threads = match &self {
+            _ if self.len() > SHORT_TEXT => &LONG_TEXTS,
+            Self::Chat(_) if template_process::is_isolated() => &SHORT_CHATS,
+            _ => return self.encode(model, route, limit, &|| true),
+        };
         let (bytes, model) = (self.len(), Arc::clone(model));
-        LONG_TEXTS.run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
+        threads.run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
     }
 
     fn len(&self) -> usize {

@@ -27,6 +27,7 @@ pub(super) struct SlowWork {
     turns: Mutex<BTreeMap<CacheSalt, Weak<Semaphore>>>,
     waiting_kib: FairLimit<CacheSalt>,
     stack_bytes: usize,
+    has_low_priority: bool,
 }
 
 impl SlowWork {
@@ -39,12 +40,19 @@ impl SlowWork {
             turns: Mutex::default(),
             waiting_kib: FairLimit::new(waiting_kib),
             stack_bytes: STACK_BYTES,
+            has_low_priority: true,
         }
     }
 
     /// Sets the size of each thread's stack. Unused stack takes no memory.
     pub(super) const fn with_stack(mut self, bytes: usize) -> Self {
         self.stack_bytes = bytes;
+        self
+    }
+
+    /// Keeps the priority of the caller, for work that is usually brief.
+    pub(super) const fn with_usual_priority(mut self) -> Self {
+        self.has_low_priority = false;
         self
     }
 
@@ -80,8 +88,10 @@ impl SlowWork {
         let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(self.stack_bytes);
         let thread = thread.spawn(move || {
             let _held = (place, turn);
-            // On Linux, `None` means the calling thread. The work can be done with any priority.
-            let _ = rustix::process::setpriority_process(None, NICENESS);
+            if self.has_low_priority {
+                // On Linux, `None` means the calling thread. The work can be done with any priority.
+                let _ = rustix::process::setpriority_process(None, NICENESS);
+            }
             let result = work(&|| !sender.is_closed());
             // The receiver is gone if the client is.
             let _ = sender.send(result);

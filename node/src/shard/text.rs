@@ -1,7 +1,6 @@
 //! The tokenizer and the chat template of a model, read from its GGUF file or its Hugging Face folder.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::Arc;
 
 use helixflow_engine::gguf::{GgufError, Metadata};
@@ -13,6 +12,7 @@ use helixflow_text::{
 
 use super::default_sampling::DefaultSampling;
 use super::schema::SchemaCompiler;
+use super::template_process;
 
 /// The tokenizer and the chat template of one model.
 pub(crate) struct ModelText {
@@ -94,12 +94,12 @@ impl ModelText {
             tool_calls: options.tool_call_parser.as_deref(),
             reasoning: options.reasoning_parser.as_deref(),
         };
-        let template = match source.map(|source| ChatTemplate::with_parsers(source, &tokenizer, parsers)) {
+        let parse = |source| ChatTemplate::with_runner(source, &tokenizer, parsers, template_process::runner);
+        let template = match source.map(parse) {
             None => Err("this model has no chat template; call Generate with a text prompt".to_owned()),
             Some(template) => template.map_err(|error| {
-                let cause = error.source().map(|cause| format!(" ({cause})")).unwrap_or_default();
-                tracing::warn!(%error, cause, "chat is unavailable for this model");
-                format!("{error}{cause}")
+                tracing::warn!(%error, "chat is unavailable for this model");
+                error.to_string()
             }),
         };
         Self { template, tokenizer: Arc::new(tokenizer), sampling, schemas: SchemaCompiler::default() }

@@ -12,6 +12,7 @@ use helixflow_model::{Bytes, ModelId};
 use http::StatusCode;
 use tonic::Code;
 
+use super::limits::OversizedFile;
 use super::selection::SelectionError;
 use super::source::InvalidSource;
 
@@ -213,6 +214,9 @@ pub enum FetchError {
     /// The header of a model's file cannot be read.
     #[error("the header of the model's file cannot be used; add the model again")]
     Header(#[source] GgufError),
+    /// A file is too large to be parsed.
+    #[error(transparent)]
+    Oversized(#[from] OversizedFile),
     /// The length of a safetensors header is impossible.
     #[error("{file} cannot be used")]
     SafetensorsHeader {
@@ -354,6 +358,7 @@ impl FetchError {
             | Self::Header(_)
             | Self::Safetensors(_)
             | Self::SafetensorsHeader { .. }
+            | Self::Oversized(_)
             | Self::Client(_)
             | Self::MalformedToken
             | Self::Refused { .. }

@@ -13,6 +13,7 @@ use super::checksums::ChecksumCache;
 use super::error::FetchError;
 use super::files::{self, Sha256};
 use super::hub_client::{HubClient, Wanted};
+use super::limits::{HeaderBudget, check_file};
 use super::progress::ProgressReporter;
 use super::repository::{self, ListedFile, join};
 use super::selection::{self, FileSizes, INDEX, MAX_SMALL_BYTES, MODULES, SAFETENSORS, SelectionError};
@@ -107,6 +108,7 @@ impl ModelFolder {
     ) -> Result<SmallFiles, FetchError> {
         let read = async |path: &str| {
             let content = self.read(path, 0..self.size(path).min(MAX_SMALL_BYTES)).await?;
+            check_file(path, &content)?;
             Ok((path.to_owned(), content))
         };
         let paths = paths.filter(|path| !path.ends_with(SAFETENSORS));
@@ -118,10 +120,12 @@ impl ModelFolder {
         &self,
         paths: &BTreeSet<String>,
     ) -> Result<Vec<SafetensorsFile>, FetchError> {
+        let budget = HeaderBudget::default();
         let read = async |path: &String| {
             let size = self.size(path);
             let mut header = self.read(path, 0..size.min(8)).await?;
             let length = header_size(path, &header, size)?;
+            budget.take(length)?;
             header.extend(self.read(path, 8..length).await?);
             Ok(SafetensorsFile::from_header(path, &header, size)?)
         };
@@ -131,11 +135,14 @@ impl ModelFolder {
 
     /// Reads the headers of the parts of a GGUF model.
     pub(crate) async fn read_gguf(&self, parts: &[String]) -> Result<GgufFile, FetchError> {
+        let budget = HeaderBudget::default();
         let read = async |path: &String| {
             let (size, mut start) = (self.size(path), Vec::new());
             let mut ends = GGUF_HEADER_SIZES.into_iter().map(|end| end.min(size)).peekable();
             loop {
                 let end = ends.next().unwrap_or(size);
+                // The first read of each part is too small to matter.
+                budget.take(if start.is_empty() { 0 } else { end - start.len() as u64 })?;
                 start.extend(self.read(path, start.len() as u64..end).await?);
                 match GgufFile::from_header(start.clone(), size) {
                     Err(error) if error.needs_more_bytes() && ends.peek().is_some() => {}
@@ -225,4 +232,28 @@ pub(crate) fn is_weights(path: &str) -> bool {
 pub(crate) fn manifest_sha256(files: &[FolderFile]) -> String {
     let lines: String = files.iter().map(|file| format!("{}  {}\n", file.sha256, file.path)).collect();
     Sha256::of(lines.as_bytes())
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "a test writes real files")]
+mod tests {
+    use std::fs::File;
+    use std::io::Write;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_headers_of_a_model_have_a_limit_together() {
+        let (folder, length) = (tempfile::tempdir().unwrap(), 90 << 20);
+        let paths: BTreeSet<String> = (0..3).map(|part| format!("{part}.safetensors")).collect();
+        let name = "x".repeat(length - r#"{"__metadata__":""}"#.len());
+        for path in &paths {
+            let mut file = File::create(folder.path().join(path)).unwrap();
+            file.write_all(&length.to_le_bytes()).unwrap();
+            write!(file, r#"{{"__metadata__":"{name}"}}"#).unwrap();
+        }
+        let folder = ModelFolder::on_disk(folder.path(), ChecksumCache::default()).unwrap();
+        let error = folder.read_headers(&paths).await.unwrap_err().to_string();
+        assert!(error.contains("more than 256 MiB of headers"), "{error}");
+    }
 }

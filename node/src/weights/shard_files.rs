@@ -17,6 +17,7 @@ use super::fetch::{Fetcher, Holders};
 use super::files;
 use super::folder::{GGUF_HEADER_SIZES, SmallFiles, is_weights};
 use super::folder_fetch::{FolderCheck, fetch_folder, is_folder};
+use super::limits::check_file;
 use super::partial_file::FetchJob;
 use super::progress::{FetchProgress, run_on_thread};
 use super::selection::MAX_SMALL_BYTES;
@@ -107,9 +108,12 @@ impl FolderFiles {
     /// Reads the configuration, the tokenizer and the chat template.
     pub(crate) fn small_files(&self) -> Result<SmallFiles, FetchError> {
         let paths = self.paths.iter().filter(|path| path.ends_with(".json") || path.ends_with(".jinja"));
-        paths
-            .map(|path| Ok((path.clone(), files::read(&self.path.join(path), 0..MAX_SMALL_BYTES)?)))
-            .collect()
+        let read = |path: &String| {
+            let content = files::read(&self.path.join(path), 0..MAX_SMALL_BYTES)?;
+            check_file(path, &content)?;
+            Ok((path.clone(), content))
+        };
+        paths.map(read).collect()
     }
 
     pub(super) fn open(&self) -> Result<SafetensorsModel, FetchError> {

@@ -32,7 +32,8 @@ pub use answer::{
 };
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
-    RenderOptions, RenderTime, TemplateSupport,
+    RenderOptions, RenderTime, Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource,
+    TemplateSupport,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

@@ -39,6 +39,7 @@ mod failures_are_explained;
 mod folders_of_earlier_releases_are_verified;
 mod generated_clients_work;
 mod gpus_answer_as_cpus_do;
+mod hostile_repositories_end_no_node;
 mod http_clients_work_unmodified;
 mod issuer_keys_are_fetched_through_the_proxy;
 mod killed_processes_are_restarted;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use helixflow_coordinator::NOBODY;
 use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
 use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, RolloutStrategy};
 use serde::de::{Error, SeqAccess, Visitor};
@@ -38,8 +39,8 @@ pub(super) struct Entry {
     node_selector: Option<BTreeMap<String, String>>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
     aliases: Vec<String>,
-    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
-    tenants: Vec<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "present_list")]
+    tenants: Option<Vec<String>>,
     #[serde(skip_serializing_if = "is_default")]
     priority: Option<i32>,
     #[serde(skip_serializing_if = "is_default")]
@@ -107,6 +108,12 @@ impl Entry {
                 "the autoscaler sets the number of replicas: remove either this key or `autoscaling`";
             return Err(InvalidSetting::new("replicas", problem));
         }
+        if self.tenants.as_ref().is_some_and(Vec::is_empty) {
+            let problem = format!(
+                "the list is empty: write [{NOBODY}] to close the model, or remove the key to open it to all tenants"
+            );
+            return Err(InvalidSetting::new("tenants", problem));
+        }
         let RolloutKeys { max_unavailable, canary_percent, canary_replicas } =
             self.rollout.unwrap_or_default();
         Ok(Deployment {
@@ -126,7 +133,7 @@ impl Entry {
             regions: self.regions,
             node_selector: self.node_selector.unwrap_or_default(),
             aliases: self.aliases,
-            tenants: self.tenants,
+            tenants: self.tenants.unwrap_or_default(),
             priority: self.priority.unwrap_or_default(),
             max_staleness_s: self.max_staleness_s,
             any_numerics: self.any_numerics,
@@ -173,7 +180,7 @@ impl From<Deployment> for Entry {
             regions: deployment.regions,
             node_selector: unless_default(deployment.node_selector),
             aliases: deployment.aliases,
-            tenants: deployment.tenants,
+            tenants: unless_default(deployment.tenants),
             priority: unless_default(deployment.priority),
             max_staleness_s: deployment.max_staleness_s,
             any_numerics: deployment.any_numerics,
@@ -200,6 +207,11 @@ impl Serialize for Gpus {
 /// Reads a list of texts, or a single one without brackets.
 fn list<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
     input.deserialize_any(ListVisitor)
+}
+
+/// The same for a key that means something else when it is absent than when it is empty.
+fn present_list<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<String>>, D::Error> {
+    list(input).map(Some)
 }
 
 struct ListVisitor;

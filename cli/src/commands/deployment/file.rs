@@ -15,6 +15,10 @@ use super::entry::Entry;
 
 /// The size of the largest file.
 pub(super) const MAX_BYTES: usize = 1 << 20;
+/// Length of the longest path of keys whose line is remembered. Each inner key repeats it, and no valid file has a longer one.
+const MAX_PATH_BYTES: usize = 256;
+/// Total size of a file's texts after its aliases are expanded.
+const MAX_EXPANDED_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "the key `deployments`")]
@@ -42,7 +46,9 @@ impl DeploymentFile {
         );
         let text = helixflow_env::config::decode(bytes).with_context(|| name.to_owned())?;
         let mut file = Self { deployments: Vec::new(), name: name.to_owned(), lines: BTreeMap::new() };
-        serde_saphyr::from_str::<KeyLines>(&text).unwrap_or_default().flatten("", &mut file.lines);
+        serde_saphyr::from_str_with_options::<KeyLines>(&text, options())
+            .unwrap_or_default()
+            .flatten("", &mut file.lines);
         let advice = "write the models under it, as `helixflow export` shows, or `deployments: {}` for none";
         let entries = file
             .read(&text)?
@@ -62,8 +68,7 @@ impl DeploymentFile {
 
     fn read(&self, text: &str) -> anyhow::Result<Document> {
         let mut key = String::new();
-        let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
-        let document = serde_saphyr::with_deserializer_from_str_with_options(text, options, |input| {
+        let document = serde_saphyr::with_deserializer_from_str_with_options(text, options(), |input| {
             serde_path_to_error::deserialize(input).map_err(|error| {
                 error.path().to_string().trim_end_matches(['?', '.']).clone_into(&mut key);
                 error.into_inner()
@@ -92,6 +97,9 @@ impl DeploymentFile {
             let problem = match problem {
                 "invalid u32" => "use a whole number, 0 or more, without quotes",
                 "invalid i32" => "use a whole number, without quotes",
+                other if other.contains("limits breached") => {
+                    "the file is too large with its aliases expanded: split it"
+                }
                 other => other,
             };
             let line = self.lines.get(&key).copied().or(error.location().map(|place| place.line()));
@@ -110,6 +118,11 @@ impl DeploymentFile {
         let key = if key.is_empty() { String::new() } else { format!(" {key}:") };
         anyhow!("{}{line}:{key} {problem}\nNothing is changed.", self.name)
     }
+}
+
+fn options() -> serde_saphyr::Options {
+    let budget = serde_saphyr::budget! { max_total_scalar_bytes: MAX_EXPANDED_BYTES };
+    serde_saphyr::options! { strict_booleans: true, with_snippet: false, budget: budget }
 }
 
 /// Writes deployments as YAML or JSON.
@@ -131,7 +144,9 @@ struct KeyLines(Vec<(Spanned<String>, KeyLines)>);
 
 impl KeyLines {
     fn flatten(self, prefix: &str, lines: &mut BTreeMap<String, u64>) {
-        for (key, inner) in self.0 {
+        for (key, inner) in
+            self.0.into_iter().filter(|(key, _)| prefix.len() + key.value.len() <= MAX_PATH_BYTES)
+        {
             let path = format!("{prefix}{}", key.value);
             inner.flatten(&format!("{path}."), lines);
             lines.insert(path, key.referenced.line());
@@ -268,6 +283,17 @@ deployments:
     }
 
     #[test]
+    fn long_texts_are_not_multiplied() {
+        let (long, mut lines) = ("k".repeat(60_000), BTreeMap::new());
+        let text = format!("a: 1\n? {long}\n: {{b: 1, c: 1}}\n");
+        serde_saphyr::from_str::<KeyLines>(&text).unwrap().flatten("", &mut lines);
+        assert_eq!(lines, [("a".to_owned(), 1)].into());
+        let entries: String = (0..300).map(|number| format!("  m{number}: {{model: *long}}\n")).collect();
+        let error = parse(format!("deployments:\n  a: {{model: &long {long}}}\n{entries}")).unwrap_err();
+        assert!(error.to_string().contains("aliases"), "{error:.300}");
+    }
+
+    #[test]
     fn a_mistake_is_reported_with_its_line_and_key() {
         let mut wrong = Vec::new();
         for (old, new, start, advice) in [
@@ -281,6 +307,10 @@ deployments:
             ("context: 4096", "quantize: int4", "9: deployments.chat.quantize:", "q8_0"),
             ("qwen-xml", "qwen", "10: deployments.chat.tool_call_parser:", "qwen-xml"),
             ("regions: no", "regions: a, b", "12: deployments.chat.regions:", "[a, b]"),
+            ("[acme]", "[]", "16: deployments.chat.tenants:", "[_nobody]"),
+            ("[acme]", "\n    # - acme", "16: deployments.chat.tenants:", "[_nobody]"),
+            ("[acme]", "null", "16: deployments.chat.tenants:", "[_nobody]"),
+            ("[acme]", "''", "16: deployments.chat.tenants:", "tenant"),
             ("percent: 10", "percent: 100", "20: deployments.chat.rollout.canary_percent:", "1 to 99"),
             ("  copy:", "  a copy:", "21: deployments.a copy.name:", "letters"),
             ("min: 0", "min: 5", "27: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),

@@ -58,6 +58,9 @@ pub(crate) enum Command {
     /// Compute on a GPU for the parent node
     #[command(hide = true)]
     RunDevice,
+    /// Run a model's chat template for the parent process
+    #[command(hide = true)]
+    RunTemplate,
     /// Run an inference engine for the parent node, and terminate the processes that the engine leaves behind
     #[command(hide = true)]
     RunEngine {
@@ -84,6 +87,7 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
+        Command::RunTemplate => Ok(helixflow_node::serve_template().map(|()| ExitCode::SUCCESS)?),
         Command::RunEngine { user, command } => run_engine(user.as_deref(), command),
     }
 }

@@ -19,26 +19,34 @@ pub struct GatewayPosition<'a> {
     pub quorum_age: Option<Duration>,
 }
 
-/// Refuses a request whose tenant is served in other regions, and one that needs a fresher state than this gateway has.
+/// Refuses a request whose tenant is served only in other regions.
+pub fn check_region(state: &ClusterState, region: &Region, tenant: &TenantId) -> Result<(), NoReplica> {
+    let Some(settings) = state.tenant_settings().get(tenant).filter(|settings| !settings.permits(region))
+    else {
+        return Ok(());
+    };
+    let regions = settings.regions.iter().map(Region::as_str).collect::<Vec<_>>().join(", ");
+    Err(NoReplica::OtherGateway { tenant: tenant.clone(), regions })
+}
+
+/// Refuses a request whose tenant is served in other regions, and one that needs a fresher state than this gateway has. The limits
+/// of a model that the tenant may not use do not apply, since they would reveal it.
 pub fn admit(
     state: &ClusterState,
     gateway: GatewayPosition<'_>,
     tenant: &TenantId,
     model: &ModelId,
 ) -> Result<(), NoReplica> {
-    let settings = state.tenant_settings().get(tenant);
-    if let Some(settings) = settings.filter(|settings| !settings.permits(gateway.region)) {
-        let regions = settings.regions.iter().map(Region::as_str).collect::<Vec<_>>().join(", ");
-        return Err(NoReplica::OtherGateway { tenant: tenant.clone(), regions });
-    }
+    check_region(state, gateway.region, tenant)?;
     if gateway.quorum_age.is_some_and(|age| age < FRESH) {
         return Ok(());
     }
     let first = ModelKey { id: model.clone(), version: String::new() };
     let versions = state.models().range(first..).take_while(|(key, _)| key.id == *model);
+    let versions = versions.filter(|_| state.may_use(tenant, model));
     let limits = versions.map(|(key, _)| state.version_settings(key).max_staleness_s);
-    let limits = limits.chain([settings.and_then(|settings| settings.max_staleness_s)]);
-    match limits.flatten().min() {
+    let of_tenant = state.tenant_settings().get(tenant).and_then(|settings| settings.max_staleness_s);
+    match limits.chain([of_tenant]).flatten().min() {
         Some(limit) if gateway.quorum_age.is_none_or(|age| age > Duration::from_secs(limit.into())) => {
             Err(NoReplica::Stale { model: model.clone(), limit_s: limit })
         }

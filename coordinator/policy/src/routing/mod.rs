@@ -56,7 +56,7 @@ use std::{sync::Arc, time::Duration};
 
 use helixflow_model::NodeReport;
 
-pub use admission::{GatewayPosition, admit};
+pub use admission::{GatewayPosition, admit, check_region};
 pub use candidate::{Candidate, PriorityTier};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;

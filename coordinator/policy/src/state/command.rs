@@ -147,6 +147,11 @@ pub enum Command {
         /// Which tenant.
         tenant: TenantId,
     },
+    /// Removes a tenant and all its keys, and takes its name out of the deployments that allow it.
+    EraseTenant {
+        /// Which tenant.
+        tenant: TenantId,
+    },
     /// Adds an API key, or replaces it.
     PutKey {
         /// Its id.

@@ -8,7 +8,7 @@ use helixflow_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ModelKey, ScalingRecord, SharedMap, Traffic};
+use super::{ClusterState, ModelKey, NOBODY, ScalingRecord, SharedMap, Traffic};
 
 /// The desired state of one model name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,7 +166,9 @@ impl ClusterState {
     /// Whether a tenant may use a model.
     pub fn may_use(&self, tenant: &TenantId, id: &ModelId) -> bool {
         let allowed = self.deployments.get(id).map(|deployment| &deployment.spec.tenants);
-        allowed.is_none_or(|allowed| allowed.is_empty() || allowed.contains(tenant))
+        allowed.is_none_or(|allowed| {
+            allowed.is_empty() || (allowed.contains(tenant) && tenant.as_str() != NOBODY)
+        })
     }
 
     /// Describes the newest version that has replicas.

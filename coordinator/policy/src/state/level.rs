@@ -33,7 +33,7 @@ const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 /// Deployments can scale with the demand.
 const AUTOSCALING: FeatureLevel = FeatureLevel(10);
-/// Deployments can choose how their streams fail over.
+/// Deployments can choose how their streams fail over, and an erasure takes a tenant out of them.
 const STREAM_FAILOVER: FeatureLevel = FeatureLevel(11);
 
 impl Command {
@@ -45,6 +45,7 @@ impl Command {
             {
                 STREAM_FAILOVER
             }
+            Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.autoscaling.is_some()) =>

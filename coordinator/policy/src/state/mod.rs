@@ -75,7 +75,7 @@ pub use sessions::{CompletedWrite, SESSION_TTL, WriterSession};
 pub use settings::{OperatorSettings, TenantSettings, Traffic, VersionSettings};
 pub use stream_keys::{StreamKey, StreamSecret};
 use tenants::KeyTable;
-pub use tenants::{Key, KeyDigest, Tenant};
+pub use tenants::{Key, KeyDigest, NOBODY, Tenant};
 pub use trust::{Authority, ClusterTrust, JoinToken, PrivateKey};
 
 /// An ordered map whose copies share their common entries, serialized like a `BTreeMap`.
@@ -208,6 +208,7 @@ impl ClusterState {
                 self.put_tenant(tenant, display_name, expected)
             }
             Command::RemoveTenant { tenant } => self.remove_tenant(&tenant),
+            Command::EraseTenant { tenant } => self.erase_tenant(&tenant),
             Command::PutKey { id, key } => self.put_key(id, key),
             Command::RemoveKey { id } => self.remove_key(&id),
             Command::AdmitCoordinator { id, coordinator, voting } => {

@@ -3,16 +3,24 @@
 //! Only the SHA-256 of a key's secret is stored: it recognises the secret and does not reveal it. Expiry is checked
 //! by the coordinator that authenticates a request, with its own clock.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use helixflow_model::{Epoch, KeyId, TenantId, UnixMillis};
+use helixflow_model::{Epoch, KeyId, ModelId, TenantId, UnixMillis};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, MAX_DISPLAY_NAME_BYTES, MAX_KEYS, MAX_TENANTS, SharedMap,
+    ClusterState, Command, CommandOutcome, CommandRefusal, MAX_DISPLAY_NAME_BYTES, MAX_KEYS, MAX_TENANTS,
+    SharedMap,
     members::check_limit,
     outcome::{Field, Resource},
 };
+
+/// The reserved name in a deployment's `tenants` that matches no tenant. An empty list allows all of them.
+///
+/// It is a name rather than a flag because clients of earlier releases would drop a new field when they change a deployment, and
+/// would open the model that way.
+pub const NOBODY: &str = "_nobody";
 
 /// A tenant: the owner of requests, quotas and API keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +117,7 @@ impl ClusterState {
     /// Returns a copy in which nothing names a tenant, for a backup. Raft must never apply this: it also drops sessions.
     pub fn without_tenant(&self, id: &TenantId) -> Self {
         let mut state = self.clone();
-        let _ = state.remove_tenant(id);
+        let _ = state.erase_tenant(id);
         let names_it = |outcome: &CommandOutcome| {
             use CommandRefusal::{RevisionDiffers, UnknownTenant};
             matches!(outcome, CommandOutcome::Refused { reason: RevisionDiffers { tenant, .. } | UnknownTenant { tenant } } if tenant == id)
@@ -118,6 +126,33 @@ impl ClusterState {
             !session.last_write.iter().any(|write| names_it(&write.outcome))
         });
         state
+    }
+
+    /// The deployments whose `tenants` name this one.
+    pub fn deployments_allowing<'a>(&'a self, id: &'a TenantId) -> impl Iterator<Item = &'a ModelId> {
+        let is_named = move |tenants: &BTreeSet<TenantId>| id.as_str() != NOBODY && tenants.contains(id);
+        self.deployments.iter().filter(move |(_, known)| is_named(&known.spec.tenants)).map(|(name, _)| name)
+    }
+
+    /// Returns the command that erases a tenant. During an upgrade, it leaves the name in deployments.
+    pub fn erasure(&self, tenant: TenantId) -> Command {
+        let erasure = Command::EraseTenant { tenant: tenant.clone() };
+        if erasure.level() <= self.feature_level() { erasure } else { Command::RemoveTenant { tenant } }
+    }
+
+    pub(super) fn erase_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
+        let names: Vec<ModelId> = self.deployments_allowing(id).cloned().collect();
+        for name in &names {
+            let Some(deployment) = self.deployments.get_mut(name) else { continue };
+            let tenants = &mut deployment.spec.tenants;
+            tenants.remove(id);
+            if tenants.is_empty() {
+                tenants.extend(TenantId::new(NOBODY));
+            }
+            // A change that was prepared before the erasure must not bring the name back.
+            deployment.changed = self.epoch;
+        }
+        self.remove_tenant(id).map(|outcome| if names.is_empty() { outcome } else { CommandOutcome::Applied })
     }
 
     pub(super) fn put_tenant(

@@ -68,6 +68,31 @@ fn a_model_without_a_deployment_implies_one_whose_changes_keep_its_replicas() {
     }
 }
 
+proptest! {
+    #[test]
+    fn an_erasure_takes_the_model_from_one_tenant_and_gives_it_to_none(
+        allowed in prop::collection::btree_set("[abc]", 0..3),
+        erased in prop::collection::vec("[abc]|_nobody", 1..4),
+    ) {
+        let (mut state, names) = (fleet(&[server(2)]), ["a", "b", "c", "anonymous", "_nobody"].map(tenant));
+        let tenants = allowed.iter().map(|name| tenant(name)).collect();
+        deploy(&mut state, "m", DeploymentSpec { tenants, ..settings("1", 1, 1) });
+        for erased in erased.iter().map(|name| tenant(name)) {
+            let before = state.clone();
+            apply(&mut state, Command::EraseTenant { tenant: erased.clone() });
+            for name in &names {
+                let expected = before.may_use(name, &model("m")) && (allowed.is_empty() || *name != erased);
+                prop_assert_eq!(state.may_use(name, &model("m")), expected, "{}", name);
+            }
+            let is_named = before.deployments_allowing(&erased).count() == 1;
+            prop_assert_eq!(before.without_tenant(&erased) != before, is_named);
+            prop_assert_eq!(state.deployment(&model("m")).unwrap().changed == state.epoch(), is_named);
+            prop_assert_eq!(&state.without_tenant(&erased), &state);
+            prop_assert_eq!(check(&state), []);
+        }
+    }
+}
+
 #[test]
 fn a_version_that_an_earlier_client_adds_keeps_the_allowed_tenants() {
     let mut state = fleet(&[server(2)]);

@@ -231,6 +231,7 @@ fn any_setting() -> impl Strategy<Value = Command> {
             version: "1".to_owned(),
             traffic,
         }),
+        1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),
         2 => (0..=FEW, any_heat())

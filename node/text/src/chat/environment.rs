@@ -1,4 +1,4 @@
-//! The Jinja environment for published chat templates, with limits that make untrusted templates safe to run.
+//! The Jinja environment for published chat templates.
 //!
 //! It follows Hugging Face's transformers: blocks are trimmed, loops support `break`, strings have Python's methods,
 //! Jinja2's further filters exist, and `raise_exception`, `strftime_now` and a `tojson` without HTML escapes are defined.
@@ -16,8 +16,8 @@ use super::{json, sorting};
 /// name.
 pub(crate) const TIME_VARIABLE: &str = "__render_time";
 
-/// Maximum cost of a rendering. One unit is one instruction or 64 bytes of output, so this limits it to some 130 MB and
-/// well under a second. A chat of 1,000 messages and a megabyte takes about a twentieth.
+/// Maximum cost of a rendering, where one unit is one instruction or 64 bytes of output. It ends endless loops early, but not every
+/// allocation is charged. A chat of 1,000 messages and a megabyte takes about a twentieth.
 const MAX_FUEL: u64 = 2_000_000;
 
 /// An exception that the template raised with `raise_exception`.

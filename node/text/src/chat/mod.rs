@@ -6,7 +6,9 @@
 mod capabilities;
 mod dialect;
 mod environment;
+mod error;
 mod history;
+mod interpreter;
 mod json;
 mod marks;
 mod options;
@@ -17,7 +19,9 @@ mod support;
 mod template;
 mod values;
 
+pub use error::ChatError;
+pub use interpreter::{Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource};
 pub use options::{Ending, RenderOptions};
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
 pub use support::TemplateSupport;
-pub use template::{ChatError, ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};
+pub use template::{ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};

@@ -1,5 +1,6 @@
 //! The options of a rendering, and the template variables that switch a model's reasoning.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::prompt::RenderTime;
@@ -10,7 +11,7 @@ const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 const EFFORTS: [&str; 2] = ["reasoning_effort", "thinking_effort"];
 
 /// How a prompt ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ending {
     /// With the beginning of a new message of the assistant.
     #[default]
@@ -22,7 +23,7 @@ pub enum Ending {
 }
 
 /// What a template gets besides messages and tools.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenderOptions {
     /// The current time.
     pub time: RenderTime,

@@ -1,6 +1,6 @@
 //! The data of a chat: messages, tools, render time and rendered prompt.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::answer::Opening;
@@ -9,7 +9,7 @@ use crate::answer::Opening;
 pub(super) const CONTENT: &str = "content";
 
 /// The messages of a chat, and the tools that the model may call.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Conversation {
     /// The messages, the oldest first.
     pub messages: Vec<Message>,
@@ -20,7 +20,7 @@ pub struct Conversation {
 }
 
 /// One turn of a chat.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Message {
     /// The author's role: `system`, `user`, `assistant`, or another one that the template supports.
     pub role: String,
@@ -68,7 +68,7 @@ fn visit_value(value: &Value, visit: &mut dyn FnMut(&str)) {
 /// The current time for a template, in seconds since 1970-01-01 00:00:00 UTC.
 ///
 /// The caller passes it, so that a continued stream renders the same prompt again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenderTime(pub i64);
 
 /// A rendered chat, with marks that break control tokens in messages.

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::capabilities::Capability;
+use super::error::ChatError;
 use super::prompt::{Conversation, Message};
-use super::template::ChatError;
 
 /// The text of a message, and the name of a called tool.
 const PROBE: &str = "probe7support";

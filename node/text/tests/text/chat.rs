@@ -264,7 +264,7 @@ fn an_invalid_template_is_refused() {
 }
 
 #[test]
-fn the_cost_of_a_malicious_template_is_limited() {
+fn a_template_that_runs_out_of_fuel_or_misuses_a_filter_fails() {
     let malicious = [
         "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
         "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}",
@@ -285,7 +285,8 @@ fn the_cost_of_a_malicious_template_is_limited() {
         "{{ strftime_now('%999999999Y') }}",
     ];
     for source in malicious {
-        assert!(render(source, &user("x")).is_err(), "{source}");
+        let rendered = ChatTemplate::new(source, &smollm()).and_then(|one| one.render(&user("x"), &[], TIME));
+        assert!(rendered.is_err(), "{source}");
     }
 }
 
