@@ -15,7 +15,7 @@ use helixflow_gateway::{ActiveRequests, Gateway, GatewayCache, GatewaySetup, Res
 use helixflow_model::{RequestId, Role};
 use helixflow_policy::failover::Advice;
 use helixflow_policy::state;
-use helixflow_proto::context::{ContextLayer, FindClient, Trust};
+use helixflow_proto::context::{ContextLayer, FindClient, OnRefusal, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::cluster_service_server::ClusterServiceServer;
 use helixflow_proto::v1::compliance_service_server::ComplianceServiceServer;
@@ -237,7 +237,7 @@ impl Tasks {
         let incoming = grpc::incoming_by_turns(port, runtimes.len());
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context = context_layer(Trust::Clients, Arc::clone(&self.env.random));
-            let context = context.with_keys(Arc::clone(find_client));
+            let context = context.with_keys(Arc::clone(find_client)).on_refusal(gateway.on_refusal());
             let server = gateway.serve_http(thread, cluster.clone(), &cors, context, incoming);
             let serve =
                 async move { server.await.map_err(|source| server_error("HTTP interface's", source)) };
@@ -306,7 +306,7 @@ impl Tasks {
         for (thread, (runtime, incoming)) in runtimes.iter().zip(incoming).enumerate() {
             let context =
                 context_layer(Trust::Clients, Arc::clone(&random)).with_keys(Arc::clone(&find_client));
-            let context = context.on_refusal(Arc::clone(&auditor).on_refusal());
+            let context = context.on_refusal(both(Arc::clone(&auditor).on_refusal(), gateway.on_refusal()));
             let server = gateway
                 .serve_grpc(thread, other_routes.clone(), context, incoming)
                 .map_err(|source| server_error("gRPC", source))?;
@@ -511,6 +511,13 @@ impl Tasks {
 /// Returns the layer that gives each call its context.
 fn context_layer(trust: Trust, random: Arc<dyn Randomness>) -> ContextLayer {
     ContextLayer::new(trust, move || RequestId::from_random(random.next_u64()))
+}
+
+fn both(first: OnRefusal, second: OnRefusal) -> OnRefusal {
+    Arc::new(move |path, context, refusal| {
+        first(path, context, refusal);
+        second(path, context, refusal);
+    })
 }
 
 fn server_error(

@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes verify-failover
+        verify-systemd verify-kubernetes verify-failover verify-request-memory
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -222,3 +222,7 @@ verify-nftables: release model ## As root, let the kernel drop the packets of a 
 
 verify-cluster-simulation: release ## Simulate 1,000 hours of a cluster with three regions under faults
 	$(RELEASE) chaos simulate --seed $(SEED) --hours 1000
+
+verify-request-memory: export HELIXFLOW_FULL_COUNTS := 1
+verify-request-memory: ## Grow every field of every API's request to the size limit, and measure the gateway's memory; HELIXFLOW_SEED chooses the shapes
+	cargo test --workspace --locked --lib whichever_field_grows -- --nocapture

@@ -8,7 +8,7 @@
 //! inference    the request core: the operations that all APIs share
 //! streams      relays tokens, and continues a stream on another replica
 //! dispatch     picks a replica and calls it, with retries and hedged requests
-//! admission    rate limits, and the queue of requests for a model that starts
+//! admission    the memory budget, rate limits, and the queue of requests for a model that starts
 //! nodes        reports, the routing table, and connections
 //! accounting   metrics, usage records, and the log of decisions
 //! request      chats, images, limits and errors
@@ -43,7 +43,7 @@ use helixflow_env::Env;
 use helixflow_env::net::{Connection, grpc};
 use helixflow_model::{CoordinatorId, Region};
 use helixflow_policy::state::ClusterState;
-use helixflow_proto::context::ContextLayer;
+use helixflow_proto::context::{ContextLayer, OnRefusal};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -62,20 +62,23 @@ use tower::ServiceBuilder;
 use tower::util::MapResponseLayer;
 
 use admission::quotas::Quotas;
+use admission::ticket::Ticket;
 use api::grpc::explain::explain_reply;
 use api::grpc::forward::Forwarder;
 use api::grpc::health::{self, HealthService, statuses};
 use api::grpc::routes::GatewayRoutes;
 use api::grpc::{reflection, server};
 use api::http::stored_responses::{ResponseFinder, ResponseGrpcService};
-use api::http::{Bodies, HttpApi, translate_refusal, unread_body};
+use api::http::{HttpApi, translate_refusal, unread_body};
 use api::open_inference::OpenInference;
+use api::operations::operation;
 use dispatch::{Dispatch, MAX_PLACES};
 use inference::Inference;
 use nodes::channels::Channels;
 use nodes::snapshot::{CurrentSnapshot, Snapshot};
 use nodes::table;
 use nodes::telemetry::NodeReports;
+use request::error::RequestError;
 use request::images::ImageLoader;
 use request::limits::MAX_REQUEST;
 
@@ -159,7 +162,6 @@ pub struct Gateway {
     streams: Arc<Semaphore>,
     dispatch: Dispatch,
     health: watch::Sender<health::Statuses>,
-    bodies: Bodies,
     responses: Arc<ResponseFinder>,
     setup: GatewaySetup,
 }
@@ -187,15 +189,7 @@ impl Gateway {
         let (store, hello) = (Arc::clone(&setup.responses), setup.hello.clone());
         let responses =
             ResponseFinder::new(store, Arc::clone(&current), setup.region.clone(), env.clone(), hello);
-        Self {
-            current,
-            streams,
-            dispatch,
-            health,
-            bodies: Bodies::default(),
-            responses: Arc::new(responses),
-            setup,
-        }
+        Self { current, streams, dispatch, health, responses: Arc::new(responses), setup }
     }
 
     /// Returns a view of the routing table.
@@ -208,6 +202,17 @@ impl Gateway {
         Arc::clone(&self.dispatch.wake_queue)
     }
 
+    /// Returns the observer that records the requests which a known key may not make.
+    pub fn on_refusal(&self) -> OnRefusal {
+        let dispatch = self.dispatch.clone();
+        Arc::new(move |path, context, refusal| {
+            if let Some(operation) = operation(path).filter(|_| context.is_viewer) {
+                let ticket = Ticket::new(operation, context.clone(), dispatch.memory.clone());
+                dispatch.record_refusal(&ticket, RequestError::from(refusal.clone()).reason);
+            }
+        })
+    }
+
     /// Returns the requests that it serves.
     pub fn requests(&self) -> ActiveRequests {
         ActiveRequests { places: Arc::clone(&self.streams), drain_timeout: self.setup.drain_timeout }
@@ -217,12 +222,12 @@ impl Gateway {
     fn add_to(&self, routes: Routes, thread: usize) -> Result<GatewayRoutes, ReflectionError> {
         let GatewaySetup { env, stop, .. } = &self.setup;
         let dispatch = Arc::new(self.dispatch.on_thread(thread));
-        let native = Inference::new(Arc::clone(&dispatch), env.clone());
+        let inference = Inference::new(Arc::clone(&dispatch), env.clone());
         let (current, health) = (Arc::clone(&self.current), self.health.subscribe());
-        let open = OpenInference::new(native.clone(), current, health, stop.clone());
-        let native = InferenceServiceServer::new(native).max_decoding_message_size(MAX_REQUEST);
+        let open = OpenInference::new(inference.clone(), current, health, stop.clone());
+        let native = InferenceServiceServer::new(inference.clone()).max_decoding_message_size(MAX_REQUEST);
         let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
-        // Answers are not compressed: a token is shorter than the header of its compressed form.
+        // The router decompresses requests. Answers are not compressed: a token is shorter than the header of its compressed form.
         let routes = routes
             .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
             .add_service(Forwarder(dispatch))
@@ -230,7 +235,7 @@ impl Gateway {
             .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
         let others = if self.setup.reflection { reflection::add_to(routes)? } else { routes };
         let native = native.accept_compressed(Gzip).accept_compressed(Deflate);
-        Ok(GatewayRoutes { native, others: others.prepare() })
+        Ok(GatewayRoutes { native, others: others.prepare(), inference })
     }
 
     /// Serves the gRPC port on one thread: the gateway's services and `routes`.
@@ -261,14 +266,8 @@ impl Gateway {
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
         let cluster = ClusterServiceClient::new(cluster);
-        let router = HttpApi::new(
-            native,
-            Arc::clone(&self.current),
-            self.bodies.clone(),
-            Arc::clone(&self.responses),
-            cluster,
-        )
-        .router(cors);
+        let router = HttpApi::new(native, Arc::clone(&self.current), Arc::clone(&self.responses), cluster)
+            .router(cors);
         let server = grpc::server()
             .accept_http1(true)
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))

@@ -191,6 +191,9 @@ impl AttachedEngine {
                 "the engine has failed; send the request to another replica",
             ));
         }
+        if let (Some(process), Some(_)) = (&self.process, tenant) {
+            process.note_request();
+        }
         self.calls.traffic.enter(count, tenant).map_err(|rejection| {
             let is_full = matches!(rejection, Rejection::Full { .. });
             status(if is_full { Reason::QueueFull } else { Reason::NoReplica }, rejection.to_string())

@@ -12,6 +12,7 @@ const SEARCHED_BYTES: u64 = 1 << 20;
 const LAST_LINES: usize = 3;
 /// The most characters of the log in a status.
 const SHOWN_CHARACTERS: usize = 500;
+const READ_LOG: &str = "an admin can read it with `helixflow logs`";
 
 /// The beginnings of errors that are not Python exceptions: pydantic's details, those of llama.cpp, and the guard's.
 const ERROR_STARTS: [&str; 4] =
@@ -86,16 +87,24 @@ impl EngineLog {
         String::from_utf8_lossy(&output).into_owned()
     }
 
-    /// Returns the last error of this run with the next step, or else its last lines.
-    pub(super) fn explain(&self) -> String {
+    /// Returns the last error of this run with the next step, or else its last lines. Once the engine has had a request, both may quote
+    /// it, so only the type of the error is returned: read-only keys and other tenants see this text.
+    pub(super) fn explain(&self, has_served: bool) -> String {
         let (output, path) = (self.read().unwrap_or_default(), self.path.display());
         let output = String::from_utf8_lossy(&output);
-        let Some(error) = output.lines().rev().find_map(error_of) else {
-            return format!("its log {path} ends with: {}", last_lines(&output));
+        let error = match output.lines().rev().find_map(error_of) {
+            Some(error) => error,
+            None if has_served => return format!("its log {path} has no error; {READ_LOG}"),
+            None => return format!("its log {path} ends with: {}", last_lines(&output)),
         };
         let lower = error.to_lowercase();
         let advice = ADVICE.iter().find(|(phrases, _)| phrases.iter().any(|phrase| lower.contains(phrase)));
         let advice = advice.map(|(_, advice)| format!("{advice}; ")).unwrap_or_default();
+        if has_served {
+            let kind = error.split_once(": ").map(|(kind, _)| kind).filter(|kind| !kind.contains(' '));
+            let kind: String = kind.unwrap_or("unknown").chars().take(SHOWN_CHARACTERS).collect();
+            return format!("{advice}the last error in its log {path} has the type {kind}; {READ_LOG}");
+        }
         let error: String = error.chars().take(SHOWN_CHARACTERS).collect();
         format!("{advice}the last error in its log {path} is: {error}")
     }
@@ -147,13 +156,17 @@ mod tests {
 
     /// Explains a run that follows one with another error.
     fn explain(output: &str) -> String {
+        explain_run(output, false)
+    }
+
+    fn explain_run(output: &str, has_served: bool) -> String {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("engine.log");
         let mut file = open_for_append(&path).expect("a log");
         writeln!(file, "KeyError: 'of an earlier run'").expect("room");
         let log = EngineLog::begin(path);
         writeln!(file, "{output}").expect("room");
-        log.explain()
+        log.explain(has_served)
     }
 
     fn after_vllm(cause: &str) -> String {
@@ -185,6 +198,19 @@ mod tests {
             let explanation = after_vllm(cause);
             assert!(explanation.starts_with(advice), "{explanation}");
             assert!(explanation.ends_with(&format!(" is: {cause}")), "{explanation}");
+        }
+    }
+
+    #[test]
+    fn the_log_of_an_engine_that_has_served_is_not_quoted() {
+        for (output, expected) in [
+            ("Received request: prompt 'Jane Roe'", "has no error"),
+            ("ValueError: bad pattern: Jane Roe", "has the type ValueError;"),
+            ("Value error, Jane Roe: is no role", "has the type unknown;"),
+            ("torch.OutOfMemoryError: CUDA out of memory for Jane Roe", "shorter --context"),
+        ] {
+            let explanation = explain_run(output, true);
+            assert!(explanation.contains(expected) && !explanation.contains("Jane"), "{explanation}");
         }
     }
 

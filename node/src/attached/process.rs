@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use helixflow_actors::GpuLease;
@@ -38,6 +39,7 @@ pub(super) struct EngineCommand {
 pub(super) struct EngineProcess {
     /// How it has ended.
     ended: watch::Receiver<Option<String>>,
+    has_served: Arc<AtomicBool>,
     guard: Option<i32>,
     log: PathBuf,
     stop: CancellationToken,
@@ -82,13 +84,27 @@ impl EngineProcess {
             .spawn()?;
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
-        tokio::spawn(supervise(child, run_log, held, stop.clone(), reason, stopping.clone()));
-        Ok(Self { ended, guard, log, stop, stopping })
+        let has_served = Arc::default();
+        tokio::spawn(supervise(
+            child,
+            run_log,
+            Arc::clone(&has_served),
+            held,
+            stop.clone(),
+            reason,
+            stopping.clone(),
+        ));
+        Ok(Self { ended, has_served, guard, log, stop, stopping })
     }
 
     /// Begins to observe the progress of its start.
     pub(super) fn start_progress(&self) -> StartProgress {
         StartProgress::new(self.guard, self.log.clone())
+    }
+
+    /// Notes that its log may quote a client's request from now on.
+    pub(super) fn note_request(&self) {
+        self.has_served.store(true, SeqCst);
     }
 
     /// Returns how the engine has ended; `None` while it runs.
@@ -107,6 +123,7 @@ impl Drop for EngineProcess {
 async fn supervise(
     mut guard: Child,
     mut log: EngineLog,
+    has_served: Arc<AtomicBool>,
     held: impl Send,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
@@ -126,19 +143,19 @@ async fn supervise(
             _ = check.tick() => log.rotate(),
         }
     };
-    reason.send_replace(Some(description(status, &log)));
+    reason.send_replace(Some(description(status, &log.explain(has_served.load(SeqCst)))));
     stop.cancelled().await;
     drop(held);
     stopping.0.send_modify(|count| *count -= 1);
 }
 
 /// Describes an end that nobody has ordered, with its cause from the log.
-fn description(status: io::Result<ExitStatus>, log: &EngineLog) -> String {
+fn description(status: io::Result<ExitStatus>, cause: &str) -> String {
     let how = match status.map(|status| status.code()) {
         Ok(Some(code)) if code > SIGNAL_CODES => format!("was killed by signal {}", code - SIGNAL_CODES),
         Ok(Some(code)) => format!("ended with exit code {code}"),
         Ok(None) => "was killed together with its guard".to_owned(),
         Err(error) => format!("was lost: {error}"),
     };
-    format!("{how}; {}", log.explain())
+    format!("{how}; {cause}")
 }

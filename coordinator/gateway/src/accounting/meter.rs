@@ -14,6 +14,10 @@ use tracing::Span;
 use super::usage::RequestUsage;
 use crate::request::error::RequestError;
 
+/// The operations that have metrics. Of the others, only refusals are recorded.
+pub(crate) const MEASURED_OPERATIONS: [&str; 5] =
+    ["chat", "text_completion", "embeddings", "rerank", "transcription"];
+
 /// Returns the name that OpenTelemetry has for the answer to a prompt.
 pub(crate) const fn operation(prompt: Option<&Prompt>) -> &'static str {
     if matches!(prompt, Some(Prompt::ChatInput(_))) { "chat" } else { "text_completion" }

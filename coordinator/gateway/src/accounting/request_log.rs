@@ -1,4 +1,5 @@
-//! The log of this gateway's decisions for recent requests, for `helixflow explain`. It holds no prompt or answer text.
+//! The log of this gateway's decisions for recent requests, for `helixflow explain`. Read-only keys see it, so it holds no
+//! prompt or answer text, and of an error only the reason: its message may quote the request.
 
 use std::collections::VecDeque;
 use std::fmt::Write;

@@ -53,7 +53,7 @@ impl RequestUsage {
         id: String,
         operation: &str,
         context: &CallContext,
-        target: &Target,
+        model: &str,
         state: &ClusterState,
         footprint: Footprint,
     ) -> Self {
@@ -64,7 +64,7 @@ impl RequestUsage {
             permitted_regions: permitted_regions(state, &context.tenant),
             user: shorten(context.user.as_deref().unwrap_or_default(), MAX_USER_BYTES),
             api_key: context.key.as_ref().map(ToString::to_string).unwrap_or_default(),
-            model: target.model.to_string(),
+            model: model.to_owned(),
             ..recorder.begin(RecordKind::Usage, id)
         };
         Self { recorder: recorder.clone(), entry, footprint, written: None, earlier: Default::default() }

@@ -1,9 +1,13 @@
 //! The limits and queues that a request passes before it is sent to a replica.
 //!
 //! ```text
-//! quotas  admits a request within the rate limits of its tenant
-//! wake    holds requests until their model has started
+//! ticket         a request from its authentication until it runs, with its share of the memory
+//! decompression  decompresses its body on another thread
+//! quotas         admits it within the rate limits of its tenant
+//! wake           holds it until its model has started
 //! ```
 
+pub(crate) mod decompression;
 pub mod quotas;
+pub(crate) mod ticket;
 pub(crate) mod wake;

@@ -1,6 +1,6 @@
 //! Wake on request: counts the requests for models with autoscaling, and holds them while their model has no ready replica.
 //!
-//! A request gets here only after authentication and its rate limits. The coordinator reports the counts to the leader, which starts
+//! A request gets here only after its admission. The coordinator reports the counts to the leader, which starts
 //! a replica or answers why none can start.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,6 @@ use helixflow_model::ReplicaId;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{EmbedResponse, EmbedStart, ShardEmbedRequest, ShardEmbedResponse, Usage};
-use prost::Message;
 use tokio::time::Instant;
 use tonic::{Extensions, Response};
 
@@ -15,6 +14,7 @@ use super::{Dispatch, text_tokens};
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::{Admission, Arrival};
+use crate::admission::ticket::Ticket;
 use crate::nodes::refusal::{is_retryable, lost};
 use crate::request::error::RequestError;
 use crate::request::target::Target;
@@ -28,7 +28,7 @@ impl Dispatch {
         &self,
         target: Target,
         message: ShardEmbedRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         salt: u64,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         if message.truncate_prompt_tokens < TRUNCATE_TO_CONTEXT {
@@ -39,8 +39,8 @@ impl Dispatch {
         // The name of the operation in metrics and records.
         let operation = if message.rerank.is_some() { "rerank" } else { "embeddings" };
         let footprint = Footprint::default();
-        let mut meter = self.begin_call_meter(operation, &target, &message, context, salt, &footprint);
-        let response = self.embed_admitted(target, message, context, &footprint, &mut meter).await;
+        let mut meter = self.begin_call_meter(operation, &target, &message, ticket, salt, &footprint);
+        let response = self.embed_admitted(target, message, ticket, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         response
     }
@@ -73,11 +73,12 @@ impl Dispatch {
         &self,
         target: Target,
         message: ShardEmbedRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<EmbedResponse>, RequestError> {
-        let mut permits = self.permit(context, Arrival::New, message.encoded_len()).await?;
+        let (mut permits, context) =
+            (self.permit(ticket, &target, Arrival::New, &message).await?, &ticket.context);
         let response =
             self.embed_all(target, message, context, footprint, &mut permits.admission, meter).await?;
         Ok(Response::from_parts(permits.admission.headers(), response, Extensions::default()))

@@ -116,11 +116,15 @@ where
 
     /// Calls replicas until one accepts the request. With autoscaling, it waits for a replica if there is none.
     pub(crate) async fn run(&self) -> Result<T, RequestError> {
-        if self.dispatch.current.load().wakes(self.target) {
+        if self.wakes() {
             // Boxed, because the future of every request would have room for it.
             return Box::pin(self.run_or_hold()).await;
         }
         self.try_replicas().await
+    }
+
+    fn wakes(&self) -> bool {
+        self.dispatch.current.load().wakes(self.target, &self.context.tenant)
     }
 
     async fn run_or_hold(&self) -> Result<T, RequestError> {
@@ -133,7 +137,7 @@ where
         loop {
             let (replaced, had_no_replica) = (current.replaced(), has_no_replica());
             let error = match self.try_replicas().await {
-                Err(error) if is_retryable(&error) && current.load().wakes(self.target) => error,
+                Err(error) if is_retryable(&error) && self.wakes() => error,
                 outcome => return outcome,
             };
             // All held requests reach the first replica at once, and those that do not fit keep their place.
@@ -354,7 +358,14 @@ where
             Err(_) => lost(id),
         };
         tracing::debug!(node = %id, replica = %candidate.fence.replica, reason = error.reason.as_str(), %error, "replica refused a request");
-        self.record(|| Step::Told(format!("{id} refuses: {error}")));
+        self.record(|| {
+            let reason = error.reason.as_str();
+            Step::Told(if is_answered {
+                format!("{id} refuses: {reason}")
+            } else {
+                format!("{id} does not answer")
+            })
+        });
         Err(error)
     }
 }

@@ -1,6 +1,7 @@
 //! Request dispatch: admits a validated request, and sends it to a replica that accepts it.
 //!
 //! ```text
+//! admit               the checks before any work, and the records of refusals
 //! model_name          resolves an id or an alias to a model
 //! client_request      a request to generate, as all its replicas get it
 //! hedging             picks a replica from the snapshot and calls its node, with retries and hedged requests
@@ -10,6 +11,7 @@
 //! working_replica     a replica that works on one of these three
 //! ```
 
+mod admit;
 pub(crate) mod client_request;
 pub(crate) mod embeddings;
 pub(crate) mod hedging;
@@ -23,16 +25,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use helixflow_model::{FairLimit, FairPermit, Region, TenantId};
+use helixflow_model::{FairLimit, Region, TenantId};
 use helixflow_policy::routing::PrefixMemory;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::BYTES_PER_TOKEN;
-use helixflow_proto::error::Reason;
 use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenizeResponse};
 use helixflow_records::Recorder;
 use prost::Message;
+use tokio::sync::Semaphore;
 use tokio::sync::futures::Notified;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +43,9 @@ use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
 use crate::accounting::usage::{RequestUsage, usage_id};
-use crate::admission::quotas::{Admission, Arrival, Quotas};
+use crate::admission::decompression::Decompressor;
+use crate::admission::quotas::{Arrival, Quotas};
+use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
 use crate::admission::wake::WakeQueue;
 use crate::nodes::refusal::lost;
 use crate::nodes::snapshot::CurrentSnapshot;
@@ -51,8 +54,6 @@ use crate::request::error::RequestError;
 use crate::request::images::ImageLoader;
 use crate::request::target::Target;
 
-/// The total size of all requests that are kept while they run, in KiB.
-const MAX_PROMPTS_KIB: usize = 2 << 20;
 /// All requests that a coordinator serves, with the reserve for tenants that have few.
 pub(crate) const MAX_PLACES: usize = MAX_STREAMS * 3 / 2;
 /// The time after its start in which a coordinator lets requests wait for the first reports: nodes reconnect within three seconds.
@@ -68,7 +69,8 @@ pub(crate) struct Dispatch {
     pub(crate) random: Arc<dyn helixflow_env::Randomness>,
     streams: Arc<Semaphore>,
     requests: FairLimit<TenantId>,
-    prompts_kib: FairLimit<TenantId>,
+    pub(crate) memory: FairLimit<TenantId>,
+    pub(crate) decompressor: Arc<Decompressor>,
     pub(crate) log: Arc<RequestLog>,
     /// Which replicas probably have the beginning of a prompt in their caches.
     pub(crate) prefixes: Arc<PrefixMemory>,
@@ -84,15 +86,6 @@ pub(crate) struct Dispatch {
     pub(crate) stop: CancellationToken,
     /// The thread of the gateway that it runs on.
     pub(crate) thread: usize,
-}
-
-/// The permits that a request holds until it ends.
-pub(crate) struct Permits {
-    pub(crate) admission: Admission,
-    _place: OwnedSemaphorePermit,
-    _request: FairPermit<TenantId>,
-    /// Memory for its prompt.
-    _prompt: FairPermit<TenantId>,
 }
 
 impl Dispatch {
@@ -113,7 +106,8 @@ impl Dispatch {
             random,
             streams,
             requests: FairLimit::new(MAX_STREAMS),
-            prompts_kib: FairLimit::new(MAX_PROMPTS_KIB),
+            memory: FairLimit::new(MEMORY_BUDGET),
+            decompressor: Arc::default(),
             log: Arc::default(),
             prefixes: Arc::default(),
             quotas,
@@ -139,11 +133,12 @@ impl Dispatch {
         operation: &'static str,
         target: &Target,
         message: &impl Message,
-        context: &CallContext,
+        ticket: &Ticket,
         salt: u64,
         footprint: &Footprint,
     ) -> Meter {
-        let snapshot = self.current.load();
+        let (snapshot, context) = (self.current.load(), &ticket.context);
+        ticket.begin_record();
         let usage = self.recorder.records_usage().then(|| {
             let id = usage_id(context, target, message, salt);
             RequestUsage::begin(
@@ -151,12 +146,12 @@ impl Dispatch {
                 id,
                 operation,
                 context,
-                target,
+                target.model.as_str(),
                 &snapshot.state,
                 footprint.clone(),
             )
         });
-        Meter::begin(operation, snapshot.label(&target.model), usage)
+        Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 
     /// Tokenizes on a replica of the model.
@@ -164,10 +159,10 @@ impl Dispatch {
         &self,
         target: &Target,
         request: &ShardTokenizeRequest,
-        context: &CallContext,
-        arrival: Arrival,
+        ticket: &Ticket,
     ) -> Result<TokenizeResponse, RequestError> {
-        let _permits = self.permit(context, arrival, request.encoded_len()).await?;
+        let (_permits, context) =
+            (self.permit(ticket, target, Arrival::New, request).await?, &ticket.context);
         let tokens = request
             .chat_input
             .as_ref()
@@ -187,46 +182,12 @@ impl Dispatch {
         HedgedCall::new(self, target, context, None, tokens, call).run().await
     }
 
-    /// Admits a request, which is kept while it runs.
-    pub(crate) async fn permit(
-        &self,
-        context: &CallContext,
-        arrival: Arrival,
-        bytes: usize,
-    ) -> Result<Permits, RequestError> {
-        let place = self.admit()?;
-        let request = self.requests.try_acquire(&context.tenant, 1).ok_or_else(too_many_requests)?;
-        let prompt = self.prompts_kib.try_acquire(&context.tenant, bytes >> 10).ok_or_else(|| {
-            let message =
-                "this coordinator's memory limit for prompts is reached: try another coordinator, or wait";
-            RequestError::new(Reason::QueueFull, message)
-        })?;
-        let admission = self.quotas.admit(context, arrival).await?;
-        Ok(Permits { admission, _place: place, _request: request, _prompt: prompt })
-    }
-
-    /// Takes one of the places for requests.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, RequestError> {
-        if self.stop.is_cancelled() {
-            return Err(RequestError::new(
-                Reason::Draining,
-                "this coordinator is shutting down: send the request to another",
-            ));
-        }
-        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| too_many_requests())
-    }
-
     /// Waits for the next snapshot; returns false once this coordinator is warm.
     pub(crate) async fn wait_for_reports(&self, replaced: Notified<'_>, context: &CallContext) -> bool {
         let until = context.deadline.map_or(self.warm_until, |deadline| deadline.min(self.warm_until));
         let next = self.stop.run_until_cancelled(timeout_at(until, replaced));
         Instant::now() < until && matches!(next.await, Some(Ok(())))
     }
-}
-
-fn too_many_requests() -> RequestError {
-    let message = format!("this coordinator serves {MAX_STREAMS} requests already: try another, or wait");
-    RequestError::new(Reason::QueueFull, message)
 }
 
 pub(crate) fn text_tokens(text: &str) -> u32 {

@@ -3,13 +3,14 @@
 use helixflow_model::{ModelId, ModelSpec, TenantId};
 use helixflow_policy::routing::{NoReplica, ServedVersion};
 use helixflow_policy::state::ModelKey;
-use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 
-use super::Dispatch;
 use crate::nodes::snapshot::Snapshot;
 use crate::request::error::RequestError;
+use crate::request::limits::check_length;
 use crate::request::target::Target;
+
+const MAX_VERSION_BYTES: usize = 256;
 
 /// A model as a request names it.
 #[derive(Clone, Debug)]
@@ -25,31 +26,36 @@ impl ModelName {
         Self { name, version: String::new() }
     }
 
-    /// Returns the model with this id, or else the one with this alias. An id that is not served is left for routing to refuse.
+    /// Returns the name as an id, if it has the form of one.
+    pub(crate) fn id(&self) -> Option<ModelId> {
+        ModelId::new(self.name.as_str()).ok()
+    }
+
+    /// Returns the model with this id, or else the one with this alias.
     /// A model that the tenant may not use is refused as if it did not exist.
     pub(crate) fn resolve(&self, snapshot: &Snapshot, tenant: &TenantId) -> Result<Target, RequestError> {
+        check_length("model", self.name.len(), ModelSpec::MAX_ALIAS_BYTES)?;
+        check_length("version", self.version.len(), MAX_VERSION_BYTES)?;
+        let is_visible =
+            |model: &ModelId| snapshot.table.contains(model) && snapshot.state.may_use(tenant, model);
         let (model, aliased_version) = match ModelId::new(self.name.as_str()) {
-            Ok(id) if snapshot.table.contains(&id) => (id, None),
-            id => match (
-                find_alias(snapshot, &self.name).filter(|(model, _)| snapshot.state.may_use(tenant, model)),
-                id,
-            ) {
+            Ok(id) if is_visible(&id) => (id, None),
+            id => match (find_alias(snapshot, &self.name).filter(|(model, _)| is_visible(model)), id) {
                 (Some(found), _) => found,
-                (None, Ok(id)) => (id, None),
+                (None, Ok(model)) => {
+                    return Err(snapshot.no_replica_error(&NoReplica::UnknownModel { model }));
+                }
                 (None, Err(_)) if self.has_revision() => return Err(not_served(snapshot, &self.name)),
                 (None, Err(error)) => return Err(RequestError::invalid("model", error.to_string())),
             },
         };
-        if !snapshot.state.may_use(tenant, &model) {
-            return Err(snapshot.no_replica_error(&NoReplica::UnknownModel { model }));
-        }
         let version = if self.version.is_empty() { aliased_version } else { Some(self.version.clone()) };
         Ok(Target { model, version, numerics_class: String::new() })
     }
 
     /// Whether it has the form `OWNER/NAME@REVISION`, which no id can have.
     fn has_revision(&self) -> bool {
-        self.name.len() <= ModelSpec::MAX_ALIAS_BYTES && self.name.contains('@')
+        self.name.contains('@')
     }
 }
 
@@ -72,21 +78,4 @@ fn not_served(snapshot: &Snapshot, alias: &str) -> RequestError {
     let text =
         format!("model {alias:?} is not served here: `GET /v1/models` lists the models and their aliases");
     snapshot.without_cluster_error().unwrap_or_else(|| RequestError::new(Reason::UnknownModel, text))
-}
-
-impl Dispatch {
-    /// Returns the model that a request names. A coordinator that has just started knows no aliases yet, so it waits for the state.
-    pub(crate) async fn resolve(
-        &self,
-        name: &ModelName,
-        context: &CallContext,
-    ) -> Result<Target, RequestError> {
-        while self.current.load().incarnation() == 0 {
-            let replaced = self.current.replaced();
-            if self.current.load().incarnation() > 0 || !self.wait_for_reports(replaced, context).await {
-                break;
-            }
-        }
-        name.resolve(&self.current.load(), &context.tenant)
-    }
 }

@@ -4,7 +4,6 @@ use futures::TryStreamExt;
 use helixflow_model::ReplicaId;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ShardTranscribeRequest, ShardTranscribeResponse, Transcription, Usage};
-use prost::Message;
 use tokio::time::Instant;
 use tonic::{Extensions, Response};
 
@@ -14,6 +13,7 @@ use super::{Dispatch, text_tokens};
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::admission::quotas::Arrival;
+use crate::admission::ticket::Ticket;
 use crate::nodes::refusal::{is_retryable, lost};
 use crate::request::error::RequestError;
 use crate::request::target::Target;
@@ -29,18 +29,18 @@ impl Dispatch {
         &self,
         target: Target,
         message: ShardTranscribeRequest,
-        context: &CallContext,
+        ticket: &Ticket,
     ) -> Result<Response<Transcription>, RequestError> {
         let footprint = Footprint::default();
         let mut meter = self.begin_call_meter(
             "transcription",
             &target,
             &message,
-            context,
+            ticket,
             self.random.next_u64(),
             &footprint,
         );
-        let response = self.transcribe_admitted(&target, &message, context, &footprint, &mut meter).await;
+        let response = self.transcribe_admitted(&target, &message, ticket, &footprint, &mut meter).await;
         meter.end(response.as_ref().err()).wait().await;
         response
     }
@@ -49,11 +49,12 @@ impl Dispatch {
         &self,
         target: &Target,
         message: &ShardTranscribeRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         footprint: &Footprint,
         meter: &mut Meter,
     ) -> Result<Response<Transcription>, RequestError> {
-        let mut permits = self.permit(context, Arrival::New, message.encoded_len()).await?;
+        let (mut permits, context) =
+            (self.permit(ticket, target, Arrival::New, message).await?, &ticket.context);
         let mut lost_replicas = Vec::new();
         let transcription = loop {
             let (version, mut replica) =

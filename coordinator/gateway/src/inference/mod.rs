@@ -9,23 +9,29 @@ use helixflow_model::StreamId;
 use helixflow_policy::routing::StreamFailover;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
-use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
 use helixflow_proto::v1::{
     ChatInput, EmbedRequest, EmbedResponse, ExplainResponse, ReceivedChoice, RerankRequest, RerankResponse,
     ShardEmbedRequest, ShardTokenizeRequest, ShardTranscribeRequest, StreamStart, TokenizeResponse,
     Transcription,
 };
 use helixflow_records::entry::digest;
+use prost::Message;
 use tonic::Response;
 
+use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::Arrival;
+use crate::admission::ticket::Ticket;
 use crate::dispatch::model_name::ModelName;
-use crate::dispatch::{Dispatch, Permits, rerank};
+use crate::dispatch::{Dispatch, rerank};
 use crate::request::error::RequestError;
+use crate::request::limits::check_length;
 use crate::request::target::Target;
 use crate::streams::relay::Relay;
 use crate::streams::transcript::Transcript;
-pub(crate) use prompt::{ClientPrompt, NativeClient};
+pub(crate) use prompt::{ClientPrompt, NativeClient, check_sampling};
+
+/// The size of the start of a resumed stream. A gateway sends far less.
+const MAX_START_BYTES: usize = 64 << 10;
 
 /// Runs the requests of every API.
 #[derive(Clone)]
@@ -39,13 +45,31 @@ impl Inference {
         Self { dispatch, env }
     }
 
+    /// Returns the ticket of a request that has been authenticated. Whoever creates it has to record the request's refusal.
+    pub(crate) fn ticket(&self, operation: &'static str, context: CallContext) -> Ticket {
+        Ticket::new(operation, context, self.dispatch.memory.clone())
+    }
+
+    pub(crate) fn decompressor(&self) -> &Decompressor {
+        &self.dispatch.decompressor
+    }
+
+    /// Admits a request before it is converted. Otherwise its operation does that.
+    pub(crate) async fn admit(&self, ticket: &Ticket, model: Option<&ModelName>) -> Result<(), RequestError> {
+        let Some(model) = model else { return self.dispatch.admit_early(ticket, None).await };
+        let target = self.dispatch.resolve(model, ticket).await?;
+        self.dispatch.admit_early(ticket, Some(&target.model)).await
+    }
+
+    /// Records a refused request, unless it has a record.
+    pub(crate) async fn record_refusal(&self, ticket: &Ticket, reason: Reason) {
+        self.dispatch.record_refusal(ticket, reason).wait().await;
+    }
+
     /// Runs a prompt on a replica. What can be checked without the model is checked here.
-    pub(crate) async fn run(
-        &self,
-        mut prompt: ClientPrompt,
-        context: &CallContext,
-    ) -> Result<Relay, RequestError> {
-        let (target, arrival) = self.resolve(&mut prompt, context).await?;
+    pub(crate) async fn run(&self, mut prompt: ClientPrompt, ticket: &Ticket) -> Result<Relay, RequestError> {
+        let (target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        self.load_images(prompt.chat_mut(), &target, ticket, false).await?;
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
             None => (self.env.random.next_u64(), self.env.random.next_u64()),
@@ -58,7 +82,7 @@ impl Inference {
         };
         let request = prompt.into_request(target, &stream, context, &self.dispatch)?;
         let choices = request.choices();
-        self.dispatch.generate(request, Transcript::new(choices), arrival).await
+        self.dispatch.generate(request, Transcript::new(choices), ticket, Arrival::New).await
     }
 
     /// Continues a stream that has begun at another coordinator, after the output that its client has received.
@@ -67,13 +91,19 @@ impl Inference {
         mut prompt: ClientPrompt,
         start: StreamStart,
         choices: Vec<ReceivedChoice>,
-        context: &CallContext,
+        ticket: &Ticket,
     ) -> Result<Relay, RequestError> {
+        check_length("start", start.encoded_len(), MAX_START_BYTES)?;
         if start.cached {
             let text = "an answer from the semantic cache cannot be resumed: send the request again";
             return Err(RequestError::new(Reason::CannotResume, text));
         }
-        let (target, arrival) = self.resolve(&mut prompt, context).await?;
+        let has_tags = choices.iter().any(|choice| !choice.token_ids.is_empty());
+        if has_tags {
+            self.dispatch.wait_for_stream_keys(&ticket.context).await?;
+        }
+        let (target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        self.load_images(prompt.chat_mut(), &target, ticket, true).await?;
         // It has just shown that it can resume a stream.
         prompt.native = Some(NativeClient { resumes: true });
         let mut request = prompt.into_request(target, &start, context, &self.dispatch)?;
@@ -88,16 +118,14 @@ impl Inference {
                 "give the received output of every choice, in choice order",
             ));
         }
-        self.dispatch.check_received(&request, &start, &choices).await?;
-        let arrival = match arrival {
-            // Only tokens have tags.
-            Arrival::New if choices.iter().any(|choice| !choice.token_ids.is_empty()) => Arrival::Resumed {
-                stream: digest(&[context.tenant.as_str().as_bytes(), start.stream_id.as_bytes()]),
-                began_unix_ms: start.render_time_unix_ms,
-            },
-            other => other,
+        self.dispatch.check_received(&request, &start, &choices)?;
+        let arrival = if has_tags {
+            let stream = digest(&[context.tenant.as_str().as_bytes(), start.stream_id.as_bytes()]);
+            Arrival::Resumed { stream, began_unix_ms: start.render_time_unix_ms }
+        } else {
+            Arrival::New
         };
-        self.dispatch.generate(request, Transcript::resumed(start, choices), arrival).await
+        self.dispatch.generate(request, Transcript::resumed(start, choices), ticket, arrival).await
     }
 
     /// Returns this gateway's decisions for a recent request.
@@ -108,77 +136,62 @@ impl Inference {
     /// Whether a request may have to wait until its model has started.
     pub(crate) fn may_wake(&self, model: &ModelName, context: &CallContext) -> bool {
         let snapshot = self.dispatch.current.load();
-        model.resolve(&snapshot, &context.tenant).is_ok_and(|target| snapshot.wakes(&target))
+        model.resolve(&snapshot, &context.tenant).is_ok_and(|target| snapshot.wakes(&target, &context.tenant))
     }
 
-    /// Returns the model of a prompt, and loads its images.
-    async fn resolve(
-        &self,
-        prompt: &mut ClientPrompt,
-        context: &CallContext,
-    ) -> Result<(Target, Arrival), RequestError> {
-        let target = self.dispatch.resolve(&prompt.model, context).await?;
-        let ShardPrompt::ChatInput(chat) = &mut prompt.prompt else { return Ok((target, Arrival::New)) };
-        Ok((target, self.load_images(chat, context).await?))
-    }
-
-    /// A request that needs downloads is admitted first, so that a client above its quota causes none.
+    /// Admits a chat that has images, and loads them. A resumed stream may need no admission, but only its loaded images prove
+    /// that: it is admitted here only if they have to be downloaded.
     async fn load_images(
         &self,
-        chat: &mut ChatInput,
-        context: &CallContext,
-    ) -> Result<Arrival, RequestError> {
-        if chat.images().next().is_none() {
-            return Ok(Arrival::New);
-        }
+        chat: Option<&mut ChatInput>,
+        target: &Target,
+        ticket: &Ticket,
+        is_resumed: bool,
+    ) -> Result<(), RequestError> {
+        let Some(chat) = chat.filter(|chat| chat.images().next().is_some()) else { return Ok(()) };
         let load = async {
-            let downloads = self.dispatch.images.needs_download(chat);
-            let permits = if downloads { Some(self.admit(context).await?) } else { None };
-            self.dispatch.images.load(chat, &context.tenant).await?;
-            Ok(permits.map_or(Arrival::New, |permits| Arrival::Admitted(permits.admission)))
+            if !is_resumed || self.dispatch.images.needs_download(chat) {
+                self.dispatch.admit_early(ticket, Some(&target.model)).await?;
+            }
+            self.dispatch.images.load(chat, &ticket.context.tenant).await
         };
         // Boxed, because the future of every request would have room for it.
         Box::pin(load).await
     }
 
-    /// Counts a request that reaches no replica yet towards the limits of its client.
-    pub(crate) async fn admit(&self, context: &CallContext) -> Result<Permits, RequestError> {
-        self.dispatch.permit(context, Arrival::New, 0).await
-    }
-
     /// Returns the text of speech, and what is left of the client's quotas.
     pub(crate) async fn run_transcription(
         &self,
-        model: String,
+        model: &ModelName,
         message: ShardTranscribeRequest,
-        context: &CallContext,
+        ticket: &Ticket,
     ) -> Result<Response<Transcription>, RequestError> {
-        let target = self.dispatch.resolve(&ModelName::any_version(model), context).await?;
-        self.dispatch.transcribe(target, message, context).await
+        let target = self.dispatch.resolve(model, ticket).await?;
+        self.dispatch.transcribe(target, message, ticket).await
     }
 
     /// Returns the embeddings of texts, and what is left of the client's quotas.
     pub(crate) async fn run_embedding(
         &self,
         request: EmbedRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         idempotency: Option<u128>,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let EmbedRequest { model, version, texts, tokens, truncate_prompt_tokens } = request;
         let message = ShardEmbedRequest { texts, tokens, truncate_prompt_tokens, ..Default::default() };
-        self.embed_texts(&ModelName { name: model, version }, message, context, idempotency).await
+        self.embed_texts(&ModelName { name: model, version }, message, ticket, idempotency).await
     }
 
     /// Returns documents in the order of their relevance, and what is left of the client's quotas.
     pub(crate) async fn run_rerank(
         &self,
         request: RerankRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         idempotency: Option<u128>,
     ) -> Result<Response<RerankResponse>, RequestError> {
         let top_n = request.top_n;
         let (model, message) = rerank::read(request)?;
-        let logits = self.embed_texts(&model, message, context, idempotency).await;
+        let logits = self.embed_texts(&model, message, ticket, idempotency).await;
         let (quota_headers, logits, extensions) = logits.map_err(rerank::rename_input)?.into_parts();
         Ok(Response::from_parts(quota_headers, rerank::rank(logits, top_n)?, extensions))
     }
@@ -188,26 +201,23 @@ impl Inference {
         &self,
         model: &ModelName,
         mut request: ShardTokenizeRequest,
-        context: &CallContext,
+        ticket: &Ticket,
     ) -> Result<TokenizeResponse, RequestError> {
         request.render_time_unix_ms = self.env.wall_clock.now_unix_ms();
-        let target = self.dispatch.resolve(model, context).await?;
-        let arrival = match &mut request.chat_input {
-            Some(chat) => self.load_images(chat, context).await?,
-            None => Arrival::New,
-        };
-        self.dispatch.tokenize(&target, &request, context, arrival).await
+        let target = self.dispatch.resolve(model, ticket).await?;
+        self.load_images(request.chat_input.as_mut(), &target, ticket, false).await?;
+        self.dispatch.tokenize(&target, &request, ticket).await
     }
 
     async fn embed_texts(
         &self,
         model: &ModelName,
         message: ShardEmbedRequest,
-        context: &CallContext,
+        ticket: &Ticket,
         idempotency: Option<u128>,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let salt = idempotency.map_or_else(|| self.env.random.next_u64(), |key| key as u64);
-        let target = self.dispatch.resolve(model, context).await?;
-        self.dispatch.embed(target, message, context, salt).await
+        let target = self.dispatch.resolve(model, ticket).await?;
+        self.dispatch.embed(target, message, ticket, salt).await
     }
 }

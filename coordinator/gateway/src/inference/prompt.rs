@@ -4,7 +4,9 @@ use helixflow_model::Sampling;
 use helixflow_policy::routing::{FailoverOptions, StreamFailover};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::shard_generate_request::Prompt as ShardPrompt;
-use helixflow_proto::v1::{Sampling as WireSampling, ShardGenerateRequest, StreamStart, UnsetSampling};
+use helixflow_proto::v1::{
+    ChatInput, Sampling as WireSampling, ShardGenerateRequest, StreamStart, UnsetSampling,
+};
 
 use crate::accounting::footprint::Footprint;
 use crate::dispatch::Dispatch;
@@ -72,6 +74,10 @@ impl ClientPrompt {
         Self { sampling: Some(sampling), unset_sampling: Some(unset), ..Self::new(model, prompt) }
     }
 
+    pub(super) const fn chat_mut(&mut self) -> Option<&mut ChatInput> {
+        if let ShardPrompt::ChatInput(chat) = &mut self.prompt { Some(chat) } else { None }
+    }
+
     fn after_loss(&self, target: &Target, context: &CallContext, dispatch: &Dispatch) -> AfterLoss {
         let snapshot = dispatch.current.load();
         let failover = StreamFailover::choose(FailoverOptions {
@@ -102,8 +108,7 @@ impl ClientPrompt {
         dispatch: &Dispatch,
     ) -> Result<ClientRequest, RequestError> {
         let after_loss = self.after_loss(&target, context, dispatch);
-        let sampling = Sampling::try_from(self.sampling.unwrap_or_default())
-            .map_err(|error| RequestError::invalid(error.field, error.to_string()))?;
+        let sampling = check_sampling(self.sampling.unwrap_or_default())?;
         let prefix = prefix_hashes(&target.model, &context.tenant, &self.prompt);
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
@@ -128,4 +133,9 @@ impl ClientPrompt {
             footprint: Footprint::default(),
         })
     }
+}
+
+/// Checks the sampling parameters that do not depend on the model.
+pub(crate) fn check_sampling(sampling: WireSampling) -> Result<Sampling, RequestError> {
+    Sampling::try_from(sampling).map_err(|error| RequestError::invalid(error.field, error.to_string()))
 }

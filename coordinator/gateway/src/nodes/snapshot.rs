@@ -243,9 +243,20 @@ impl Snapshot {
                 || self.state.deployments().keys().any(may_sleep))
     }
 
-    /// Whether a request waits for a replica if there is none.
-    pub(crate) fn wakes(&self, target: &Target) -> bool {
+    /// Whether a request counts as demand for its model, and waits for a replica if there is none. One that its tenant's regions keep
+    /// from the replicas does neither.
+    pub(crate) fn wakes(&self, target: &Target, tenant: &TenantId) -> bool {
+        let is_reachable = |permitted: &BTreeSet<Region>| {
+            let mut ready = self.table.ready(&target.model).peekable();
+            if ready.peek().is_some() {
+                return ready.any(|candidate| permitted.contains(candidate.region()));
+            }
+            let regions =
+                self.state.deployments().get(&target.model).map(|known| &known.spec.template.regions);
+            regions.is_none_or(|regions| regions.is_empty() || !regions.is_disjoint(permitted))
+        };
         self.wakes_version(&target.model, target.version.as_deref())
+            && self.permitted_regions(tenant).is_none_or(is_reachable)
     }
 
     fn wakes_version(&self, model: &ModelId, version: Option<&str>) -> bool {
@@ -358,8 +369,8 @@ impl Snapshot {
     }
 
     /// Returns the model as a metrics label. Names that clients invent never become labels.
-    pub(crate) fn label(&self, model: &ModelId) -> String {
-        if self.table.contains(model) { model.to_string() } else { "other".to_owned() }
+    pub(crate) fn label(&self, model: Option<&ModelId>) -> String {
+        model.filter(|model| self.table.contains(model)).map_or("other", ModelId::as_str).to_owned()
     }
 }
 

@@ -8,6 +8,10 @@ use helixflow_proto::error::{
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+/// The length of a message, which may quote a request. gRPC sends it in headers, of which clients accept 8 KiB.
+const MAX_MESSAGE_BYTES: usize = 2048;
+const MAX_FIELD_BYTES: usize = 256;
+
 /// A refused or failed request.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -36,12 +40,21 @@ pub(crate) struct QuotaDetails {
 
 impl RequestError {
     pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), field: None, quota: None, is_stall: false }
+        Self {
+            reason,
+            message: abridge(message.into(), MAX_MESSAGE_BYTES),
+            field: None,
+            quota: None,
+            is_stall: false,
+        }
     }
 
     /// The error of a request with an invalid field.
     pub(crate) fn invalid(field: &str, message: impl Into<String>) -> Self {
-        Self { field: Some(field.to_owned()), ..Self::new(Reason::InvalidParameter, message) }
+        Self {
+            field: Some(abridge(field.to_owned(), MAX_FIELD_BYTES)),
+            ..Self::new(Reason::InvalidParameter, message)
+        }
     }
 
     /// Returns how long a client should wait before it sends the request again, if that may help.
@@ -51,6 +64,15 @@ impl RequestError {
             None => self.reason.is_retryable().then_some(RETRY_AFTER),
         }
     }
+}
+
+/// Leaves out the middle of a long text, so that the next step at its end remains.
+fn abridge(text: String, limit: usize) -> String {
+    if text.len() <= limit {
+        return text;
+    }
+    let (start, end) = (text.floor_char_boundary(limit / 2), text.ceil_char_boundary(text.len() - limit / 2));
+    format!("{}…{}", &text[..start], &text[end..])
 }
 
 impl From<RequestError> for Status {

@@ -30,9 +30,10 @@ use super::tags::StreamTags;
 use super::transcript::Transcript;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::Step;
+use crate::admission::ticket::Permits;
+use crate::dispatch::Dispatch;
 use crate::dispatch::client_request::ClientRequest;
 use crate::dispatch::semantic_cache::PendingAnswer;
-use crate::dispatch::{Dispatch, Permits};
 use crate::nodes::refusal::{is_late_refusal, is_movable};
 use crate::nodes::when_woken::WhenWoken;
 use crate::request::chat::add_call_ids;
@@ -328,7 +329,10 @@ impl Relay {
 
     /// Discards the answer so far, and sends the request as a new one.
     fn restart(&mut self, error: &RequestError, timeout: Duration) {
-        self.tell(format!("the request starts again, since its client has received nothing: {error}"));
+        self.tell(format!(
+            "the request starts again, since its client has received nothing: {}",
+            error.reason.as_str()
+        ));
         self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
         self.may_restart = false;
         (self.current, self.successor, self.pending) = (None, None, None);
@@ -443,7 +447,7 @@ impl Relay {
 
     fn fail(&mut self, error: RequestError) {
         tracing::debug!(parent: &self.span, reason = error.reason.as_str(), %error, "stream failed");
-        self.tell(format!("the stream ends with an error: {error}"));
+        self.tell(format!("the stream ends with an error: {}", error.reason.as_str()));
         self.finish(Err(error));
     }
 

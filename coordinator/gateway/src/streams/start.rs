@@ -9,7 +9,6 @@ use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ReceivedChoice, StreamStart, TokenIds};
-use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::received::Received;
@@ -20,10 +19,11 @@ use super::transcript::Transcript;
 use crate::accounting::meter::{Meter, operation};
 use crate::accounting::usage::{RequestUsage, usage_id};
 use crate::admission::quotas::Arrival;
+use crate::admission::ticket::{Permits, Ticket};
 use crate::dispatch::client_request::ClientRequest;
 use crate::dispatch::hedging::{Call, HedgedCall};
 use crate::dispatch::semantic_cache::Lookup;
-use crate::dispatch::{Dispatch, Permits, text_tokens};
+use crate::dispatch::{Dispatch, text_tokens};
 use crate::nodes::refusal::{is_retryable, lost};
 use crate::request::error::RequestError;
 use crate::request::target::Target;
@@ -40,11 +40,13 @@ impl Dispatch {
         self: &Arc<Self>,
         mut request: ClientRequest,
         transcript: Transcript,
+        ticket: &Ticket,
         arrival: Arrival,
     ) -> Result<Relay, RequestError> {
+        ticket.begin_record();
         let mut meter = self.begin_meter(&mut request, &transcript);
         let request = Arc::new(request);
-        let (permits, source) = match self.start_first(&request, &transcript, arrival).await {
+        let (permits, source) = match self.start_first(&request, &transcript, ticket, arrival).await {
             Ok(started) => started,
             Err(error) => {
                 meter.end(Some(&error)).wait().await;
@@ -73,7 +75,7 @@ impl Dispatch {
                 id,
                 operation,
                 context,
-                target,
+                target.model.as_str(),
                 &snapshot.state,
                 footprint.clone(),
             );
@@ -82,16 +84,17 @@ impl Dispatch {
             }
             usage
         });
-        Meter::begin(operation, snapshot.label(&target.model), usage)
+        Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }
 
     async fn start_first(
         self: &Arc<Self>,
         request: &Arc<ClientRequest>,
         transcript: &Transcript,
+        ticket: &Ticket,
         arrival: Arrival,
     ) -> Result<(Permits, Source), RequestError> {
-        let mut permits = self.permit(&request.context, arrival, request.message.encoded_len()).await?;
+        let mut permits = self.permit(ticket, &request.target, arrival, &request.message).await?;
         let source = if transcript.is_begun() {
             let received = Received::resumed(transcript);
             Source::Replica(
@@ -205,15 +208,12 @@ impl Dispatch {
     }
 
     /// Checks that a stream has sent what a client says.
-    pub(crate) async fn check_received(
+    pub(crate) fn check_received(
         &self,
         request: &ClientRequest,
         start: &StreamStart,
         choices: &[ReceivedChoice],
     ) -> Result<(), RequestError> {
-        if choices.iter().any(|choice| !choice.token_ids.is_empty()) {
-            self.wait_for_stream_keys(&request.context).await?;
-        }
         let (snapshot, digest) = (self.current.load(), StreamDigest::of(request, start));
         let is_proven = |(number, choice): (u32, &ReceivedChoice)| {
             let ReceivedChoice { token_ids, tag, .. } = choice;
@@ -227,7 +227,7 @@ impl Dispatch {
     }
 
     /// A coordinator that has just started or joined has no keys yet, and would take every tag for a wrong one.
-    async fn wait_for_stream_keys(&self, context: &CallContext) -> Result<(), RequestError> {
+    pub(crate) async fn wait_for_stream_keys(&self, context: &CallContext) -> Result<(), RequestError> {
         loop {
             let replaced = self.current.replaced();
             if !self.current.load().state.stream_keys().is_empty() {

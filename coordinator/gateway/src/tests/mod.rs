@@ -8,8 +8,10 @@ mod deadlines;
 mod default_sampling;
 mod embeddings;
 mod failover;
+mod guards;
 mod health;
 mod lenient_requests;
+mod memory;
 mod model_names;
 mod moves;
 mod node;
@@ -18,6 +20,7 @@ mod regions;
 mod rerank;
 mod responses;
 mod resume;
+mod routes;
 mod slow_clients;
 mod transcriptions;
 mod usage;
@@ -35,11 +38,12 @@ use helixflow_model::{
     Bytes, ClusterId, CoordinatorId, Epoch, Incarnation, LayerRange, ModelId, ModelSpec, NodeId, NodeReport,
     Peer, Region, ReplicaId, RequestId, ShardPhase, ShardReport,
 };
+use helixflow_policy::quotas::{QuotaExceeded, QuotaKind};
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, Coordinator, FEATURE_LEVEL, Move, MoveReason, NodeUuid, Shard,
     StreamSecret,
 };
-use helixflow_proto::context::{ContextLayer, ContextService, Trust};
+use helixflow_proto::context::{ContextLayer, ContextService, OnRefusal, Trust};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
@@ -63,7 +67,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tower::{Layer, ServiceExt};
 
 use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference, WakeQueue};
-use crate::admission::quotas::Quotas;
+use crate::admission::quotas::{Quotas, Waiting};
 use crate::nodes::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
 
@@ -88,6 +92,7 @@ struct TestGateway {
     channel: Channel,
     routes: GatewayRoutes,
     http: Router,
+    on_refusal: OnRefusal,
     recorder: Recorder,
     writer: JoinSet<()>,
 }
@@ -149,7 +154,7 @@ impl TestGateway {
             id: US,
             region,
             reflection,
-            quotas: Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None).0,
+            quotas: quotas_without_shares(&state, &env),
             state,
             quorum_age: Box::new(|| Some(Duration::ZERO)),
             reports: telemetry.watch(),
@@ -158,7 +163,7 @@ impl TestGateway {
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
         let (requests, http) = (gateway.requests(), http_router(&gateway, &env));
         let (address, server) = serve(&env, &gateway).await;
-        let wake_queue = gateway.wake_queue();
+        let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
         Self {
@@ -174,6 +179,7 @@ impl TestGateway {
             channel,
             routes,
             http,
+            on_refusal,
             recorder,
             writer,
         }
@@ -263,17 +269,24 @@ impl TestGateway {
     }
 }
 
+/// Returns quotas whose leader grants nothing, so that every tenant with a rate limit has reached it.
+fn quotas_without_shares(state: &watch::Receiver<Arc<ClusterState>>, env: &Env) -> Arc<Quotas> {
+    let (quotas, mut waiting) = Quotas::new(state.clone(), Arc::clone(&env.wall_clock), None);
+    tokio::spawn(async move {
+        while let Some(Waiting { quotas, answer, .. }) = waiting.recv().await {
+            let (consumer, kind) = (quotas[0].0.clone(), QuotaKind::Requests);
+            let exceeded = QuotaExceeded { consumer, kind, limit: 1, free_in: TEST_TIMEOUT, may_pass: false };
+            let _ = answer.send(Err(exceeded));
+        }
+    });
+    quotas
+}
+
 fn http_router(gateway: &Gateway, env: &Env) -> Router {
     let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
     let cluster = ClusterServiceClient::new(Routes::default());
-    HttpApi::new(
-        native,
-        Arc::clone(&gateway.current),
-        gateway.bodies.clone(),
-        Arc::clone(&gateway.responses),
-        cluster,
-    )
-    .router(&Default::default())
+    HttpApi::new(native, Arc::clone(&gateway.current), Arc::clone(&gateway.responses), cluster)
+        .router(&Default::default())
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {

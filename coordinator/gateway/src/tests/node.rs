@@ -248,7 +248,12 @@ impl ShardService for Service {
             Behavior::Refuse(reason) => {
                 return Err(status(reason, format!("{} for the test", reason.as_str())));
             }
-            Behavior::Fail(reason) => return Ok(fail_after(started(&[]), status(reason, reason.as_str()))),
+            Behavior::Fail(reason) => {
+                return Ok(fail_after(
+                    started(&[]),
+                    status(reason, format!("{} for the test", reason.as_str())),
+                ));
+            }
             Behavior::EngineStalls => {
                 return Ok(fail_after(started(&["a"]), stall_status(Reason::NoReplica, "stalled")));
             }

@@ -12,13 +12,9 @@ const ANSWER: Behavior = Behavior::Answer(&[]);
 const SPEECH: [(&str, &str); 2] = [("model", "m"), ("file", "Good morning")];
 
 fn form(fields: &[(&str, &str)]) -> Request<Body> {
-    let part = |(name, value): &(&str, &str)| {
-        format!("--b\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
-    };
-    let body = fields.iter().map(part).collect::<String>() + "--b--\r\n";
     let request =
         Request::post("/v1/audio/transcriptions").header(CONTENT_TYPE, "multipart/form-data; boundary=b");
-    request.header(HOST, "here:8000").body(body.into()).unwrap()
+    request.header(HOST, "here:8000").body(super::routes::form(fields).into()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ use tonic::{Code, Request};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::node::Behavior;
+use super::routes::{TRANSCRIPTIONS, form};
 use super::{HOLD_TIMEOUT, TestGateway, code_and_reason, prompt};
 use crate::admission::wake::MAX_HELD;
 
@@ -73,6 +74,18 @@ async fn a_stream_gets_keep_alives_while_it_waits_and_then_the_answer_or_the_mod
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_streamed_transcription_gets_keep_alives_while_it_waits() {
+    let gateway = starting(Behavior::Answer(&[])).await;
+    let start = async {
+        sleep(MINUTE).await;
+        gateway.report(ShardPhase::Ready);
+    };
+    let request = form(&[("model", "m"), ("file", "zebra"), ("stream", "true")]);
+    let (outcome, ()) = tokio::join!(gateway.call(TRANSCRIPTIONS, Some("acme"), request), start);
+    assert!(outcome.text.starts_with(":\n\n:\n\n") && outcome.text.contains("zebra"), "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]

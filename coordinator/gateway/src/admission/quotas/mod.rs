@@ -54,6 +54,7 @@ pub struct Waiting {
 }
 
 /// Why a request asks for admission.
+#[derive(Clone, Copy)]
 pub(crate) enum Arrival {
     /// It is new.
     New,
@@ -64,8 +65,6 @@ pub(crate) enum Arrival {
         /// When the stream began.
         began_unix_ms: i64,
     },
-    /// It was admitted before its images were downloaded.
-    Admitted(Admission),
 }
 
 /// Admits requests. Shared by the threads of the gateway.
@@ -124,7 +123,6 @@ impl Quotas {
         let resumed = match arrival {
             Arrival::New => None,
             Arrival::Resumed { stream, began_unix_ms } => Some((stream, began_unix_ms)),
-            Arrival::Admitted(admission) => return Ok(admission),
         };
         let state = Arc::clone(&self.state.borrow());
         let quotas = state.quotas_of(&context.tenant, context.user.as_deref(), context.key.as_ref());

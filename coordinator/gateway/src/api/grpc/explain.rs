@@ -6,7 +6,6 @@ use tonic::{Code, Status};
 /// The prefixes of the library's error texts.
 const UNDECODABLE: &str = "failed to decode Protobuf message: ";
 const TOO_LARGE: &str = "Error, decoded message length too large: ";
-const NOT_UNPACKED: &str = "Error decompressing: ";
 
 /// Translates a response that is an error of the library.
 pub(crate) fn explain_reply<B: Default>(reply: http::Response<B>) -> http::Response<B> {
@@ -21,15 +20,8 @@ pub(crate) fn explain(library: &Status) -> Option<Status> {
     match library.code() {
         // A malformed request is the caller's error, not an internal one.
         Code::Internal => {
-            let (problem, field) = match library.message().strip_prefix(UNDECODABLE) {
-                Some(problem) => (problem, field(problem)),
-                None => (library.message().strip_prefix(NOT_UNPACKED)?, ""),
-            };
-            Some(invalid_argument(field, format!("the request cannot be read: {problem}")))
-        }
-        Code::ResourceExhausted => {
-            let problem = library.message().strip_prefix(NOT_UNPACKED)?;
-            Some(too_large(problem))
+            let problem = library.message().strip_prefix(UNDECODABLE)?;
+            Some(invalid_argument(field(problem), format!("the request cannot be read: {problem}")))
         }
         Code::OutOfRange => {
             let problem = library.message().strip_prefix(TOO_LARGE)?;
@@ -43,7 +35,7 @@ pub(crate) fn explain(library: &Status) -> Option<Status> {
     }
 }
 
-fn too_large(problem: &str) -> Status {
+pub(super) fn too_large(problem: &str) -> Status {
     invalid_argument("", format!("the request is too large: {problem}; send a shorter prompt"))
 }
 

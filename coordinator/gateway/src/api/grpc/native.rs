@@ -13,6 +13,7 @@ use helixflow_proto::v1::{
 use helixflow_records::entry::digest;
 use tonic::{Extensions, Request, Response, Status};
 
+use super::routes::take_ticket;
 use crate::dispatch::model_name::ModelName;
 use crate::inference::{ClientPrompt, Inference, NativeClient};
 use crate::request::chat::{self, EnforcedSchema, NO_TOKEN_LIMIT};
@@ -82,22 +83,25 @@ impl InferenceService for Inference {
     type ChatStream = NativeStream;
     type ResumeStream = NativeStream;
 
-    async fn generate(&self, request: Request<GenerateRequest>) -> Result<Response<NativeStream>, Status> {
-        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
-        let idempotency = idempotency(&request, &context);
+    async fn generate(
+        &self,
+        mut request: Request<GenerateRequest>,
+    ) -> Result<Response<NativeStream>, Status> {
+        let (ticket, native) = (take_ticket(&mut request)?, Some(NativeClient::of(&request)));
+        let idempotency = idempotency(&request, &ticket.context);
         let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
-        Ok(answer(self.run(prompt, &context).await?))
+        Ok(answer(self.run(prompt, &ticket).await?))
     }
 
-    async fn chat(&self, request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
-        let (context, native) = (CallContext::of(&request)?.clone(), Some(NativeClient::of(&request)));
-        let idempotency = idempotency(&request, &context);
+    async fn chat(&self, mut request: Request<ChatRequest>) -> Result<Response<NativeStream>, Status> {
+        let (ticket, native) = (take_ticket(&mut request)?, Some(NativeClient::of(&request)));
+        let idempotency = idempotency(&request, &ticket.context);
         let prompt = ClientPrompt { native, idempotency, ..request.into_inner().try_into()? };
-        Ok(answer(self.run(prompt, &context).await?))
+        Ok(answer(self.run(prompt, &ticket).await?))
     }
 
-    async fn resume(&self, request: Request<ResumeRequest>) -> Result<Response<NativeStream>, Status> {
-        let context = CallContext::of(&request)?.clone();
+    async fn resume(&self, mut request: Request<ResumeRequest>) -> Result<Response<NativeStream>, Status> {
+        let ticket = take_ticket(&mut request)?;
         let ResumeRequest { request, start, choices } = request.into_inner();
         let missing =
             |field| RequestError::invalid(field, format!("{field} is missing: send the original value"));
@@ -106,7 +110,7 @@ impl InferenceService for Inference {
             Begun::Chat(request) => request.try_into()?,
         };
         let start = start.filter(|start| !start.stream_id.is_empty()).ok_or_else(|| missing("start"))?;
-        Ok(answer(self.run_resumed(prompt, start, choices, &context).await?))
+        Ok(answer(self.run_resumed(prompt, start, choices, &ticket).await?))
     }
 
     async fn tokenize(
@@ -114,9 +118,9 @@ impl InferenceService for Inference {
         mut request: Request<TokenizeRequest>,
     ) -> Result<Response<TokenizeResponse>, Status> {
         let TokenizeRequest { model, version, text, parse_special } = std::mem::take(request.get_mut());
-        let context = CallContext::of(&request)?;
+        let ticket = take_ticket(&mut request)?;
         let request = ShardTokenizeRequest { text, parse_special, ..Default::default() };
-        Ok(Response::new(self.run_tokenize(&ModelName { name: model, version }, request, context).await?))
+        Ok(Response::new(self.run_tokenize(&ModelName { name: model, version }, request, &ticket).await?))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
@@ -128,16 +132,16 @@ impl InferenceService for Inference {
         Ok(Response::new(self.decisions(id, context).ok_or_else(unknown)?))
     }
 
-    async fn embed(&self, request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
-        let context = CallContext::of(&request)?.clone();
-        let idempotency = idempotency(&request, &context);
-        Ok(self.run_embedding(request.into_inner(), &context, idempotency).await?)
+    async fn embed(&self, mut request: Request<EmbedRequest>) -> Result<Response<EmbedResponse>, Status> {
+        let ticket = take_ticket(&mut request)?;
+        let idempotency = idempotency(&request, &ticket.context);
+        Ok(self.run_embedding(request.into_inner(), &ticket, idempotency).await?)
     }
 
-    async fn rerank(&self, request: Request<RerankRequest>) -> Result<Response<RerankResponse>, Status> {
-        let context = CallContext::of(&request)?.clone();
-        let idempotency = idempotency(&request, &context);
-        Ok(self.run_rerank(request.into_inner(), &context, idempotency).await?)
+    async fn rerank(&self, mut request: Request<RerankRequest>) -> Result<Response<RerankResponse>, Status> {
+        let ticket = take_ticket(&mut request)?;
+        let idempotency = idempotency(&request, &ticket.context);
+        Ok(self.run_rerank(request.into_inner(), &ticket, idempotency).await?)
     }
 }
 

@@ -2,13 +2,13 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ChatInput, Sampling};
 use serde::Serialize;
 
 use super::deltas::{self, ChatAnswer, ChatEvent};
 use super::events::{self, Convert};
+use crate::admission::ticket::Ticket;
 use crate::inference::{ClientPrompt, Inference};
 use crate::request::chat;
 use crate::request::error::RequestError;
@@ -32,7 +32,7 @@ impl Chat {
     pub(super) async fn serve(
         self,
         inference: &Inference,
-        context: &CallContext,
+        ticket: Ticket,
         ignored: &IgnoredFields,
         adapter: impl Adapter,
     ) -> Result<Response, RequestError> {
@@ -40,10 +40,15 @@ impl Chat {
         let schema = chat::prepare(&mut input, ignored)?;
         let prompt = ClientPrompt::with_model_defaults(model, Prompt::ChatInput(input), sampling);
         let prompt = ClientPrompt { seed, schema, ..prompt };
-        let may_wake = is_stream && inference.may_wake(&prompt.model, context);
-        let (inference, context) = (inference.clone(), context.clone());
+        let may_wake = is_stream && inference.may_wake(&prompt.model, &ticket.context);
+        let inference = inference.clone();
         let request = async move {
-            let relay = inference.run(prompt, &context).await?;
+            let relay = inference.run(prompt, &ticket).await;
+            // Images may fail to load after the response has begun, when the route no longer sees the refusal.
+            if let Some(reason) = relay.as_ref().err().map(|error| error.reason) {
+                inference.record_refusal(&ticket, reason).await;
+            }
+            let relay = relay?;
             Ok((relay.quota_headers().into_headers(), deltas::events(relay.messages(is_stream))))
         };
         let (quota_headers, deltas) = events::start(may_wake, Box::pin(request)).await?;

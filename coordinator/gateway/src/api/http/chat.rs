@@ -11,11 +11,13 @@ use super::adapter::Chat;
 use super::chat_reply::ChatAdapter;
 use super::content::Content;
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::parameters::{self, SamplingOptions};
 use super::template_options::TemplateOptions;
 use super::tools::{self, Tool, ToolMode};
 use super::turns::{self, Turn};
-use super::{HttpApi, context, unsupported};
+use super::{HttpApi, unsupported};
 use crate::request::chat::NO_TOKEN_LIMIT;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
@@ -223,11 +225,10 @@ impl ChatRequest {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read_chat(request).await?;
+    let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Chat).await?;
     let (request, options, template) =
         parameters::read_chat::<ChatRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let adapter = ChatAdapter::new(request.stream_options.unwrap_or_default().include_usage);
     let chat = request.into_chat(options, template, &ignored)?;
-    Ok(chat.serve(&api.inference, &context, &ignored, adapter).await?)
+    Ok(chat.serve(&api.inference, ticket, &ignored, adapter).await?)
 }

@@ -6,8 +6,6 @@ use axum::response::{IntoResponse, Response};
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream, select_all};
 use futures::{StreamExt, TryStreamExt};
-use helixflow_model::ModelSpec;
-use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{GenerateResponse, TokenIds};
@@ -18,12 +16,16 @@ use super::chat::{ResponseFormat, StreamOptions};
 use super::completions_reply::{Completion, CompletionEvents};
 use super::echo::{Echo, EchoOptions};
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::parameters::{self, SamplingOptions};
-use super::{HttpApi, context, events, tokenize, unsupported};
-use crate::inference::ClientPrompt;
+use super::{HttpApi, events, tokenize, unsupported};
+use crate::admission::ticket::Ticket;
+use crate::inference::{ClientPrompt, check_sampling};
 use crate::request::chat::{EnforcedSchema, answer_schema};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
+use crate::request::limits::{MAX_REQUEST, check_length};
 use crate::streams::relay::Relay;
 
 /// The longest answer unless the request says otherwise, as the interface defines it.
@@ -97,13 +99,6 @@ impl CompletionRequest {
         options: SamplingOptions,
         ignored: &IgnoredFields,
     ) -> Result<(Vec<ClientPrompt>, Option<EchoOptions>), RequestError> {
-        // Each prompt gets a copy of the name.
-        if self.model.len() > ModelSpec::MAX_ALIAS_BYTES {
-            return Err(RequestError::invalid(
-                "model",
-                "the model's name is too long: GET /v1/models lists the models",
-            ));
-        }
         let schema = self.response_format.and_then(ResponseFormat::into_schema);
         let json = schema
             .map(|schema| answer_schema(&schema, ignored))
@@ -123,6 +118,9 @@ impl CompletionRequest {
             sampling.max_tokens = sampling.max_tokens.max(Some(1));
         }
         let prompts = self.prompt.into_list()?;
+        // Each prompt gets a copy of both.
+        check_sampling(sampling.clone())?;
+        check_length("response_format", schema.json.len(), MAX_REQUEST / prompts.len())?;
         let request = |prompt| ClientPrompt {
             seed,
             schema: schema.clone(),
@@ -152,14 +150,10 @@ fn join(
     select_all(numbered).boxed()
 }
 
-async fn prompt_text(
-    api: &HttpApi,
-    request: &ClientPrompt,
-    context: &CallContext,
-) -> Result<String, RequestError> {
+async fn prompt_text(api: &HttpApi, request: &ClientPrompt, ticket: &Ticket) -> Result<String, RequestError> {
     match &request.prompt {
         Prompt::Tokens(tokens) => {
-            tokenize::text_of(api, request.model.name.clone(), tokens.clone(), context).await
+            tokenize::text_of(api, request.model.name.clone(), tokens.clone(), ticket).await
         }
         Prompt::Text(text) => Ok(text.clone()),
         _ => Ok(String::new()),
@@ -167,22 +161,22 @@ async fn prompt_text(
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read(request).await?;
-    let (request, options) =
+    let Admitted { ticket, ignored, body, token_ids } = api.admit(request, BodyKind::Prompt).await?;
+    let (mut request, options) =
         parameters::read::<CompletionRequest>(body, unsupported::FOR_COMPLETIONS, &ignored)?;
+    request.prompt = token_ids.unwrap_or(request.prompt);
     let (is_stream, stream_options) =
         (request.stream.unwrap_or_default(), request.stream_options.unwrap_or_default());
     let choices = options.choices();
     let (prompts, echo) = request.into_prompts(options, &ignored)?;
-    let may_wake =
-        is_stream && prompts.first().is_some_and(|prompt| api.inference.may_wake(&prompt.model, &context));
+    let may_wake = is_stream
+        && prompts.first().is_some_and(|prompt| api.inference.may_wake(&prompt.model, &ticket.context));
     let request = async move {
         let echoed =
-            prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &context));
+            prompts.iter().filter(|_| echo.is_some()).map(|prompt| prompt_text(&api, prompt, &ticket));
         let echoed = try_join_all(echoed).await?;
         let relays =
-            try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &context))).await?;
+            try_join_all(prompts.into_iter().map(|prompt| api.inference.run(prompt, &ticket))).await?;
         let quota_headers = relays.last().map(Relay::quota_headers).unwrap_or_default().into_headers();
         let mut messages = join(relays, choices, is_stream);
         if let Some(mut echo) = echo.map(|options| Echo::new(echoed, options)) {

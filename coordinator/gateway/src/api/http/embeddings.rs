@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::completions::Prompts;
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::truncation::{self, Truncate};
-use super::{HttpApi, context, parameters};
+use super::{HttpApi, parameters};
 use crate::request::error::RequestError;
-use crate::request::ignored_fields::IgnoredFields;
 
 /// A request for the embeddings of texts.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -131,10 +132,11 @@ fn check_dimensions(wanted: Option<usize>, response: &EmbedResponse) -> Result<(
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let request: EmbeddingsRequest = parameters::read_own(api.bodies.read(request).await?, &ignored)?;
+    let Admitted { ticket, ignored, body, token_ids } = api.admit(request, BodyKind::Input).await?;
+    let mut request: EmbeddingsRequest = parameters::read_own(body, &ignored)?;
+    request.input = token_ids.unwrap_or(request.input);
     let (format, dimensions) = (request.encoding_format.unwrap_or_default(), request.dimensions);
-    let response = api.inference.run_embedding(request.into_native(), &context, None).await?;
+    let response = api.inference.run_embedding(request.into_native(), &ticket, None).await?;
     let (quota_headers, response, _) = response.into_parts();
     check_dimensions(dimensions, &response)?;
     Ok((quota_headers.into_headers(), Json(EmbeddingList::new(response, format))).into_response())

@@ -107,6 +107,8 @@ impl From<RequestError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut reply = (self.code, Json(self.body())).into_response();
+        // For the record of the refusal.
+        reply.extensions_mut().insert(self.error.reason);
         let retry_after = self.error.retry_after();
         if let Some(quota) = self.error.quota {
             reply.headers_mut().extend(quota.headers.into_headers());

@@ -10,12 +10,14 @@ use serde_json::{Map, Value};
 
 use super::adapter::Chat;
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::messages_reply::MessagesAdapter;
 use super::parameters;
 use super::template_options::TemplateOptions;
 use super::tools::{self, Tool, ToolFunction};
 use super::turns::{self, Turn};
-use super::{HttpApi, context, tokenize, unsupported};
+use super::{HttpApi, tokenize, unsupported};
 use crate::request::chat::{ASSISTANT, NO_TOKEN_LIMIT, SYSTEM};
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
@@ -319,8 +321,7 @@ fn is_prefill(input: &ChatInput) -> bool {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read_chat(request).await?;
+    let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Chat).await?;
     let (mut request, options, template) =
         parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     if !options.has_max_tokens() {
@@ -333,17 +334,16 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
     sampling.n = None;
     let chat =
         Chat { model: request.model, input, sampling, seed, is_stream: request.stream.unwrap_or_default() };
-    Ok(chat.serve(&api.inference, &context, &ignored, MessagesAdapter::default()).await?)
+    Ok(chat.serve(&api.inference, ticket, &ignored, MessagesAdapter::default()).await?)
 }
 
 pub(super) async fn count_tokens(
     State(api): State<HttpApi>,
     request: Request,
 ) -> Result<Json<TokenCount>, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read_chat(request).await?;
+    let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Chat).await?;
     let (mut request, _, template) =
         parameters::read_chat::<MessagesRequest>(body, unsupported::FOR_CHATS, &ignored)?;
     let chat = tokenize::chat_request(request.take_input(template, &ignored)?, &ignored)?;
-    Ok(Json(TokenCount { input_tokens: tokenize::run(&api, request.model, chat, &context).await?.ids.len() }))
+    Ok(Json(TokenCount { input_tokens: tokenize::run(&api, request.model, chat, &ticket).await?.ids.len() }))
 }

@@ -10,7 +10,8 @@
 //! models                        what is served
 //! status                        the cluster, for operators
 //! page                          shows it to people, and lets them chat
-//! body, encoding, surrogates    read, decompress and parse a request within bounds
+//! intake                        admits a request, and records its refusal
+//! body, json_body, surrogates   read and parse it within bounds
 //! parameters                    reads its fields, and defines the sampling parameters
 //! known_fields, ignored         find and report unknown fields
 //! unsupported                   the parameters that are rejected
@@ -36,10 +37,11 @@ pub(crate) mod cors;
 mod deltas;
 mod echo;
 mod embeddings;
-mod encoding;
 mod error;
 mod events;
 mod ignored;
+mod intake;
+mod json_body;
 mod known_fields;
 mod messages;
 mod messages_reply;
@@ -82,7 +84,6 @@ use self::stored_responses::ResponseFinder;
 use crate::inference::Inference;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
-pub(crate) use body::Bodies;
 use error::ApiError;
 
 /// The header by which a client names its request, and learns its name.
@@ -93,7 +94,6 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) struct HttpApi {
     inference: Inference,
     current: Arc<CurrentSnapshot>,
-    bodies: Bodies,
     responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
 }
@@ -102,15 +102,15 @@ impl HttpApi {
     pub(crate) fn new(
         inference: Inference,
         current: Arc<CurrentSnapshot>,
-        bodies: Bodies,
         responses: Arc<ResponseFinder>,
         cluster: ClusterServiceClient<Routes>,
     ) -> Self {
-        Self { inference, current, bodies, responses, cluster }
+        Self { inference, current, responses, cluster }
     }
 
     pub(crate) fn router(self, cors: &CorsConfig) -> Router {
         let forms = from_fn_with_state(cors.clone(), refuse_foreign_forms);
+        let stored = get(responses::stored::retrieve).delete(responses::stored::delete);
         Router::new()
             .route("/v1/chat/completions", post(chat::create))
             .route("/v1/completions", post(completions::create))
@@ -119,7 +119,7 @@ impl HttpApi {
             .route("/tokenize", post(tokenize::encode))
             .route("/detokenize", post(tokenize::decode))
             .route("/v1/responses", post(responses::create))
-            .route("/v1/responses/{id}", get(responses::stored::retrieve).delete(responses::stored::delete))
+            .route("/v1/responses/{id}", stored)
             .route("/v1/embeddings", post(embeddings::create))
             .route("/v1/audio/transcriptions", post(transcriptions::create).layer(forms))
             .route("/v1/rerank", post(rerank::create))
@@ -138,6 +138,7 @@ impl HttpApi {
                     request.method()
                 ))
             })
+            .layer(from_fn_with_state(self.inference.clone(), intake::track))
             .layer(from_fn(ignored::report))
             .layer(from_fn(name_answer))
             .with_state(self)

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::truncation::{self, Truncate};
-use super::{HttpApi, context, parameters};
+use super::{HttpApi, parameters};
 use crate::request::error::RequestError;
-use crate::request::ignored_fields::IgnoredFields;
 
 /// A request to sort documents by their relevance to a query.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -166,12 +167,12 @@ impl RerankList {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let request: RerankRequest = parameters::read_own(api.bodies.read(request).await?, &ignored)?;
+    let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Text).await?;
+    let request: RerankRequest = parameters::read_own(body, &ignored)?;
     let returns_documents = request.return_documents.unwrap_or(true);
     let request = request.into_native()?;
     let texts = if returns_documents { request.documents.clone() } else { Vec::new() };
-    let (quota_headers, response, _) = api.inference.run_rerank(request, &context, None).await?.into_parts();
-    let list = RerankList::new(context.request_id.to_string(), response, texts);
+    let (quota_headers, response, _) = api.inference.run_rerank(request, &ticket, None).await?.into_parts();
+    let list = RerankList::new(ticket.context.request_id.to_string(), response, texts);
     Ok((quota_headers.into_headers(), Json(list)).into_response())
 }

@@ -2,15 +2,18 @@
 
 use axum::Json;
 use axum::extract::{Request, State};
-use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenIds, TokenizeResponse};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::chat::{ChatTurn, read_input};
+use super::completions::Prompts;
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::tools::Tool;
-use super::{HttpApi, context, parameters, unsupported};
+use super::{HttpApi, parameters, unsupported};
+use crate::admission::ticket::Ticket;
 use crate::dispatch::model_name::ModelName;
 use crate::request::chat;
 use crate::request::error::RequestError;
@@ -71,17 +74,16 @@ pub(super) async fn run(
     api: &HttpApi,
     model: String,
     request: ShardTokenizeRequest,
-    context: &CallContext,
+    ticket: &Ticket,
 ) -> Result<TokenizeResponse, RequestError> {
-    api.inference.run_tokenize(&ModelName::any_version(model), request, context).await
+    api.inference.run_tokenize(&ModelName::any_version(model), request, ticket).await
 }
 
 pub(super) async fn encode(
     State(api): State<HttpApi>,
     request: Request,
 ) -> Result<Json<TokenList>, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let body = api.bodies.read_chat(request).await?;
+    let Admitted { ticket, ignored, body, .. } = api.admit(request, BodyKind::Chat).await?;
     let (request, _, template) =
         parameters::read_chat::<TokenizeRequest>(body, unsupported::FOR_TOKENIZE, &ignored)?;
     let mut message = match (request.prompt, request.messages) {
@@ -96,7 +98,7 @@ pub(super) async fn encode(
     };
     let with_pieces = request.return_token_strs.unwrap_or_default();
     message.with_pieces = with_pieces;
-    let TokenizeResponse { ids, context, pieces, .. } = run(&api, request.model, message, &context).await?;
+    let TokenizeResponse { ids, context, pieces, .. } = run(&api, request.model, message, &ticket).await?;
     let texts = || pieces.iter().map(|piece| String::from_utf8_lossy(piece).into_owned()).collect();
     Ok(Json(TokenList {
         count: ids.len(),
@@ -110,10 +112,14 @@ pub(super) async fn decode(
     State(api): State<HttpApi>,
     request: Request,
 ) -> Result<Json<TokenText>, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let DetokenizeRequest { model, tokens } =
-        parameters::read_own(api.bodies.read(request).await?, &ignored)?;
-    Ok(Json(TokenText { prompt: text_of(&api, model, TokenIds { ids: tokens }, &context).await? }))
+    let Admitted { ticket, ignored, body, token_ids } = api.admit(request, BodyKind::Tokens).await?;
+    let DetokenizeRequest { model, tokens } = parameters::read_own(body, &ignored)?;
+    let tokens = match token_ids {
+        None => tokens,
+        Some(Prompts::Tokens(ids)) => ids,
+        Some(_) => return Err(RequestError::invalid("tokens", "tokens: give one list of token ids").into()),
+    };
+    Ok(Json(TokenText { prompt: text_of(&api, model, TokenIds { ids: tokens }, &ticket).await? }))
 }
 
 /// Returns the text of tokens, with the names of control tokens.
@@ -121,8 +127,8 @@ pub(super) async fn text_of(
     api: &HttpApi,
     model: String,
     tokens: TokenIds,
-    context: &CallContext,
+    ticket: &Ticket,
 ) -> Result<String, RequestError> {
     let message = ShardTokenizeRequest { tokens: Some(tokens), with_pieces: true, ..Default::default() };
-    Ok(String::from_utf8_lossy(&run(api, model, message, context).await?.pieces.concat()).into_owned())
+    Ok(String::from_utf8_lossy(&run(api, model, message, ticket).await?.pieces.concat()).into_owned())
 }

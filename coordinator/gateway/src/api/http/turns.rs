@@ -3,12 +3,14 @@
 use std::ops::{Deref, DerefMut};
 
 use helixflow_proto::convert::{ONLY_TEXT, append_part, omission_note};
+use helixflow_proto::json::count_values;
 use helixflow_proto::v1::{ChatImage, ChatTurn, ToolCall};
 use serde_json::Value;
 
 use super::surrogates::parse_json;
 use crate::request::chat::{ASSISTANT, SYSTEM, TOOL, USER};
 use crate::request::error::RequestError;
+use crate::request::limits::max_values;
 
 /// Claude Code begins its system prompt with such a line. The line changes with each request, which would defeat the prefix cache.
 const BILLING_HEADER: &str = "x-anthropic-billing-header:";
@@ -86,6 +88,10 @@ impl Turn {
     pub(super) fn push_call(&mut self, id: String, name: String, mut arguments: Value) {
         // Some clients encode the text twice.
         while let Value::String(text) = arguments {
+            if count_values(text.as_bytes()) > max_values(text.len()) {
+                // It is too large to be repaired. The limit of the whole chat decides about it.
+                return self.tool_calls.push(ToolCall { id, name, arguments: text });
+            }
             arguments = parse_json(text.as_bytes()).unwrap_or_default();
         }
         let arguments = if arguments.is_object() { arguments.to_string() } else { "{}".to_owned() };

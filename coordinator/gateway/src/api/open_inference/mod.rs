@@ -8,6 +8,7 @@ mod reply;
 mod request;
 mod tensors;
 
+use std::future::ready;
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
@@ -25,8 +26,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::accounting::usage::shorten;
+use crate::admission::ticket::Ticket;
 use crate::api::grpc::explain::explain;
 use crate::api::grpc::health::{Statuses, is_serving};
+use crate::api::grpc::routes::take_ticket;
 use crate::inference::Inference;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
@@ -35,6 +39,8 @@ pub(crate) use parameters::changes_nothing;
 
 /// Requests of one client stream that run at the same time; the next is read when one of them ends.
 const MAX_CONCURRENT: usize = 32;
+/// The length of a request's id, which each reply repeats.
+const MAX_ID_BYTES: usize = 1024;
 /// The metadata key by which a client asks that a failed stream ends with the gRPC status.
 const REAL_STATUS: &str = "triton_grpc_error";
 
@@ -62,12 +68,20 @@ impl OpenInference {
     fn run(
         &self,
         request: Result<ModelInferRequest, Status>,
-        context: &CallContext,
+        call: &Ticket,
     ) -> BoxStream<'static, Result<ModelInferResponse, RequestError>> {
-        let (inference, context) = (self.inference.clone(), context.clone());
+        let (inference, ticket) =
+            (self.inference.clone(), self.inference.ticket(call.operation, call.context.clone()));
         let start = async move {
-            let request = request.map_err(|error| explain(&error).unwrap_or(error))?;
-            request::read(request)?.start(&inference, &context).await
+            let start = async {
+                let request = request.map_err(|error| explain(&error).unwrap_or(error))?;
+                request::read(request)?.start(&inference, ticket.clone()).await
+            };
+            let started = start.await;
+            if let Some(reason) = started.as_ref().err().map(|error: &RequestError| error.reason) {
+                inference.record_refusal(&ticket, reason).await;
+            }
+            started
         };
         start.try_flatten_stream().boxed()
     }
@@ -132,12 +146,12 @@ impl GrpcInferenceService for OpenInference {
 
     async fn model_infer(
         &self,
-        request: Request<ModelInferRequest>,
+        mut request: Request<ModelInferRequest>,
     ) -> Result<Response<ModelInferResponse>, Status> {
-        let context = CallContext::of(&request)?.clone();
+        let ticket = take_ticket(&mut request)?;
         let request = request::read(request.into_inner())?;
         request.expect_one_reply()?;
-        let mut replies = std::pin::pin!(request.start(&self.inference, &context).await?);
+        let mut replies = std::pin::pin!(request.start(&self.inference, ticket).await?);
         let reply = replies.try_next().await?;
         let missing =
             || RequestError::new(Reason::Internal, "the request ended without a reply; report this");
@@ -146,15 +160,20 @@ impl GrpcInferenceService for OpenInference {
 
     async fn model_stream_infer(
         &self,
-        request: Request<Streaming<ModelInferRequest>>,
+        mut request: Request<Streaming<ModelInferRequest>>,
     ) -> Result<Response<Self::ModelStreamInferStream>, Status> {
-        let context = CallContext::of(&request)?.clone();
+        let ticket = take_ticket(&mut request)?;
         let real_status = request.metadata().get(REAL_STATUS).is_some_and(|value| value == "true");
         let service = self.clone();
-        let requests = request.into_inner().take_until(self.stop.clone().cancelled_owned());
+        // The library repeats the error of a message that cannot be read.
+        let requests = request.into_inner().scan(false, |has_failed, request| {
+            ready((!std::mem::replace(has_failed, request.is_err())).then_some(request))
+        });
+        let requests = requests.take_until(self.stop.clone().cancelled_owned());
         let replies = requests.flat_map_unordered(MAX_CONCURRENT, move |request| {
-            let id = request.as_ref().map_or_else(|_| String::new(), |request| request.id.clone());
-            service.run(request, &context).map(move |reply| stream_message(reply, &id, real_status))
+            let id =
+                request.as_ref().map_or_else(|_| String::new(), |request| shorten(&request.id, MAX_ID_BYTES));
+            service.run(request, &ticket).map(move |reply| stream_message(reply, &id, real_status))
         });
         Ok(Response::new(replies.boxed()))
     }

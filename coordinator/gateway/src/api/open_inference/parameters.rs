@@ -11,9 +11,12 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::request::error::RequestError;
+use crate::request::limits::check_length;
 
 /// The request parameter that asks for an empty final reply.
 pub(super) const EMPTY_FINAL: &str = "triton_enable_empty_final_response";
+/// The size of `sampling_parameters`, which holds the longest stop strings with their escapes.
+const MAX_JSON_BYTES: usize = 64 << 10;
 /// The known parameters, for error texts.
 const KNOWN: &str = "max_tokens, temperature, top_k, top_p, min_p, repetition_penalty, presence_penalty, frequency_penalty, seed, stop, min_tokens, ignore_eos, logprobs";
 
@@ -66,6 +69,7 @@ impl Parameters {
     /// Sets every member of the JSON object in `sampling_parameters`.
     pub(super) fn set_json(&mut self, text: &str) -> Result<(), RequestError> {
         const FIELD: &str = "sampling_parameters";
+        check_length(FIELD, text.len(), MAX_JSON_BYTES)?;
         match serde_json::from_str(text) {
             Ok(Value::Object(members)) => members.iter().try_for_each(|(name, value)| self.set(name, value)),
             Ok(_) => Err(RequestError::invalid(

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 
 use futures::{Stream, TryStreamExt, stream};
-use helixflow_proto::context::CallContext;
 use helixflow_proto::inference::{ModelInferRequest, ModelInferResponse};
 use helixflow_proto::v1::shard_generate_request::Prompt;
 
+use super::MAX_ID_BYTES;
 use super::parameters::Parameters;
 use super::reply::{Replies, check_requested};
 use super::tensors::{self, Inputs};
+use crate::admission::ticket::Ticket;
 use crate::dispatch::model_name::ModelName;
 use crate::inference::{ClientPrompt, Inference};
 use crate::request::error::RequestError;
+use crate::request::limits::check_length;
 
 /// A valid request.
 pub(super) struct InferRequest {
@@ -24,6 +26,7 @@ pub(super) struct InferRequest {
 
 /// Reads a request and refuses by name what is not supported.
 pub(super) fn read(request: ModelInferRequest) -> Result<InferRequest, RequestError> {
+    check_length("id", request.id.len(), MAX_ID_BYTES)?;
     let mut parameters = Parameters::default();
     let inputs = tensors::read(&request, &mut parameters)?;
     // Sorted, so that the same request is always refused for the same parameter.
@@ -49,16 +52,16 @@ impl InferRequest {
     pub(super) async fn start(
         self,
         inference: &Inference,
-        context: &CallContext,
+        mut ticket: Ticket,
     ) -> Result<impl Stream<Item = Result<ModelInferResponse, RequestError>> + use<>, RequestError> {
         let Self { model, id, inputs, parameters } = self;
-        let context = parameters.context(context);
+        ticket.context = parameters.context(&ticket.context);
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
         let is_stream = inputs.stream;
         let mut replies = Replies::new(&model.name, id, inputs, sampling.logprobs.is_some(), empty_final);
         let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
-        let relay = inference.run(prompt, &context).await?;
+        let relay = inference.run(prompt, &ticket).await?;
         let convert = move |message| stream::iter(replies.process(message).into_iter().map(Ok));
         Ok(relay.messages(is_stream).map_ok(convert).try_flatten())
     }

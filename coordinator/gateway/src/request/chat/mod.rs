@@ -10,6 +10,7 @@ mod schema;
 
 use helixflow_proto::convert::InvalidMessage;
 use helixflow_proto::error::Reason;
+use helixflow_proto::json::count_values;
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{
@@ -19,12 +20,13 @@ use serde_json::{Value, json};
 
 use super::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
-use crate::request::limits::MAX_REQUEST;
+use crate::request::limits::{MAX_REQUEST, check_length, check_values};
 pub(crate) use history::{ASSISTANT, SYSTEM, TOOL, USER};
-use schema::{ClientSchema, call_or_answer};
+use schema::{ClientSchema, Expansion, call_or_answer};
 
 /// As `max_tokens`, this leaves the model's context as the only limit.
 pub(crate) const NO_TOKEN_LIMIT: u32 = u32::MAX;
+const MAX_EFFORT_BYTES: usize = 64;
 
 /// The JSON schema that a node enforces.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +62,8 @@ pub(crate) fn prepare(
     if input.tools.iter().any(|tool| tool.name.is_empty()) {
         return Err(RequestError::invalid("tools", "a tool has no name: give each tool one"));
     }
+    check_length("reasoning_effort", input.reasoning_effort.len(), MAX_EFFORT_BYTES)?;
+    check_json(input)?;
     history::repair(&mut input.messages);
     let schema = enforced_schema(input, ignored)?;
     let has_calls = input.messages.last().is_some_and(|last| !last.tool_calls.is_empty());
@@ -68,6 +72,18 @@ pub(crate) fn prepare(
         return Err(RequestError::invalid("continue_final_message", text));
     }
     Ok(schema)
+}
+
+/// Limits the JSON in the texts of a chat, which both this gateway and a node parse.
+fn check_json(input: &ChatInput) -> Result<(), RequestError> {
+    let calls = input.messages.iter().flat_map(|turn| &turn.tool_calls).map(|call| &call.arguments);
+    let schemas = input.tools.iter().map(|tool| &tool.parameters);
+    let answer = input.answer_schema.iter().map(|answer| &answer.schema);
+    let texts = calls.chain(schemas).chain(answer).chain([&input.template_variables]);
+    let values = texts.map(|json| count_values(json.as_bytes())).sum();
+    // With this reason, agents compact their history instead of sending it again.
+    check_values(values, input.text_bytes())
+        .map_err(|error| RequestError { reason: Reason::PromptTooLong, ..error })
 }
 
 pub(crate) fn check_messages(count: usize) -> Result<(), RequestError> {
@@ -95,11 +111,12 @@ fn enforced_schema(input: &mut ChatInput, ignored: &IgnoredFields) -> Result<Enf
             is_for_calls: false,
         });
     }
+    let expansion = Expansion::default();
     let arguments = |tool: &ToolDefinition| {
         let schema = if is_for_calls && !tool.strict { json!({}) } else { tool.schema().map_err(invalid)? };
         // The model may never call the tool, so a keyword that cannot be enforced does not fail the request.
         Ok::<_, RequestError>(
-            ClientSchema { schema, is_strict: tool.strict && !is_for_calls }.simplify(ignored),
+            ClientSchema { schema, is_strict: tool.strict && !is_for_calls }.simplify(&expansion, ignored),
         )
     };
     let calls = callable.into_iter().map(|tool| Ok((tool.name.as_str(), arguments(tool)?)));
@@ -112,7 +129,7 @@ pub(crate) fn answer_schema(answer: &AnswerSchema, ignored: &IgnoredFields) -> R
     let not_json =
         |error| RequestError::invalid("answer_schema", format!("the JSON schema is not JSON: {error}"));
     Ok(ClientSchema { schema: answer.schema.parse().map_err(not_json)?, is_strict: answer.strict }
-        .simplify(ignored))
+        .simplify(&Expansion::default(), ignored))
 }
 
 fn invalid(InvalidMessage { field, problem }: InvalidMessage) -> RequestError {

@@ -17,9 +17,12 @@ use serde_json::{Map, Value, json};
 use super::adapter::Chat;
 use super::chat::ResponseFormat;
 use super::error::ApiError;
+use super::intake::Admitted;
+use super::json_body::BodyKind;
 use super::parameters::{self, SamplingOptions};
 use super::template_options::TemplateOptions;
-use super::{HttpApi, context, turns, unsupported};
+use super::{HttpApi, turns, unsupported};
+use crate::admission::ticket::Ticket;
 use crate::api::http::stored_responses::PendingResponse;
 use crate::request::chat::NO_TOKEN_LIMIT;
 use crate::request::error::RequestError;
@@ -32,6 +35,10 @@ use tools::{ResponseTool, ResponseToolChoice, ToolSet};
 
 /// The entry of `include` that asks for log-probabilities.
 const LOGPROBS: &str = "message.output_text.logprobs";
+/// OpenAI's limits of `metadata`: its pairs, and the characters of a key and of a value.
+const MAX_METADATA_PAIRS: usize = 16;
+const MAX_METADATA_KEY: usize = 64;
+const MAX_METADATA_VALUE: usize = 512;
 /// The fields that errors name in the terms of Chat Completions, and their names here.
 const FIELD_NAMES: [(&str, &str); 4] = [
     ("messages", "input"),
@@ -127,10 +134,12 @@ impl ResponsesRequest {
         options: SamplingOptions,
         template: TemplateOptions,
         pending: Option<PendingResponse>,
+        ticket: &Ticket,
         ignored: &IgnoredFields,
     ) -> Result<(Chat, ResponsesAdapter), RequestError> {
+        check_metadata(&self.metadata)?;
         let (messages, more_tools) = input::read(self.instructions.as_deref(), self.input, ignored)?;
-        let tools = ToolSet::new(self.tools.into_iter().chain(more_tools), ignored)?;
+        let mut tools = ToolSet::new(self.tools.into_iter().chain(more_tools), ignored)?;
         let mut input = ChatInput {
             messages: turns::finish(messages)?,
             tools: tools.functions(),
@@ -159,24 +168,39 @@ impl ResponsesRequest {
             store: pending.is_some(),
             text: json!({ "format": format }),
             tool_choice: self.tool_choice.map_or_else(|| json!("auto"), |choice| json!(choice)),
-            tools: tools.definitions(),
+            tools: tools.take_definitions(),
             ..ResponseSettings::new(&sampling)
         };
         (input.answer_schema, input.parallel_tool_calls) = (format.into_schema(), Some(parallel_calls));
         let chat =
             Chat { model: self.model, input, sampling, seed, is_stream: self.stream.unwrap_or_default() };
-        Ok((chat, ResponsesAdapter::new(settings, tools, pending)))
+        let memory = ticket.reserve(settings.kept_bytes())?;
+        Ok((chat, ResponsesAdapter::new(settings, tools, pending, memory)))
     }
 }
 
+fn check_metadata(metadata: &Map<String, Value>) -> Result<(), RequestError> {
+    let is_short = |(key, value): (&String, &Value)| {
+        let length = value.as_str().map_or_else(|| value.to_string().len(), |text| text.chars().count());
+        key.chars().count() <= MAX_METADATA_KEY && length <= MAX_METADATA_VALUE
+    };
+    if metadata.len() <= MAX_METADATA_PAIRS && metadata.iter().all(is_short) {
+        return Ok(());
+    }
+    let text = format!(
+        "metadata is too large: use at most {MAX_METADATA_PAIRS} pairs, with keys of {MAX_METADATA_KEY} and values of {MAX_METADATA_VALUE} characters"
+    );
+    Err(RequestError::invalid("metadata", text))
+}
+
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
-    let mut body = api.bodies.read_chat(request).await?;
-    let pending = stored::expand(&api.responses, &mut body, &context).await?;
+    let Admitted { ticket, ignored, mut body, .. } = api.admit(request, BodyKind::Chat).await?;
+    let pending = stored::expand(&api.responses, &mut body, &ticket).await?;
     let (request, options, template) =
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;
-    let (chat, adapter) = request.into_chat(options, template, pending, &ignored).map_err(translate)?;
-    chat.serve(&api.inference, &context, &ignored, adapter).await.map_err(translate)
+    let (chat, adapter) =
+        request.into_chat(options, template, pending, &ticket, &ignored).map_err(translate)?;
+    chat.serve(&api.inference, ticket, &ignored, adapter).await.map_err(translate)
 }
 
 fn translate(mut error: RequestError) -> ApiError {

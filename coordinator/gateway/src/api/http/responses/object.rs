@@ -1,5 +1,6 @@
 //! The response object of the Responses API, and its output items.
 
+use helixflow_proto::json::count_values;
 use helixflow_proto::v1::{FinishReason, Sampling, StreamStart, ToolCallStart};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -9,6 +10,7 @@ use super::tools::ToolSet;
 use crate::api::http::chat_reply::TokenObject;
 use crate::api::http::deltas::{ChatUsage, Finish};
 use crate::request::chat::NO_TOKEN_LIMIT;
+use crate::request::limits::parsed_bytes;
 
 /// The state of a response or of an item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -215,6 +217,12 @@ impl ResponseSettings {
         settings.presence_penalty = widen(Some(sampling.presence_penalty)).unwrap_or_default();
         settings.set_sampling(sampling);
         settings
+    }
+
+    /// Estimates their memory, with their copies in the two events that begin a stream.
+    pub(super) fn kept_bytes(&self) -> usize {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        parsed_bytes(3 * json.len(), count_values(&json))
     }
 
     fn set_sampling(&mut self, sampling: &Sampling) {

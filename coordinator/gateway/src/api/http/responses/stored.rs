@@ -7,26 +7,27 @@ use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
+use helixflow_proto::json::count_values;
 use helixflow_proto::v1::StoredResponse;
 use helixflow_proto::v1::find_response_request::Purpose;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::api::http::body::has_bounded_text;
+use crate::admission::ticket::Ticket;
 use crate::api::http::error::ApiError;
+use crate::api::http::json_body::has_bounded_text;
 use crate::api::http::stored_responses::{PendingResponse, ResponseFinder};
-use crate::api::http::{HttpApi, context};
+use crate::api::http::{HttpApi, intake};
 use crate::request::error::RequestError;
-use crate::request::limits::MAX_MEDIA_REQUEST;
+use crate::request::limits::{MAX_MEDIA_REQUEST, max_values, parsed_bytes};
 
 const PREVIOUS: &str = "previous_response_id";
-/// The most bytes of the items that one request refers to, and of the responses that are read for them.
-const MAX_REFERENCED_BYTES: usize = 64 << 20;
+/// The memory of the items that one request refers to, and of the responses that are read for them.
+const MAX_REFERENCED_BYTES: usize = 128 << 20;
 /// What reading a response counts for at least, which bounds the number of calls.
-const MIN_CALL_BYTES: usize = 16 << 10;
+const MIN_CALL_BYTES: usize = 32 << 10;
 pub(super) const GONE: &str =
     "it has expired, was evicted or deleted, was not stored, or its coordinator has restarted";
 
@@ -50,21 +51,29 @@ fn output_items(response: &StoredResponse) -> Vec<Value> {
     output
 }
 
+/// Charges stored JSON that is about to be parsed, and returns its memory.
+fn charge(ticket: &Ticket, json: &[u8]) -> Result<usize, RequestError> {
+    let bytes = parsed_bytes(json.len(), count_values(json));
+    ticket.charge_body(bytes).map(|()| bytes)
+}
+
 /// Replaces the request's input by the whole conversation, and stores that unless the request says otherwise.
 pub(super) async fn expand(
     finder: &ResponseFinder,
     request: &mut Map<String, Value>,
-    context: &CallContext,
+    ticket: &Ticket,
 ) -> Result<Option<PendingResponse>, ApiError> {
     let previous = request.get(PREVIOUS).and_then(Value::as_str).filter(|id| !id.is_empty());
     let mut items = Vec::new();
     if let Some(id) = previous {
-        let found = finder.find(id, Purpose::Continue, context).await?;
+        let found = finder.find(id, Purpose::Continue, &ticket.context).await?;
         let text =
             format!("the previous response was not found: {GONE}; send the whole conversation as input");
         let found = found.ok_or_else(|| {
             ApiError::from(RequestError::invalid(PREVIOUS, text)).named("previous_response_not_found")
         })?;
+        charge(ticket, &found.input)?;
+        charge(ticket, &found.object)?;
         items = serde_json::from_slice(&found.input).unwrap_or_default();
         items.extend(output_items(&found));
     }
@@ -72,7 +81,7 @@ pub(super) async fn expand(
         Value::Null if !items.is_empty() => {}
         Value::String(text) => items.push(json!({ "role": "user", "content": text })),
         Value::Array(mut new) => {
-            resolve_references(finder, &mut new, context).await?;
+            resolve_references(finder, &mut new, ticket).await?;
             items.append(&mut new);
         }
         // Reading the request tells what is wrong with it.
@@ -86,15 +95,19 @@ pub(super) async fn expand(
         .flatten();
     request.insert("input".to_owned(), items.into());
     // A conversation that no request could carry is not continued by reference either.
-    let input = input.filter(|input| input.len() <= MAX_MEDIA_REQUEST && has_bounded_text(input));
-    Ok(input.and_then(|input| finder.begin(&context.tenant, input)))
+    let input = input.filter(|input| {
+        input.len() <= MAX_MEDIA_REQUEST
+            && has_bounded_text(input)
+            && count_values(input) <= max_values(input.len())
+    });
+    Ok(input.and_then(|input| finder.begin(&ticket.context.tenant, input)))
 }
 
 /// Replaces each reference to an output item by the item, if its response is still stored.
 async fn resolve_references(
     finder: &ResponseFinder,
     items: &mut [Value],
-    context: &CallContext,
+    ticket: &Ticket,
 ) -> Result<(), RequestError> {
     let is_reference = |item: &&mut Value| {
         item["type"] == "item_reference" || (item["type"].is_null() && item["role"].is_null())
@@ -103,12 +116,12 @@ async fn resolve_references(
     for item in items.iter_mut().filter(is_reference) {
         let Some(id) = item["id"].as_str().and_then(response_id) else { continue };
         if !outputs.contains_key(&id) {
-            let found = finder.find(&id, Purpose::Read, context).await?.unwrap_or_default();
-            bytes += found.object.len().max(MIN_CALL_BYTES);
+            let found = finder.find(&id, Purpose::Read, &ticket.context).await?.unwrap_or_default();
+            bytes += charge(ticket, &found.object)?.max(MIN_CALL_BYTES);
             outputs.insert(id.clone(), output_items(&found));
         }
         if let Some(found) = outputs.get(&id).into_iter().flatten().find(|found| found["id"] == item["id"]) {
-            bytes += found.to_string().len();
+            bytes += charge(ticket, found.to_string().as_bytes())?;
             item.clone_from(found);
         }
         if bytes > MAX_REFERENCED_BYTES {
@@ -130,11 +143,12 @@ async fn find(
     api: &HttpApi,
     id: &str,
     purpose: Purpose,
-    context: &CallContext,
+    ticket: &Ticket,
 ) -> Result<StoredResponse, ApiError> {
+    api.inference.admit(ticket, None).await?;
     let gone = || RequestError::new(Reason::UnknownRequest, format!("the response was not found: {GONE}"));
     api.responses
-        .find(id, purpose, context)
+        .find(id, purpose, &ticket.context)
         .await?
         .ok_or_else(|| ApiError::with_code(StatusCode::NOT_FOUND, gone()))
 }
@@ -144,9 +158,8 @@ pub(in crate::api::http) async fn retrieve(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let context = context(&request)?;
-    let _permits = api.inference.admit(&context).await?;
-    let found = find(&api, &id, Purpose::Read, &context).await?;
+    let ticket = intake::ticket(&request)?;
+    let found = find(&api, &id, Purpose::Read, &ticket).await?;
     Ok(([(CONTENT_TYPE, "application/json")], found.object).into_response())
 }
 
@@ -155,7 +168,7 @@ pub(in crate::api::http) async fn delete(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Json<DeletedResponse>, ApiError> {
-    let context = context(&request)?;
-    find(&api, &id, Purpose::Delete, &context).await?;
+    let ticket = intake::ticket(&request)?;
+    find(&api, &id, Purpose::Delete, &ticket).await?;
     Ok(Json(DeletedResponse { id, object: "response", deleted: true }))
 }

@@ -12,6 +12,7 @@ use super::object::{
     ResponseStatus,
 };
 use super::tools::ToolSet;
+use crate::admission::ticket::MemoryPermit;
 use crate::api::http::adapter::Adapter;
 use crate::api::http::chat_reply::TokenObject;
 use crate::api::http::deltas::{ChatAnswer, ChatEvent, ChatUsage, Finish};
@@ -66,10 +67,17 @@ pub(super) struct ResponsesAdapter {
     /// The events that have not been taken yet.
     events: Vec<Event>,
     sequence_number: u64,
+    /// For the settings of the response.
+    _memory: MemoryPermit,
 }
 
 impl ResponsesAdapter {
-    pub(super) fn new(settings: ResponseSettings, tools: ToolSet, pending: Option<PendingResponse>) -> Self {
+    pub(super) fn new(
+        settings: ResponseSettings,
+        tools: ToolSet,
+        pending: Option<PendingResponse>,
+        memory: MemoryPermit,
+    ) -> Self {
         Self {
             response: ResponseObject::new(settings),
             tools,
@@ -77,6 +85,7 @@ impl ResponsesAdapter {
             open: None,
             events: Vec::new(),
             sequence_number: 0,
+            _memory: memory,
         }
     }
 

@@ -159,9 +159,9 @@ impl ToolSet {
             .collect()
     }
 
-    /// Returns the tools as the response repeats them.
-    pub(super) fn definitions(&self) -> Vec<Value> {
-        self.tools.iter().map(|tool| json!(tool)).collect()
+    /// Returns the tools as the response repeats them, and keeps only their names.
+    pub(super) fn take_definitions(&mut self) -> Vec<Value> {
+        std::mem::take(&mut self.tools).into_iter().map(|tool| json!(tool)).collect()
     }
 
     /// Returns the tool that the model has called.

@@ -9,13 +9,15 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures::{StreamExt, TryFutureExt};
 use helixflow_proto::v1::ShardTranscribeRequest;
 use multer::Multipart;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::error::ApiError;
-use super::{HttpApi, context};
+use super::{HttpApi, body, events, intake};
+use crate::dispatch::model_name::ModelName;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 pub(super) use reply::TranscriptionObject;
@@ -123,14 +125,17 @@ impl TranscriptionRequest {
 }
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
-    let (context, ignored) = (context(&request)?, IgnoredFields::of(&request));
+    let (ticket, ignored) = (intake::ticket(&request)?, IgnoredFields::of(&request));
     let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let boundary = kind.and_then(|kind| multer::parse_boundary(kind).ok()).ok_or_else(|| {
         let text = "send the audio as multipart/form-data, as with `curl -F file=@speech.wav -F model=MODEL`";
         ApiError::with_code(StatusCode::UNSUPPORTED_MEDIA_TYPE, RequestError::invalid("", text))
     })?;
-    let body = api.bodies.read_bytes(request, MAX_AUDIO_BYTES + MAX_FIELDS * MAX_FIELD_BYTES).await?;
+    let limit = MAX_AUDIO_BYTES + MAX_FIELDS * MAX_FIELD_BYTES;
+    let body = body::read(request, limit, &ticket, api.inference.decompressor()).await?;
     let request = TranscriptionRequest::read(body, boundary, &ignored).await?;
+    let model = ModelName::any_version(request.model);
+    api.inference.admit(&ticket, Some(&model)).await?;
     let format = request.response_format.unwrap_or_default();
     let wants_words = request.granularities.iter().flatten().any(|granularity| granularity == "word");
     let message = ShardTranscribeRequest {
@@ -142,12 +147,18 @@ pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Resu
         with_words: wants_words && format == TranscriptionFormat::VerboseJson,
         ..Default::default()
     };
-    let (quota_headers, transcription, _) =
-        api.inference.run_transcription(request.model, message, &context).await?.into_parts();
-    let response = if request.stream == Some(true) {
-        reply::events(&transcription)
-    } else {
-        reply::whole(transcription, format)
+    let may_wake = api.inference.may_wake(&model, &ticket.context);
+    let run = async move {
+        let (headers, transcription, _) =
+            api.inference.run_transcription(&model, message, &ticket).await?.into_parts();
+        Ok::<_, RequestError>((headers.into_headers(), transcription))
     };
-    Ok((quota_headers.into_headers(), response).into_response())
+    if request.stream != Some(true) {
+        let (quota_headers, transcription) = run.await?;
+        return Ok((quota_headers, reply::whole(transcription, format)).into_response());
+    }
+    let run =
+        run.map_ok(|(headers, transcription)| (headers, futures::stream::iter([Ok(transcription)]).boxed()));
+    let (quota_headers, items) = events::start(may_wake, Box::pin(run)).await?;
+    Ok((quota_headers, events::respond(items, reply::TranscriptionEvents)).into_response())
 }

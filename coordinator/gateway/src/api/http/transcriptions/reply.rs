@@ -1,17 +1,16 @@
 //! Writes a transcription as JSON, text, subtitles or events.
 
-use std::convert::Infallible;
-
 use axum::Json;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response, Sse};
+use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response};
 use helixflow_proto::v1::{Transcription, TranscriptionSegment};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
 
 use super::TranscriptionFormat;
-use crate::api::http::events::named;
+use crate::api::http::events::{Convert, named};
 
 /// The text of speech. Only `verbose_json` has the language, the duration and the times.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -107,12 +106,16 @@ pub(super) fn whole(transcription: Transcription, format: TranscriptionFormat) -
     }
 }
 
-pub(super) fn events(Transcription { text, .. }: &Transcription) -> Response {
-    let events = [
-        named("transcript.text.delta", json!({ "delta": text })),
-        named("transcript.text.done", json!({ "text": text })),
-    ];
-    Sse::new(futures::stream::iter(events.map(Ok::<_, Infallible>))).into_response()
+/// Writes a complete transcription as events.
+pub(super) struct TranscriptionEvents;
+
+impl Convert<Transcription> for TranscriptionEvents {
+    fn next(&mut self, Transcription { text, .. }: Transcription) -> Vec<Event> {
+        vec![
+            named("transcript.text.delta", json!({ "delta": text })),
+            named("transcript.text.done", json!({ "text": text })),
+        ]
+    }
 }
 
 fn subtitles(segments: &[TranscriptionSegment], is_vtt: bool) -> String {

@@ -8,6 +8,7 @@ mod simplify;
 use serde_json::Value;
 
 pub(super) use calls::call_or_answer;
+pub(super) use simplify::Expansion;
 
 use crate::request::ignored_fields::IgnoredFields;
 
@@ -21,7 +22,7 @@ pub(super) struct ClientSchema {
 
 impl ClientSchema {
     /// Returns the schema without annotations. Unless it is strict, the keywords that cannot be enforced are ignored too.
-    pub(super) fn simplify(&self, ignored: &IgnoredFields) -> Value {
-        simplify::simplify(self, ignored)
+    pub(super) fn simplify(&self, expansion: &Expansion, ignored: &IgnoredFields) -> Value {
+        simplify::simplify(self, expansion, ignored)
     }
 }

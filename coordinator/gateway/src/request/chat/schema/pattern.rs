@@ -4,10 +4,15 @@ use regex_syntax::ast::parse::Parser;
 
 const LOOKAROUNDS: [&str; 4] = ["(?=", "(?!", "(?<=", "(?<!"];
 const WORD_BOUNDARIES: [&str; 2] = [r"\b", r"\B"];
+/// The length of the longest pattern that is parsed. Its syntax tree takes hundreds of times as much.
+const MAX_PATTERN_BYTES: usize = 32 << 10;
 
 /// Returns the pattern without lookarounds and word boundaries, so that it matches at least the same texts. Returns `None` if
-/// the rest is unsupported too, as backreferences are.
+/// the rest is unsupported too, as backreferences are, or if it is too long.
 pub(super) fn relax(pattern: &str) -> Option<String> {
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return None;
+    }
     let (mut relaxed, mut rest) = (String::new(), pattern);
     // The number of open groups, counted from the outermost lookaround.
     let (mut depth, mut is_in_class) = (0_usize, false);

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use helixflow_proto::json::count_values;
 use serde_json::{Map, Value, json};
 
 use super::{ClientSchema, pattern, references};
@@ -61,13 +62,27 @@ const FORMATS: [&str; 10] =
     ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"];
 /// Engines compute the bounds of numbers with 64-bit integers.
 const MAX_BOUND: i64 = 9_000_000_000_000_000_000;
-/// The most bytes by which listing the keys of records may grow a schema.
+/// The most bytes by which listing the keys of records may grow the schemas of a request.
 const MAX_EXPANSION: usize = 256 << 10;
+/// The bytes that each value counts for at least, since short values take as much memory as long ones.
+const MIN_VALUE_BYTES: usize = 8;
 
-pub(super) fn simplify(ClientSchema { schema, is_strict }: &ClientSchema, ignored: &IgnoredFields) -> Value {
+/// The part of [`MAX_EXPANSION`] that is left.
+pub(in crate::request::chat) struct Expansion(Cell<usize>);
+
+impl Default for Expansion {
+    fn default() -> Self {
+        Self(Cell::new(MAX_EXPANSION))
+    }
+}
+
+pub(super) fn simplify(
+    ClientSchema { schema, is_strict }: &ClientSchema,
+    Expansion(expansion): &Expansion,
+    ignored: &IgnoredFields,
+) -> Value {
     let mut referenced = BTreeSet::new();
     references::collect_segments(schema, &mut referenced);
-    let expansion = Cell::new(MAX_EXPANSION);
     Simplifier { root: schema, referenced, is_strict: *is_strict, expansion, ignored }.schema(schema)
 }
 
@@ -76,8 +91,7 @@ struct Simplifier<'a> {
     /// The names on the paths of references. What has such a name must stay in its place.
     referenced: BTreeSet<&'a str>,
     is_strict: bool,
-    /// What is left of [`MAX_EXPANSION`].
-    expansion: Cell<usize>,
+    expansion: &'a Cell<usize>,
     ignored: &'a IgnoredFields,
 }
 
@@ -147,7 +161,8 @@ impl Simplifier<'_> {
         let target = names["$ref"].as_str().and_then(|path| self.root.pointer(path.strip_prefix('#')?));
         let Some(keys) = target.unwrap_or(names)["enum"].as_array() else { return };
         let values = keywords.get("additionalProperties").cloned().unwrap_or_else(|| json!({}));
-        let (mut properties, size) = (Keywords::new(), values.to_string().len());
+        let (mut properties, json) = (Keywords::new(), values.to_string());
+        let size = json.len().max(MIN_VALUE_BYTES * count_values(json.as_bytes()));
         for key in keys {
             let key = key.as_str().map_or_else(|| key.to_string(), str::to_owned);
             let Some(left) = self.expansion.get().checked_sub(size + key.len()) else {
@@ -221,7 +236,10 @@ mod tests {
 
     fn simplified(schema: &Value, is_strict: bool) -> (Value, String) {
         let ignored = IgnoredFields::default();
-        (simplify(&ClientSchema { schema: schema.clone(), is_strict }, &ignored), ignored.list())
+        (
+            simplify(&ClientSchema { schema: schema.clone(), is_strict }, &Expansion::default(), &ignored),
+            ignored.list(),
+        )
     }
 
     #[test]
