@@ -171,3 +171,17 @@ async fn a_tenant_that_has_filled_the_budget_does_not_keep_others_out() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_tools_of_earlier_responses_do_not_count_for_a_request_that_refers_to_their_items() {
+    let (gateway, mut input) = (TestGateway::start([Behavior::Answer(&["a"])]).await, Vec::new());
+    let tools = json!([{ "type": "function", "name": "f", "parameters": { "enum": vec![0; 30_000] } }]);
+    for _ in 0..12 {
+        let request = json!({ "model": "m", "input": "x", "tools": tools });
+        let response = gateway.call_http("/v1/responses", Some(request)).await.1;
+        input.push(json!({ "type": "item_reference", "id": response["output"][0]["id"] }));
+    }
+    let (status, response) =
+        gateway.call_http("/v1/responses", Some(json!({ "model": "m", "input": input }))).await;
+    assert!(status.is_success(), "{response}");
+}

@@ -13,6 +13,7 @@ use helixflow_proto::v1::StoredResponse;
 use helixflow_proto::v1::find_response_request::Purpose;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::admission::ticket::Ticket;
@@ -24,7 +25,7 @@ use crate::request::error::RequestError;
 use crate::request::limits::{MAX_MEDIA_REQUEST, max_values, parsed_bytes};
 
 const PREVIOUS: &str = "previous_response_id";
-/// The memory of the items that one request refers to, and of the responses that are read for them.
+/// The memory of the items that one request refers to, plus the size of the responses that are read for them.
 const MAX_REFERENCED_BYTES: usize = 128 << 20;
 /// What reading a response counts for at least, which bounds the number of calls.
 const MIN_CALL_BYTES: usize = 32 << 10;
@@ -39,14 +40,20 @@ pub(in crate::api::http) struct DeletedResponse {
     deleted: bool,
 }
 
-#[derive(Default, Deserialize)]
-struct Output {
-    output: Vec<Value>,
+/// Returns the JSON of a stored response's output. The rest, which repeats the request's tools, is never parsed.
+fn output_json(response: &StoredResponse) -> &[u8] {
+    #[derive(Deserialize)]
+    struct Output<'a> {
+        #[serde(borrow)]
+        output: &'a RawValue,
+    }
+
+    serde_json::from_slice(&response.object).map_or(&[], |Output { output }| output.get().as_bytes())
 }
 
-/// Returns the items that a stored response has generated, without calls that were cut off.
-fn output_items(response: &StoredResponse) -> Vec<Value> {
-    let Output { mut output } = serde_json::from_slice(&response.object).unwrap_or_default();
+/// Returns the items of an output, without calls that were cut off.
+fn output_items(json: &[u8]) -> Vec<Value> {
+    let mut output: Vec<Value> = serde_json::from_slice(json).unwrap_or_default();
     output.retain(|item| item["status"] != "incomplete" || item.get("call_id").is_none());
     output
 }
@@ -73,9 +80,10 @@ pub(super) async fn expand(
             ApiError::from(RequestError::invalid(PREVIOUS, text)).named("previous_response_not_found")
         })?;
         charge(ticket, &found.input)?;
-        charge(ticket, &found.object)?;
+        let output = output_json(&found);
+        charge(ticket, output)?;
         items = serde_json::from_slice(&found.input).unwrap_or_default();
-        items.extend(output_items(&found));
+        items.extend(output_items(output));
     }
     match request.get_mut("input").map(Value::take).unwrap_or_default() {
         Value::Null if !items.is_empty() => {}
@@ -117,8 +125,9 @@ async fn resolve_references(
         let Some(id) = item["id"].as_str().and_then(response_id) else { continue };
         if !outputs.contains_key(&id) {
             let found = finder.find(&id, Purpose::Read, &ticket.context).await?.unwrap_or_default();
-            bytes += charge(ticket, &found.object)?.max(MIN_CALL_BYTES);
-            outputs.insert(id.clone(), output_items(&found));
+            let output = output_json(&found);
+            bytes += charge(ticket, output)? + found.object.len().max(MIN_CALL_BYTES);
+            outputs.insert(id.clone(), output_items(output));
         }
         if let Some(found) = outputs.get(&id).into_iter().flatten().find(|found| found["id"] == item["id"]) {
             bytes += charge(ticket, found.to_string().as_bytes())?;
