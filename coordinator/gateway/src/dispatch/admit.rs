@@ -39,8 +39,8 @@ impl Dispatch {
         let model = target.as_ref().map_or_else(|_| name.id(), |target| Some(target.model.clone()));
         ticket.set_model(model);
         if target.is_err() {
-            // The coordinator that the tenant has to use may know the model.
-            self.check_position(context, name.id().as_ref()).await?;
+            // The coordinator that the tenant has to use may know the model, and guessing names counts towards the rate limit.
+            Box::pin(self.admit(ticket, name.id().as_ref(), Arrival::New)).await?;
         }
         target
     }

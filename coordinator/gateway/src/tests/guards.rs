@@ -204,6 +204,7 @@ async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind) {
         return gateway.assert_refused(route, "acme", body, Reason::UnknownRequest, 1).await;
     }
     gateway.assert_refused(route, OTHER, body.clone(), Reason::UnknownModel, 1).await;
+    gateway.assert_refused(route, "limited", sample(route, "absent"), Reason::RateLimitExceeded, 1).await;
     let garbage = if route.starts_with('/') { frame(true, b"no gzip") } else { Bytes::from("{") };
     gateway.assert_refused(route, "acme", garbage, Reason::InvalidParameter, 1).await;
     gateway.call(route, Some("acme"), body).await;
