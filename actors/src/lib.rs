@@ -48,5 +48,5 @@ pub use ledger::LedgerError;
 pub use node::{ActorStartError, NodeActors, NodePlan};
 pub use rejoin::RejoinProbe;
 pub use reports::Reports;
-pub use shard_table::{RequestCounter, ShardSlot, ShardTable};
+pub use shard_table::{RequestCounter, RequestEnd, ShardSlot, ShardTable};
 pub use tree::{ActorKind, ActorReport, ActorState, ActorTree, Restarts};

@@ -36,22 +36,31 @@ pub struct ShardSlot<R> {
     pub failures: FailedAttempts,
 }
 
+/// Outcome of a request; see [`RequestCounts`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestEnd {
+    /// The engine answered.
+    Succeeded,
+    /// The engine failed.
+    Failed,
+    /// The client gave up waiting.
+    Abandoned,
+}
+
 /// Counts the finished requests of a shard.
 #[derive(Debug, Default)]
-pub struct RequestCounter {
-    succeeded: AtomicU64,
-    failed: AtomicU64,
-}
+pub struct RequestCounter([AtomicU64; 3]);
 
 impl RequestCounter {
     /// Counts a request.
-    pub fn record(&self, has_succeeded: bool) {
-        (if has_succeeded { &self.succeeded } else { &self.failed }).fetch_add(1, Relaxed);
+    pub fn record(&self, outcome: RequestEnd) {
+        self.0[outcome as usize].fetch_add(1, Relaxed);
     }
 
     /// Returns the counts so far.
     pub fn counts(&self) -> RequestCounts {
-        RequestCounts { succeeded: self.succeeded.load(Relaxed), failed: self.failed.load(Relaxed) }
+        let [succeeded, failed, abandoned] = self.0.each_ref().map(|count| count.load(Relaxed));
+        RequestCounts { succeeded, failed, abandoned }
     }
 }
 

@@ -43,6 +43,7 @@ use crate::access::Access;
 use crate::backups::{BackupSchedule, BackupStore};
 use crate::certificates::{self, CertificateKeeper, Issuer};
 use crate::cluster::LeaderPlan;
+use crate::cluster::confirm_state;
 use crate::compliance::{self, Stores};
 use crate::config::CoordinatorConfig;
 use crate::digests::{Exchange, MAX_DIGEST_BYTES, Others, PeerLiveness};
@@ -381,6 +382,7 @@ impl Tasks {
             reflection: self.config.reflection,
             state: self.raft.state(),
             quorum_age: Box::new(move || raft.status().quorum_age),
+            confirm_state: confirm_state(self.raft.clone(), Arc::clone(&self.env.random)),
             reports: telemetry.watch(),
             quotas,
             recorder: self.recorder.clone(),

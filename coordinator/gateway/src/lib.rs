@@ -74,6 +74,7 @@ use api::open_inference::OpenInference;
 use api::operations::operation;
 use dispatch::{Dispatch, MAX_PLACES};
 use inference::Inference;
+use nodes::catch_up::CatchUp;
 use nodes::channels::Channels;
 use nodes::snapshot::{CurrentSnapshot, Snapshot};
 use nodes::table;
@@ -89,6 +90,7 @@ pub use api::grpc::server::WINDOW;
 pub use api::http::cors::CorsConfig;
 pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
 pub use dispatch::semantic_cache::GatewayCache;
+pub use nodes::catch_up::ConfirmState;
 pub use nodes::snapshot::RoutingView;
 pub use nodes::telemetry;
 pub use nodes::upstream::MAX_THREADS;
@@ -111,6 +113,8 @@ pub struct GatewaySetup {
     pub state: watch::Receiver<Arc<ClusterState>>,
     /// Returns how long this coordinator has had no contact with a majority; `None` if it has had none since it started.
     pub quorum_age: Box<dyn Fn() -> Option<Duration> + Send + Sync>,
+    /// Confirms that the state is current.
+    pub confirm_state: ConfirmState,
     /// Whether server reflection is on.
     pub reflection: bool,
     /// The nodes' latest reports.
@@ -174,7 +178,7 @@ impl Gateway {
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let (random, region) = (Arc::clone(&env.random), region.clone());
         let mut dispatch = Dispatch::new(
-            Arc::clone(&current),
+            (Arc::clone(&current), CatchUp::new(Arc::clone(&setup.confirm_state))),
             Arc::clone(&streams),
             region,
             random,

@@ -1,10 +1,15 @@
-//! Protobuf conversion of read consistency levels.
+//! Read consistency: its Protobuf conversion, and confirmed reads for the gateway.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_env::Randomness;
+use helixflow_gateway::ConfirmState;
+use helixflow_model::RequestId;
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
-use helixflow_raft::{Consistency, ReadResult};
+use helixflow_raft::{Consistency, Handle, READ_DEADLINE, ReadResult};
 use tonic::Status;
 
 /// Reads the consistency that a request asks for; `default` when it names none.
@@ -31,6 +36,19 @@ pub(super) fn freshness(reading: &ReadResult) -> v1::Freshness {
         age_ms: reading.age.map(millis),
         applied_index: reading.applied,
     }
+}
+
+/// Returns the gateway's confirmed read. A coordinator that has long been cut off answers at once.
+pub(crate) fn confirm_state(raft: Handle, random: Arc<dyn Randomness>) -> ConfirmState {
+    Arc::new(move || {
+        let (raft, context) = (raft.clone(), CallContext::new(RequestId::from_random(random.next_u64())));
+        Box::pin(async move {
+            if raft.status().quorum_age.is_some_and(|age| age > READ_DEADLINE) {
+                return None;
+            }
+            Some(raft.read(Consistency::Confirmed, context).await.ok()?.state.epoch())
+        })
+    })
 }
 
 /// Returns whole milliseconds.

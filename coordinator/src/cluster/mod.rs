@@ -23,6 +23,7 @@ mod writes;
 
 pub(crate) use demand::report_demand;
 pub(crate) use deployments::Deployments;
+pub(crate) use freshness::confirm_state;
 pub(crate) use leader_plan::LeaderPlan;
 pub(crate) use service::Service;
 pub(crate) use writes::{check_outcome, context, refusal_status, unexpected_outcome};

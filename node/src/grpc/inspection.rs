@@ -17,7 +17,7 @@ use crate::weights::{FetchSettings, HubName};
 
 /// Models that are inspected at the same time; each has its tokenizer and its headers in memory. Further calls wait until their
 /// deadline.
-const MAX_INSPECTIONS: usize = 2;
+const MAX_INSPECTIONS: usize = 8;
 
 /// The gRPC service that coordinators call before a model is added.
 pub(crate) struct InspectionGrpcService {

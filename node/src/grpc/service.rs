@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, RequestCounter, RunningShard, ShardTable, find_shard};
+use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
 use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::{Reason, invalid_argument, status};
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::counted::Counted;
+use super::counted::{Counted, OpenRequest};
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
     ValidatedRequest, read_schema,
@@ -34,9 +34,11 @@ impl ShardGrpcService {
         find_shard(&self.roster.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
     }
 
-    fn counter(&self, fence: Option<v1::Fence>) -> Arc<RequestCounter> {
+    fn begin_request(&self, fence: Option<v1::Fence>) -> OpenRequest {
         let replica = ReplicaId(fence.unwrap_or_default().replica);
-        self.roster.borrow().get(&replica).map(|slot| Arc::clone(&slot.requests)).unwrap_or_default()
+        OpenRequest::begin(
+            self.roster.borrow().get(&replica).map(|slot| Arc::clone(&slot.requests)).unwrap_or_default(),
+        )
     }
 }
 
@@ -79,9 +81,10 @@ impl ShardService for ShardGrpcService {
             request_id: context.request_id.into(),
             render_time_unix_ms: request.render_time_unix_ms,
         });
+        let open = self.begin_request(request.fence);
         let stream = with_deadline(context.deadline, stream).await;
         let stream = stream.map(|stream| if request.heartbeats { stream.with_heartbeats() } else { stream });
-        Counted::new(stream, self.counter(request.fence)).map(Response::new)
+        open.follow(stream).map(Response::new)
     }
 
     async fn tokenize(
@@ -110,9 +113,9 @@ impl ShardService for ShardGrpcService {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
         let shard = self.shard(request.fence, request.incarnation)?;
-        let (counter, input) = (self.counter(request.fence), EmbeddingInput::from_proto(request)?);
-        Counted::new(with_deadline(deadline, shard.engine()?.embed(input, &tenant, deadline)).await, counter)
-            .map(Response::new)
+        let (fence, input) = (request.fence, EmbeddingInput::from_proto(request)?);
+        let (engine, open) = (shard.engine()?, self.begin_request(fence));
+        open.follow(with_deadline(deadline, engine.embed(input, &tenant, deadline)).await).map(Response::new)
     }
 
     async fn transcribe(
@@ -121,8 +124,9 @@ impl ShardService for ShardGrpcService {
     ) -> Result<Response<Self::TranscribeStream>, Status> {
         let CallContext { tenant, deadline, .. } = CallContext::of(&request)?.clone();
         let request = request.into_inner();
-        let (shard, counter) = (self.shard(request.fence, request.incarnation)?, self.counter(request.fence));
-        Counted::new(shard.engine()?.transcribe(request, &tenant, deadline), counter).map(Response::new)
+        let shard = self.shard(request.fence, request.incarnation)?;
+        let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
+        open.follow(engine.transcribe(request, &tenant, deadline)).map(Response::new)
     }
 }
 

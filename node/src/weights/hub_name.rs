@@ -71,6 +71,20 @@ impl HubName {
         &self.id
     }
 
+    /// Returns whether this name stands for the files of an earlier one, and asks for no other revision.
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        // A deployment may name the file that a quantization stood for.
+        let is_same_file = self.gguf.as_ref().is_none_or(|name| {
+            earlier.gguf.as_ref().is_some_and(|file| {
+                let (file, name) = (file.to_lowercase(), name.to_lowercase());
+                file == name || ['-', '.'].iter().any(|mark| file.ends_with(&format!("{mark}{name}.gguf")))
+            })
+        });
+        (&self.repo, &self.folder) == (&earlier.repo, &earlier.folder)
+            && is_same_file
+            && [MAIN, &earlier.revision].contains(&self.revision.as_str())
+    }
+
     /// Returns whether the text can only be meant as a model on the hub, and not as a path.
     pub fn is_address(text: &str) -> bool {
         ["https:", "hf:"].iter().chain(&HOSTS).any(|start| text.starts_with(start))
@@ -142,6 +156,23 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_name_repeats_an_earlier_one_unless_it_asks_for_other_files_or_another_revision() {
+        for (name, earlier, repeats) in [
+            ("o/n", "https://huggingface.co/o/n", true),
+            ("o/n", "o/n@v1", true),
+            ("o/n:Q4_K_M", "hf:o/n@0123abc#m-q4_k_m.gguf", true),
+            ("o/n@v2", "o/n", false),
+            ("o/n:Q8_0", "o/n:Q4_K_M", false),
+            ("o/n:F16", "o/n#m-bf16.gguf", false),
+            ("o/n/bf16", "o/n", false),
+            ("o/m", "o/n", false),
+        ] {
+            let [name, earlier] = [name, earlier].map(|text| HubName::parse(text).unwrap());
+            assert_eq!(name.repeats(&earlier), repeats, "{name:?} {earlier:?}");
+        }
+    }
 
     #[test]
     fn each_form_gives_a_revision_a_folder_a_file_and_an_id() {

@@ -43,13 +43,43 @@ pub struct GpuAssessment {
     pub weight: Permille,
 }
 
-/// The requests that a replica has ended since it was assigned to its node. Cancelled and invalid ones do not count.
+/// The requests that a replica has ended since it was assigned to its node. Invalid ones do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestCounts {
-    /// The requests that it answered.
+    /// The requests that it answered, to their end or until their clients left.
     pub succeeded: u64,
     /// The requests that failed by a fault of its engine.
     pub failed: u64,
+    /// The requests whose clients gave up while they waited for output.
+    #[serde(default)]
+    pub abandoned: u64,
+}
+
+impl RequestCounts {
+    /// Returns the sum of all outcomes.
+    pub const fn total(self) -> u64 {
+        self.succeeded.saturating_add(self.failed).saturating_add(self.abandoned)
+    }
+
+    /// Returns the sums of both counts.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// Returns the growth since earlier counts.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        self.combine(earlier, u64::saturating_sub)
+    }
+
+    fn combine(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            succeeded: with(self.succeeded, other.succeeded),
+            failed: with(self.failed, other.failed),
+            abandoned: with(self.abandoned, other.abandoned),
+        }
+    }
 }
 
 /// The failures of a shard since it was last ready.

@@ -96,7 +96,7 @@ convert_structs! {
     LoadReport {
         queued, active, kv_pages_free, kv_pages_total, prefill_backlog, millitokens_per_second, busy_milli, sequences,
     }
-    RequestCounts { succeeded, failed }
+    RequestCounts { succeeded, failed, abandoned }
     FailedAttempts { count, last_error }
     ProcessReport { started_unix_ms, disk_free_bytes }
 }

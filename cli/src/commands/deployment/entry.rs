@@ -9,13 +9,15 @@ use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, RolloutStrateg
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::scalar::{optional_scalar, scalar};
+
 /// The keys of a deployment. Those with their default value are not written.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "keys such as `model` and `replicas`")]
 pub(super) struct Entry {
     #[serde(skip_serializing_if = "is_default")]
     model: Option<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     replicas: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     autoscaling: Option<AutoscalingKeys>,
@@ -25,7 +27,7 @@ pub(super) struct Entry {
     engine: Option<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
     engine_args: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     context: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     quantize: Option<String>,
@@ -41,11 +43,11 @@ pub(super) struct Entry {
     aliases: Vec<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "present_list")]
     tenants: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     priority: Option<i32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     max_staleness_s: Option<u32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     any_numerics: Option<bool>,
     #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
@@ -54,24 +56,26 @@ pub(super) struct Entry {
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "keys such as `max_unavailable`")]
 struct RolloutKeys {
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     max_unavailable: Option<u32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     canary_percent: Option<u32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     canary_replicas: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "keys such as `min` and `max`")]
 struct AutoscalingKeys {
+    #[serde(deserialize_with = "optional_scalar")]
     min: Option<u32>,
+    #[serde(deserialize_with = "scalar")]
     max: u32,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     queue_time_ms: Option<u32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     time_per_token_ms: Option<u32>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     scale_down_delay_s: Option<u32>,
 }
 

@@ -94,13 +94,10 @@ impl DeploymentFile {
                 );
             }
             let problem = message.rsplit_once(" at line ").map_or(message.as_str(), |(problem, _)| problem);
-            let problem = match problem {
-                "invalid u32" => "use a whole number, 0 or more, without quotes",
-                "invalid i32" => "use a whole number, without quotes",
-                other if other.contains("limits breached") => {
-                    "the file is too large with its aliases expanded: split it"
-                }
-                other => other,
+            let problem = if problem.contains("limits breached") {
+                "the file is too large with its aliases expanded: split it"
+            } else {
+                problem
             };
             let line = self.lines.get(&key).copied().or(error.location().map(|place| place.line()));
             self.error_at(line, &key, problem)
@@ -279,6 +276,29 @@ deployments:
                 "{}",
                 String::from_utf8_lossy(&bytes)
             );
+        }
+    }
+
+    #[test]
+    fn numbers_and_booleans_may_stand_in_quotes() {
+        let values = ["3", "0.29", "4096", "-2", "0", "false", "10", "2", "4", "50"];
+        for quote in ['"', '\''] {
+            let quoted = values.iter().fold(FULL.to_owned(), |text, value| {
+                ['\n', ',', '}'].iter().fold(text, |text, end| {
+                    text.replace(&format!(": {value}{end}"), &format!(": {quote}{value}{quote}{end}"))
+                })
+            });
+            assert!(quoted.contains(&format!("max: {quote}4")), "{quoted}");
+            assert_eq!(parse(quoted).unwrap(), parse(FULL).unwrap());
+        }
+        let replicas =
+            |value| parse(format!("deployments: {{m: {{replicas: {value}}}}}")).map(|all| all[0].replicas);
+        assert_eq!(
+            ["0x10", "null", "' 2'"].map(|value| replicas(value).unwrap()),
+            [Some(16), Some(1), Some(2)]
+        );
+        for wrong in ["''", "'2 # x'", "'1.5'", "'null'", "[2]"] {
+            assert!(replicas(wrong).is_err(), "{wrong}");
         }
     }
 

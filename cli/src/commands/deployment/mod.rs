@@ -3,6 +3,7 @@
 mod entry;
 mod file;
 pub(crate) mod report;
+mod scalar;
 pub(crate) mod wait;
 
 use std::io::{self, Read};

@@ -96,6 +96,12 @@ impl Source {
         Ok((name, local))
     }
 
+    /// Returns whether it names the repository of a deployment, and no other revision.
+    fn repeats(&self, deployed: &str) -> bool {
+        HubName::parse(&self.model)
+            .is_ok_and(|name| HubName::parse(deployed).is_ok_and(|known| name.repeats(&known)))
+    }
+
     /// Returns the request that applies these options on top of a deployment.
     async fn request(
         &self,
@@ -138,14 +144,13 @@ impl Source {
         mut request: ApplyDeploymentsRequest,
     ) -> anyhow::Result<Result<ApplyDeploymentsResponse, ClientError>> {
         let answer = client.apply_deployments(request.clone()).await;
-        let Some(deployment) = request
-            .deployments
-            .first_mut()
-            .filter(|_| answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica)))
+        let lacks_node = answer.as_ref().is_err_and(|error| has_reason(error, Reason::NoReplica));
+        let Some(deployment) =
+            request.deployments.first_mut().filter(|_| lacks_node && request.update_revision)
         else {
             return Ok(answer);
         };
-        // Without a node, this process reads the hub.
+        // Without a node, this process reads the hub. It knows no commit to keep.
         let found = FoundModel(find(&self.model, Quantization::from_name(&deployment.quantization)).await?);
         request.local_models = vec![found.attach_to(deployment)];
         Ok(client.apply_deployments(request).await)
@@ -163,10 +168,12 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     if !args.regions.is_empty() {
         deployment.regions.clone_from(&args.regions);
     }
-    let request = ApplyDeploymentsRequest {
-        dry_run: args.dry_run,
-        ..session.wait(args.source.request(deployment, local))?
-    };
+    let kept = (local.is_none() && args.source.repeats(&deployment.model)).then(|| deployment.model.clone());
+    let mut request = session.wait(args.source.request(deployment, local))?;
+    (request.dry_run, request.update_revision) = (args.dry_run, kept.is_none());
+    if let Some((model, deployment)) = kept.zip(request.deployments.first_mut()) {
+        deployment.model = model;
+    }
     let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {

@@ -26,16 +26,9 @@ use crate::request::memory::NodeMessage;
 use crate::request::target::Target;
 
 impl Dispatch {
-    /// Returns the model that a request names. A coordinator that has just started knows no aliases yet, so it waits for the state.
+    /// Returns the model that a request names, and records it in the ticket.
     pub(crate) async fn resolve(&self, name: &ModelName, ticket: &Ticket) -> Result<Target, RequestError> {
-        let context = &ticket.context;
-        while self.current.load().incarnation() == 0 {
-            let replaced = self.current.replaced();
-            if self.current.load().incarnation() > 0 || !self.wait_for_reports(replaced, context).await {
-                break;
-            }
-        }
-        let target = name.resolve(&self.current.load(), &context.tenant);
+        let target = self.find_model(name, &ticket.context).await;
         let model = target.as_ref().map_or_else(|_| name.id(), |target| Some(target.model.clone()));
         ticket.set_model(model);
         if target.is_err() {

@@ -47,6 +47,7 @@ use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::{Arrival, Quotas};
 use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
 use crate::admission::wake::WakeQueue;
+use crate::nodes::catch_up::CatchUp;
 use crate::nodes::refusal::lost;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::nodes::upstream::MAX_STREAMS;
@@ -63,6 +64,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Dispatch {
     pub(crate) current: Arc<CurrentSnapshot>,
+    catch_up: Arc<CatchUp>,
     /// The end of the warm-up, in which nodes may not have reported yet.
     warm_until: Instant,
     pub(crate) region: Region,
@@ -91,7 +93,7 @@ pub(crate) struct Dispatch {
 impl Dispatch {
     /// Each request takes one of `streams`. New ones are refused once `stop` is cancelled.
     pub(crate) fn new(
-        current: Arc<CurrentSnapshot>,
+        (current, catch_up): (Arc<CurrentSnapshot>, CatchUp),
         streams: Arc<Semaphore>,
         region: Region,
         random: Arc<dyn helixflow_env::Randomness>,
@@ -101,6 +103,7 @@ impl Dispatch {
     ) -> Self {
         Self {
             current,
+            catch_up: Arc::new(catch_up),
             warm_until: Instant::now() + WARM_UP,
             region,
             random,

@@ -1,16 +1,23 @@
 //! Model names: resolves the id or alias in a request to a model's id. Quotas, metrics and records see only the id.
 
+use std::time::Duration;
+
 use helixflow_model::{ModelId, ModelSpec, TenantId};
 use helixflow_policy::routing::{NoReplica, ServedVersion};
 use helixflow_policy::state::ModelKey;
+use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
+use tokio::time::timeout;
 
+use super::Dispatch;
 use crate::nodes::snapshot::Snapshot;
 use crate::request::error::RequestError;
 use crate::request::limits::check_length;
 use crate::request::target::Target;
 
 const MAX_VERSION_BYTES: usize = 256;
+/// Time limit for learning whether an unknown model is new. It outlasts an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A model as a request names it.
 #[derive(Clone, Debug)]
@@ -57,6 +64,53 @@ impl ModelName {
     fn has_revision(&self) -> bool {
         self.name.contains('@')
     }
+}
+
+impl Dispatch {
+    /// Resolves a name. A coordinator that has just started, or that lags a write, waits for the state before it refuses one.
+    pub(crate) async fn find_model(
+        &self,
+        name: &ModelName,
+        context: &CallContext,
+    ) -> Result<Target, RequestError> {
+        while self.current.load().incarnation() == 0 {
+            let replaced = self.current.replaced();
+            if self.current.load().incarnation() > 0 || !self.wait_for_reports(replaced, context).await {
+                break;
+            }
+        }
+        let resolve = || {
+            let snapshot = self.current.load();
+            let target = name.resolve(&snapshot, &context.tenant);
+            let is_unknown = match &target {
+                Ok(Target { version: None, .. }) => false,
+                Ok(Target { model, version: Some(version), .. }) => {
+                    !snapshot.table.served().any(|served| (served.model, served.version) == (model, version))
+                }
+                Err(error) => error.reason == Reason::UnknownModel || error.field.as_deref() == Some("model"),
+            };
+            (target, is_unknown)
+        };
+        if let (target, false) = resolve() {
+            return target;
+        }
+        let limit = context.remaining().map_or(CATCH_UP_TIMEOUT, |left| (left / 2).min(CATCH_UP_TIMEOUT));
+        // Boxed, because the future of every request would have room for it.
+        let is_current = Box::pin(timeout(limit, self.catch_up.wait(&self.current))).await == Ok(true);
+        match resolve() {
+            (Err(error), _) if error.reason != Reason::UnknownModel => Err(error),
+            (_, true) if !is_current => Err(unconfirmed(name)),
+            (target, _) => target,
+        }
+    }
+}
+
+fn unconfirmed(ModelName { name, .. }: &ModelName) -> RequestError {
+    let text = format!(
+        "this coordinator does not know model {name:?}, and cannot ask the others whether it is new: check the name, and retry or call \
+         another coordinator"
+    );
+    RequestError::new(Reason::NoReplica, text)
 }
 
 /// Returns the model with this alias. If only some of its versions have the alias, also the newest of those, a ready one if possible: during

@@ -54,6 +54,15 @@ impl Inference {
         &self.dispatch.decompressor
     }
 
+    /// Resolves a name for a request that only describes the model.
+    pub(crate) async fn find_model(
+        &self,
+        name: &ModelName,
+        context: &CallContext,
+    ) -> Result<Target, RequestError> {
+        self.dispatch.find_model(name, context).await
+    }
+
     /// Admits a request before it is converted. Otherwise its operation does that.
     pub(crate) async fn admit(&self, ticket: &Ticket, model: Option<&ModelName>) -> Result<(), RequestError> {
         let Some(model) = model else { return self.dispatch.admit_early(ticket, None).await };

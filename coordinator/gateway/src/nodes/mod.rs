@@ -5,6 +5,7 @@
 //! table               builds the routing table from state and reports
 //! own_requests        how many requests were at each replica when it reported
 //! snapshot            the current table, channels to nodes, requests in flight
+//! catch_up            brings the snapshot up to date before a model is called unknown
 //! channels, upstream  calls to nodes, and the connections that they go over
 //! replies             reads the messages of such a call
 //! refusal             a node's errors, and which of them another replica may avoid
@@ -13,6 +14,7 @@
 //! when_woken          keeps timers out of the way of tokens
 //! ```
 
+pub(crate) mod catch_up;
 pub(crate) mod channels;
 pub(crate) mod circuit_breaker;
 mod own_requests;

@@ -23,6 +23,8 @@ pub(super) struct Received {
     pub(super) is_attached: bool,
     /// Whether the last replica still sends, so that the next one must compute the same tokens.
     pub(super) is_planned: bool,
+    /// Whether the request can start again on another version, because its client has no output.
+    pub(super) may_change_version: bool,
     /// The parameters that the first replica took from the model's defaults.
     default_sampling: Option<Sampling>,
     pub(super) numerics_class: String,
@@ -41,6 +43,7 @@ impl Received {
             has_token_prompt: start.renderer() == ChatRenderer::Node,
             is_attached: transcript.is_attached(),
             is_planned: false,
+            may_change_version: false,
             default_sampling: start.default_sampling.clone(),
             numerics_class: transcript.numerics_class().to_owned(),
             version: Some(start.model_version.clone()),

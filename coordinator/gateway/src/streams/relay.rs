@@ -107,6 +107,15 @@ struct Continuation {
     replaying: u32,
 }
 
+/// The time until which a request that cannot be continued may start again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    Never,
+    BeforeOutput,
+    /// Its client gets nothing before the end.
+    BeforeEnd,
+}
+
 /// The replicas that a stream has lost since the last message for its client.
 #[derive(Default)]
 struct Losses {
@@ -143,8 +152,7 @@ pub(crate) struct Relay {
     losses: Losses,
     /// The number of its engines that have stalled.
     stalls: usize,
-    /// Whether the request may start again, because its client gets nothing before the end.
-    may_restart: bool,
+    restart: Restart,
     expired: WhenWoken<BoxFuture<'static, RequestError>>,
     /// Ends the wait for the first token.
     queue_timer: Option<WhenWoken<BoxFuture<'static, RequestError>>>,
@@ -189,7 +197,7 @@ impl Relay {
             left: Vec::new(),
             losses: Losses::default(),
             stalls: 0,
-            may_restart: false,
+            restart: Restart::Never,
             expired: WhenWoken::new(deadline.expired().boxed()),
             meter,
             is_finished: false,
@@ -211,15 +219,23 @@ impl Relay {
     }
 
     /// Returns the messages. Unless the client streams them, they all come at the end, so that a request that cannot be continued
-    /// can start again.
+    /// can start again. A streamed one can until its first output.
     pub(crate) fn messages(
         mut self,
         is_stream: bool,
     ) -> BoxStream<'static, Result<GenerateResponse, RequestError>> {
         if is_stream {
-            return self.boxed();
+            self.restart = Restart::BeforeOutput;
+            let mut is_begun = false;
+            let is_new = move |message: &GenerateResponse| {
+                std::future::ready(
+                    !matches!(message.event, Some(Event::Start(_)))
+                        || !std::mem::replace(&mut is_begun, true),
+                )
+            };
+            return self.try_filter(is_new).boxed();
         }
-        self.may_restart = true;
+        self.restart = Restart::BeforeEnd;
         let all = self.try_fold(Vec::new(), async |mut all, message| {
             if matches!(message.event, Some(Event::Start(_))) {
                 all.clear();
@@ -322,9 +338,12 @@ impl Relay {
         Poll::Ready(self.transcript.add(message))
     }
 
-    /// Whether the request starts again after this error: no replica can continue its answer, or its version is gone.
-    const fn restarts_after(&self, error: &RequestError) -> bool {
-        self.may_restart && matches!(error.reason, Reason::CannotResume | Reason::UnknownModel)
+    fn may_restart(&self) -> bool {
+        match self.restart {
+            Restart::Never => false,
+            Restart::BeforeOutput => !self.transcript.has_output(),
+            Restart::BeforeEnd => true,
+        }
     }
 
     /// Discards the answer so far, and sends the request as a new one.
@@ -333,8 +352,11 @@ impl Relay {
             "the request starts again, since its client has received nothing: {}",
             error.reason.as_str()
         ));
+        // An attempt without output has cost little, and the next one may reach the same failing canary.
+        if self.transcript.has_output() || !self.transcript.is_begun() || self.left.len() > MAX_LOSSES {
+            self.restart = Restart::Never;
+        }
         self.transcript = Transcript::new(self.request.choices()).for_request(&self.request);
-        self.may_restart = false;
         (self.current, self.successor, self.pending) = (None, None, None);
         self.search(Received::default(), None, timeout);
     }
@@ -359,7 +381,7 @@ impl Relay {
             // The search for a draining replica's successor may have begun long before its loss.
             Err(_) if is_planned => self.find_next(leaving, CONTINUE_TIMEOUT),
             // Only the replicas that could continue the answer may be gone. The search has waited already.
-            Err(error) if self.may_restart && error.reason == Reason::NoReplica => {
+            Err(error) if self.may_restart() && error.reason == Reason::NoReplica => {
                 self.restart(&error, Duration::ZERO);
             }
             Err(error) => return Err(error),
@@ -372,6 +394,7 @@ impl Relay {
         if self.next.is_none() {
             let mut received = Received::of(&self.transcript);
             received.is_planned = self.current.is_some();
+            received.may_change_version = self.may_restart() && !self.transcript.has_output();
             self.search(received, leaving, timeout);
         }
     }
@@ -484,7 +507,7 @@ impl Stream for Relay {
                     self.finish(Ok(message));
                 }
                 Poll::Ready(Ok(None)) => {}
-                Poll::Ready(Err(error)) if self.restarts_after(&error) => {
+                Poll::Ready(Err(error)) if error.reason == Reason::CannotResume && self.may_restart() => {
                     self.restart(&error, CONTINUE_TIMEOUT);
                 }
                 Poll::Ready(Err(error)) => self.fail(error),

@@ -179,6 +179,9 @@ impl Dispatch {
                 target.numerics_class.clear();
                 continue;
             }
+            if let Some(error) = self.version_is_gone(&request.target, &received, &error) {
+                return Err(error);
+            }
             // A client that cannot go on elsewhere waits for this coordinator to hear from the others.
             let may_pass = is_retryable(&error)
                 || (error.reason == Reason::WrongCoordinator && !request.after_loss.resumes);
@@ -191,6 +194,28 @@ impl Dispatch {
             sleep(pause * jitter / 100).await;
             pause = (pause * 2).min(MAX_CONTINUE_PAUSE);
         }
+    }
+
+    /// Returns the error of a stream whose version has been removed, or is not worth waiting for because another one can start over.
+    fn version_is_gone(
+        &self,
+        named: &Target,
+        received: &Received,
+        error: &RequestError,
+    ) -> Option<RequestError> {
+        let (version, snapshot) = (received.version.as_ref()?, self.current.load());
+        let is_replaceable = || {
+            let mut served = snapshot.table.served();
+            served.any(|other| *other.model == named.model && other.version != version && other.ready > 0)
+        };
+        let is_gone = match error.reason {
+            Reason::UnknownModel => snapshot.table.contains(&named.model),
+            _ => received.may_change_version && is_retryable(error) && is_replaceable(),
+        };
+        let text = format!(
+            "version {version} no longer serves, and another cannot continue its answer: send the request again"
+        );
+        (is_gone && named.version.is_none()).then(|| RequestError::new(Reason::CannotResume, text))
     }
 
     /// Returns what makes the tags of a stream after the tokens that it has sent; `None` while the cluster has no key for them.

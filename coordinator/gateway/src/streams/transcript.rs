@@ -268,6 +268,12 @@ impl Transcript {
             .collect()
     }
 
+    /// Whether it has more than the first message.
+    pub(crate) fn has_output(&self) -> bool {
+        let is_sent = |choice: &SentChoice| !choice.tokens.is_empty() || choice.text > 0;
+        self.scored > 0 || !self.ended.is_empty() || self.choices.iter().any(is_sent)
+    }
+
     /// The number of tokens of all choices.
     pub(crate) fn sent_tokens(&self) -> u32 {
         let tokens = self.choices.iter().map(|choice| choice.tokens.len()).sum::<usize>();

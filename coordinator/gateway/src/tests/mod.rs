@@ -24,9 +24,11 @@ mod routes;
 mod slow_clients;
 mod transcriptions;
 mod usage;
+mod versions;
 mod wake;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -82,6 +84,7 @@ const US: CoordinatorId = CoordinatorId(9);
 struct TestGateway {
     nodes: Vec<FakeNode>,
     state: watch::Sender<Arc<ClusterState>>,
+    has_quorum: Arc<AtomicBool>,
     telemetry: Telemetry,
     stop: CancellationToken,
     requests: ActiveRequests,
@@ -133,7 +136,8 @@ impl TestGateway {
         if is_member {
             state.apply(state.epoch().0 + 1, registration(region.clone()));
         }
-        let (sender, state) = watch::channel(Arc::new(state));
+        let ((sender, state), has_quorum) =
+            (watch::channel(Arc::new(state)), Arc::new(AtomicBool::new(true)));
         let (telemetry, stop) = (Telemetry::default(), CancellationToken::new());
         tokio::spawn(telemetry.clone().publish());
         let (folder, mut writer) = (format!("/{region}"), JoinSet::new());
@@ -155,6 +159,7 @@ impl TestGateway {
             region,
             reflection,
             quotas: quotas_without_shares(&state, &env),
+            confirm_state: confirm_state(&state, &has_quorum),
             state,
             quorum_age: Box::new(|| Some(Duration::ZERO)),
             reports: telemetry.watch(),
@@ -169,6 +174,7 @@ impl TestGateway {
         Self {
             nodes: Vec::new(),
             state: sender,
+            has_quorum,
             telemetry,
             stop,
             requests,
@@ -267,6 +273,14 @@ impl TestGateway {
     fn request_count(&self) -> usize {
         self.nodes.iter().map(FakeNode::request_count).sum()
     }
+}
+
+fn confirm_state(
+    state: &watch::Receiver<Arc<ClusterState>>,
+    has_quorum: &Arc<AtomicBool>,
+) -> crate::ConfirmState {
+    let (state, has_quorum) = (state.clone(), Arc::clone(has_quorum));
+    Arc::new(move || Box::pin(std::future::ready(has_quorum.load(Relaxed).then(|| state.borrow().epoch()))))
 }
 
 /// Returns quotas whose leader grants nothing, so that every tenant with a rate limit has reached it.

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn only_a_clearly_higher_error_rate_counts() {
-        let counts = |(failed, total): (u64, u64)| RequestCounts { failed, succeeded: total - failed };
+        let counts =
+            |(failed, total): (u64, u64)| RequestCounts { failed, succeeded: total - failed, abandoned: 0 };
         for (new, old, is_higher) in [
             ((3, 3), (0, 0), true),
             ((3, 30), (0, 0), false),

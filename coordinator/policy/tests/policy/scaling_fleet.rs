@@ -183,7 +183,7 @@ impl ScalingFleet {
                 .ids(&self.state.nodes()[&replica.shards[0].node].inventory)
                 .cloned()
                 .collect(),
-            requests: RequestCounts { succeeded: engine.finished, failed: 0 },
+            requests: RequestCounts { succeeded: engine.finished, ..Default::default() },
             ..ShardReport::fixture(replica.model.id.clone(), fence.replica)
         }
     }

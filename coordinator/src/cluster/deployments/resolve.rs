@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_model::{
     DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Quantization,
     WeightChunk,
@@ -25,6 +26,8 @@ use crate::models;
 const MAX_DEPLOYMENTS: usize = 256;
 /// The most alternatives of a local model.
 const MAX_ALTERNATIVES: usize = 8;
+/// The most models that are read from the hub at once: as many as a node inspects, so that none spends its time limit in a queue.
+const MAX_INSPECTIONS: usize = 8;
 
 /// A deployment of the request.
 struct Wanted {
@@ -61,8 +64,10 @@ impl Resolver<'_> {
         });
         let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
         preview(&mut draft, BTreeMap::new(), remove.clone());
-        for one in wanted {
-            let (version, notes) = self.version(&draft, &one).await?;
+        let inspections: Vec<_> = wanted.iter().map(|one| self.alternatives(state, one)).collect();
+        let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
+        for (one, models) in wanted.into_iter().zip(inspected) {
+            let (version, notes) = self.version(&draft, &one, models).await?;
             let Wanted { name, mut spec, .. } = one;
             spec.replicas = replicas_after_change(state.deployment(&name).as_ref(), &spec, version.name());
             let (after, version_after) =
@@ -80,25 +85,33 @@ impl Resolver<'_> {
         Ok((Command::ApplyDeployments { changes, remove }, applied))
     }
 
+    /// Returns the models that a template may stand for; none if its known version stays.
+    async fn alternatives(
+        &self,
+        state: &ClusterState,
+        wanted: &Wanted,
+    ) -> Result<Vec<InspectedModel>, Status> {
+        let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
+        match version_of(state, name, template) {
+            Some(_) if local.is_empty() && !self.update_revision => return Ok(Vec::new()),
+            Some(_) => {}
+            None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
+        }
+        Ok(if local.is_empty() { vec![self.inspect(state, wanted).await?] } else { local.clone() })
+    }
+
     async fn version(
         &self,
         state: &ClusterState,
         wanted: &Wanted,
+        models: Vec<InspectedModel>,
     ) -> Result<(TargetVersion, Vec<String>), Status> {
-        let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
-        let known = version_of(state, name, template);
-        let keep = |version: &String| Ok((TargetVersion::Known(version.clone()), Vec::new()));
-        match known {
-            Some(known) if local.is_empty() && !self.update_revision => return keep(&known.version),
-            Some(_) => {}
-            None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
-        }
-        let models = if local.is_empty() { vec![self.inspect(state, wanted).await?] } else { local.clone() };
-        let acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
-        if let Some(known) =
-            known.filter(|known| acceptable.clone().any(|model| self.has_weights_of(known, &model.spec)))
+        let Wanted { name, spec: DeploymentSpec { template, .. }, .. } = wanted;
+        let mut acceptable = models.iter().take(if self.update_revision { 1 } else { MAX_ALTERNATIVES });
+        if let Some(known) = version_of(state, name, template)
+            && (models.is_empty() || acceptable.any(|model| self.has_weights_of(known, &model.spec)))
         {
-            return keep(&known.version);
+            return Ok((TargetVersion::Known(known.version.clone()), Vec::new()));
         }
         let mut first_refusal = None;
         for model in models {

@@ -59,10 +59,11 @@ pub(super) async fn find(
         let text = format!("model {id:?} is not served: GET /v1/models lists the models");
         ApiError::from(RequestError::new(Reason::UnknownModel, text))
     };
-    let snapshot = api.current.load();
-    let target =
-        ModelName::any_version(id.clone()).resolve(&snapshot, &context.tenant).map_err(|_| unknown())?;
-    models(&snapshot, &context.tenant, target.version.as_deref())
+    let target = match api.inference.find_model(&ModelName::any_version(id.clone()), &context).await {
+        Err(error) if error.reason == Reason::NoReplica => return Err(error.into()),
+        target => target.map_err(|_| unknown())?,
+    };
+    models(&api.current.load(), &context.tenant, target.version.as_deref())
         .remove(&target.model)
         .map(Json)
         .ok_or_else(unknown)

@@ -31,6 +31,7 @@ use crate::admission::ticket::Ticket;
 use crate::api::grpc::explain::explain;
 use crate::api::grpc::health::{Statuses, is_serving};
 use crate::api::grpc::routes::take_ticket;
+use crate::dispatch::model_name::ModelName;
 use crate::inference::Inference;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
@@ -140,8 +141,12 @@ impl GrpcInferenceService for OpenInference {
         &self,
         request: Request<ModelMetadataRequest>,
     ) -> Result<Response<ModelMetadataResponse>, Status> {
-        let tenant = CallContext::of(&request)?.tenant.clone();
-        Ok(Response::new(metadata::model(&self.current.load(), &tenant, request.into_inner())?))
+        let (context, request) = (CallContext::of(&request)?.clone(), request.into_inner());
+        let name = ModelName { name: request.name.clone(), version: request.version.clone() };
+        match self.inference.find_model(&name, &context).await {
+            Err(error) if error.reason == Reason::NoReplica => Err(error.into()),
+            _ => Ok(Response::new(metadata::model(&self.current.load(), &context.tenant, request)?)),
+        }
     }
 
     async fn model_infer(

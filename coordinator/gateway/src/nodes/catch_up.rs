@@ -1,0 +1,49 @@
+//! Brings the snapshot up to date before a model is called unknown.
+//!
+//! The routing table lags the state, and a follower's state lags the leader's. Clients do not retry 404, so that answer has to wait for
+//! every write that has returned.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use helixflow_model::Epoch;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::snapshot::CurrentSnapshot;
+
+/// Returns the epoch of this coordinator's state once it has every committed write; `None` if no quorum confirms that in time.
+pub type ConfirmState = Arc<dyn Fn() -> BoxFuture<'static, Option<Epoch>> + Send + Sync>;
+
+/// Shares confirmations among requests, so that any number of unknown names causes one call to the leader at a time.
+pub(crate) struct CatchUp {
+    confirm: ConfirmState,
+    /// The start and the result of the latest confirmation.
+    latest: Mutex<Option<(Instant, Option<Epoch>)>>,
+}
+
+impl CatchUp {
+    pub(crate) fn new(confirm: ConfirmState) -> Self {
+        Self { confirm, latest: Mutex::new(None) }
+    }
+
+    /// Waits until the snapshot has every write that returned before this call. Returns false if that cannot be confirmed.
+    pub(crate) async fn wait(&self, current: &CurrentSnapshot) -> bool {
+        let Some(epoch) = self.confirmed_epoch().await else { return false };
+        loop {
+            let replaced = current.replaced();
+            if current.load().state.epoch() >= epoch {
+                return true;
+            }
+            replaced.await;
+        }
+    }
+
+    async fn confirmed_epoch(&self) -> Option<Epoch> {
+        let (arrived, mut latest) = (Instant::now(), self.latest.lock().await);
+        if let Some((_, epoch)) = latest.filter(|(started, _)| *started > arrived) {
+            return epoch;
+        }
+        latest.insert((Instant::now(), (self.confirm)().await)).1
+    }
+}
