@@ -185,7 +185,10 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         | ShortfallReason::CannotShareGpus
         | ShortfallReason::TooFewGpus { .. }
         | ShortfallReason::GpusTooSmall { .. } => "unmet-gpu-request",
-        ShortfallReason::GpusUnknown | ShortfallReason::NoFreeGpus { .. } => "no-free-gpu",
+        ShortfallReason::GpusUnknown
+        | ShortfallReason::NoFreeGpus { .. }
+        | ShortfallReason::AwaitsTurn
+        | ShortfallReason::AwaitsRoom => "no-free-gpu",
         ShortfallReason::TooHot => "too-hot",
         ShortfallReason::NotEnoughMemory { .. } => "not-enough-memory",
         ShortfallReason::Limit => "limit",

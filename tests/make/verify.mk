@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes verify-failover verify-request-memory
+        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -79,6 +79,9 @@ verify-random: export HELIXFLOW_FULL_COUNTS := 1
 verify-random: build model ## Test the Raft log, decoding, the state machine, schemas and error events with the full counts of random inputs
 	cargo test --workspace --locked --no-fail-fast --lib --bins --test policy --test node -- --nocapture \
 	    log::tests::differential tests::decoding replicas_agree:: random_schemas no_name_address_prompt_or_key
+
+verify-deployments: ## Run 10,000 sequences of admin commands, demand and faults against rollouts, autoscaling and priorities
+	cargo test --workspace --locked --test policy operator:: -- --ignored
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations and the routing study of `make test` with their full samples

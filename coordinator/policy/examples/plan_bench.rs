@@ -9,6 +9,7 @@
 //! plan-region-lost-p99   the plan after the loss of a fifth of all nodes
 //! stranded-at-once       the GPUs that the best packing uses and the plan does not, when all models are added together
 //! stranded-one-by-one    the same when each model is placed before the next one is added
+//! stranded-by-layout     the part of that which a packing would use that stops no running replica
 //! ```
 #![expect(clippy::print_stdout, reason = "the result of a benchmark")]
 
@@ -17,11 +18,13 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use helixflow_model::{
-    Bytes, ClusterId, DeviceKind, EngineGpus, EngineProfile, Fence, GpuId, GpuScaling, GpuTraits,
-    Incarnation, InventoryGpu, ModelId, ModelSpec, NodeId, NodeInventory, Region, WeightFormat,
+    Bytes, ClusterId, CoordinatorId, DeviceKind, EngineGpus, EngineProfile, Fence, GpuId, GpuScaling,
+    GpuTraits, Incarnation, InventoryGpu, ModelId, ModelSpec, NodeId, NodeInventory, Region, WeightFormat,
 };
 use helixflow_policy::placement::{PlacementInputs, plan};
-use helixflow_policy::state::{Capacity, ClusterState, Command, CommandOutcome, NodeHealth, NodeUuid};
+use helixflow_policy::state::{
+    Capacity, ClusterState, Command, CommandOutcome, Coordinator, FEATURE_LEVEL, NodeHealth, NodeUuid,
+};
 
 const NODES: u64 = 1000;
 const REGIONS: u64 = 5;
@@ -93,6 +96,10 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
 fn fleet(nodes: u64, regions: u64) -> Outcome<ClusterState> {
     let (mut state, cluster) = (ClusterState::default(), ClusterId::new("bench")?);
     apply(&mut state, Command::Bootstrap { cluster, incarnation: Incarnation(1) })?;
+    let (region, grpc, raft) =
+        (Region::new("region-0")?, "coordinator:1".to_owned(), "coordinator:2".to_owned());
+    let coordinator = Coordinator { region, grpc, raft, level: FEATURE_LEVEL };
+    apply(&mut state, Command::RegisterCoordinator { id: CoordinatorId(1), coordinator })?;
     for node in 0..nodes {
         let join = Command::JoinNode {
             uuid: NodeUuid(u128::from(node)),
@@ -181,9 +188,23 @@ fn optimum(mut replicas: Vec<u64>, nodes: u64) -> u64 {
     used.into_iter().sum()
 }
 
-/// Returns the share of all GPUs that small fleets leave stranded. Models are added until they want every GPU.
-fn stranded(places_each_model: bool) -> Outcome<f64> {
-    let (mut stranded, mut all) = (0, 0);
+/// Returns the most GPUs that can be used if the placed replicas stay, on any nodes. Sizes that divide each other always pack, so this is
+/// the largest sum of missing replicas that the free GPUs can hold.
+fn optimum_keeping(placed: &[u64], mut wanted: Vec<u64>, nodes: u64) -> u64 {
+    for size in placed {
+        if let Some(index) = wanted.iter().position(|other| other == size) {
+            wanted.swap_remove(index);
+        }
+    }
+    wanted.sort_unstable();
+    let add = |used: u64, size: u64| if used + size <= nodes * GPUS { used + size } else { used };
+    wanted.into_iter().rev().fold(placed.iter().sum(), add)
+}
+
+/// Returns the share of all GPUs that small fleets leave stranded, against the best packing and against the best one that stops no
+/// replica. Models are added until they want every GPU.
+fn stranded(places_each_model: bool) -> Outcome<[f64; 2]> {
+    let (mut stranded, mut by_layout, mut all) = (0, 0, 0);
     for seed in 0..SMALL_FLEETS {
         let nodes = 2 + seed % 5;
         let (mut state, random, mut wanted) = (fleet(nodes, 1)?, &mut Random(seed), Vec::new());
@@ -195,11 +216,13 @@ fn stranded(places_each_model: bool) -> Outcome<f64> {
         }
         settle(&mut state)?;
         let shards = state.replicas().values().flat_map(|replica| &replica.shards);
-        stranded +=
-            optimum(wanted, nodes) - shards.map(|shard| u64::from(shard.gpus.set.count())).sum::<u64>();
+        let placed: Vec<u64> = shards.map(|shard| shard.gpus.set.count().into()).collect();
+        let used: u64 = placed.iter().sum();
+        by_layout += optimum_keeping(&placed, wanted.clone(), nodes) - used;
+        stranded += optimum(wanted, nodes) - used;
         all += nodes * GPUS;
     }
-    Ok(stranded as f64 / all as f64)
+    Ok([stranded, by_layout].map(|gpus| gpus as f64 / all as f64))
 }
 
 fn p99(mut values: Vec<f64>) -> f64 {
@@ -232,7 +255,12 @@ fn main() -> Outcome<ExitCode> {
         println!("{row:22} {value:7.1} ms   bar {BAR} ms   goal {GOAL} ms");
         rows.push(format!("{{\"row\":\"{row}\",\"ms\":{value:.2}}}"));
     }
-    for (row, share) in [("stranded-at-once", stranded(false)?), ("stranded-one-by-one", stranded(true)?)] {
+    let ([at_once, _], [one_by_one, by_layout]) = (stranded(false)?, stranded(true)?);
+    for (row, share) in [
+        ("stranded-at-once", at_once),
+        ("stranded-one-by-one", one_by_one),
+        ("stranded-by-layout", by_layout),
+    ] {
         println!("{row:22} {:7.2} %    goal 2 %", 100.0 * share);
         rows.push(format!("{{\"row\":\"{row}\",\"share\":{share:.5}}}"));
     }

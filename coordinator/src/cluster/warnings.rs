@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Bytes, CoordinatorId};
 use helixflow_policy::failover::{Advice, fragility};
-use helixflow_policy::state::{ClusterState, NodeHealth};
+use helixflow_policy::state::{ClusterState, NodeHealth, StartStatus};
 use helixflow_proto::v1::CoordinatorStorage;
 use helixflow_raft::RaftStatus;
 use tokio::time::Instant;
@@ -28,9 +28,16 @@ pub(super) fn warnings(state: &ClusterState, raft: &RaftStatus, advice: Option<A
         let reason = deployment.rollback_reason.as_ref()?;
         Some(format!("{name} was rolled back, because {reason}; correct the deployment and apply it again"))
     });
+    let failures = state.deployments().iter().map(|(name, deployment)| {
+        let StartStatus::Failed(error) = &deployment.start else { return None };
+        // While a replica is placed, the status shows its error.
+        let is_placed = state.replicas().values().any(|replica| replica.model.id == *name);
+        (!is_placed).then(|| format!("{name} has not been ready since it failed {error}"))
+    });
     [missing_quorum(raft), even_voters(raft), fragile, advice]
         .into_iter()
         .chain(rollbacks)
+        .chain(failures)
         .flatten()
         .collect()
 }

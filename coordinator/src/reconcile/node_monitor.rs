@@ -11,7 +11,7 @@ use helixflow_model::{
 use helixflow_policy::failover::{HealthScope, Leases, ReportTimes};
 use helixflow_policy::heat::{self, HEAT_RECORD_INTERVAL};
 use helixflow_policy::placement::{FailureLog, LossLog, PlacementInputs, PlacementPlan};
-use helixflow_policy::rollout::{RolloutMonitor, next_step};
+use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{ClusterState, Command, Heat};
 use tokio::time::Instant;
 
@@ -103,7 +103,7 @@ impl NodeMonitor {
         Some(command)
     }
 
-    /// Returns the next step of each rollout that can advance.
+    /// Returns the next step of each rollout that can advance, and the starts to record.
     pub(super) fn rollout_steps(
         &mut self,
         state: &ClusterState,
@@ -112,9 +112,7 @@ impl NodeMonitor {
         now: Instant,
     ) -> Vec<Command> {
         let report = |node| reports.get(node).map(|received| received.report.as_ref());
-        let rollouts =
-            self.rollouts.observe(state, placement, report, now.saturating_duration_since(self.started));
-        rollouts.iter().filter_map(|(name, inputs)| next_step(state, name, inputs)).collect()
+        self.rollouts.steps(state, placement, report, now.saturating_duration_since(self.started))
     }
 
     /// Returns what the planner needs beyond the state.
@@ -130,6 +128,7 @@ impl NodeMonitor {
             unreachable: reports.unreachable().clone(),
             unsteady: self.losses.unsteady(now.saturating_duration_since(self.started)),
             failures: self.failures.recent(now.saturating_duration_since(self.started)),
+            backing_off: self.failures.backing_off(now.saturating_duration_since(self.started)),
             ready: ready_shards(reports),
             speeds: reports
                 .iter()

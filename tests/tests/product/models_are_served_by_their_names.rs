@@ -216,6 +216,15 @@ fn each_form_of_a_name_is_added_rolled_out_and_requested() -> Result<()> {
     let url = "https://huggingface.co/owner/tiny/tree/main";
     succeed(&["model", "add", url, "--name=by-url"])?;
     assert_eq!(complete(&cluster, "by-url")?, answer);
+
+    // The branch may stand for another commit by now.
+    hub.state().requests.clear();
+    succeed(&["model", "add", REPO, "--name=by-url", "--context=64", "--replicas=0"])?;
+    let requests = hub.state().requests.clone();
+    assert!(
+        !requests.is_empty() && requests.iter().all(|request| !request.contains("/main")),
+        "{requests:?}"
+    );
     Ok(())
 }
 

@@ -226,18 +226,37 @@ fn ten_busy_models_take_turns_on_two_gpus() -> Result<()> {
 }
 
 #[test]
+fn every_coordinator_knows_a_model_once_it_is_added() -> Result<()> {
+    let fleet = Fleet::start(3, 1)?;
+    let apis = [fleet.api(1)?, fleet.api(2)?, fleet.api(3)?];
+    for name in ["a", "b", "c", "d"] {
+        let options = ["--name", name, "--engine=works", "--replicas=0"];
+        stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
+        assert_eq!(apis.each_ref().map(|api| ask(api, name, 1).0), [503; 3]);
+    }
+    assert_eq!(apis.each_ref().map(|api| ask(api, "typo", 1).0), [404; 3]);
+    Ok(())
+}
+
+#[test]
 fn requests_for_a_model_that_never_starts_get_its_error() -> Result<()> {
     let fleet = Fleet::start(1, 1)?;
     let options = ["--name=m", "--engine=crashes", "--min-replicas=0", "--max-replicas=1"];
     stdout_of(fleet.cluster.run(&[&["model", "add", &fleet.model][..], &options].concat())?)?;
     let api = fleet.api(1)?;
-    fleet
-        .cluster
-        .wait_for("the model", |_| http::get(&api, "/v1/models/m").is_ok_and(|answer| answer.0 == 200))?;
+    assert_eq!(http::get(&api, "/v1/models/m")?.0, 200);
     let (status, error) = ask(&api, "m", 1);
     assert!(
         status == 503 && error.contains("model m cannot start") && error.contains("CUDA out of memory"),
         "{error}"
+    );
+    // The error outlives the replica, which the autoscaler stops.
+    let entry = json!({ "model": fleet.model, "engine": "crashes", "autoscaling": { "min": 0, "max": 1, "scale_down_delay_s": 1 } });
+    let file = json!({ "deployments": { "m": entry } }).to_string();
+    let waited = fleet.cluster.run_with_input(&["apply", "-f", "-", "--wait"], &file)?;
+    assert!(
+        !waited.status.success() && String::from_utf8_lossy(&waited.stderr).contains("CUDA out of memory"),
+        "{waited:?}"
     );
     Ok(())
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::entry::Entry;
 use crate::output::terminal;
 
-/// What happens to a deployment.
+/// Effect of a request on a deployment.
 pub(crate) fn action(applied: &AppliedDeployment) -> &'static str {
     match (&applied.before, &applied.after) {
         (None, _) => "created",
@@ -58,9 +58,15 @@ pub(crate) fn print_notes(applied: &[AppliedDeployment]) {
     }
 }
 
-/// What a deployment is doing.
+/// Whether a deployment is to have no replica now.
+pub(crate) fn is_stopped(status: &DeploymentStatus) -> bool {
+    status.deployment.as_ref().is_some_and(|deployment| deployment.replicas == Some(0))
+}
+
+/// Current activity of a deployment.
 pub(super) fn activity(status: &DeploymentStatus) -> &'static str {
     match status.rollout() {
+        _ if is_stopped(status) => "the model is stopped",
         RolloutPhase::Canary if status.is_settled => "canary is paused",
         RolloutPhase::Canary if status.ready_replicas > 0 => "observing the canary",
         RolloutPhase::Canary => "starting the canary",
@@ -89,6 +95,10 @@ pub(crate) fn rollout_line(status: &DeploymentStatus) -> Option<String> {
 pub(crate) fn autoscaling_line(status: &DeploymentStatus) -> Option<String> {
     let deployment = status.deployment.as_ref()?;
     let (name, limits) = (&deployment.name, deployment.autoscaling?);
-    let state = if deployment.replicas() == 0 { ", and starts with its next request" } else { "" };
+    let state = match status.obstacle.as_str() {
+        _ if !is_stopped(status) => String::new(),
+        "" => ", and starts with its next request".to_owned(),
+        obstacle => format!(": {obstacle}"),
+    };
     Some(format!("{name} scales between {} and {} replicas{state}", limits.min, limits.max))
 }

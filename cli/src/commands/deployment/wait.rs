@@ -9,7 +9,7 @@ use helixflow_client::Client;
 use helixflow_proto::v1::{DeploymentStatus, RolloutPhase};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::report::activity;
+use super::report::{activity, is_stopped};
 use crate::context::interrupt::Interrupt;
 use crate::output::exit_code::INTERRUPTED;
 use crate::output::progress::Progress;
@@ -96,9 +96,10 @@ fn find<'a>(all: &'a [DeploymentStatus], name: &str, version: &str) -> anyhow::R
 fn obstacle(status: &DeploymentStatus) -> String {
     let name = status.deployment.as_ref().map_or("", |deployment| &deployment.name);
     match status.rollout() {
+        _ if is_stopped(status) => status.obstacle.clone(),
         RolloutPhase::Unspecified | RolloutPhase::Finishing => status.obstacle.clone(),
         _ => format!(
-            "{}\nThe rollout waits, and the old version is still serving. Free some GPUs, raise max_unavailable to let more old \
+            "{}\nThe rollout waits. Free some GPUs, raise max_unavailable to let more old \
              replicas stop first, or end it with `helixflow model rollback {name}`",
             status.obstacle
         ),

@@ -234,6 +234,7 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
         .into_iter()
         .find(|status| status.deployment.as_ref().is_some_and(|known| known.name == name))
         .unwrap_or_default();
+    let is_stopped = report::is_stopped(&status);
     let paused_at = status
         .deployment
         .and_then(|deployment| deployment.rollout?.canary_percent)
@@ -243,6 +244,7 @@ async fn follow(client: &Client, name: &str, version: String, target: &Target) -
             "gets {percent} % of the requests: run the command again without --traffic to complete the rollout, or \
              `helixflow model rollback {name}`"
         ),
+        (None, _) if is_stopped => "serves when the model next starts".to_owned(),
         (None, "") => "is serving".to_owned(),
         (None, previous) => {
             format!("is serving; `helixflow model rollback {name}` returns to version {previous}")

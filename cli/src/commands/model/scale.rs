@@ -83,14 +83,13 @@ fn set_replicas(session: &ClusterConnection, args: &Args, replicas: u32) -> anyh
         let request = ScaleModelRequest { model: id.clone(), version, replicas, write: None };
         return plan::dry_run(session, vec![Change::ScaleModel(request)]);
     }
-    let was_autoscaled =
-        session.wait(session.client.deployments()).map_err(with_upgrade_advice)?.iter().any(|status| {
-            status.version == version
-                && status
-                    .deployment
-                    .as_ref()
-                    .is_some_and(|known| known.name == *id && known.autoscaling.is_some())
-        });
+    let all = session.wait(session.client.deployments()).map_err(with_upgrade_advice)?;
+    let mut current =
+        all.into_iter().filter(|status| status.version == version).filter_map(|status| status.deployment);
+    let deployment = current.find(|known| known.name == *id);
+    let was_autoscaled = deployment.as_ref().is_some_and(|known| known.autoscaling.is_some());
+    // During a rollout, the version has only a part of the deployment's replicas.
+    let before = deployment.and_then(|known| known.replicas).unwrap_or(before);
     session.wait(session.client.scale_model(id, &version, replicas))?;
     let result = if was_autoscaled {
         format!("gets {replicas} replicas, and autoscaling is off")

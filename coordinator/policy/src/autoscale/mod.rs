@@ -46,8 +46,10 @@ pub struct Observation<'a> {
     pub finished: u64,
     /// The number of requests that gateways hold until a replica is ready.
     pub held: u32,
-    /// Whether the model is in use although no replica shows it: a gateway has seen a request, or the first replica is starting.
+    /// Whether a gateway has seen a request, which no replica may show.
     pub is_in_use: bool,
+    /// Whether the first replica of a version is starting, or waits for GPUs. The delay before scaling down counts from the end of that.
+    pub is_starting: bool,
     /// The measured time from placing a replica until it is ready.
     pub start_time: Duration,
 }
@@ -95,7 +97,8 @@ pub struct Autoscaler {
     now: Duration,
     arrivals: Arrivals,
     speed: Speed,
-    last_request: Duration,
+    last_request: Option<Duration>,
+    last_start: Duration,
     last_held: Option<Duration>,
     /// The last time at which each number of replicas was needed, within the time that spare replicas stay.
     needed_at: BTreeMap<u32, Duration>,
@@ -108,6 +111,16 @@ impl Autoscaler {
         self.need
     }
 
+    /// Returns the time since the last request, or since the first observation.
+    pub fn idle(&self) -> Duration {
+        self.now.saturating_sub(self.last_request.unwrap_or_default())
+    }
+
+    /// Returns whether it has observed any request.
+    pub const fn has_had_request(&self) -> bool {
+        self.last_request.is_some()
+    }
+
     /// Records an observation, and returns the new number of replicas if it must change.
     pub fn decide(&mut self, rule: &Autoscaling, seen: &Observation<'_>) -> Option<Scaling> {
         let sum = |count: fn(&LoadReport) -> u32| seen.loads.iter().map(count).map(u64::from).sum::<u64>();
@@ -118,7 +131,10 @@ impl Autoscaler {
         }
         self.now = self.now.saturating_add(seen.elapsed);
         if open > 0 || seen.finished > 0 || seen.is_in_use {
-            self.last_request = self.now;
+            self.last_request = Some(self.now);
+        }
+        if seen.is_starting {
+            self.last_start = self.now;
         }
         self.last_held = (seen.held > 0).then_some(self.now).or(self.last_held);
         if seen.loads.is_empty() {
@@ -147,7 +163,7 @@ impl Autoscaler {
         let delay = rule.scale_down_delay_s.map(|seconds| Duration::from_secs(seconds.into()));
         let (spare_time, idle_time) =
             (delay.unwrap_or(spare_time), delay.unwrap_or(spare_time * IDLE_FACTOR));
-        let idle = self.now.saturating_sub(self.last_request);
+        let idle = self.idle().min(self.now.saturating_sub(self.last_start));
         if seen.replicas == 0 {
             // A queue that has built up without a replica says nothing about the lasting demand.
             return Scaling { replicas: u32::from(waiting > 0), reason: ScalingReason::Wake { waiting } };

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use helixflow_model::{CoordinatorId, Fence, MilliCelsius, ModelId, NodeReport, ShardReport};
 
-use super::tracker::{Sample, Tracker};
-use crate::placement::{PlacementInputs, PlacementPlan, Shortfall};
-use crate::state::{ClusterState, Command, Replica};
+use super::tracker::{Placed, Sample, Tracker};
+use crate::placement::{PlacementInputs, PlacementPlan};
+use crate::state::{ClusterState, Command, Deployment, ModelKey, Replica};
 
 /// A gateway that has not reported for this long holds no requests.
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
@@ -54,7 +54,7 @@ impl ScalingMonitor {
         self.gateways.insert(coordinator, (now, models));
     }
 
-    /// Measures the demand, and adds it to the inputs of placement. A deployment is left alone during its rollout.
+    /// Measures the demand, and adds it to the inputs of placement.
     pub fn observe<'r>(
         &mut self,
         state: &ClusterState,
@@ -62,12 +62,10 @@ impl ScalingMonitor {
         reports: impl Iterator<Item = &'r NodeReport>,
         now: Duration,
     ) {
-        let scaled = || {
-            state
-                .deployments()
-                .iter()
-                .filter(|(_, one)| one.spec.autoscaling.is_some() && one.rollout.is_none())
+        let is_scaled = |one: &Deployment| {
+            one.spec.autoscaling.is_some() && (one.rollout.is_none() || state.scales_rollouts())
         };
+        let scaled = || state.deployments().iter().filter(|(_, one)| is_scaled(one));
         let mut samples: BTreeMap<&ModelId, Sample<'_>> =
             scaled().map(|(name, _)| (name, Sample::default())).collect();
         self.take_requests(state, &mut samples, now);
@@ -105,17 +103,13 @@ impl ScalingMonitor {
 
     /// Returns the commands that scale deployments. `plan` was made from the same state and from the inputs of the last observation.
     pub fn steps(&mut self, state: &ClusterState, plan: &PlacementPlan, now: Duration) -> Vec<Command> {
-        let is_waiting = |shortfall: &&Shortfall| {
-            shortfall.reason.is_scarcity()
-                && self.trackers.get(&shortfall.model.id).is_some_and(Tracker::has_held_requests)
-        };
-        let waiting: Vec<&ModelId> =
-            plan.shortfalls.iter().filter(is_waiting).map(|one| &one.model.id).collect();
         let step = |(name, tracker): (&ModelId, &mut Tracker)| {
-            let (deployment, others_wait) =
-                (state.deployments().get(name)?, waiting.iter().any(|other| *other != name));
-            let step = tracker.step(name, deployment, plan, others_wait, now)?;
-            Some(Command::Autoscale { name: name.clone(), expected: deployment.changed, step })
+            let step = tracker.step(state, name, plan, now)?;
+            Some(Command::Autoscale {
+                name: name.clone(),
+                expected: state.deployments().get(name)?.changed,
+                step,
+            })
         };
         self.trackers.iter_mut().filter_map(step).collect()
     }
@@ -144,17 +138,17 @@ fn add_replicas<'r>(
     reports: impl Iterator<Item = &'r NodeReport>,
     samples: &mut BTreeMap<&ModelId, Sample<'r>>,
 ) {
+    let is_current =
+        |key: &ModelKey| state.deployments().get(&key.id).is_some_and(|known| known.version == key.version);
     for (id, replica) in state.replicas() {
         let Some(sample) = samples.get_mut(&replica.model.id) else { continue };
         let fence = Fence { replica: *id, generation: replica.generation };
-        sample.placed.insert(fence, inputs.is_serving(*id, replica));
+        let placed =
+            Placed { is_ready: inputs.is_serving(*id, replica), is_current: is_current(&replica.model) };
+        sample.placed.insert(fence, placed);
     }
-    for failure in &inputs.failures {
-        let is_current = state
-            .deployments()
-            .get(&failure.model.id)
-            .is_some_and(|known| known.version == failure.model.version);
-        if let Some(sample) = samples.get_mut(&failure.model.id).filter(|_| is_current) {
+    for failure in inputs.failures.iter().filter(|failure| is_current(&failure.model)) {
+        if let Some(sample) = samples.get_mut(&failure.model.id) {
             sample.failures += 1;
         }
     }

@@ -7,7 +7,7 @@ use helixflow_model::{Epoch, Fence, LoadReport, ModelId, Region, ReplicaId, Shar
 
 use super::{Autoscaler, Observation, Scaling, real, whole};
 use crate::placement::{ElasticDemand, PlacementPlan, Shortfall};
-use crate::state::{Deployment, ScalingRecord, ScalingStep};
+use crate::state::{ClusterState, Deployment, ScalingRecord, ScalingStep, StartStatus};
 
 /// The assumed start time until one is measured.
 const DEFAULT_START_TIME: Duration = Duration::from_secs(60);
@@ -26,11 +26,18 @@ const MAX_FAILURES: u32 = 2;
 /// The time constant of the demand in each region, in seconds.
 const REGION_PERIOD: f64 = 120.0;
 
-/// What nodes and gateways report of a deployment in one round.
+/// A replica in the state.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placed {
+    pub(super) is_ready: bool,
+    /// Whether it has the deployment's version, and not one that a rollout replaces.
+    pub(super) is_current: bool,
+}
+
+/// The reports of nodes and gateways on a deployment in one round.
 #[derive(Debug, Default)]
 pub(super) struct Sample<'a> {
-    /// The replicas in the state, and whether each is ready.
-    pub(super) placed: BTreeMap<Fence, bool>,
+    pub(super) placed: BTreeMap<Fence, Placed>,
     /// The number of recent failures.
     pub(super) failures: u32,
     pub(super) arrivals: Vec<(Region, u64)>,
@@ -41,7 +48,7 @@ pub(super) struct Sample<'a> {
     busy: BTreeSet<ReplicaId>,
     /// The requests that each replica has finished.
     finished: BTreeMap<Fence, u64>,
-    is_loading: bool,
+    loading: BTreeSet<Fence>,
     /// The error of a failed replica.
     failure: Option<&'a str>,
 }
@@ -54,17 +61,26 @@ impl<'a> Sample<'a> {
                 self.loads.push(shard.load);
                 self.busy
                     .extend((shard.load.active > 0 || shard.load.queued > 0).then_some(shard.fence.replica));
-                self.finished
-                    .insert(shard.fence, shard.requests.succeeded.saturating_add(shard.requests.failed));
+                self.finished.insert(shard.fence, shard.requests.total());
             }
             ShardPhase::Ready | ShardPhase::Draining => {}
-            ShardPhase::Fetching | ShardPhase::Loading => self.is_loading = true,
+            ShardPhase::Fetching | ShardPhase::Loading => {
+                self.loading.insert(shard.fence);
+            }
             ShardPhase::Failed => self.failure = Some(&shard.detail),
         }
     }
 
     fn is_ready(&self) -> bool {
-        self.placed.values().any(|is_ready| *is_ready)
+        self.placed.values().any(|placed| placed.is_ready)
+    }
+
+    /// Whether a replica loads while none is ready: of the model, or of its current version.
+    fn is_starting(&self) -> bool {
+        let current = || self.placed.iter().filter(|(_, placed)| placed.is_current);
+        (!self.loading.is_empty() && !self.is_ready())
+            || (current().any(|(fence, _)| self.loading.contains(fence))
+                && current().all(|(_, placed)| !placed.is_ready))
     }
 }
 
@@ -75,9 +91,7 @@ pub(super) struct Tracker {
     /// Why the model cannot start.
     pub(super) error: Option<String>,
     autoscaler: Autoscaler,
-    began: Duration,
     observed: Duration,
-    last_request: Option<Duration>,
     finished: BTreeMap<Fence, u64>,
     /// When each replica was placed; `None` once it is ready, or if it was placed before the observations began.
     starting: BTreeMap<Fence, Option<Duration>>,
@@ -88,7 +102,6 @@ pub(super) struct Tracker {
     regions: BTreeMap<Region, f64>,
     failures: u32,
     last_failure: Option<String>,
-    has_failed_replica: bool,
     /// The results of the last observation.
     demand: ElasticDemand,
     decision: Option<Scaling>,
@@ -98,16 +111,11 @@ impl Tracker {
     pub(super) fn new(deployment: &Deployment, sample: &Sample<'_>, now: Duration) -> Self {
         Self {
             changed: deployment.changed,
-            began: now,
             observed: now,
             starting: sample.placed.keys().map(|fence| (*fence, None)).collect(),
             start_time: deployment.scaling.start_time_ms.map(|millis| Duration::from_millis(millis.into())),
             ..Self::default()
         }
-    }
-
-    pub(super) const fn has_held_requests(&self) -> bool {
-        self.demand.waited.is_some()
     }
 
     /// Decides on the number of replicas, and returns the demand for placement.
@@ -120,25 +128,27 @@ impl Tracker {
         let (rule, replicas) = (deployment.spec.autoscaling.unwrap_or_default(), deployment.spec.replicas);
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.observed, now));
         let finished = self.count_requests(sample, elapsed);
-        let has_requests =
-            finished > 0 || sample.held > 0 || !sample.busy.is_empty() || !sample.arrivals.is_empty();
-        self.last_request = has_requests.then_some(now).or(self.last_request);
         self.follow_replicas(sample, now);
 
+        // Beside old replicas, a new version must not keep an idle model running. It starts alone once they have stopped.
+        let awaits_start = deployment.start == StartStatus::Pending
+            && deployment.paused_at().is_none()
+            && sample.placed.values().all(|placed| placed.is_current);
         let start_time = self.start_time.unwrap_or(DEFAULT_START_TIME);
-        let is_in_use = has_requests || (sample.is_loading && !sample.is_ready());
         let seen = Observation {
             elapsed,
             replicas,
             loads: &sample.loads,
             finished,
             held: sample.held,
-            is_in_use,
+            is_in_use: !sample.arrivals.is_empty(),
+            is_starting: awaits_start || sample.is_starting(),
             start_time,
         };
         self.decision = self.autoscaler.decide(&rule, &seen);
 
-        let is_active = self.last_request.is_some_and(|at| now.saturating_sub(at) < MIN_IDLE);
+        let (idle, has_had_request) = (self.autoscaler.idle(), self.autoscaler.has_had_request());
+        let is_active = has_had_request && idle < MIN_IDLE;
         let need = self
             .autoscaler
             .need()
@@ -146,10 +156,15 @@ impl Tracker {
         let [shortest, longest] = TURN_RANGE;
         let turn_ends =
             self.ready_since.map_or(Duration::MAX, |since| since + start_time.clamp(shortest, longest));
+        let need = rule.clamp(if need > 1 || is_active { need } else { 0 });
+        let is_unused =
+            !has_had_request && sample.is_ready() && sample.finished.values().all(|count| *count == 0);
         self.demand = ElasticDemand {
-            need: rule.clamp(if need > 1 || is_active { need } else { 0 }),
+            need,
+            is_trial: awaits_start && need == 0,
+            is_unused: is_unused && deployment.rollout.is_none(),
             waited: sample.waited,
-            idle: now.saturating_sub(self.last_request.unwrap_or(self.began)),
+            idle,
             turn_ends,
             has_had_turn: now >= turn_ends,
             drained: self.drained(deployment, sample, now),
@@ -192,7 +207,7 @@ impl Tracker {
 
     fn follow_replicas(&mut self, sample: &Sample<'_>, now: Duration) {
         self.starting.retain(|fence, _| sample.placed.contains_key(fence));
-        for (fence, is_ready) in &sample.placed {
+        for (fence, Placed { is_ready, .. }) in &sample.placed {
             let placed_at = self.starting.entry(*fence).or_insert(Some(now));
             self.start_time =
                 placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)).or(self.start_time);
@@ -200,25 +215,38 @@ impl Tracker {
         self.ready_since = sample.is_ready().then(|| self.ready_since.unwrap_or(now));
         let earlier = self.last_failure.take().filter(|_| sample.failures > 0 && !sample.is_ready());
         self.last_failure = sample.failure.map(str::to_owned).or(earlier);
-        (self.failures, self.has_failed_replica) = (sample.failures, sample.failure.is_some());
+        self.failures = sample.failures;
     }
 
-    /// Returns the change of the deployment, if there is one. With `others_wait`, another model's requests wait for GPUs.
+    /// Returns the change of the deployment, if there is one.
     pub(super) fn step(
         &mut self,
+        state: &ClusterState,
         name: &ModelId,
-        deployment: &Deployment,
         plan: &PlacementPlan,
-        others_wait: bool,
         now: Duration,
     ) -> Option<ScalingStep> {
-        let shortfall = plan.shortfalls.iter().find(|shortfall| shortfall.model.id == *name);
-        self.find_error(shortfall.filter(|_| !plan.awaiting_turn.contains(name)), now);
-        let decided = self.decision.map(|Scaling { replicas, reason }| (replicas, reason.to_string()));
-        let limits = deployment.spec.autoscaling?;
-        let given_up = shortfall.and_then(|shortfall| self.give_up(shortfall, others_wait));
-        let given_up = given_up.filter(|(replicas, _)| limits.clamp(*replicas) == *replicas);
-        let (replicas, reason) = given_up.or(decided).unwrap_or((deployment.spec.replicas, String::new()));
+        let deployment = state.deployments().get(name)?;
+        let (limits, size) = (deployment.spec.autoscaling?, deployment.spec.replicas);
+        let shortfalls: Vec<_> =
+            plan.shortfalls.iter().filter(|shortfall| shortfall.model.id == *name).collect();
+        let desired: u32 = state.versions(name).iter().map(|(_, spec)| spec.replicas).sum();
+        let placed = desired.saturating_sub(shortfalls.iter().map(|shortfall| shortfall.missing).sum());
+        self.find_error(
+            shortfalls.iter().copied().find(|one| placed == 0 && !one.reason.is_temporary()),
+            now,
+        );
+
+        let need = self.demand.need.max(self.demand.is_trial.into());
+        let is_scarce = shortfalls.iter().any(|shortfall| shortfall.reason.is_scarcity());
+        let (replicas, reason) = match self.decision {
+            _ if is_scarce && (need.max(limits.min)..size).contains(&placed) => {
+                (placed, format!("the model needs {need}, and there is no room for a spare replica"))
+            }
+            Some(Scaling { replicas, reason }) => (replicas, reason.to_string()),
+            None if size == 0 && self.demand.is_trial => (1, "its version has not started yet".to_owned()),
+            None => (size, String::new()),
+        };
         let start_time_ms = self.start_time.map(|time| u32::try_from(time.as_millis()).unwrap_or(u32::MAX));
         let record =
             ScalingRecord { start_time_ms, draining: plan.draining.get(name).cloned().unwrap_or_default() };
@@ -229,19 +257,8 @@ impl Tracker {
         })
     }
 
-    /// Returns fewer replicas if the missing ones are not worth waiting for.
-    fn give_up(&self, shortfall: &Shortfall, others_wait: bool) -> Option<(u32, String)> {
-        let (placed, need) = (shortfall.desired.saturating_sub(shortfall.missing), self.demand.need);
-        if self.has_failed_replica && others_wait {
-            return Some((placed, "a replica has failed, and another model waits for its GPUs".to_owned()));
-        }
-        let reason = || format!("the model needs {need}, and there is no room for a spare replica");
-        (shortfall.reason.is_scarcity() && need <= placed && !self.has_failed_replica)
-            .then(|| (placed, reason()))
-    }
-
-    fn find_error(&mut self, shortfall: Option<&Shortfall>, now: Duration) {
-        let blocked = shortfall.filter(|shortfall| shortfall.missing >= shortfall.desired);
+    /// `blocked` is the shortfall of a model without any replica.
+    fn find_error(&mut self, blocked: Option<&Shortfall>, now: Duration) {
         self.blocked_since = blocked.map(|_| self.blocked_since.unwrap_or(now));
         let lasting = blocked
             .filter(|_| self.blocked_since.is_some_and(|since| now.saturating_sub(since) >= MIN_BLOCKED));

@@ -163,7 +163,7 @@ impl<'a> FreeCapacity<'a> {
     /// Frees the memory and the GPUs of a replica.
     pub(super) fn release(&mut self, id: ReplicaId, replica: &'a Replica) {
         for shard in &replica.shards {
-            self.release_shard(id, &replica.model, shard);
+            self.release_shard(&replica.model, shard, self.actual.get(&(id, shard.node)).copied());
         }
     }
 
@@ -181,10 +181,15 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
+    /// Undoes [`Self::reserve`] for one shard.
+    pub(super) fn cancel(&mut self, key: &'a ModelKey, shard: &Shard) {
+        self.release_shard(key, shard, None);
+    }
+
     /// Counts a shard with the GPUs that it really uses.
     pub(super) fn set_actual(&mut self, id: ReplicaId, key: &'a ModelKey, shard: &Shard, actual: ActualGpus) {
-        self.release_shard(id, key, shard);
-        self.actual.insert((id, shard.node), actual);
+        let before = self.actual.insert((id, shard.node), actual);
+        self.release_shard(key, shard, before);
         self.reserve_shard(key, shard, Some(actual));
     }
 
@@ -208,9 +213,8 @@ impl<'a> FreeCapacity<'a> {
         self.holders.entry(key).or_default().push((index, claim.set.with(other.set)));
     }
 
-    fn release_shard(&mut self, id: ReplicaId, key: &'a ModelKey, shard: &Shard) {
+    fn release_shard(&mut self, key: &'a ModelKey, shard: &Shard, actual: Option<ActualGpus>) {
         let Some(index) = self.index_of(shard.node) else { return };
-        let actual = self.actual.get(&(id, shard.node)).copied();
         let (node, [claim, other]) = (&mut self.nodes[index], claims(shard, actual));
         node.committed = node.committed.saturating_sub(self.state.model_memory(key).of(shard.layers).0);
         node.unknown_shards =

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use helixflow_model::{GpuRequest, ModelSpec, ReplicaId, SchedulingState};
+use helixflow_model::{Autoscaling, GpuRequest, ModelSpec, ReplicaId, SchedulingState};
 
 use super::{ElasticDemand, PlacementInputs};
 use crate::state::{ClusterState, ModelKey, MoveReason, Replica, RolloutPhase};
@@ -16,12 +16,12 @@ pub(super) struct Demand<'a> {
     pub(super) key: &'a ModelKey,
     pub(super) spec: &'a ModelSpec,
     pub(super) priority: i32,
-    /// The demand, if autoscaling sets the target.
-    pub(super) elastic: Option<&'a ElasticDemand>,
-    /// The replicas that no model of equal priority may take.
-    pub(super) min: u32,
-    /// Whether a rollout to this version has just stopped the old one, whose GPUs no other model is to take.
-    inherits_gpus: bool,
+    /// Its part of the demand, if autoscaling sets the size. Other models of its priority take no replica of a fixed size.
+    pub(super) elastic: Option<ElasticShare<'a>>,
+    /// Whether a rollout has passed its canary, and replaces this version.
+    pub(super) is_replaced: bool,
+    /// Whether GPUs are being freed for it, which no other model of its priority is to take: by its rollout, or by smaller replicas.
+    pub(super) inherits_gpus: bool,
     /// The number of serving replicas after the moves so far.
     pub(super) serving: u32,
     /// The replicas without a known problem.
@@ -32,8 +32,18 @@ pub(super) struct Demand<'a> {
     pub(super) draining: BTreeMap<ReplicaId, DrainingReplica<'a>>,
 }
 
-/// A replica on draining or quarantined GPUs.
+/// The part of a deployment's demand that falls to one version.
 #[derive(Clone, Copy)]
+pub(super) struct ElasticShare<'a> {
+    pub(super) demand: &'a ElasticDemand,
+    /// The replicas that no model of equal priority may take.
+    pub(super) min: u32,
+    /// The replicas that it needs now.
+    pub(super) need: u32,
+}
+
+/// A replica that is to be replaced: on draining or quarantined GPUs, or in the way of a larger one.
+#[derive(Clone)]
 pub(super) struct DrainingReplica<'a> {
     pub(super) replica: &'a Replica,
     /// Names the node with these GPUs; the worst one if the replica is split over several.
@@ -49,17 +59,18 @@ impl<'a> Demand<'a> {
         spec: &'a ModelSpec,
     ) -> Self {
         let (healthy, unhealthy, draining) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let rollout = state.deployments().get(&key.id).and_then(|deployment| deployment.rollout);
-        let inherits_gpus = rollout.is_some_and(|rollout| rollout.phase == RolloutPhase::Finishing);
-        let elastic =
-            state.autoscaling(&key.id).filter(|_| rollout.is_none()).zip(observed.demand.get(&key.id));
+        let share = |(limits, demand): (Autoscaling, &'a ElasticDemand)| ElasticShare {
+            demand,
+            min: limits.min,
+            need: demand.need,
+        };
         Self {
             key,
             spec,
-            elastic: elastic.map(|(_, demand)| demand),
-            min: elastic.map_or(u32::MAX, |(limits, _)| limits.min),
+            elastic: state.autoscaling(&key.id).zip(observed.demand.get(&key.id)).map(share),
             priority: state.priority(&key.id),
-            inherits_gpus,
+            is_replaced: false,
+            inherits_gpus: false,
             serving: 0,
             healthy,
             unhealthy,
@@ -73,13 +84,26 @@ impl<'a> Demand<'a> {
 
     /// The target without spare replicas.
     pub(super) fn need(&self) -> u32 {
-        self.elastic.map_or(u32::MAX, |elastic| elastic.need.max(self.min)).min(self.target())
+        let need = |share: ElasticShare<'_>| share.need.max(share.min).max(share.demand.is_trial.into());
+        self.elastic.map_or(self.target(), |share| need(share).min(self.target()))
     }
 
-    /// Whether it lacks a fixed replica, one of its minimum, or the first one for requests that wait.
+    /// Whether it needs a replica only to show that its version starts.
+    pub(super) fn is_trial(&self) -> bool {
+        self.elastic.is_some_and(|share| share.demand.is_trial)
+    }
+
+    /// Whether a further replica is a fixed one, one of its minimum, or the first one for requests that wait.
     pub(super) fn is_below_guarantee(&self) -> bool {
-        self.serving < self.min
-            || (self.serving == 0 && self.elastic.is_some_and(|elastic| elastic.waited.is_some()))
+        self.elastic.is_none_or(|share| {
+            self.serving < share.min || (self.serving == 0 && share.demand.waited.is_some())
+        })
+    }
+
+    /// Returns its serving replicas in the state.
+    pub(super) fn replicas(&self) -> impl Iterator<Item = (ReplicaId, &'a Replica)> {
+        let draining = self.draining.iter().map(|(id, draining)| (*id, draining.replica));
+        self.healthy.iter().map(|(id, replica)| (*id, *replica)).chain(draining)
     }
 
     /// The replicas that are not being replaced.
@@ -94,7 +118,8 @@ impl<'a> Demand<'a> {
 
     /// The draining replicas, the most urgent first.
     pub(super) fn by_urgency(&self) -> Vec<(ReplicaId, DrainingReplica<'a>)> {
-        let mut draining: Vec<_> = self.draining.iter().map(|(id, draining)| (*id, *draining)).collect();
+        let mut draining: Vec<_> =
+            self.draining.iter().map(|(id, draining)| (*id, draining.clone())).collect();
         draining.sort_by_key(|(id, draining)| (Reverse(draining.scheduling), *id));
         draining
     }
@@ -113,7 +138,7 @@ impl<'a> Demand<'a> {
     /// The order in which models are served: the highest priority first, then the fewest replicas, then the longest wait, then the
     /// largest model. Further replicas of autoscaling follow within their priority, by the share of its need that a model has.
     pub(super) fn urgency(&self) -> Urgency<'a> {
-        let waited = self.elastic.and_then(|elastic| elastic.waited).unwrap_or(Duration::MAX);
+        let waited = self.elastic.and_then(|share| share.demand.waited).unwrap_or(Duration::MAX);
         let claim = if self.is_below_guarantee() {
             (false, self.serving.into(), Reverse(waited))
         } else {
@@ -129,5 +154,31 @@ impl<'a> Demand<'a> {
             Reverse((self.spec.gpus.map_or(1, GpuRequest::count), self.spec.memory.0)),
             self.key,
         )
+    }
+}
+
+/// Relates the versions of one model during its rollout. The side that carries the traffic gets the need and the minimum first, so that
+/// only the extra replicas of a rollout count as spare.
+pub(super) fn divide_among_versions(state: &ClusterState, versions: &mut [Demand<'_>]) {
+    let deployment = versions.first().and_then(|first| state.deployments().get(&first.key.id));
+    let Some((deployment, rollout)) = deployment.and_then(|known| Some((known, known.rollout?))) else {
+        return;
+    };
+    let is_new = |demand: &Demand<'_>| demand.key.version == deployment.version;
+    let stops_old = rollout.phase == RolloutPhase::Finishing
+        || versions.iter().any(|other| !is_new(other) && other.target() == 0 && other.serving > 0);
+    let new_leads = matches!(rollout.phase, RolloutPhase::Draining | RolloutPhase::Finishing);
+    let mut ordered: Vec<_> = versions.iter_mut().collect();
+    ordered.sort_by_key(|demand| is_new(demand) != new_leads);
+    let mut covered = 0;
+    for demand in ordered {
+        demand.is_replaced = !is_new(demand) && rollout.phase != RolloutPhase::Canary;
+        demand.inherits_gpus = is_new(demand) && stops_old;
+        let target = demand.target();
+        if let Some(ElasticShare { min, need, .. }) = &mut demand.elastic {
+            (*min, *need) =
+                (min.saturating_sub(covered).min(target), need.saturating_sub(covered).min(target));
+        }
+        covered += target.min(demand.serving);
     }
 }

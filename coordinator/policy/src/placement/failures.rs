@@ -11,6 +11,8 @@ use crate::state::{ClusterState, ModelKey};
 
 /// After this time a node may be tried again: the weights may have been downloaded again, or the disk may have space.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
+/// The longest time for which a version that keeps failing displaces no other model.
+const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
 
 /// A failed replica, as reported by its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,12 +31,15 @@ pub struct ShardFailure {
 #[derive(Clone, Debug, Default)]
 pub struct FailureLog {
     failures: BTreeMap<NodeId, BTreeMap<ShardFailure, Duration>>,
+    /// The series of failures of each version since it was last ready, and the time of the last report.
+    series: BTreeMap<ModelKey, (u32, Duration)>,
 }
 
 impl FailureLog {
     /// Records the failures in a report; `now` counts from an origin that the caller chooses once. A model that is
     /// ready on the same GPUs has recovered there.
     pub fn record(&mut self, report: &NodeReport, now: Duration) {
+        self.count_series(report, now);
         let known = self.failures.entry(report.node).or_default();
         let in_phase = |phase| report.replicas.iter().filter(move |replica| replica.phase == phase);
         let is_at = |failure: &ShardFailure, replica: &ShardReport| {
@@ -52,8 +57,31 @@ impl FailureLog {
         }
     }
 
+    fn count_series(&mut self, report: &NodeReport, now: Duration) {
+        for shard in &report.replicas {
+            let key = || ModelKey { id: shard.model.clone(), version: shard.version.clone() };
+            if shard.phase == ShardPhase::Failed {
+                let (count, last) = self.series.entry(key()).or_insert((1, now));
+                *count += u32::from(now.saturating_sub(std::mem::replace(last, now)) >= RETRY_AFTER);
+            } else if shard.phase == ShardPhase::Ready && !self.series.is_empty() {
+                self.series.remove(&key());
+            }
+        }
+    }
+
+    /// Returns the versions that may not displace others yet. The time doubles with each series of failures, since a displaced model
+    /// may take longer to start than the pause between two attempts.
+    pub fn backing_off(&self, now: Duration) -> BTreeSet<ModelKey> {
+        let waits = |(count, last): &(u32, Duration)| {
+            now.saturating_sub(*last)
+                < RETRY_AFTER.saturating_mul(2_u32.saturating_pow(count - 1)).min(MAX_BACKOFF)
+        };
+        self.series.iter().filter(|(_, series)| waits(series)).map(|(key, _)| key.clone()).collect()
+    }
+
     /// Forgets the failures of removed versions, so that a version that is added again is tried at once.
     pub fn forget_removed(&mut self, state: &ClusterState) {
+        self.series.retain(|key, _| state.models().contains_key(key));
         for known in self.failures.values_mut() {
             known.retain(|failure, _| state.models().contains_key(&failure.model));
         }

@@ -119,6 +119,11 @@ impl GpuPool {
         }
     }
 
+    /// Returns the unclaimed thousandths of all GPUs that take new shards.
+    pub(super) fn free_share(&self) -> u32 {
+        self.open.indices().map(|index| WHOLE.saturating_sub(self.gpus[index].claimed)).sum()
+    }
+
     /// Returns the GPUs that a shard could get.
     pub(super) fn available(&self, need: &GpuNeed, model: ModelGpus) -> GpuSet {
         let allowed = need.candidates.within(self.open).without(model.failed);

@@ -3,9 +3,8 @@
 //!
 //! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory and free GPUs; `Rank` in `search`
 //! orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
-//! their activations travel from one to the next. A healthy one is never moved, but a rollout, a higher priority or,
-//! with autoscaling, a greater need can displace it.
-//! A model with too few replicas is reported as a
+//! their activations travel from one to the next. A healthy one moves only to make room for a larger one, but a rollout, a
+//! higher priority or, with autoscaling, a greater need can displace it. A model with too few replicas is reported as a
 //! [`Shortfall`]. A model's requirements limit the kinds of its GPUs, hot GPUs receive no shards, and shards are moved away from
 //! draining GPUs.
 
@@ -23,6 +22,7 @@ mod pipeline;
 mod plan;
 mod planner;
 mod preemption;
+mod room;
 mod search;
 mod sharing;
 

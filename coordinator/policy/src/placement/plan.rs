@@ -23,6 +23,8 @@ pub struct PlacementInputs {
     pub unsteady: BTreeSet<NodeId>,
     /// The failures that nodes reported recently: [`FailureLog::recent`](super::FailureLog::recent).
     pub failures: BTreeSet<ShardFailure>,
+    /// The versions that have failed again and again: [`FailureLog::backing_off`](super::FailureLog::backing_off).
+    pub backing_off: BTreeSet<ModelKey>,
     /// The shards that are ready according to their nodes.
     pub ready: BTreeSet<(Fence, NodeId)>,
     /// The weights that nodes multiply in a second at the clocks that their GPUs can sustain, in bytes.
@@ -35,7 +37,7 @@ pub struct PlacementInputs {
     pub gpu_heat: BTreeMap<NodeId, BTreeMap<GpuId, Heat>>,
     /// The GPUs that ready shards run on.
     pub running_on: BTreeMap<(Fence, NodeId), Vec<GpuId>>,
-    /// The demand for the deployments with autoscaling, except during their rollouts.
+    /// The demand for the deployments with autoscaling.
     pub demand: BTreeMap<ModelId, ElasticDemand>,
     /// The thermal headroom of the shards of those deployments.
     pub headroom: BTreeMap<(Fence, NodeId), MilliCelsius>,
@@ -64,8 +66,6 @@ pub struct PlacementPlan {
     pub moves: Vec<Move>,
     /// The models that still have too few serving replicas after these moves.
     pub shortfalls: Vec<Shortfall>,
-    /// The models among those that will get GPUs once other models have had their turn.
-    pub awaiting_turn: BTreeSet<ModelId>,
     /// The replicas of autoscaling that are to finish their requests before they are removed, by their models.
     pub draining: BTreeMap<ModelId, BTreeSet<ReplicaId>>,
 }
@@ -214,6 +214,12 @@ pub enum ShortfallReason {
         /// The largest free memory of a remaining node.
         free: Bytes,
     },
+    /// Other models have been asked for their GPUs.
+    #[error("it gets GPUs once other models have finished their turns and their requests")]
+    AwaitsTurn,
+    /// Smaller replicas are moving away.
+    #[error("it gets GPUs once smaller replicas have moved to other GPUs")]
+    AwaitsRoom,
     /// The plan or the cluster has reached its maximum size.
     #[error(
         "the maximum size of a plan or of the cluster is reached: a later plan places the rest if the cluster permits it"
@@ -222,8 +228,17 @@ pub enum ShortfallReason {
 }
 
 impl ShortfallReason {
+    /// The reasons that end without any action of an admin.
+    pub const TEMPORARY: [Self; 2] = [Self::AwaitsTurn, Self::AwaitsRoom];
+
+    /// Whether it is one of [`Self::TEMPORARY`].
+    pub fn is_temporary(&self) -> bool {
+        Self::TEMPORARY.contains(self)
+    }
+
     /// Whether other replicas take the room.
-    pub const fn is_scarcity(&self) -> bool {
+    pub fn is_scarcity(&self) -> bool {
         matches!(self, Self::NoFurtherNode | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. })
+            || self.is_temporary()
     }
 }

@@ -1,5 +1,5 @@
-//! The planner: removes surplus replicas, moves unhealthy ones, places missing ones, and replaces those on draining
-//! GPUs.
+//! The planner: removes surplus replicas, moves unhealthy ones, places missing ones, replaces those on draining GPUs, and makes room
+//! for large ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,9 @@ use super::{
     BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason,
     adoption::GpuConflicts,
     capacity::FreeCapacity,
-    demand::{Demand, DrainingReplica, Urgency},
+    demand::{Demand, DrainingReplica, Urgency, divide_among_versions},
     preemption::MAX_PREEMPTIONS,
+    room::{Mover, mark_movers, movers},
     search::Search,
     sharing::Turns,
 };
@@ -37,10 +38,12 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
     let mut planner = Planner::of(state, observed);
     let conflicts = planner.adopt_gpus();
     let mut demands: Vec<Demand<'_>> = planner.demands(&conflicts);
+    mark_movers(&mut demands);
     for demand in &mut demands {
         planner.remove_replaced(demand);
         planner.remove_surplus(demand);
     }
+    planner.movers = movers(&demands);
     planner.fill(&mut demands);
     let mut hopeless = BTreeSet::new();
     for _ in 0..MAX_PREEMPTIONS {
@@ -55,6 +58,7 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
             let moves = planner.moves.len();
             demands.iter_mut().for_each(|demand| planner.evict(demand));
             if planner.moves.len() == moves {
+                planner.make_room(&mut demands);
                 return (planner, demands);
             }
         }
@@ -76,6 +80,8 @@ pub(super) struct Planner<'a> {
     /// Why the last attempt to place a model failed.
     pub(super) unplaced: BTreeMap<&'a ModelKey, ShortfallReason>,
     pub(super) turns: Turns,
+    /// The replicas that are moving to make room.
+    pub(super) movers: Vec<Mover<'a>>,
 }
 
 impl<'a> Planner<'a> {
@@ -95,6 +101,7 @@ impl<'a> Planner<'a> {
             replicas: state.replicas().len(),
             unplaced: BTreeMap::new(),
             turns: Turns::default(),
+            movers: Vec::new(),
         }
     }
 
@@ -125,7 +132,11 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        demands.into_values().collect()
+        let mut demands: Vec<_> = demands.into_values().collect();
+        for versions in demands.chunk_by_mut(|one, other| one.key.id == other.key.id) {
+            divide_among_versions(self.state, versions);
+        }
+        demands
     }
 
     /// A replica on draining or quarantined GPUs, with the worst of them.
@@ -172,7 +183,8 @@ impl<'a> Planner<'a> {
         while demand.remaining() > demand.target() as usize && self.moves.len() < MAX_MOVES {
             let unhealthy = demand.unhealthy.pop_last().map(|(id, (replica, _))| (id, replica));
             let Some((id, replica)) = unhealthy.or_else(|| self.take_most_expendable(demand)) else { break };
-            if unhealthy.is_none() && !self.drain(demand, id, replica) {
+            // A rollout drains the versions that it replaces by itself.
+            if unhealthy.is_none() && !demand.is_replaced && !self.drain(demand, id, replica) {
                 self.capacity.release(id, replica);
                 draining.push((id, replica));
                 continue;
@@ -201,7 +213,7 @@ impl<'a> Planner<'a> {
         let expendability = |(id, replica): &(&ReplicaId, &&'a Replica)| {
             let unused = demand
                 .elastic
-                .map(|elastic| self.capacity.dispensability(&shards, (elastic, demand.min), **id, replica));
+                .map(|share| self.capacity.dispensability(&shards, (share.demand, share.min), **id, replica));
             (
                 !self.is_ready(**id, replica),
                 self.state.is_scaling_away(&demand.key.id, **id),
@@ -219,7 +231,7 @@ impl<'a> Planner<'a> {
     fn fill(&mut self, demands: &mut [Demand<'a>]) {
         let mut open: BTreeMap<Urgency<'a>, &mut Demand<'a>> =
             demands.iter_mut().map(|demand| (demand.urgency(), demand)).collect();
-        let mut failed = Vec::new();
+        let mut failed: Vec<&mut Demand<'a>> = Vec::new();
         while let Some((_, demand)) = open.pop_first() {
             if demand.serving >= demand.target() {
                 continue;
@@ -228,13 +240,14 @@ impl<'a> Planner<'a> {
                 Ok(Freed::Memory) => {
                     // Replicas that did not fit before may fit now.
                     open.insert(demand.urgency(), demand);
-                    open.extend(failed.drain(..).map(|demand: &mut Demand<'a>| (demand.urgency(), demand)));
+                    open.extend(failed.drain(..).map(|demand| (demand.urgency(), demand)));
                 }
                 Ok(Freed::Nothing) => {
                     open.insert(demand.urgency(), demand);
                 }
                 Err(reason) => {
                     self.unplaced.insert(demand.key, reason);
+                    self.keep_room(demand, failed.iter().any(|other| other.priority > demand.priority));
                     failed.push(demand);
                 }
             }
@@ -252,7 +265,7 @@ impl<'a> Planner<'a> {
         }
         let freed = match demand.unhealthy.pop_first() {
             Some((id, (replica, problem))) => {
-                self.relocate(demand, id, replica, problem).inspect_err(|_| {
+                self.relocate(demand, id, replica, problem.clone()).inspect_err(|_| {
                     demand.unhealthy.insert(id, (replica, problem));
                 })?;
                 let is_usable =
@@ -298,14 +311,22 @@ impl<'a> Planner<'a> {
 
     fn into_plan(self, demands: &[Demand<'a>]) -> PlacementPlan {
         let shortfalls = demands.iter().filter_map(|demand| self.shortfall(demand)).collect();
-        let Turns { awaiting: awaiting_turn, draining, .. } = self.turns;
-        PlacementPlan { based_on: self.state.epoch(), moves: self.moves, shortfalls, awaiting_turn, draining }
+        PlacementPlan {
+            based_on: self.state.epoch(),
+            moves: self.moves,
+            shortfalls,
+            draining: self.turns.draining,
+        }
+    }
+
+    fn reason(&self, key: &ModelKey) -> Option<ShortfallReason> {
+        self.turns.awaiting.get(key).or_else(|| self.unplaced.get(key)).cloned()
     }
 
     fn blocked(&mut self, demand: &Demand<'a>) -> Option<BlockedModel> {
         let missing = demand.missing();
         let is_draining = demand.draining.len() > demand.replacements();
-        let reason = self.unplaced.get(demand.key).filter(|_| missing > 0 || is_draining)?.clone();
+        let reason = self.reason(demand.key).filter(|_| missing > 0 || is_draining)?;
         // Replicas that are to be replaced keep no node from taking the next one.
         demand.unhealthy.iter().for_each(|(id, (replica, _))| self.capacity.release(*id, replica));
         let obstacles = Search::new(&self.capacity, demand.key, demand.spec).obstacles();
@@ -315,7 +336,7 @@ impl<'a> Planner<'a> {
 
     fn shortfall(&self, demand: &Demand<'a>) -> Option<Shortfall> {
         let missing = demand.missing();
-        let reason = self.unplaced.get(demand.key).cloned().unwrap_or(ShortfallReason::Limit);
+        let reason = self.reason(demand.key).unwrap_or(ShortfallReason::Limit);
         (missing > 0).then(|| Shortfall {
             model: demand.key.clone(),
             desired: demand.target(),

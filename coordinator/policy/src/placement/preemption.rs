@@ -1,8 +1,8 @@
 //! Preemption: removes replicas to make room for one that cannot be placed.
 //!
-//! A model displaces models of a lower priority, and shares with autoscaled ones of its own. The new version of a rollout displaces only
-//! its own old versions, and no more of their replicas than may be unavailable. No replica is removed unless the other one is
-//! placed in the same plan.
+//! A model displaces models of a lower priority, and shares with autoscaled ones of its own. For its extra replicas, a rollout
+//! displaces only its own old versions, and no more of their replicas than may be unavailable. A failed replica makes room for any
+//! model. No replica is removed unless the other one is placed in the same plan.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,10 +40,20 @@ struct Victims<'a> {
     reason: MoveReason,
 }
 
+/// The claim of a version to the GPUs of healthy replicas.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Claim {
+    Nothing,
+    /// To those of its old versions, of which this many ready ones may stop.
+    OldVersions(usize),
+    /// To those of other models, by priority and need.
+    OtherModels,
+}
+
 impl<'a> Planner<'a> {
     /// Places one replica of the most urgent model that can displace others. Returns whether there was such a model.
     pub(super) fn preempt(&mut self, demands: &mut [Demand<'a>], hopeless: &mut BTreeSet<usize>) -> bool {
-        if self.state.deployments().is_empty()
+        if (self.state.deployments().is_empty() && self.capacity.observed.failures.is_empty())
             || self.moves.len() + MAX_VICTIMS >= MAX_MOVES
             || self.replicas >= MAX_REPLICAS
         {
@@ -54,27 +64,17 @@ impl<'a> Planner<'a> {
         let mut open: Vec<usize> = (0..demands.len()).filter(is_open).collect();
         open.sort_by_key(|index| demands[*index].urgency());
         for index in open {
+            let victims = self.victims(demands, index);
             let chosen = self
-                .victims(demands, index)
-                .and_then(|victims| Some((self.choose(&demands[index], &victims)?, victims.reason)));
-            let chosen = chosen.filter(|(victims, _)| self.take_turn(demands, &demands[index], victims));
-            let Some((chosen, reason)) = chosen else {
+                .choose(&demands[index], &victims)
+                .map(|chosen| self.with_canaries(demands, chosen, index));
+            let Some(chosen) = chosen.filter(|chosen| self.take_turn(demands, &demands[index], chosen))
+            else {
                 hopeless.insert(index);
                 continue;
             };
-            for Victim { demand, id, replica, .. } in chosen {
-                let [share, other] = [&demands[demand], &demands[index]].map(|one| (one.serving, one.need()));
-                let is_shared =
-                    reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
-                let reason = if is_shared { MoveReason::Yielded { share, other } } else { reason };
-                self.capacity.release(id, replica);
-                self.replicas = self.replicas.saturating_sub(1);
-                demands[demand].healthy.remove(&id);
-                demands[demand].serving = demands[demand].serving.saturating_sub(1);
-                self.moves.push(Move::RemoveReplica {
-                    fence: Fence { replica: id, generation: replica.generation },
-                    reason,
-                });
+            for victim in chosen {
+                self.displace(demands, victim, index, victims.reason.clone());
             }
             let target = demands[index].target();
             return self.serve(&mut demands[index], MoveReason::BelowTarget { target }).is_ok();
@@ -82,50 +82,145 @@ impl<'a> Planner<'a> {
         false
     }
 
-    fn victims(&self, demands: &[Demand<'a>], index: usize) -> Option<Victims<'a>> {
-        let own = &demands[index];
+    fn displace(&mut self, demands: &mut [Demand<'a>], victim: Victim<'a>, index: usize, reason: MoveReason) {
+        let Victim { demand, id, replica, .. } = victim;
+        let [share, other] = [&demands[demand], &demands[index]].map(|one| (one.serving, one.need()));
+        let is_shared =
+            reason == MoveReason::Preempted && demands[demand].priority == demands[index].priority;
+        let loser = &mut demands[demand];
+        let reason = match loser.unhealthy.remove(&id) {
+            Some((_, failure)) => failure,
+            None => {
+                loser.healthy.remove(&id);
+                loser.draining.remove(&id);
+                loser.serving = loser.serving.saturating_sub(1);
+                if is_shared { MoveReason::Yielded { share, other } } else { reason }
+            }
+        };
+        self.capacity.release(id, replica);
+        self.replicas = self.replicas.saturating_sub(1);
+        self.moves.push(Move::RemoveReplica {
+            fence: Fence { replica: id, generation: replica.generation },
+            reason,
+        });
+    }
+
+    /// Returns whose GPUs a version that lacks a replica may take.
+    pub(super) fn claim(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> Claim {
+        let observed = self.capacity.observed;
         // A version that cannot start would displace one replica after another.
-        let has_failed = self.capacity.observed.failures.iter().any(|failure| failure.model == *own.key);
-        if (has_failed && self.ready_count(own) == 0) || own.serving >= own.need() {
-            return None;
+        let has_failed = observed.backing_off.contains(own.key)
+            || observed.failures.iter().any(|failure| failure.model == *own.key);
+        if has_failed && self.ready_count(own) == 0 {
+            return Claim::Nothing;
         }
+        let by_need = if own.serving < own.need() { Claim::OtherModels } else { Claim::Nothing };
         let deployment = self.state.deployments().get(&own.key.id);
         let rollout = deployment.and_then(|deployment| Some((deployment, deployment.rollout?)));
-        if let Some((deployment, rollout)) =
+        let Some((deployment, rollout)) =
             rollout.filter(|(_, rollout)| rollout.phase != RolloutPhase::Finishing)
-        {
-            let versions = || demands.iter().filter(|demand| demand.key.id == own.key.id);
-            let (new, old): (Vec<_>, Vec<_>) =
-                versions().partition(|demand| demand.key.version == deployment.version);
-            let ready = |versions: &[&Demand<'a>]| {
-                versions.iter().map(|demand| self.ready_count(demand)).sum::<u32>()
+        else {
+            return by_need;
+        };
+        let versions = demands.iter().filter(|demand| demand.key.id == own.key.id);
+        let (new, old): (Vec<_>, Vec<_>) =
+            versions.partition(|demand| demand.key.version == deployment.version);
+        let [new_ready, old_ready] =
+            [&new, &old].map(|side| side.iter().map(|demand| self.ready_count(demand)).sum::<u32>());
+        let [new_placed, old_placed] =
+            [&new, &old].map(|side| side.iter().map(|demand| demand.serving).sum::<u32>());
+        let limits = Availability::new(deployment, rollout);
+        let floor = limits.protected(new_ready);
+        if own.key.version != deployment.version {
+            // Replicas that the new version has displaced are not missing.
+            return if old_placed < floor.max(limits.unreplaced(new_placed)) {
+                by_need
+            } else {
+                Claim::Nothing
             };
-            let floor = Availability::new(deployment, rollout).protected(ready(&new));
-            if own.key.version == deployment.version {
-                let candidates = self
-                    .candidates(demands, true, |other| other.key.id == own.key.id && other.key != own.key);
-                let limit = ready(&old).saturating_sub(floor) as usize;
-                return Some(Victims {
-                    candidates: within_limit(candidates, limit),
-                    limit,
-                    reason: MoveReason::Superseded,
-                });
-            }
-            // What the new version has displaced is not missing.
-            if old.iter().map(|demand| demand.serving).sum::<u32>() >= floor {
-                return None;
-            }
         }
-        let mut candidates = self.candidates(demands, false, |other| other.priority < own.priority);
-        candidates.extend(self.shared_replicas(demands, own));
-        candidates.sort_by_key(|victim| victim.tier);
-        Some(Victims { candidates, limit: 0, reason: MoveReason::Preempted })
+        if old_placed < floor.max(1)
+            && old_placed + new_placed < deployment.spec.replicas
+            && old_ready == old_placed
+        {
+            return by_need;
+        }
+        Claim::OldVersions(old_ready.saturating_sub(floor) as usize)
+    }
+
+    fn victims(&self, demands: &[Demand<'a>], index: usize) -> Victims<'a> {
+        let (own, mut candidates) = (&demands[index], Vec::new());
+        for (demand, other) in demands.iter().enumerate().filter(|(other, _)| *other != index) {
+            let failed = other
+                .unhealthy
+                .iter()
+                .filter(|(_, (_, reason))| matches!(reason, MoveReason::ReplicaFailed { .. }));
+            let tier = (i32::MIN, ReplicaLoss::Draining);
+            candidates.extend(failed.map(|(id, (replica, _))| Victim {
+                tier,
+                demand,
+                id: *id,
+                replica,
+                is_limited: false,
+            }));
+        }
+        let claim = self.claim(demands, own);
+        if let Claim::OldVersions(limit) = claim {
+            let old =
+                self.candidates(demands, true, |other| other.key.id == own.key.id && other.key != own.key);
+            candidates.extend(within_limit(old, limit));
+            return Victims { candidates, limit, reason: MoveReason::Superseded };
+        }
+        if claim == Claim::OtherModels {
+            candidates.extend(
+                self.candidates(demands, false, |other| other.priority < own.priority && !own.is_trial()),
+            );
+            candidates.extend(self.shared_replicas(demands, own));
+            candidates.sort_by_key(|victim| victim.tier);
+        }
+        Victims { candidates, limit: 0, reason: MoveReason::Preempted }
+    }
+
+    /// Adds the paused canary of each model that loses its last ready stable replica, since the canary would get all requests.
+    fn with_canaries(
+        &self,
+        demands: &[Demand<'a>],
+        mut chosen: Vec<Victim<'a>>,
+        own: usize,
+    ) -> Vec<Victim<'a>> {
+        for victim in chosen.clone() {
+            let (loser, is_chosen) =
+                (&demands[victim.demand], |id: &ReplicaId| chosen.iter().any(|one| one.id == *id));
+            let paused =
+                self.state.deployments().get(&loser.key.id).filter(|known| known.paused_at().is_some());
+            let is_stable = paused
+                .and_then(|known| known.previous.as_ref())
+                .is_some_and(|old| old.version == loser.key.version);
+            let keeps_one =
+                loser.replicas().any(|(id, replica)| !is_chosen(&id) && self.is_ready(id, replica));
+            if !is_stable
+                || keeps_one
+                || loser.key.id == demands[own].key.id
+                || !self.is_ready(victim.id, victim.replica)
+            {
+                continue;
+            }
+            let canaries = demands
+                .iter()
+                .enumerate()
+                .filter(|(_, other)| other.key.id == loser.key.id && other.key != loser.key);
+            let canaries = canaries.flat_map(|(demand, other)| {
+                other.replicas().map(move |(id, replica)| Victim { demand, id, replica, ..victim })
+            });
+            let more: Vec<_> = canaries.filter(|canary| !is_chosen(&canary.id)).collect();
+            chosen.extend(more);
+        }
+        chosen
     }
 
     fn ready_count(&self, demand: &Demand<'a>) -> u32 {
-        let draining = demand.draining.iter().map(|(id, draining)| (id, &draining.replica));
-        let replicas = demand.healthy.iter().chain(draining);
-        replicas.filter(|(id, replica)| self.capacity.observed.is_serving(**id, replica)).count() as u32
+        demand.replicas().filter(|(id, replica)| self.capacity.observed.is_serving(*id, replica)).count()
+            as u32
     }
 
     /// Returns the replicas of some models, the most expendable first. A replica on a silent node is none of them.
@@ -137,7 +232,11 @@ impl<'a> Planner<'a> {
     ) -> Vec<Victim<'a>> {
         let mut candidates = Vec::new();
         for (index, demand) in demands.iter().enumerate().filter(|(_, demand)| is_victim(demand)) {
-            let oldest = demand.healthy.keys().next();
+            let (oldest, deployment) =
+                (demand.healthy.keys().next(), self.state.deployments().get(&demand.key.id));
+            let previous = deployment.and_then(|known| known.previous.as_ref());
+            let is_stable = previous.is_some_and(|previous| previous.version == demand.key.version);
+            let is_canary = !is_stable && deployment.is_some_and(|known| known.paused_at().is_some());
             let known = demand
                 .healthy
                 .iter()
@@ -146,10 +245,14 @@ impl<'a> Planner<'a> {
             candidates.extend(known.map(|(id, replica)| {
                 let is_limited = is_rollout && self.is_ready(*id, replica);
                 let tier = match demand.elastic {
-                    _ if is_rollout => (i32::from(is_limited), ReplicaLoss::Share),
+                    _ if is_rollout => (
+                        i32::from(is_limited),
+                        if is_stable { ReplicaLoss::Share } else { ReplicaLoss::Spare },
+                    ),
+                    _ if is_canary => (demand.priority, ReplicaLoss::Spare),
                     _ if Some(id) != oldest => (demand.priority, ReplicaLoss::Share),
-                    Some(elastic) if elastic.need == 0 => {
-                        (demand.priority, ReplicaLoss::Idle(Reverse(elastic.idle)))
+                    Some(share) if share.need == 0 => {
+                        (demand.priority, ReplicaLoss::Idle(Reverse(share.demand.idle)))
                     }
                     _ => (demand.priority, ReplicaLoss::Turn(Duration::MAX)),
                 };

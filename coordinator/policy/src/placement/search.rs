@@ -60,6 +60,8 @@ pub(super) struct Search<'a> {
     shards: ShardsByPlace,
     /// The demand, if the replica follows it. Those of the minimum of autoscaling are spread like fixed ones.
     demand: Option<&'a ElasticDemand>,
+    /// The only region to search.
+    region: Option<&'a Region>,
     /// By the index of the node.
     presence: Vec<Presence>,
     /// By the index of the inventory.
@@ -93,7 +95,21 @@ impl<'a> Search<'a> {
             .demand
             .get(&key.id)
             .filter(|_| capacity.state.autoscaling(&key.id).is_some_and(has_minimum));
-        Self { capacity, key, spec, settings, shards, demand, presence, needs }
+        Self { capacity, key, spec, settings, shards, demand, region: None, presence, needs }
+    }
+
+    /// Leaves out the nodes of other regions.
+    pub(super) fn within(self, region: &'a Region) -> Self {
+        Self { region: Some(region), ..self }
+    }
+
+    /// Returns the thousandths of a GPU that a replica needs on a node whose other replicas are all that keeps it from taking one.
+    pub(super) fn crowded_out(&self, index: usize) -> Option<u32> {
+        let node = &self.capacity.nodes[index];
+        let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
+        let is_full = node.is_usable
+            && matches!(self.fit(index), Err(Obstacle::NoFreeGpus { .. } | Obstacle::NotEnoughMemory { .. }));
+        needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }
 
     /// The shards of a new replica: a single one on the best node, or several if no node has enough memory for all layers. The error
@@ -126,7 +142,7 @@ impl<'a> Search<'a> {
     }
 
     /// The shard on the node with the lowest [`Rank`]; among equals, on the one with the lowest id.
-    fn best(&self) -> Option<Shard> {
+    pub(super) fn best(&self) -> Option<Shard> {
         let mut best: Option<(Rank, Shard)> = None;
         for index in self.usable() {
             let node = &self.capacity.nodes[index];
@@ -193,7 +209,8 @@ impl<'a> Search<'a> {
     /// Checks the conditions that concern a node as a whole. With `is_pooled`, its GPUs count as one device.
     fn check_node(&self, index: usize, is_pooled: bool) -> Result<(), Obstacle> {
         let (node, presence) = (&self.capacity.nodes[index], &self.presence[index]);
-        Err(if !self.settings.permits(&node.node.region) {
+        let region = &node.node.region;
+        Err(if !self.settings.permits(region) || self.region.is_some_and(|only| only != region) {
             Obstacle::OutsideRegions
         } else if !node.node.inventory.matches(&self.settings.node_selector) {
             Obstacle::WrongLabels

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use helixflow_model::{ModelId, Region, ReplicaId};
 
-use super::demand::Demand;
+use super::ShortfallReason;
+use super::demand::{Demand, ElasticShare};
 use super::planner::Planner;
 use super::preemption::Victim;
-use crate::state::Replica;
+use crate::state::{ModelKey, Replica};
 
 /// A model that is idle for this long gives its last replica also to a model that has others.
 const LONG_IDLE: Duration = Duration::from_secs(60);
@@ -22,6 +23,10 @@ const LONG_IDLE: Duration = Duration::from_secs(60);
 pub struct ElasticDemand {
     /// The replicas that it needs now, within its limits. The desired number also includes spare ones.
     pub need: u32,
+    /// Whether it wants a replica only to show that its version starts.
+    pub is_trial: bool,
+    /// Whether its replicas have shown that, and have never had a request.
+    pub is_unused: bool,
     /// How long the first of the requests that gateways hold has waited; `None` if they hold none.
     pub waited: Option<Duration>,
     /// The time since its last request.
@@ -56,20 +61,19 @@ pub(super) enum ReplicaLoss {
 /// The turns of one plan.
 #[derive(Default)]
 pub(super) struct Turns {
-    pub(super) awaiting: BTreeSet<ModelId>,
+    /// The versions that will get GPUs, and what they wait for.
+    pub(super) awaiting: BTreeMap<ModelKey, ShortfallReason>,
     pub(super) draining: BTreeMap<ModelId, BTreeSet<ReplicaId>>,
     pub(super) promised: BTreeSet<ReplicaId>,
 }
 
 impl<'a> Planner<'a> {
-    /// Returns the replicas of equal priority that a model may take.
+    /// Returns the replicas of autoscaling that a model may take without a higher priority.
     pub(super) fn shared_replicas(&self, demands: &[Demand<'a>], own: &Demand<'a>) -> Vec<Victim<'a>> {
         let mut victims = Vec::new();
-        let others = demands
-            .iter()
-            .enumerate()
-            .filter(|(_, other)| other.priority == own.priority && other.key.id != own.key.id);
+        let others = demands.iter().enumerate().filter(|(_, other)| shares_with(own, other));
         for (index, other) in others {
+            let Some(share) = other.elastic else { continue };
             let is_draining = |id: &ReplicaId| self.state.is_scaling_away(&other.key.id, *id);
             let mut known: Vec<_> = other
                 .healthy
@@ -77,8 +81,8 @@ impl<'a> Planner<'a> {
                 .filter(|(_, replica)| self.capacity.observed.has_reported(replica))
                 .collect();
             known.sort_by_key(|(id, _)| Reverse((is_draining(id), **id)));
-            for (left, (id, replica)) in (other.min..other.serving).rev().zip(known) {
-                let Some(loss) = loss(own, other, left) else { break };
+            for (left, (id, replica)) in (share.min..other.serving).rev().zip(known) {
+                let Some(loss) = loss(own, share, left) else { break };
                 let loss = match loss {
                     _ if self.turns.promised.contains(id) => ReplicaLoss::Promised,
                     _ if is_draining(id) => ReplicaLoss::Draining,
@@ -103,12 +107,17 @@ impl<'a> Planner<'a> {
         own: &Demand<'a>,
         victims: &[Victim<'a>],
     ) -> bool {
-        let shared = || victims.iter().filter(|victim| demands[victim.demand].priority == own.priority);
+        let shared = || {
+            victims.iter().filter(|victim| {
+                let other = &demands[victim.demand];
+                shares_with(own, other) && other.healthy.contains_key(&victim.id)
+            })
+        };
         let may_drain = |victim: &Victim<'a>| {
             let other = &demands[victim.demand];
             let keeps_one =
                 shared().filter(|next| next.demand == victim.demand).count() < other.serving as usize;
-            keeps_one || other.elastic.is_none_or(|elastic| elastic.need == 0 || elastic.has_had_turn)
+            keeps_one || other.elastic.is_none_or(|share| share.need == 0 || share.demand.has_had_turn)
         };
         if victims.iter().all(|victim| victim.tier.1 != ReplicaLoss::Promised) {
             self.turns.promised.extend(victims.iter().map(|victim| victim.id));
@@ -118,32 +127,47 @@ impl<'a> Planner<'a> {
                 return true;
             }
         }
-        self.turns.awaiting.insert(own.key.id.clone());
+        self.turns.awaiting.insert(own.key.clone(), ShortfallReason::AwaitsTurn);
         false
     }
 
     /// Stops new requests to a replica of autoscaling. Returns whether the replica can be removed now.
     pub(super) fn drain(&mut self, demand: &Demand<'a>, id: ReplicaId, replica: &Replica) -> bool {
-        let Some(elastic) = demand.elastic.filter(|_| self.is_ready(id, replica)) else { return true };
+        let Some(share) = demand.elastic.filter(|_| self.is_ready(id, replica)) else { return true };
         self.turns.draining.entry(demand.key.id.clone()).or_default().insert(id);
-        elastic.drained.contains(&id)
+        share.demand.drained.contains(&id)
     }
 }
 
-/// Returns what it costs `other` to be left with this many replicas; `None` if that is more than `own` would gain.
-fn loss(own: &Demand<'_>, other: &Demand<'_>, left: u32) -> Option<ReplicaLoss> {
-    let (elastic, is_urgent) = (other.elastic?, own.is_below_guarantee());
-    if left >= elastic.need.max(1) {
+/// A trial makes no use of its priority, since no request waits for it.
+fn shares_with(own: &Demand<'_>, other: &Demand<'_>) -> bool {
+    other.key.id != own.key.id
+        && (other.priority == own.priority || (own.is_trial() && other.priority < own.priority))
+}
+
+/// Returns what it costs another model to be left with this many replicas; `None` if that is more than `own` would gain.
+fn loss(
+    own: &Demand<'_>,
+    ElasticShare { demand, need, .. }: ElasticShare<'_>,
+    left: u32,
+) -> Option<ReplicaLoss> {
+    let is_urgent = own.is_below_guarantee();
+    if left >= need.max(1) {
         return Some(ReplicaLoss::Spare);
     }
     if left > 0 {
         // Both shares are compared after the change, so that the replica is not taken back.
         let is_fairer =
-            u64::from(left) * u64::from(own.need()) >= u64::from(own.serving + 1) * u64::from(elastic.need);
+            u64::from(left) * u64::from(own.need()) >= u64::from(own.serving + 1) * u64::from(need);
         return (is_urgent || is_fairer).then_some(ReplicaLoss::Share);
     }
-    (is_urgent || elastic.idle >= LONG_IDLE).then_some(match elastic.need {
-        0 => ReplicaLoss::Idle(Reverse(elastic.idle)),
-        _ => ReplicaLoss::Turn(elastic.turn_ends),
+    let is_dispensable = if own.is_trial() {
+        !demand.is_trial && (demand.is_unused || demand.idle >= LONG_IDLE)
+    } else {
+        is_urgent || demand.idle >= LONG_IDLE
+    };
+    is_dispensable.then_some(match need {
+        0 => ReplicaLoss::Idle(Reverse(demand.idle)),
+        _ => ReplicaLoss::Turn(demand.turn_ends),
     })
 }

@@ -7,33 +7,45 @@ use crate::state::{Deployment, Rollout};
 pub struct Availability {
     old: u32,
     new: u32,
-    max_unavailable: Option<u32>,
+    unavailable: u32,
+    /// Whether the last old replica stays until a new one is ready.
+    keeps_last: bool,
+    is_paused: bool,
 }
 
 impl Availability {
     /// Reads the limits of a rollout.
     pub fn new(deployment: &Deployment, rollout: Rollout) -> Self {
+        let (size, limit) = (deployment.spec.replicas.max(1), deployment.spec.rollout.max_unavailable);
+        // A version that has failed, or was never proven, must not keep the previous one from starting.
+        let is_rejected =
+            rollout.is_rollback && deployment.previous.as_ref().is_none_or(|left| left.is_unproven);
         Self {
             old: rollout.old_replicas.max(1),
-            new: deployment.spec.replicas.max(1),
-            max_unavailable: deployment.spec.rollout.max_unavailable,
+            new: size,
+            unavailable: limit.unwrap_or((size / 4).max(1)).max(is_rejected.into()),
+            keeps_last: limit.is_none() && !is_rejected,
+            is_paused: deployment.paused_at().is_some(),
         }
     }
 
-    /// Returns the old replicas that this many ready new ones have not replaced yet.
-    pub const fn needed(self, ready: u32) -> u32 {
-        (self.old as u64 * self.new.saturating_sub(ready) as u64).div_ceil(self.new as u64) as u32
+    /// Returns the old replicas that this many new ones have not replaced yet, rounded up.
+    pub const fn needed(self, new: u32) -> u32 {
+        (self.old as u64 * self.new.saturating_sub(new) as u64).div_ceil(self.new as u64) as u32
+    }
+
+    /// Returns the same rounded down: with fewer old replicas, the deployment is below its size.
+    pub const fn unreplaced(self, new: u32) -> u32 {
+        (self.old as u64 * self.new.saturating_sub(new) as u64 / self.new as u64) as u32
     }
 
     /// Returns the old replicas that must stay although the new version has no room. If the numbers of replicas differ, so do their
     /// sizes, and `max_unavailable` counts the larger ones.
     pub fn floor(self, ready: u32) -> u32 {
-        let unavailable = self.max_unavailable.unwrap_or((self.new / 4).max(1));
         let floor = self
-            .needed(ready.saturating_add(unavailable))
-            .min(self.needed(ready).saturating_sub(unavailable));
-        // Only an explicit setting may leave a model without any replica.
-        floor.max(u32::from(ready == 0 && self.max_unavailable.is_none()))
+            .needed(ready.saturating_add(self.unavailable))
+            .min(self.needed(ready).saturating_sub(self.unavailable));
+        floor.max(u32::from(self.is_paused || (ready == 0 && self.keeps_last)))
     }
 
     /// Returns the old replicas that placement may not displace. Once a new replica can take the requests, the last old one is drained

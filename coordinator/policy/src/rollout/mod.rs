@@ -1,14 +1,15 @@
-//! Rollouts: [`next_step`] leads a deployment from its old versions to its current one.
+//! Rollouts: [`RolloutMonitor`] leads each deployment from its old versions to its current one.
 //!
-//! A step only sets the number of replicas and the traffic of each version. Placement does the rest: it uses spare GPUs, and
-//! otherwise displaces old replicas as far as [`Availability`] permits. The phase is in the replicated state, so a new leader
-//! continues a rollout; only the observation of a canary starts again.
+//! An admin or the autoscaler sets the size of a deployment. A step of its rollout only divides that size and the traffic among the
+//! versions. Placement does the rest: it uses spare GPUs, and otherwise displaces old replicas as far as [`Availability`] permits. The
+//! phase is in the replicated state, so a new leader continues a rollout; only the observation of a canary starts again.
 
 mod availability;
+mod division;
+mod health;
 mod monitor;
 mod step;
 mod verdict;
 
 pub use availability::Availability;
-pub use monitor::{RolloutInputs, RolloutMonitor, VersionHealth};
-pub use step::next_step;
+pub use monitor::RolloutMonitor;

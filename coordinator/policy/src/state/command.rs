@@ -16,7 +16,7 @@ use std::{
 
 use helixflow_model::{
     ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId, ModelId, ModelSpec,
-    NodeId, NodeInventory, Region, RegionStatus, SchedulingState, TenantId, UnixMillis,
+    NodeId, NodeInventory, Region, RegionStatus, ReplicaId, SchedulingState, TenantId, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -116,7 +116,7 @@ pub enum Command {
         /// Why the leader rolls it back; `None` for an admin's decision.
         reason: Option<String>,
     },
-    /// Records a decision of the autoscaler. It is refused during a rollout.
+    /// Records a decision of the autoscaler. Below feature level 11, it is refused during a rollout.
     Autoscale {
         /// The deployment.
         name: ModelId,
@@ -124,6 +124,15 @@ pub enum Command {
         expected: Epoch,
         /// The decision.
         step: ScalingStep,
+    },
+    /// Records that a replica of a deployment's version has become ready, or has failed while none was.
+    RecordStart {
+        /// The deployment.
+        name: ModelId,
+        /// Compare and set: its version.
+        version: String,
+        /// The node and the error; `None` for a ready replica.
+        error: Option<String>,
     },
     /// Makes every move of a placement plan, in order, or none of them.
     ApplyPlan {
@@ -404,7 +413,7 @@ fn write_nodes(f: &mut fmt::Formatter<'_>, shards: &[Shard]) -> fmt::Result {
 }
 
 /// Why a replica is placed, moved or removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveReason {
     /// The model has fewer replicas than desired.
     BelowTarget {
@@ -457,6 +466,13 @@ pub enum MoveReason {
         /// The same for the other model.
         other: (u32, u32),
     },
+    /// A replica is replaced elsewhere, because a larger one fits only on its GPUs.
+    MakesRoom {
+        /// The replica that is replaced.
+        replica: ReplicaId,
+        /// The model of the larger one.
+        model: ModelId,
+    },
 }
 
 impl fmt::Display for MoveReason {
@@ -472,6 +488,9 @@ impl fmt::Display for MoveReason {
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),
             Self::Evicted { node } => write!(f, "the drain of {node} is forced, and no other node has room"),
+            Self::MakesRoom { replica, model } => {
+                write!(f, "{replica} moves to make room for a larger replica of {model}")
+            }
             Self::Yielded { share: (has, needs), other: (other_has, other_needs) } => write!(
                 f,
                 "its model has {has} and needs {needs}, and makes room for one that has {other_has} and needs {other_needs}"

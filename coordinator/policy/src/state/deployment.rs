@@ -28,17 +28,42 @@ pub struct Deployment {
     /// The autoscaler's record.
     #[serde(default, skip_serializing_if = "ScalingRecord::is_empty")]
     pub scaling: ScalingRecord,
+    /// Whether the version can start.
+    #[serde(default, skip_serializing_if = "StartStatus::is_ready")]
+    pub start: StartStatus,
 }
 
-/// What a rollback restores. Aliases, tenants and priority are not among it, so that a rollback never widens access.
+/// Result of the latest start of a deployment's version. It outlives the replicas, which autoscaling or another model may remove.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StartStatus {
+    /// A replica has been ready, or an earlier release deployed the version.
+    #[default]
+    Ready,
+    /// No replica has been ready or has failed yet.
+    Pending,
+    /// A replica has failed with this error, and none has been ready since.
+    Failed(String),
+}
+
+impl StartStatus {
+    /// Whether a replica has been ready.
+    pub const fn is_ready(&self) -> bool {
+        matches!(self, Self::Ready)
+    }
+}
+
+/// Target of a rollback. It has no aliases, tenants or priority, so that a rollback never widens access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
     /// The template.
     pub template: ReplicaTemplate,
     /// The model version.
     pub version: String,
-    /// The number of replicas.
+    /// The number of replicas. It follows later scaling.
     pub replicas: u32,
+    /// Whether its own rollout was never completed, so that a return to it begins with a canary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unproven: bool,
 }
 
 /// The progress of a rollout.
@@ -46,7 +71,7 @@ pub struct Revision {
 pub struct Rollout {
     /// The phase.
     pub phase: RolloutPhase,
-    /// The desired number of replicas before the rollout.
+    /// The deployment's size in replicas of the old version, which may be larger or smaller than the new ones.
     pub old_replicas: u32,
     /// Whether it returns to an earlier version.
     pub is_rollback: bool,
@@ -115,18 +140,33 @@ impl Deployment {
             template: self.spec.template.clone(),
             version: self.version.clone(),
             replicas: self.spec.replicas,
+            is_unproven: false,
         }
     }
 
-    pub(super) fn restore(&mut self, Revision { template, version, replicas }: Revision) {
+    pub(super) fn restore(&mut self, Revision { template, version, replicas, .. }: Revision) {
         (self.spec.template, self.version, self.spec.replicas) = (template, version, replicas);
     }
 
-    /// Returns the percentage of requests at which the rollout pauses, while it is in its canary phase.
+    /// Whether a rollout still has to prove the version.
+    pub fn is_unproven(&self) -> bool {
+        self.rollout.is_some_and(|rollout| !rollout.is_rollback)
+    }
+
+    /// Returns the percentage of requests at which the rollout pauses. A rollback never does.
     pub fn paused_at(&self) -> Option<u32> {
-        self.rollout
-            .filter(|rollout| rollout.phase == RolloutPhase::Canary)
-            .and(self.spec.rollout.canary_percent)
+        self.spec.rollout.canary_percent.filter(|_| self.is_unproven() && self.previous.is_some())
+    }
+
+    /// Returns whether nothing is left to wait for, given the ready replicas of the version and of the others.
+    pub fn is_settled(&self, ready: u32, others_ready: u32) -> bool {
+        let is_paused = self.paused_at().is_some();
+        match (self.spec.replicas, self.rollout) {
+            (0, _) if self.spec.autoscaling.is_none() => true,
+            (0, rollout) => self.start.is_ready() && (rollout.is_none() || is_paused),
+            (size, None) => ready >= size,
+            (_, Some(_)) => is_paused && ready >= self.canary_replicas() && others_ready > 0,
+        }
     }
 
     /// Returns the number of replicas of a canary.
@@ -184,6 +224,7 @@ impl ClusterState {
             template: self.implied_template(key, other),
             version: key.version.clone(),
             replicas: if has_others { other.replicas } else { spec.replicas },
+            is_unproven: false,
         });
         let spec = DeploymentSpec {
             template: self.implied_template(key, spec),
@@ -200,6 +241,7 @@ impl ClusterState {
             rollback_reason: None,
             changed: Epoch(0),
             scaling: ScalingRecord::default(),
+            start: StartStatus::Ready,
         })
     }
 

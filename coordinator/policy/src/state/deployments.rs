@@ -6,8 +6,8 @@ use helixflow_model::{DeploymentSpec, Epoch, ModelId, ModelSpec};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, Deployment, DeploymentChange, Field, MAX_REASON_BYTES,
-    ModelKey, Revision, Rollout, RolloutPhase, RolloutStep, ScalingRecord, TargetVersion, Traffic,
-    VersionSettings, replicas_after_change,
+    ModelKey, Revision, Rollout, RolloutPhase, RolloutStep, ScalingRecord, StartStatus, TargetVersion,
+    Traffic, VersionSettings, replicas_after_change,
 };
 
 type Outcome = Result<CommandOutcome, CommandRefusal>;
@@ -75,6 +75,7 @@ impl ClusterState {
             rollback_reason: None,
             changed: self.epoch,
             scaling: ScalingRecord::default(),
+            start: self.before_first_start(),
         };
         if let Some(before) = before {
             if (&before.spec, &before.version) == (&next.spec, &next.version) {
@@ -83,9 +84,57 @@ impl ClusterState {
                 }
                 return Ok(());
             }
-            continue_from(before, &mut next);
+            self.continue_from(before, &mut next);
         }
         self.put_deployment(name, next)
+    }
+
+    /// Sets where a rollback of the changed deployment leads, and which rollout goes on.
+    fn continue_from(&self, before: Deployment, next: &mut Deployment) {
+        if before.version == next.version {
+            (next.previous, next.rollout) = (before.previous, before.rollout);
+            (next.scaling, next.start) = (before.scaling, before.start);
+            let size = std::mem::replace(&mut next.spec.replicas, before.spec.replicas);
+            return self.resize(next, size);
+        }
+        let proven =
+            before.previous.clone().filter(|_| before.is_unproven()).unwrap_or_else(|| before.revision());
+        let is_rollback = proven.version == next.version;
+        let (phase, mut previous) = if is_rollback {
+            (RolloutPhase::Replacing, self.revision_left(&before))
+        } else {
+            (RolloutPhase::Canary, proven)
+        };
+        // A stopped version has no size of its own, and with autoscaling both serve the same demand.
+        if self.scales_rollouts() && (previous.replicas == 0 || next.spec.autoscaling.is_some()) {
+            previous.replicas = next.spec.replicas;
+        }
+        next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
+        next.previous = Some(previous);
+    }
+
+    /// Returns the revision that a rollback leaves.
+    fn revision_left(&self, deployment: &Deployment) -> Revision {
+        Revision { is_unproven: deployment.is_unproven() && self.scales_rollouts(), ..deployment.revision() }
+    }
+
+    fn before_first_start(&self) -> StartStatus {
+        if self.scales_rollouts() { StartStatus::Pending } else { StartStatus::Ready }
+    }
+
+    /// Leaves [`Deployment::changed`] as it is, so that an admin's concurrent change is not refused.
+    pub(super) fn record_start(&mut self, name: &ModelId, version: &str, error: Option<String>) -> Outcome {
+        if error.as_ref().is_some_and(|error| error.len() > MAX_REASON_BYTES) {
+            return Err(CommandRefusal::InvalidField { field: Field::Deployment });
+        }
+        let known = self.deployments.get(name).filter(|known| known.version == version);
+        let known = known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
+        let start = error.map_or(StartStatus::Ready, StartStatus::Failed);
+        if known.start == start {
+            return Ok(CommandOutcome::Unchanged);
+        }
+        self.deployments.insert_mut(name.clone(), Deployment { start, ..known.clone() });
+        Ok(CommandOutcome::Applied)
     }
 
     /// Adds a new version without replicas and without traffic.
@@ -116,13 +165,15 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Stores a changed deployment. If other versions have replicas, a rollout is to replace them; otherwise it takes effect at once.
+    /// Stores a changed deployment. A rollout proves a new version, or replaces the replicas of others. Without either need, the
+    /// change takes effect at once.
     fn put_deployment(&mut self, name: &ModelId, mut deployment: Deployment) -> Result<(), CommandRefusal> {
         let target = ModelKey { id: name.clone(), version: deployment.version.clone() };
         let others = self.versions(name).into_iter().filter(|(key, _)| **key != target);
         let old_replicas = others.map(|(_, spec)| spec.replicas).max().unwrap_or(0);
-        let is_needed = deployment.spec.replicas > 0
+        let is_replacing = deployment.spec.replicas > 0
             && (old_replicas > 0 || deployment.rollout.is_some_and(is_finishing));
+        let is_needed = is_replacing || (deployment.is_unproven() && self.scales_rollouts());
         deployment.scaling.draining.clear();
         let first = Rollout { phase: RolloutPhase::Canary, old_replicas, is_rollback: false };
         deployment.rollout = is_needed.then(|| deployment.rollout.unwrap_or(first));
@@ -198,17 +249,23 @@ impl ClusterState {
             return Err(CommandRefusal::InvalidField { field: Field::Deployment });
         }
         let mut deployment = self.unchanged_since(name, expected)?;
-        let left = deployment.revision();
+        let left = self.revision_left(&deployment);
         let previous = deployment
             .previous
             .take()
             .ok_or_else(|| CommandRefusal::NoPreviousVersion { name: name.clone() })?;
         // The earlier number of replicas was chosen for the demand of that time.
         let replicas = deployment.spec.autoscaling.map_or(previous.replicas, |_| left.replicas);
+        let phase = match &reason {
+            _ if previous.is_unproven => RolloutPhase::Canary,
+            // A version that failed loses its requests at once, and is not worth returning to.
+            Some(_) => RolloutPhase::Draining,
+            None => RolloutPhase::Replacing,
+        };
+        deployment.rollout =
+            Some(Rollout { phase, old_replicas: left.replicas, is_rollback: !previous.is_unproven });
         deployment.restore(Revision { replicas, ..previous });
-        // A version that failed loses its requests at once, and is not worth returning to.
-        let phase = if reason.is_some() { RolloutPhase::Draining } else { RolloutPhase::Replacing };
-        deployment.rollout = Some(Rollout { phase, old_replicas: left.replicas, is_rollback: true });
+        deployment.start = self.before_first_start();
         deployment.previous = reason.is_none().then_some(left);
         deployment.rollback_reason = reason;
         deployment.spec.rollout.canary_percent = None;
@@ -223,9 +280,10 @@ impl ClusterState {
             return self.scale_version(key, replicas);
         };
         let was_fixed = deployment.spec.autoscaling.take().is_none();
-        if std::mem::replace(&mut deployment.spec.replicas, replicas) == replicas && was_fixed {
+        if deployment.spec.replicas == replicas && was_fixed {
             return Ok(CommandOutcome::Unchanged);
         }
+        self.resize(&mut deployment, replicas);
         deployment.scaling.draining.clear();
         deployment
             .spec
@@ -272,24 +330,4 @@ impl ClusterState {
 
 fn is_finishing(rollout: Rollout) -> bool {
     rollout.phase == RolloutPhase::Finishing
-}
-
-/// Sets where a rollback of the changed deployment leads, and which rollout goes on.
-fn continue_from(before: Deployment, next: &mut Deployment) {
-    if before.version == next.version {
-        (next.previous, next.rollout) = (before.previous, before.rollout);
-        next.scaling = before.scaling;
-        return;
-    }
-    // A version that is still being rolled out has not proven itself.
-    let is_unproven = before.rollout.is_some_and(|rollout| !rollout.is_rollback);
-    let proven = before.previous.clone().filter(|_| is_unproven).unwrap_or_else(|| before.revision());
-    let is_rollback = proven.version == next.version;
-    let (phase, previous) = if is_rollback {
-        (RolloutPhase::Replacing, before.revision())
-    } else {
-        (RolloutPhase::Canary, proven)
-    };
-    next.rollout = Some(Rollout { phase, old_replicas: previous.replicas, is_rollback });
-    next.previous = Some(previous);
 }

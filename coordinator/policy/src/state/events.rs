@@ -188,6 +188,10 @@ impl ClusterState {
             }
             Command::StepRollout { name, step, .. } => return self.rollout_event(name, step),
             Command::Autoscale { name, step, .. } => return self.scaling_event(name, step),
+            Command::RecordStart { name, version, error: Some(error) } => {
+                let message = format!("version {version} failed {error}");
+                return Some(ClusterEvent::of_model("StartFailed", name, message).warning_if(true));
+            }
             Command::RollBack { name, reason, .. } => {
                 let why = reason.as_deref().unwrap_or("an admin requested it");
                 let event =
@@ -230,7 +234,8 @@ impl ClusterState {
         let draining: Vec<String> =
             record.draining.difference(&before.scaling.draining).map(ToString::to_string).collect();
         let message = format!("draining {} to make room for another model", draining.join(", "));
-        (!draining.is_empty() && record.draining.len() + *replicas as usize > self.replicas_of(name))
+        let desired: usize = self.versions(name).iter().map(|(_, spec)| spec.replicas as usize).sum();
+        (!draining.is_empty() && record.draining.len() + desired > self.replicas_of(name))
             .then(|| ClusterEvent::of_model("ReplicaDraining", name, message))
     }
 
@@ -276,6 +281,7 @@ impl ClusterState {
                 | MoveReason::AboveTarget { .. }
                 | MoveReason::Superseded
                 | MoveReason::Yielded { .. }
+                | MoveReason::MakesRoom { .. }
         );
         Some(
             ClusterEvent { nodes, ..ClusterEvent::of_model(kind, model, step.to_string()) }

@@ -35,6 +35,8 @@ pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 const AUTOSCALING: FeatureLevel = FeatureLevel(10);
 /// Deployments can choose how their streams fail over, and an erasure takes a tenant out of them.
 const STREAM_FAILOVER: FeatureLevel = FeatureLevel(11);
+/// Rollouts follow scaling, deployments record their starts, and replicas move to make room. The same release has both.
+pub(super) const SCALED_ROLLOUTS: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -46,6 +48,8 @@ impl Command {
                 STREAM_FAILOVER
             }
             Self::EraseTenant { .. } => STREAM_FAILOVER,
+            Self::RecordStart { .. } => SCALED_ROLLOUTS,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.autoscaling.is_some()) =>
@@ -103,6 +107,15 @@ impl Command {
             | Self::RecordUsage { .. } => OPERATOR_SETTINGS,
         }
     }
+}
+
+const fn makes_room(step: &Move) -> bool {
+    matches!(
+        step,
+        Move::PlaceReplica { reason: MoveReason::MakesRoom { .. }, .. }
+            | Move::MoveReplica { reason: MoveReason::MakesRoom { .. }, .. }
+            | Move::RemoveReplica { reason: MoveReason::MakesRoom { .. }, .. }
+    )
 }
 
 const fn is_yield(step: &Move) -> bool {

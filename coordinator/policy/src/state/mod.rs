@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use command::{Command, Move, MoveReason};
 pub use deployment::{
-    Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, TargetVersion,
+    Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
 };
 pub use events::{ClusterEvent, MAX_EVENTS};
 pub use gpus::{GpuClaim, GpuSet};
@@ -203,6 +203,7 @@ impl ClusterState {
             Command::StepRollout { name, expected, step } => self.step_rollout(&name, expected, step),
             Command::RollBack { name, expected, reason } => self.roll_back(&name, expected, reason),
             Command::Autoscale { name, expected, step } => self.autoscale(&name, expected, &step),
+            Command::RecordStart { name, version, error } => self.record_start(&name, &version, error),
             Command::ApplyPlan { based_on, moves } => self.apply_plan(based_on, moves),
             Command::PutTenant { tenant, display_name, expected } => {
                 self.put_tenant(tenant, display_name, expected)

@@ -1,4 +1,4 @@
-//! The replicated part of autoscaling: the leader's decisions, and what the next leader needs to know.
+//! The size of a deployment: its changes, the autoscaler's decisions, and what the next leader needs to know of them.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_REASON_BYTES, MAX_REPLICAS, ModelKey,
+    ClusterState, CommandOutcome, CommandRefusal, Deployment, Field, MAX_NODES, MAX_REASON_BYTES,
+    MAX_REPLICAS, ModelKey, Rollout, level::SCALED_ROLLOUTS,
 };
 
 /// The autoscaler's record of a deployment, beside its number of replicas.
@@ -54,6 +55,33 @@ impl ClusterState {
         self.deployments.get(id).is_some_and(|deployment| deployment.scaling.draining.contains(&replica))
     }
 
+    /// Sets the size of a deployment. The old version of a rollout and the target of a rollback follow it.
+    pub(super) fn resize(&self, deployment: &mut Deployment, size: u32) {
+        let Deployment { spec, previous, rollout, .. } = deployment;
+        let (before, is_elastic) = (std::mem::replace(&mut spec.replicas, size), spec.autoscaling.is_some());
+        if !self.scales_rollouts() || (size == before && !is_elastic) {
+            return;
+        }
+        let has_other_gpus = previous.as_ref().is_some_and(|old| old.template.gpus != spec.template.gpus);
+        let follow = |old: u32| match before {
+            1.. if has_other_gpus && !is_elastic => {
+                old.saturating_mul(size).div_ceil(before).min(MAX_NODES as u32)
+            }
+            _ => size,
+        };
+        previous.iter_mut().for_each(|old| old.replicas = follow(old.replicas));
+        if let Some(Rollout { old_replicas: old, .. }) = rollout {
+            // Scaling up must not stop replicas of an old version that had more.
+            *old = follow(*old).max(if size > before && !is_elastic { *old } else { 0 });
+        }
+    }
+
+    /// Whether a stopped model keeps its rollout, a rollout follows scaling, and starts are recorded. A coordinator of a lower level
+    /// would reach another state.
+    pub fn scales_rollouts(&self) -> bool {
+        self.feature_level() >= SCALED_ROLLOUTS
+    }
+
     /// Leaves [`Deployment::changed`] as it is, so that an admin's concurrent change is not refused.
     pub(super) fn autoscale(
         &mut self,
@@ -61,8 +89,8 @@ impl ClusterState {
         expected: Epoch,
         ScalingStep { replicas, record, reason }: &ScalingStep,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let known =
-            self.deployments.get(name).filter(|known| known.changed == expected && known.rollout.is_none());
+        let known = self.deployments.get(name).filter(|known| known.changed == expected);
+        let known = known.filter(|known| known.rollout.is_none() || self.scales_rollouts());
         let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));
         let (mut deployment, limits) =
             known.ok_or_else(|| CommandRefusal::DeploymentChanged { name: name.clone() })?;
@@ -75,8 +103,15 @@ impl ClusterState {
         if (deployment.spec.replicas, &deployment.scaling) == (*replicas, record) {
             return Ok(CommandOutcome::Unchanged);
         }
-        self.scale_version(ModelKey { id: name.clone(), version: deployment.version.clone() }, *replicas)?;
-        (deployment.spec.replicas, deployment.scaling) = (*replicas, record.clone());
+        // The next step of a rollout divides the size among the versions.
+        if deployment.rollout.is_none() {
+            self.scale_version(
+                ModelKey { id: name.clone(), version: deployment.version.clone() },
+                *replicas,
+            )?;
+        }
+        self.resize(&mut deployment, *replicas);
+        deployment.scaling = record.clone();
         self.deployments.insert_mut(name.clone(), deployment);
         Ok(CommandOutcome::Applied)
     }

@@ -135,6 +135,7 @@ impl Fleet {
                 finished,
                 held,
                 is_in_use: false,
+                is_starting: false,
                 start_time: SECOND * START_SECONDS,
             };
             if let Some(change) = self.autoscaler.decide(&self.rule, &seen) {
@@ -245,6 +246,7 @@ fn released_requests_that_both_gateway_and_replica_report_are_no_burst() {
             finished: 0,
             held,
             is_in_use: true,
+            is_starting: false,
             start_time: SECOND,
         };
         assert_eq!(autoscaler.decide(&RULE, &seen), None);
@@ -279,6 +281,7 @@ fn replicas_for(load: LoadReport) -> (u32, String) {
             finished: 2,
             held: 0,
             is_in_use: true,
+            is_starting: false,
             start_time: SECOND,
         };
         replicas = autoscaler.decide(&RULE, &seen).map_or(replicas, |change| change.replicas);
@@ -337,6 +340,7 @@ fn many_short_prompts_add_no_replica_although_one_is_always_in_progress() {
         finished: 100,
         held: 0,
         is_in_use: true,
+        is_starting: false,
         start_time: SECOND,
     };
     assert_eq!((0..60).find_map(|_| autoscaler.decide(&RULE, &seen)), None);
@@ -370,7 +374,7 @@ proptest! {
         let mut autoscaler = Autoscaler::default();
         for (elapsed, loads, finished, held, start) in rounds {
             let (elapsed, start_time) = (Duration::from_millis(elapsed), Duration::from_secs(start));
-            let seen = Observation { elapsed, replicas, loads: &loads, finished, held, is_in_use: false, start_time };
+            let seen = Observation { elapsed, replicas, loads: &loads, finished, held, is_in_use: false, is_starting: false, start_time };
             if let Some(change) = autoscaler.decide(&rule, &seen) {
                 prop_assert_ne!(change.replicas, replicas);
                 prop_assert!(!change.reason.to_string().contains("NaN"));

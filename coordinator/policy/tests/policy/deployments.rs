@@ -11,9 +11,9 @@ use helixflow_policy::state::{
 };
 use proptest::prelude::*;
 
+use crate::deploy::{change, deploy, settings};
 use crate::gpu_fleet::{fleet, server, settle};
-use crate::rollout_fleet::{change, deploy, settings};
-use crate::support::{add_version, apply, model, region, round_trip, spec, tenant};
+use crate::support::{add_version, apply, model, region, register, round_trip, spec, tenant};
 
 fn with_alias(alias: &str) -> DeploymentSpec {
     DeploymentSpec { aliases: [alias.to_owned()].into(), ..settings("1", 1, 1) }
@@ -179,9 +179,13 @@ fn an_autoscaled_deployment_keeps_its_replicas_until_an_admin_fixes_their_number
 proptest! {
     #[test]
     fn any_mix_of_commands_keeps_the_invariants_and_a_refusal_changes_nothing(
-        log in prop::collection::vec((0..9, "[ab]", "[123]", 0..3_u32, "[abx]"), 0..30),
+        log in prop::collection::vec((0..10, "[ab]", "[123]", 0..3_u32, "[abx]"), 0..30),
+        is_upgraded: bool,
     ) {
         let mut state = fleet(&[server(4)]);
+        if is_upgraded {
+            register(&mut state, 1, "a");
+        }
         for (kind, name, version, replicas, alias) in log {
             let (id, before) = (model(&name), state.clone());
             let spec = DeploymentSpec { aliases: [alias].into(), ..settings(&version, replicas, 1) };
@@ -194,6 +198,7 @@ proptest! {
                 5 => Command::RemoveModel { model: id, version },
                 6 => autoscale(&state, &name, replicas),
                 7 => Command::ApplyDeployments { changes: [(id, change(&state, &name, autoscaled(&version, replicas, 2)))].into(), remove: [].into() },
+                8 => Command::RecordStart { name: id, version, error: (replicas == 0).then(String::new) },
                 _ => add_version(ModelSpec { version, gpus: spec.template.gpus, ..crate::support::spec(&name, 1, replicas) }),
             };
             prop_assert_eq!(&round_trip(&command), &command);

@@ -230,16 +230,20 @@ fn a_failed_replica_is_tried_once_on_each_node() {
 }
 
 #[test]
-fn a_failed_replica_that_stays_keeps_its_memory() {
+fn a_failed_replica_stays_until_another_model_needs_its_memory() {
     let mut state = cluster(&[("a", 10)]);
     add(&mut state, "m", 6, 1);
     let mut observed = all_live(&state);
     plan_and_apply(&mut state, &observed);
-    add(&mut state, "n", 5, 1);
     observed.failures.insert(failure("m", 1, 1, 1));
+    add(&mut state, "too-large", 11, 1);
     assert!(plan(&state, &observed).is_empty());
-    let full = ShortfallReason::NotEnoughMemory { needed: Bytes(5), free: Bytes(4) };
-    assert_eq!(missing(&state, &observed), [(1, ShortfallReason::FailedEverywhere), (1, full)]);
+    add(&mut state, "n", 5, 1);
+    let moves: Vec<_> = plan(&state, &observed).moves.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        moves,
+        ["remove replica-1: it failed on node-1", "place n version 1 on node-1: desired replicas: 1"]
+    );
 }
 
 #[test]
@@ -427,7 +431,10 @@ proptest! {
                     let is_forced = replica.shards.iter().any(|shard| before.is_drain_forced(shard.node));
                     let is_ready = |id: &ReplicaId| observed.ready.iter().any(|(fence, _)| fence.replica == *id);
                     let is_served = state.replicas().iter().any(|(id, other)| other.model == replica.model && is_ready(id));
-                    prop_assert!(held > before.models()[&replica.model].replicas as usize || (is_forced && is_served));
+                    let has_failed = observed.failures.iter().any(|failure| failure.fence.replica == *id);
+                    let is_new = |(id, other): (&ReplicaId, _)| before.replicas().get(id) != Some(other);
+                    let makes_room = !is_healthy && has_failed && state.replicas().iter().any(is_new);
+                    prop_assert!(held > before.models()[&replica.model].replicas as usize || (is_forced && is_served) || makes_room);
                 }
             }
         }

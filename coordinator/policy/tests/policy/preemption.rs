@@ -4,8 +4,9 @@ use helixflow_model::{DeploymentSpec, NodeId, NodeInventory, NodeLabels};
 use helixflow_policy::placement::{ShortfallReason, plan};
 use helixflow_policy::state::NodeHealth;
 
+use crate::deploy::settings;
 use crate::gpu_fleet::{register, running, server};
-use crate::rollout_fleet::{Fleet, settings};
+use crate::serving_fleet::Fleet;
 use crate::support::set_health;
 
 fn with_priority(priority: i32, replicas: u32, gpus: u32) -> DeploymentSpec {
@@ -52,6 +53,18 @@ fn a_model_that_cannot_start_displaces_one_replica_and_no_more() {
     fleet.deploy("high", DeploymentSpec { priority: 1, ..settings("crashes", 1, 1) });
     fleet.settle();
     assert_eq!(fleet.state.replicas().range(..=last).count(), 3);
+}
+
+#[test]
+fn a_model_that_cannot_start_gives_its_gpu_back_and_lets_a_slow_one_start_between_its_attempts() {
+    let mut fleet = Fleet::new(&[1]);
+    fleet.deploy("m", with_priority(0, 1, 1));
+    fleet.deploy("high", DeploymentSpec { priority: 1, ..settings("crashes", 1, 1) });
+    assert_eq!(fleet.settle(), "1 m@1");
+    let attempts =
+        |fleet: &Fleet| fleet.events().iter().filter(|event| event.starts_with("place high")).count();
+    // The pauses are 10, 20, 40 and 80 minutes.
+    assert_eq!((fleet.run(2 * 3600).as_str(), attempts(&fleet)), ("1 m", 4));
 }
 
 #[test]

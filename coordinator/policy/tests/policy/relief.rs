@@ -253,7 +253,7 @@ fn a_replacement_that_failed_on_every_node_stays_and_counts_as_missing() {
 }
 
 #[test]
-fn a_failed_replacement_that_is_moved_frees_its_memory_for_another_model() {
+fn a_failed_replacement_frees_its_memory_for_another_model() {
     let mut state = cluster(&[("a", 10), ("a", 10), ("a", 6)]);
     register(&mut state, 1, "a");
     add(&mut state, "m", 1);
@@ -265,7 +265,11 @@ fn a_failed_replacement_that_is_moved_frees_its_memory_for_another_model() {
     let now = failed(&state, 2);
     assert_eq!(
         plan_and_apply(&mut state, &now),
-        ["move replica-2 to node-3: it failed on node-2", "place n version 1 on node-2: desired replicas: 1",]
+        [
+            "remove replica-2: it failed on node-2",
+            "place n version 1 on node-2: desired replicas: 1",
+            "place m version 1 on node-3: the GPUs of node-1 are draining"
+        ]
     );
 }
 

@@ -5,14 +5,14 @@ use helixflow_policy::placement::{ElasticDemand, PlacementInputs};
 use helixflow_policy::state::{ClusterState, Command, Replica, ScalingStep};
 use proptest::prelude::*;
 
+use crate::deploy::{autoscaled, deploy, settings};
 use crate::gpu_fleet::{GPU_MEMORY, fence, register, running, server, step};
-use crate::rollout_fleet::{deploy, settings};
-use crate::scaling_fleet::{ScalingFleet, autoscaled};
+use crate::serving_fleet::Fleet;
 use crate::support::{apply, cluster, model, region};
 
 #[test]
 fn replicas_follow_the_load_down_to_zero_and_events_give_the_figures() {
-    let mut fleet = ScalingFleet::new(8);
+    let mut fleet = Fleet::new(&[8]);
     fleet.deploy("m", autoscaled(0, 6, 1));
     fleet.load("m", 1);
     assert_eq!(fleet.run(200), "1 m");
@@ -25,7 +25,7 @@ fn replicas_follow_the_load_down_to_zero_and_events_give_the_figures() {
     fleet.load("m", 1);
     assert_eq!([fleet.run(100), fleet.run(300)], ["6 m", "1 m"]);
     fleet.load("m", 0);
-    assert_eq!((fleet.run(350).as_str(), fleet.run(20).as_str(), fleet.cut_off), ("1 m", "", 0));
+    assert_eq!((fleet.run(350).as_str(), fleet.run(20).as_str(), fleet.interrupted), ("1 m", "", 0));
     let events = fleet.events();
     let is_told =
         |start: &str, part: &str| events.iter().any(|event| event.starts_with(start) && event.contains(part));
@@ -85,7 +85,7 @@ fn replicas_go_to_the_region_with_the_demand_and_the_hottest_one_is_removed_firs
 
 #[test]
 fn scarce_gpus_are_shared_by_priority_and_need_without_oscillation() {
-    let mut fleet = ScalingFleet::new(9);
+    let mut fleet = Fleet::new(&[9]);
     fleet.deploy("a", autoscaled(1, 8, 1));
     fleet.deploy("b", autoscaled(1, 4, 1));
     fleet.load("a", 200);
@@ -94,7 +94,7 @@ fn scarce_gpus_are_shared_by_priority_and_need_without_oscillation() {
     assert_eq!(fleet.run(200), "6 a, 3 b");
     let replicas = fleet.state.replicas().clone();
     fleet.run(600);
-    assert_eq!((fleet.state.replicas(), fleet.cut_off), (&replicas, 0));
+    assert_eq!((fleet.state.replicas(), fleet.interrupted), (&replicas, 0));
     let told = "its model has 7 and needs 8, and makes room for one that has 2 and needs 4";
     assert!(fleet.events().iter().any(|event| event.ends_with(told)), "{:#?}", fleet.events());
 
@@ -107,12 +107,13 @@ fn scarce_gpus_are_shared_by_priority_and_need_without_oscillation() {
 
 #[test]
 fn the_longest_idle_model_makes_room() {
-    let mut fleet = ScalingFleet::new(3);
+    let mut fleet = Fleet::new(&[3]);
     for name in ["a", "b", "c", "d"] {
         fleet.deploy(name, autoscaled(0, 1, 1));
     }
-    assert_eq!(fleet.run(10), "1 a, 1 b, 1 c");
-    assert_eq!(fleet.state.deployments()[&model("d")].spec.replicas, 0);
+    // Each has started once.
+    assert_eq!(fleet.run(15), "1 b, 1 c, 1 d");
+    assert!(fleet.state.deployments().values().all(|known| known.is_settled(known.spec.replicas, 0)));
     for name in ["b", "a", "c", "d"] {
         fleet.load(name, 1);
         fleet.run(10);
@@ -124,7 +125,7 @@ fn the_longest_idle_model_makes_room() {
 
 #[test]
 fn requests_for_a_model_that_cannot_start_get_the_reason_and_its_gpu_goes_to_another() {
-    let mut fleet = ScalingFleet::new(1);
+    let mut fleet = Fleet::new(&[1]);
     fleet.deploy("crashes", autoscaled(0, 1, 1));
     fleet.load("crashes", 1);
     fleet.run(10);
@@ -142,7 +143,7 @@ fn requests_for_a_model_that_cannot_start_get_the_reason_and_its_gpu_goes_to_ano
 
 #[test]
 fn failures_before_a_successful_start_do_not_fail_the_requests_of_the_next_one() {
-    let mut fleet = ScalingFleet::with_nodes(&[1, 1, 1]);
+    let mut fleet = Fleet::new(&[1, 1, 1]);
     fleet.deploy("flaky", autoscaled(0, 1, 1));
     assert_eq!([fleet.run(30), fleet.run(400)], ["1 flaky", ""]);
     fleet.load("flaky", 1);
@@ -156,13 +157,13 @@ proptest! {
     fn busy_models_of_any_size_take_turns_and_none_starves_or_loses_a_request(
         models in prop::collection::vec((1..=2u32, 1..=3u32, 1..=8usize), 2..=10),
     ) {
-        let mut fleet = ScalingFleet::new(2);
+        let mut fleet = Fleet::new(&[2]);
         for (number, (gpus, max, concurrency)) in models.iter().enumerate() {
             fleet.deploy(&format!("m{number}"), autoscaled(0, *max, *gpus));
             fleet.load(&format!("m{number}"), *concurrency);
         }
         fleet.run(400);
-        prop_assert_eq!(fleet.cut_off, 0);
+        prop_assert_eq!(fleet.interrupted, 0);
         // A turn takes about 30 ticks with its start and its drain.
         let limit = 36 * models.len() as u32;
         for (name, clients) in &fleet.clients {
@@ -170,4 +171,17 @@ proptest! {
             prop_assert!(clients.served > 0 && clients.longest_wait <= limit, "{name} waited for {} ticks", clients.longest_wait);
         }
     }
+}
+
+#[test]
+fn a_new_model_without_requests_takes_no_gpu_that_is_in_use_whatever_its_priority() {
+    let mut fleet = Fleet::new(&[2]);
+    fleet.deploy("fixed", settings("1", 1, 1));
+    fleet.deploy("used", autoscaled(0, 1, 1));
+    fleet.load("used", 1);
+    fleet.run(10);
+    fleet.deploy("new", DeploymentSpec { priority: 1, ..autoscaled(0, 1, 1) });
+    assert_eq!(fleet.run(100), "1 fixed, 1 used");
+    fleet.load("used", 0);
+    assert_eq!([fleet.run(55), fleet.run(15)], ["1 fixed, 1 used", "1 fixed, 1 new"]);
 }

@@ -167,11 +167,16 @@ fn any_fence() -> impl Strategy<Value = Fence> {
 }
 
 fn any_move() -> impl Strategy<Value = Move> {
-    let reason = MoveReason::BelowTarget { target: 1 };
+    let reason = || {
+        prop::sample::select(vec![
+            MoveReason::BelowTarget { target: 1 },
+            MoveReason::AboveTarget { target: 1 },
+        ])
+    };
     prop_oneof![
         3 => (any_model_name(), any_shards()).prop_map(|(name, shards)| place(&name, shards)),
-        1 => any_fence().prop_map(move |fence| Move::RemoveReplica { fence, reason }),
-        2 => (any_fence(), any_shards()).prop_map(move |(fence, shards)| Move::MoveReplica { fence, shards, reason }),
+        1 => (any_fence(), reason()).prop_map(|(fence, reason)| Move::RemoveReplica { fence, reason }),
+        2 => (any_fence(), any_shards(), reason()).prop_map(|(fence, shards, reason)| Move::MoveReplica { fence, shards, reason }),
     ]
 }
 

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Fence, ModelId, ShardPhase, ShardReport};
-use helixflow_policy::state::{ClusterState, Deployment, ModelKey, RolloutPhase, Shard};
+use helixflow_policy::placement::ShortfallReason;
+use helixflow_policy::state::{ClusterState, Deployment, ModelKey, RolloutPhase, Shard, StartStatus};
 use helixflow_proto::convert::deployment_to_wire;
 use helixflow_proto::v1::{self, DeploymentStatus};
 use tokio::time::Instant;
 
-/// What the status is made from.
+/// Inputs of the status.
 pub(super) struct Sources<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) reports: &'a NodeReports,
@@ -26,15 +27,27 @@ struct Replicas<'a> {
     failures: BTreeSet<&'a str>,
 }
 
+impl Replicas<'_> {
+    fn add(&mut self, other: &Self) {
+        self.ready += other.ready;
+        self.is_starting |= other.is_starting;
+        self.failures.extend(&other.failures);
+    }
+}
+
 impl<'a> Sources<'a> {
     /// Returns every served model, by name.
     pub(super) fn deployments(&self) -> Vec<DeploymentStatus> {
-        let mut replicas = self.replicas();
+        let replicas = self.replicas();
         let names: BTreeSet<&ModelId> = self.state.models().keys().map(|key| &key.id).collect();
         let status = |name: &ModelId| {
             let deployment = self.state.deployment(name)?;
-            let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
-            Some(self.status(&key, deployment, &replicas.remove(&key).unwrap_or_default()))
+            let (mut own, mut others) = (Replicas::default(), Replicas::default());
+            for (key, _) in self.state.versions(name) {
+                let side = if key.version == deployment.version { &mut own } else { &mut others };
+                replicas.get(key).into_iter().for_each(|version| side.add(version));
+            }
+            Some(self.status(name, deployment, &own, &others))
         };
         names.into_iter().filter_map(status).collect()
     }
@@ -67,28 +80,74 @@ impl<'a> Sources<'a> {
         all
     }
 
-    fn status(&self, key: &ModelKey, deployment: Deployment, replicas: &Replicas<'_>) -> DeploymentStatus {
-        let (phase, is_paused) =
-            (deployment.rollout.map(|rollout| rollout.phase), deployment.paused_at().is_some());
-        let is_settled = match phase {
-            None => replicas.ready >= deployment.spec.replicas,
-            Some(_) => is_paused && replicas.ready >= deployment.canary_replicas(),
+    /// Returns why a deployment does not settle without an admin or a request.
+    fn obstacle(
+        &self,
+        name: &ModelId,
+        deployment: &Deployment,
+        own: &Replicas<'_>,
+        others: &Replicas<'_>,
+    ) -> Option<String> {
+        let (key, is_paused) = (
+            ModelKey { id: name.clone(), version: deployment.version.clone() },
+            deployment.paused_at().is_some(),
+        );
+        let error = if let StartStatus::Failed(error) = &deployment.start {
+            Some(format!("{key} failed {error}"))
+        } else {
+            None
         };
-        let (rollout, advances_by_itself) = match phase {
+        if deployment.spec.replicas == 0 {
+            // The autoscaler starts such a version by itself.
+            let is_due = deployment.start == StartStatus::Pending && !is_paused;
+            let stopped = || {
+                format!(
+                    "{name} has stopped before version {} was proven: its next request starts it",
+                    key.version
+                )
+            };
+            return error.or_else(|| (!is_due).then(stopped));
+        }
+        // A paused canary waits for the old version.
+        let (start, side) = if is_paused && others.ready == 0 {
+            (format!("{name} version "), others)
+        } else {
+            (format!("{key} lacks "), own)
+        };
+        let is_lasting = |text: &&String| {
+            ShortfallReason::TEMPORARY.iter().all(|reason| !text.ends_with(&reason.to_string()))
+        };
+        let shortfall = self
+            .shortfalls
+            .iter()
+            .filter(|text| text.starts_with(&start) && !side.is_starting)
+            .find(is_lasting)?;
+        let errors =
+            side.failures.iter().copied().chain(error.as_deref().filter(|_| side.failures.is_empty()));
+        Some(errors.fold(shortfall.clone(), |text, error| format!("{text}\n{error}")))
+    }
+
+    fn status(
+        &self,
+        name: &ModelId,
+        deployment: Deployment,
+        replicas: &Replicas<'_>,
+        others: &Replicas<'_>,
+    ) -> DeploymentStatus {
+        let is_settled = deployment.is_settled(replicas.ready, others.ready);
+        let (rollout, advances_by_itself) = match deployment.rollout.map(|rollout| rollout.phase) {
             None => (v1::RolloutPhase::Unspecified, false),
-            Some(RolloutPhase::Canary) => (v1::RolloutPhase::Canary, replicas.ready > 0 && !is_paused),
+            Some(RolloutPhase::Canary) => {
+                (v1::RolloutPhase::Canary, replicas.ready > 0 && deployment.paused_at().is_none())
+            }
             Some(RolloutPhase::Replacing) => (v1::RolloutPhase::Replacing, false),
             Some(RolloutPhase::Draining) => (v1::RolloutPhase::Draining, true),
             Some(RolloutPhase::Finishing) => (v1::RolloutPhase::Finishing, false),
         };
-        let start = format!("{key} lacks ");
-        let shortfall = self.shortfalls.iter().find(|shortfall| shortfall.starts_with(&start));
-        let shortfall = shortfall.filter(|_| !is_settled && !replicas.is_starting && !advances_by_itself);
-        let obstacle = shortfall.map(|shortfall| {
-            replicas.failures.iter().fold(shortfall.clone(), |text, error| format!("{text}\n{error}"))
-        });
+        let obstacle =
+            self.obstacle(name, &deployment, replicas, others).filter(|_| !is_settled && !advances_by_itself);
         DeploymentStatus {
-            deployment: Some(deployment_to_wire(&key.id, deployment.spec)),
+            deployment: Some(deployment_to_wire(name, deployment.spec)),
             version: deployment.version,
             ready_replicas: replicas.ready,
             previous_version: deployment.previous.map(|previous| previous.version).unwrap_or_default(),

@@ -1,0 +1,43 @@
+//! Builders for deployments.
+
+use std::collections::BTreeSet;
+
+use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelSpec, ReplicaTemplate};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
+
+use crate::support::{apply, model, spec};
+
+/// Settings whose template names the version.
+pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpec {
+    let template = ReplicaTemplate {
+        model: version.to_owned(),
+        gpus: gpus.to_string().parse().ok(),
+        ..Default::default()
+    };
+    DeploymentSpec { template, replicas, ..Default::default() }
+}
+
+pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec) -> DeploymentChange {
+    let version = ModelSpec {
+        version: settings.template.model.clone(),
+        gpus: settings.template.gpus,
+        ..spec(name, 1, 0)
+    };
+    DeploymentChange {
+        expected: state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed),
+        spec: settings,
+        version: TargetVersion::Described { spec: Box::new(version), chunks: Vec::new() },
+    }
+}
+
+pub(crate) fn deploy(state: &mut ClusterState, name: &str, settings: DeploymentSpec) -> CommandOutcome {
+    let changes = [(model(name), change(state, name, settings))].into();
+    apply(state, Command::ApplyDeployments { changes, remove: BTreeSet::new() })
+}
+
+pub(crate) fn autoscaled(min: u32, max: u32, gpus: u32) -> DeploymentSpec {
+    DeploymentSpec {
+        autoscaling: Some(Autoscaling { min, max, ..Default::default() }),
+        ..settings("1", 1, gpus)
+    }
+}

@@ -1,0 +1,443 @@
+//! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
+//! versions, lost nodes and elections, and compares the fleet with a record of what the admin has asked for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use helixflow_model::{
+    Autoscaling, DeploymentSpec, ModelId, NodeId, RolloutStrategy, SchedulingState, ShardPhase,
+};
+use helixflow_policy::state::{Command, CommandOutcome, Deployment, ModelKey, NodeHealth};
+use proptest::prelude::*;
+use proptest::test_runner::{RngSeed, TestRunner};
+
+use crate::deploy::{deploy, settings};
+use crate::serving_fleet::{Engine, Fleet};
+use crate::support::{apply, model, set_health, tenant};
+
+const MODELS: [&str; 3] = ["x", "y", "z"];
+const GOOD: [&str; 3] = ["a", "b", "wide"];
+const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
+/// The GPUs of the nodes. All but the first two are cordoned until the end.
+const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
+const IDLE_DELAY_S: u32 = 5;
+/// The ticks in which the leader must have reacted to a command.
+const REACTION: u32 = 3;
+
+#[derive(Clone, Copy, Debug)]
+enum Size {
+    Fixed(u32),
+    Between(u32, u32),
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// Applies settings; without a version, to the current one.
+    Apply {
+        version: Option<&'static str>,
+        size: Option<Size>,
+        strategy: RolloutStrategy,
+        priority: i32,
+    },
+    Scale(u32),
+    RollBack,
+    Remove,
+    Load(usize),
+    Elect,
+    Drain(u64, bool),
+    SetHealth(u64, NodeHealth),
+}
+
+/// An action, its model, and the ticks after it.
+type Step = (Action, &'static str, u32);
+
+/// The record of one model.
+#[derive(Default)]
+struct Asked {
+    spec: DeploymentSpec,
+    /// The highest share of the requests for each version whose canary is paused.
+    caps: BTreeMap<String, u32>,
+    /// Whether a canary is all that can answer, by the admin's own doing or after the loss of a node.
+    is_canary_alone: bool,
+    /// The fixed size, unless it came with the version and is rolled back with it.
+    size: Option<u32>,
+    /// The versions that have been the only one, and the latest of them.
+    accepted: BTreeSet<String>,
+    stable: String,
+    was_ready: BTreeSet<String>,
+    has_answered: BTreeSet<String>,
+    last_command: u32,
+}
+
+struct Trial {
+    fleet: Fleet,
+    asked: BTreeMap<&'static str, Asked>,
+    ticks: u32,
+}
+
+fn ensure(holds: bool, invariant: &str, name: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(format!("{invariant}: {name}")) }
+}
+
+fn gpus_of(version: &str) -> u32 {
+    if version == "wide" { 2 } else { 1 }
+}
+
+impl Asked {
+    fn version(&self) -> &str {
+        &self.spec.template.model
+    }
+
+    /// Records the version that a command or the leader has chosen.
+    fn follow_rollback(&mut self, now: &Deployment) {
+        // Replicas of another size are converted.
+        self.size = self.size.filter(|_| self.spec.template.gpus == now.spec.template.gpus);
+        self.spec.template = now.spec.template.clone();
+        self.spec.rollout.canary_percent = None;
+        self.spec.replicas = self.size.unwrap_or(now.spec.replicas);
+        self.caps.remove(&now.version);
+    }
+}
+
+impl Trial {
+    fn new() -> Self {
+        let mut trial = Self { fleet: Fleet::new(&NODES), asked: BTreeMap::new(), ticks: 0 };
+        (3..=NODES.len() as u64).for_each(|node| trial.schedule(node, SchedulingState::Cordoned));
+        trial
+    }
+
+    fn schedule(&mut self, node: u64, scheduling: SchedulingState) {
+        apply(&mut self.fleet.state, Command::SetScheduling { node: NodeId(node), scheduling });
+    }
+
+    fn act(&mut self, action: &Action, name: &'static str) {
+        let (id, state) = (model(name), &mut self.fleet.state);
+        match (action, state.deployment(&id).zip(self.asked.get_mut(name))) {
+            (Action::Apply { version, size, strategy, priority }, _) => {
+                self.apply(name, *version, *size, *strategy, *priority);
+            }
+            (&Action::Scale(replicas), Some((known, asked))) => {
+                let is_change = (asked.spec.replicas, asked.spec.autoscaling) != (replicas, None);
+                apply(state, Command::ScaleModel { model: id.clone(), version: known.version, replicas });
+                (asked.spec.replicas, asked.spec.autoscaling) = (replicas, None);
+                asked.size =
+                    if is_change && replicas != known.spec.replicas { Some(replicas) } else { asked.size };
+            }
+            (Action::RollBack, Some((known, asked))) => {
+                let command = Command::RollBack { name: id.clone(), expected: known.changed, reason: None };
+                if apply(state, command) == CommandOutcome::Applied {
+                    asked.follow_rollback(&state.deployment(&id).unwrap());
+                }
+            }
+            (Action::Remove, _) => {
+                apply(state, Command::ApplyDeployments { changes: [].into(), remove: [id.clone()].into() });
+                self.asked.remove(name);
+            }
+            (Action::Load(concurrency), _) => return self.fleet.load(name, *concurrency),
+            (Action::Elect, _) => return self.fleet.elect(),
+            (Action::Drain(node, true), _) => return self.schedule(*node, SchedulingState::Draining),
+            (Action::Drain(node, false), _) => return self.schedule(*node, SchedulingState::Active),
+            (Action::SetHealth(node, health), _) => {
+                set_health(state, *node, *health);
+                return self.asked.values_mut().for_each(|asked| asked.is_canary_alone = true);
+            }
+            (Action::Scale(_) | Action::RollBack, None) => {}
+        }
+        if let Some(asked) = self.asked.get_mut(name) {
+            let serving = self.fleet.shares(&id);
+            asked.is_canary_alone =
+                !serving.is_empty() && serving.iter().all(|(key, _)| asked.caps.contains_key(&key.version));
+            asked.last_command = self.ticks;
+        }
+    }
+
+    fn apply(
+        &mut self,
+        name: &'static str,
+        version: Option<&str>,
+        size: Option<Size>,
+        rollout: RolloutStrategy,
+        priority: i32,
+    ) {
+        let asked =
+            self.asked.entry(name).or_insert_with(|| Asked { spec: settings("", 1, 1), ..Asked::default() });
+        let version =
+            version.unwrap_or(if asked.version().is_empty() { "a" } else { asked.version() }).to_owned();
+        let (replicas, autoscaling) = match size {
+            Some(Size::Fixed(replicas)) => (replicas, None),
+            Some(Size::Between(min, max)) => (
+                1,
+                Some(Autoscaling { min, max, scale_down_delay_s: Some(IDLE_DELAY_S), ..Default::default() }),
+            ),
+            None => (asked.spec.replicas, asked.spec.autoscaling),
+        };
+        let before = self.fleet.state.deployment(&model(name)).map(|known| known.spec.replicas);
+        asked.size = match autoscaling {
+            None if version == asked.version() && before != Some(replicas) => Some(replicas),
+            None if version == asked.version() => asked.size,
+            _ => None,
+        };
+        if asked.stable.is_empty() {
+            asked.stable.clone_from(&version);
+            asked.accepted.insert(version.clone());
+        }
+        match rollout.canary_percent.filter(|_| version != asked.stable) {
+            Some(percent) => asked.caps.insert(version.clone(), percent),
+            None => asked.caps.remove(&version),
+        };
+        let (tenants, aliases) =
+            ([tenant(&format!("t{priority}"))].into(), [format!("{name}{priority}")].into());
+        let base = settings(&version, replicas, gpus_of(&version));
+        asked.spec = DeploymentSpec { autoscaling, rollout, priority, tenants, aliases, ..base };
+        let outcome = deploy(&mut self.fleet.state, name, asked.spec.clone());
+        assert!(matches!(outcome, CommandOutcome::Applied | CommandOutcome::Unchanged), "{outcome:?}");
+    }
+
+    fn run(&mut self, ticks: u32) -> Result<(), String> {
+        for _ in 0..ticks {
+            self.fleet.tick();
+            self.ticks += 1;
+            for (name, asked) in &mut self.asked {
+                let (id, fleet) = (model(name), &self.fleet);
+                let now = fleet.state.deployments().get(&id).unwrap();
+                check_settings(name, asked, now)?;
+                check_promotion(fleet, &id, asked, now)?;
+                check_traffic(fleet, &id, asked, self.ticks)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that GPUs serve requests while they are scarce.
+    fn check_lockouts(&mut self) -> Result<(), String> {
+        for node in 1..=2 {
+            self.schedule(node, SchedulingState::Active);
+            set_health(&mut self.fleet.state, node, NodeHealth::Live);
+        }
+        self.run(100)?;
+        let served = |fleet: &Fleet, name: &str| fleet.clients.get(name).map_or(0, |clients| clients.served);
+        let before = MODELS.map(|name| served(&self.fleet, name));
+        self.run(100)?;
+        let is_busy =
+            |name: &str| self.fleet.clients.get(name).is_some_and(|clients| clients.concurrency > 0);
+        let mut usable = [NODES[0], NODES[1]];
+        for (fence, engine) in &self.fleet.engines {
+            let name = engine.key.id.as_str();
+            let is_idle =
+                !is_busy(name) && self.asked[name].spec.autoscaling.is_some_and(|limits| limits.min == 0);
+            let replica = self
+                .fleet
+                .state
+                .replicas()
+                .get(&fence.replica)
+                .filter(|_| !is_idle && engine.phase != ShardPhase::Failed);
+            replica.iter().for_each(|replica| {
+                usable[replica.shards[0].node.0 as usize - 1] -= gpus_of(&engine.key.version);
+            });
+        }
+        for (name, before) in MODELS.into_iter().zip(before) {
+            let Some(asked) = self.asked.get(name).filter(|asked| is_busy(name) && may_run(&asked.spec))
+            else {
+                continue;
+            };
+            let versions = [asked.version(), &asked.stable];
+            let could_run = versions
+                .iter()
+                .all(|one| GOOD.contains(one) && usable.iter().any(|gpus| *gpus >= gpus_of(one)));
+            ensure(
+                !could_run || served(&self.fleet, name) > before,
+                "a model that can run is locked out",
+                name,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Checks the end, with enough GPUs and with requests for every model.
+    fn check_convergence(&mut self) -> Result<(), String> {
+        (3..=NODES.len() as u64).for_each(|node| self.schedule(node, SchedulingState::Active));
+        MODELS.iter().for_each(|name| self.fleet.load(name, 4));
+        self.run(260)?;
+        let replicas = self.fleet.state.replicas().clone();
+        self.run(20)?;
+        for (name, asked) in self.asked.iter().filter(|(_, asked)| GOOD.contains(&asked.stable.as_str())) {
+            let (id, version) = (model(name), asked.version());
+            let now = &self.fleet.state.deployments()[&id];
+            let own = self.fleet.engines.iter().filter(|(_, engine)| engine.key.id == id);
+            let placed = own.clone().count() as u32;
+            if !may_run(&asked.spec) {
+                ensure(placed == 0, "a stopped model has replicas", name)?;
+                continue;
+            }
+            let is_paused = asked.caps.contains_key(version);
+            let is_steady = own.clone().all(|(fence, _)| replicas.contains_key(&fence.replica));
+            ensure(is_steady || now.spec.autoscaling.is_some(), "replicas keep changing", name)?;
+            ensure(is_paused || GOOD.contains(&version), "a broken version is not rolled back", name)?;
+            ensure(is_paused == now.rollout.is_some(), "a rollout does not end as asked", name)?;
+            let size = now.spec.replicas;
+            if is_paused {
+                let is_comparable = gpus_of(version) == gpus_of(&asked.stable) && asked.size.is_some();
+                ensure(!is_comparable || placed >= size, "a change of the size has no effect", name)?;
+                ensure(
+                    self.fleet.shares(&id).len() >= 2,
+                    "a paused canary is not compared with the old version",
+                    name,
+                )?;
+            } else {
+                let is_current = own.clone().all(|(_, engine)| engine.key.version == version);
+                ensure(
+                    is_current && size > 0 && (placed == size || now.spec.autoscaling.is_some()),
+                    "replicas do not converge",
+                    name,
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn may_run(spec: &DeploymentSpec) -> bool {
+    spec.replicas > 0 || spec.autoscaling.is_some()
+}
+
+/// Checks that only an admin or a rollback of a broken version changes the settings.
+fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
+    if now.version != asked.version() {
+        ensure(
+            BROKEN.contains(&asked.version()) && now.rollback_reason.is_some(),
+            "the weights change unasked",
+            name,
+        )?;
+        asked.follow_rollback(now);
+    }
+    let replicas = now.spec.autoscaling.map_or(asked.spec.replicas, |limits| limits.clamp(now.spec.replicas));
+    ensure(now.spec.replicas == replicas, "a rollback undoes later scaling", name)?;
+    ensure(now.spec == DeploymentSpec { replicas, ..asked.spec.clone() }, "settings change unasked", name)
+}
+
+fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
+    let mut has_requests = false;
+    for engine in
+        fleet.engines.values().filter(|engine| engine.key.id == *id && engine.phase == ShardPhase::Ready)
+    {
+        asked.was_ready.insert(engine.key.version.clone());
+        asked.has_answered.extend((engine.counts.succeeded > 0).then(|| engine.key.version.clone()));
+        has_requests |=
+            engine.key.version == now.version && (engine.counts.total() > 0 || !engine.requests.is_empty());
+    }
+    let ready = |engine: &&Engine| engine.key.id == *id && engine.phase == ShardPhase::Ready;
+    let (own, others): (Vec<_>, Vec<_>) =
+        fleet.engines.values().filter(ready).partition(|engine| engine.key.version == now.version);
+    let is_known = asked.was_ready.contains(&now.version) || !may_run(&asked.spec);
+    ensure(
+        is_known || !now.is_settled(own.len() as u32, others.len() as u32),
+        "a wait ends before the version has started",
+        id.as_str(),
+    )?;
+    let is_final = now.rollout.is_none_or(|rollout| rollout.is_rollback);
+    if !is_final || now.version == asked.stable {
+        return Ok(());
+    }
+    ensure(!asked.caps.contains_key(&now.version), "a paused canary is promoted", id.as_str())?;
+    if asked.accepted.insert(now.version.clone()) {
+        ensure(
+            asked.was_ready.contains(&now.version),
+            "a version is promoted before it has started",
+            id.as_str(),
+        )?;
+        let has_evidence = !has_requests || asked.has_answered.contains(&now.version);
+        ensure(has_evidence, "a version that answers nothing is promoted", id.as_str())?;
+    }
+    asked.stable.clone_from(&now.version);
+    Ok(())
+}
+
+fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked, ticks: u32) -> Result<(), String> {
+    let shares = fleet.shares(id);
+    let cap = |key: &ModelKey| asked.caps.get(&key.version).map_or(100.0, |cap| f64::from(*cap));
+    let is_within = shares.iter().all(|(key, share)| *share <= cap(key) + 0.01);
+    asked.is_canary_alone &= shares.iter().all(|(key, _)| key.version != asked.stable);
+    // Routing prefers a canary to an error.
+    let is_fallback = asked.spec.rollout.canary_percent.is_none()
+        && shares.iter().all(|(key, _)| key.version != asked.stable);
+    let is_excused = is_fallback
+        || asked.is_canary_alone
+        || asked.stable == "crashes"
+        || ticks <= asked.last_command + REACTION;
+    ensure(is_within || is_excused, "a version gets more traffic than was asked for", id.as_str())
+}
+
+fn run(steps: &[Step]) -> Result<(), String> {
+    let mut trial = Trial::new();
+    let mut all = || {
+        for (action, name, ticks) in steps {
+            trial.act(action, name);
+            trial.run(*ticks)?;
+        }
+        trial.check_lockouts()?;
+        trial.check_convergence()
+    };
+    all().map_err(|invariant| {
+        let events = trial.fleet.events();
+        format!("{invariant}, at tick {} with {}\n{}", trial.ticks, trial.fleet.versions(), events.join("\n"))
+    })
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let version = prop_oneof![3 => prop::sample::select(&GOOD[..]), 2 => prop::sample::select(&BROKEN[..])];
+    let size = prop_oneof![
+        (0..4_u32).prop_map(Size::Fixed),
+        (0..2_u32, 1..4_u32).prop_map(|(min, max)| Size::Between(min, max))
+    ];
+    let strategy = (
+        prop::option::weighted(0.4, prop::sample::select(&[10, 50][..])),
+        prop::option::weighted(0.3, 0..2_u32),
+    )
+        .prop_map(|(canary_percent, max_unavailable)| RolloutStrategy {
+            canary_percent,
+            max_unavailable,
+            canary_replicas: None,
+        });
+    let apply = (prop::option::weighted(0.8, version), prop::option::of(size), strategy, 0..2)
+        .prop_map(|(version, size, strategy, priority)| Action::Apply { version, size, strategy, priority });
+    let action = prop_oneof![
+        10 => apply,
+        4 => (0..5_u32).prop_map(Action::Scale),
+        2 => Just(Action::RollBack),
+        1 => Just(Action::Remove),
+        6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
+        2 => Just(Action::Elect),
+        1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
+        1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),
+    ];
+    let name = prop_oneof![Just(MODELS[0]), prop::sample::select(&MODELS[..])];
+    (action, name, prop_oneof![3 => 1..8_u32, 3 => 8..40_u32, 1 => 120..160_u32])
+}
+
+fn check_sequences(cases: u32, seed: u64) {
+    let config = ProptestConfig {
+        cases,
+        rng_seed: RngSeed::Fixed(seed),
+        failure_persistence: None,
+        ..Default::default()
+    };
+    let steps = prop::collection::vec(any_step(), 2..20);
+    if let Err(error) = TestRunner::new(config).run(&steps, |steps| run(&steps).map_err(TestCaseError::fail))
+    {
+        panic!("{error}");
+    }
+}
+
+#[test]
+fn any_sequence_of_commands_and_demand_keeps_the_promises() {
+    check_sequences(100, 0);
+}
+
+#[test]
+#[ignore = "takes minutes: make verify-deployments"]
+fn ten_thousand_sequences_keep_the_promises() {
+    std::thread::scope(|scope| {
+        for seed in 1..=4 {
+            scope.spawn(move || check_sequences(2500, seed));
+        }
+    });
+}

@@ -1,0 +1,324 @@
+//! A simulated fleet under load: engines load, answer and fail, a gateway holds and routes requests, and a leader plans, scales and
+//! rolls out as the reconcile loop does.
+//!
+//! The name of a version, or else of its model, gives its fault: `crashes…` fails to start, `errs…` fails every second request,
+//! `hangs…` answers none, and `flaky` fails its first two starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use helixflow_model::{
+    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RequestCounts, ShardPhase,
+    ShardReport,
+};
+use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
+use helixflow_policy::check::check;
+use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
+use helixflow_policy::rollout::RolloutMonitor;
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Deployment, ModelKey};
+
+use crate::deploy::deploy;
+use crate::gpu_fleet::{fleet, server};
+use crate::support::{apply, model, region, register};
+
+const TICK: Duration = Duration::from_millis(500);
+const SEQUENCES: u32 = 4;
+/// The ticks after which a client gives up on an engine that hangs.
+const PATIENCE: u32 = 6;
+
+pub(crate) struct Engine {
+    pub(crate) key: ModelKey,
+    pub(crate) phase: ShardPhase,
+    age: u32,
+    /// The remaining ticks of each request; the first few are in the batch.
+    pub(crate) requests: Vec<u32>,
+    pub(crate) counts: RequestCounts,
+}
+
+impl Engine {
+    fn has_fault(&self, fault: &str) -> bool {
+        self.key.version.starts_with(fault) || self.key.id.as_str().starts_with(fault)
+    }
+
+    fn run(&mut self, fence: Fence, start_ticks: u32) {
+        self.age += 1;
+        let fails = self.has_fault("crashes")
+            || (self.has_fault("flaky") && fence.replica.0 == 1 && fence.generation.0 <= 2);
+        if self.age >= start_ticks {
+            self.phase = if fails { ShardPhase::Failed } else { ShardPhase::Ready };
+        }
+        let (open, hangs) = (self.requests.len(), self.has_fault("hangs"));
+        self.requests
+            .iter_mut()
+            .take(if hangs { open } else { SEQUENCES as usize })
+            .for_each(|ticks| *ticks -= 1);
+        self.requests.retain(|ticks| *ticks > 0);
+        for _ in self.requests.len()..open {
+            let fails = self.has_fault("errs") && self.counts.total().is_multiple_of(2);
+            let RequestCounts { succeeded, failed, abandoned } = &mut self.counts;
+            *(if hangs {
+                abandoned
+            } else if fails {
+                failed
+            } else {
+                succeeded
+            }) += 1;
+        }
+    }
+
+    fn report(&self, fence: Fence) -> ShardReport {
+        let open = self.requests.len() as u32;
+        let active = open.min(SEQUENCES);
+        let load = LoadReport {
+            queued: open - active,
+            active,
+            busy_milli: open * 1000,
+            millitokens_per_second: if self.has_fault("hangs") { 0 } else { u64::from(active) * 50_000 },
+            sequences: SEQUENCES,
+            ..Default::default()
+        };
+        ShardReport {
+            fence,
+            version: self.key.version.clone(),
+            phase: self.phase,
+            detail: if self.phase == ShardPhase::Failed { "out of memory".to_owned() } else { String::new() },
+            load,
+            requests: self.counts,
+            ..ShardReport::fixture(self.key.id.clone(), fence.replica)
+        }
+    }
+}
+
+/// The clients of one model.
+#[derive(Default)]
+pub(crate) struct Clients {
+    /// The requests that they keep open.
+    pub(crate) concurrency: usize,
+    /// The ages of the requests that the gateway holds, in ticks.
+    held: Vec<u32>,
+    pub(crate) longest_wait: u32,
+    pub(crate) served: u32,
+    pub(crate) error: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Fleet {
+    pub(crate) state: ClusterState,
+    pub(crate) clients: BTreeMap<String, Clients>,
+    pub(crate) engines: BTreeMap<Fence, Engine>,
+    pub(crate) start_ticks: u32,
+    pub(crate) request_ticks: u32,
+    /// The nodes that the leader does not hear.
+    pub(crate) silent: BTreeSet<NodeId>,
+    pub(crate) monitor: ScalingMonitor,
+    rollouts: RolloutMonitor,
+    failures: FailureLog,
+    now: Duration,
+    /// The requests that lost their replica.
+    pub(crate) interrupted: usize,
+    /// Those of them whose version had no other replica to continue them.
+    pub(crate) cut_off: usize,
+    /// The fewest ready replicas of `m` since the test last set this.
+    pub(crate) fewest_ready: u32,
+}
+
+impl Fleet {
+    pub(crate) fn new(gpus: &[u32]) -> Self {
+        let mut state = fleet(&gpus.iter().copied().map(server).collect::<Vec<_>>());
+        register(&mut state, 1, "a");
+        Self { state, start_ticks: 6, request_ticks: 4, fewest_ready: u32::MAX, ..Self::default() }
+    }
+
+    pub(crate) fn deploy(&mut self, name: &str, spec: DeploymentSpec) {
+        assert_eq!(deploy(&mut self.state, name, spec), CommandOutcome::Applied);
+    }
+
+    pub(crate) fn deployment(&self) -> Deployment {
+        self.state.deployment(&model("m")).unwrap()
+    }
+
+    pub(crate) fn load(&mut self, name: &str, concurrency: usize) {
+        self.clients.entry(name.to_owned()).or_default().concurrency = concurrency;
+    }
+
+    pub(crate) fn elect(&mut self) {
+        (self.monitor, self.rollouts, self.failures) = Default::default();
+    }
+
+    /// Runs for some seconds, and returns the placed replicas of each model.
+    pub(crate) fn run(&mut self, seconds: u32) -> String {
+        (0..seconds * 2).for_each(|_| self.tick());
+        self.placed(|key| key.id.to_string())
+    }
+
+    /// Runs until every load, observation and drain has had its time, and returns the placed replicas of each version.
+    pub(crate) fn settle(&mut self) -> String {
+        self.run(200);
+        self.versions()
+    }
+
+    pub(crate) fn versions(&self) -> String {
+        self.placed(|key| format!("{}@{}", key.id, key.version))
+    }
+
+    fn placed(&self, name: impl Fn(&ModelKey) -> String) -> String {
+        let mut counts: BTreeMap<String, u32> = BTreeMap::new();
+        self.state
+            .replicas()
+            .values()
+            .for_each(|replica| *counts.entry(name(&replica.model)).or_default() += 1);
+        counts.iter().map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(crate) fn events(&self) -> Vec<&str> {
+        self.state.events().values().map(|event| event.message.as_str()).collect()
+    }
+
+    /// Returns the replicas of a version that take requests.
+    pub(crate) fn serving<'a>(&'a self, key: &'a ModelKey) -> impl Iterator<Item = (&'a Fence, &'a Engine)> {
+        self.engines.iter().filter(move |(fence, engine)| {
+            (&engine.key, engine.phase) == (key, ShardPhase::Ready)
+                && self.state.replicas().contains_key(&fence.replica)
+                && !self.state.is_scaling_away(&key.id, fence.replica)
+        })
+    }
+
+    /// Returns the percentage of a model's requests that routing gives to each version with a ready replica.
+    pub(crate) fn shares(&self, name: &ModelId) -> Vec<(ModelKey, f64)> {
+        let traffic = |key: &ModelKey| self.state.version_settings(key).traffic;
+        let versions =
+            self.state.versions(name).into_iter().filter(|(key, _)| self.serving(key).next().is_some());
+        let mut left = 100.0;
+        let take = |(key, _): (&ModelKey, _)| {
+            let share = left * f64::from(traffic(key).0) / 100.0;
+            left -= share;
+            (key.clone(), share)
+        };
+        let mut shares: Vec<_> = versions.map(take).collect();
+        if let Some((_, share)) = shares.iter_mut().rev().max_by_key(|(key, _)| traffic(key)) {
+            *share += left;
+        }
+        shares
+    }
+
+    fn run_engines(&mut self) {
+        let mut before = std::mem::take(&mut self.engines);
+        for (id, replica) in
+            self.state.replicas().iter().filter(|(_, one)| !self.state.is_node_lost(one.shards[0].node))
+        {
+            let fence = Fence { replica: *id, generation: replica.generation };
+            let mut engine = before.remove(&fence).unwrap_or_else(|| Engine {
+                key: replica.model.clone(),
+                phase: ShardPhase::Loading,
+                age: 0,
+                requests: Vec::new(),
+                counts: RequestCounts::default(),
+            });
+            engine.run(fence, self.start_ticks);
+            self.engines.insert(fence, engine);
+        }
+        for Engine { key, requests, .. } in before.values() {
+            self.interrupted += requests.len();
+            self.cut_off += if self.serving(key).next().is_some() { 0 } else { requests.len() };
+        }
+        let is_ready = |engine: &&Engine| engine.key.id.as_str() == "m" && engine.phase == ShardPhase::Ready;
+        self.fewest_ready = self.fewest_ready.min(self.engines.values().filter(is_ready).count() as u32);
+    }
+
+    /// Sends a request to the least busy replica of a version, which a low-discrepancy sequence draws.
+    fn dispatch(&mut self, shares: &[(ModelKey, f64)], number: u32) -> Option<()> {
+        let mut drawn = (f64::from(number) * 0.618_034).fract() * 99.999;
+        let (key, _) = shares.iter().find(|(_, share)| {
+            drawn -= share;
+            drawn < 0.0
+        })?;
+        let fence = *self.serving(key).min_by_key(|(_, engine)| engine.requests.len())?.0;
+        let engine = self.engines.get_mut(&fence)?;
+        engine.requests.push(if engine.has_fault("hangs") { PATIENCE } else { self.request_ticks });
+        Some(())
+    }
+
+    fn run_gateway(&mut self) -> DemandReport {
+        let (mut models, errors, mut all) =
+            (BTreeMap::new(), self.monitor.errors(), std::mem::take(&mut self.clients));
+        for (name, clients) in &mut all {
+            let id = model(name);
+            let running: usize = self
+                .engines
+                .values()
+                .filter(|engine| engine.key.id == id)
+                .map(|engine| engine.requests.len())
+                .sum();
+            let (arrived, shares) =
+                (clients.concurrency.saturating_sub(clients.held.len() + running), self.shares(&id));
+            clients.held.iter_mut().for_each(|age| *age += 1);
+            clients.held.extend(vec![0; arrived]);
+            clients.held.truncate(clients.concurrency);
+            clients.longest_wait = clients.longest_wait.max(clients.held.first().copied().unwrap_or(0));
+            while !clients.held.is_empty() && self.dispatch(&shares, clients.served).is_some() {
+                clients.held.pop();
+                clients.served += 1;
+            }
+            let longest_wait = TICK * clients.held.first().copied().unwrap_or(0);
+            if let Some(error) = errors.get(&id).filter(|_| !clients.held.is_empty()) {
+                clients.error = Some(error.clone());
+            }
+            let held = clients.held.len() as u32;
+            if errors.contains_key(&id) {
+                clients.held.clear();
+            }
+            models.insert(id, GatewayDemand { arrived: arrived as u64, held, longest_wait });
+        }
+        self.clients = all;
+        DemandReport { coordinator: CoordinatorId(1), models }
+    }
+
+    fn reports(&self) -> BTreeMap<NodeId, NodeReport> {
+        let empty = |node: &NodeId| (*node, NodeReport::fixture(*node, region("a")));
+        let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
+        for (fence, engine) in &self.engines {
+            let shard = self.state.replicas()[&fence.replica].shards[0];
+            let gpus = shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect();
+            reports
+                .get_mut(&shard.node)
+                .unwrap()
+                .replicas
+                .push(ShardReport { gpus, ..engine.report(*fence) });
+        }
+        reports.retain(|node, _| !self.silent.contains(node) && !self.state.is_node_lost(*node));
+        reports
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.now += TICK;
+        self.run_engines();
+        let (demand, reports) = (self.run_gateway(), self.reports());
+        self.monitor.record(demand, self.now);
+        reports.values().for_each(|report| self.failures.record(report, self.now));
+        self.failures.forget_removed(&self.state);
+        let shards =
+            reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
+        let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
+        let mut inputs = PlacementInputs {
+            live: reports.keys().copied().collect(),
+            ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
+            failures: self.failures.recent(self.now),
+            backing_off: self.failures.backing_off(self.now),
+            ..Default::default()
+        };
+        self.monitor.observe(&self.state, &mut inputs, reports.values(), self.now);
+        let planned = plan(&self.state, &inputs);
+        let mut steps =
+            self.rollouts.steps(&self.state, (&inputs, &planned), |node| reports.get(&node), self.now);
+        steps.extend(self.monitor.steps(&self.state, &planned, self.now));
+        let mut has_rolled_back = false;
+        for command in planned.into_command().into_iter().chain(steps) {
+            let outcome = apply(&mut self.state, command.clone());
+            // A rollback makes the other decisions of its round stale.
+            assert!(outcome == CommandOutcome::Applied || has_rolled_back, "{command:?}: {outcome:?}");
+            assert_eq!(check(&self.state), []);
+            assert!(command.level() <= self.state.feature_level(), "{command:?}");
+            has_rolled_back |= matches!(command, Command::RollBack { .. });
+        }
+    }
+}
