@@ -147,7 +147,9 @@ fn fit_context(
     let context = match fit {
         Ok(context) => context,
         Err(why) => {
-            notes.push(format!("no replica can be placed now: {why}"));
+            let unless =
+                if why.reason.is_scarcity() { ", unless other replicas move or give way" } else { "" };
+            notes.push(format!("no replica can be placed now{unless}: {why}"));
             let waits_for_gpus =
                 matches!(why.reason, ShortfallReason::NoFreeGpus { .. } | ShortfallReason::GpusUnknown);
             longest_context_within(spec, limit.filter(|_| waits_for_gpus)?)?

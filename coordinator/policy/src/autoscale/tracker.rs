@@ -147,8 +147,8 @@ impl Tracker {
         };
         self.decision = self.autoscaler.decide(&rule, &seen);
 
-        let (idle, has_had_request) = (self.autoscaler.idle(), self.autoscaler.has_had_request());
-        let is_active = has_had_request && idle < MIN_IDLE;
+        let idle = self.autoscaler.idle();
+        let is_active = self.autoscaler.has_had_request() && idle < MIN_IDLE;
         let need = self
             .autoscaler
             .need()
@@ -157,8 +157,10 @@ impl Tracker {
         let turn_ends =
             self.ready_since.map_or(Duration::MAX, |since| since + start_time.clamp(shortest, longest));
         let need = rule.clamp(if need > 1 || is_active { need } else { 0 });
+        // Replicas also report the probes of their nodes as load, so only gateways and the counts tell of past requests.
+        let has_no_requests = self.regions.is_empty() && sample.held == 0 && sample.busy.is_empty();
         let is_unused =
-            !has_had_request && sample.is_ready() && sample.finished.values().all(|count| *count == 0);
+            has_no_requests && sample.is_ready() && sample.finished.values().all(|count| *count == 0);
         self.demand = ElasticDemand {
             need,
             is_trial: awaits_start && need == 0,

@@ -166,8 +166,14 @@ impl<'a> Planner<'a> {
         }
         let claim = self.claim(demands, own);
         if let Claim::OldVersions(limit) = claim {
-            let old =
+            let mut old =
                 self.candidates(demands, true, |other| other.key.id == own.key.id && other.key != own.key);
+            // Beside a paused canary, an interrupted one must not become the only old version.
+            let is_paused =
+                self.state.deployments().get(&own.key.id).is_some_and(|known| known.paused_at().is_some());
+            if is_paused && old.iter().any(|victim| victim.tier.1 != ReplicaLoss::Share) {
+                old.pop_if(|last| last.tier == (1, ReplicaLoss::Share));
+            }
             candidates.extend(within_limit(old, limit));
             return Victims { candidates, limit, reason: MoveReason::Superseded };
         }

@@ -20,7 +20,7 @@ const MAX_NODES: usize = 16;
 const MAX_MOVERS: usize = 8;
 /// The sets of replicas that are tried for one large replica, and in one plan. Each takes a search for every replica.
 const MAX_ATTEMPTS: usize = 48;
-const MAX_ATTEMPTS_PER_PLAN: usize = 192;
+const MAX_ATTEMPTS_PER_PLAN: usize = 96;
 
 /// A replica that is moving, and the model that gets its GPUs.
 pub(super) type Mover<'a> = (ReplicaId, &'a Replica, ModelId);
@@ -97,6 +97,10 @@ impl<'a> Planner<'a> {
 
     /// Starts the moves for one further replica of each model that lacks one, the most urgent model first.
     pub(super) fn make_room(&mut self, demands: &mut [Demand<'a>]) {
+        let mut free = self.free_shares();
+        if !self.state.scales_rollouts() || free.iter().all(|share| *share == 0) {
+            return;
+        }
         let is_open = |demand: &Demand<'a>| {
             demand.serving < demand.need()
                 && !self.turns.awaiting.contains_key(demand.key)
@@ -105,27 +109,23 @@ impl<'a> Planner<'a> {
         };
         let mut open: Vec<usize> = (0..demands.len()).filter(|index| is_open(&demands[*index])).collect();
         open.sort_by_key(|index| demands[*index].urgency());
-        let (mut attempts, mut free) = (MAX_ATTEMPTS_PER_PLAN, self.free_shares());
+        let mut movables: Vec<_> =
+            if open.is_empty() { Vec::new() } else { self.movables(demands).collect() };
+        let mut attempts = MAX_ATTEMPTS_PER_PLAN;
         for index in open {
-            let in_progress: usize = demands.iter().map(Demand::replacements).sum();
+            let most = MAX_REPLACEMENTS.saturating_sub(demands.iter().map(Demand::replacements).sum());
             let is_full =
                 self.moves.len() + MAX_MOVERS > MAX_MOVES || self.replicas + MAX_MOVERS > MAX_REPLICAS;
-            if !self.state.scales_rollouts()
-                || is_full
-                || attempts == 0
-                || free.iter().all(|share| *share == 0)
-            {
+            if is_full || attempts == 0 || most == 0 {
                 return;
             }
-            let sets = self.sets_to_move(demands, index, &free).into_iter();
-            for set in sets
-                .filter(|set| in_progress + set.len() <= MAX_REPLACEMENTS)
-                .take(MAX_ATTEMPTS.min(attempts))
-            {
+            let sets = self.sets_to_move(demands, index, &free, &movables).into_iter();
+            for set in sets.filter(|set| set.len() <= most).take(MAX_ATTEMPTS.min(attempts)) {
                 attempts -= 1;
                 if let Some(shards) = self.find_replacements(demands, index, &set) {
                     self.start_moves(demands, index, set.into_iter().zip(shards));
                     free = self.free_shares();
+                    movables.retain(|movable| demands[movable.demand].draining.is_empty());
                     break;
                 }
             }
@@ -141,7 +141,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the sets of replicas that would free enough on one node: the fewest replicas first, and then the fewest GPUs.
-    fn sets_to_move(&self, demands: &[Demand<'a>], index: usize, free: &[u32]) -> Vec<Vec<Movable<'a>>> {
+    fn sets_to_move(
+        &self,
+        demands: &[Demand<'a>],
+        index: usize,
+        free: &[u32],
+        movables: &[Movable<'a>],
+    ) -> Vec<Vec<Movable<'a>>> {
         let search = Search::new(&self.capacity, demands[index].key, demands[index].spec);
         let (all_free, most_free) = (free.iter().sum::<u32>(), free.iter().copied().max().unwrap_or(0));
         let sizes: Vec<_> =
@@ -150,7 +156,7 @@ impl<'a> Planner<'a> {
             return Vec::new();
         }
         let mut on_node: Vec<Vec<Movable<'a>>> = vec![Vec::new(); free.len()];
-        for movable in self.movables(demands).filter(|movable| movable.size <= most_free) {
+        for movable in movables.iter().copied().filter(|movable| movable.size <= most_free) {
             let node = movable.replica.head().and_then(|node| self.capacity.index_of(node));
             if let Some(node) = node.filter(|node| sizes[*node].is_some_and(|size| movable.size < size)) {
                 on_node[node].push(movable);

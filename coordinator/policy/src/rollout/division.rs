@@ -66,8 +66,10 @@ impl Division<'_> {
             RolloutPhase::Canary if deployment.paused_at().is_some() => {
                 let percent = deployment.paused_at().unwrap_or_default();
                 // A canary that started before the old version would get all requests.
+                let cannot_start =
+                    self.others.iter().any(|other| self.is_stable(other) && other.health.has_failed);
                 let may_run =
-                    old.serving() > 0 || old.has_failed || (self.new.replicas > 0 && new.serving() > 0);
+                    old.serving() > 0 || cannot_start || (self.new.replicas > 0 && new.serving() > 0);
                 let for_traffic = (limits.needed(0) * 100_u32.saturating_sub(percent) + 50) / 100;
                 (if may_run { deployment.canary_replicas() } else { 0 }, beside_canary.max(for_traffic))
             }
@@ -91,6 +93,9 @@ impl Division<'_> {
         match self.is_stable(version) {
             true if share == 0 => 0,
             true => share.max(100_u32.saturating_sub(most_of_older)),
+            false if version.health.serving() == 0 => version.traffic.0.into(),
+            // Its rollout was not paused, and had not given it a share yet.
+            false if version.traffic == Traffic::NONE => share,
             false => share.min(version.traffic.0.into()),
         }
     }

@@ -45,8 +45,7 @@ pub(super) fn defect(new: &VersionHealth, old: &VersionHealth, elapsed: Duration
 
 /// A single answer rules this out, so that a client cannot roll back a working version by cancelling requests.
 fn hangs(new: &VersionHealth, old: RequestCounts, elapsed: Duration) -> bool {
-    let is_worse =
-        if old.total() == 0 { elapsed >= MAX_OBSERVATION } else { old.succeeded > old.total() / 2 };
+    let is_worse = if old.total() == 0 { elapsed >= MAX_OBSERVATION } else { old.succeeded > old.abandoned };
     let enough = MIN_ABANDONED.max(new.open.saturating_mul(ABANDONED_PER_OPEN));
     new.lifetime.succeeded == 0 && new.requests.abandoned >= enough && is_worse
 }
@@ -117,6 +116,7 @@ mod tests {
             ([0, 0, 0, 1], busy, 600, (true, false)),
             ([0, 0, 1, 0], busy, 600, (true, false)),
             ([0, 0, 12, 3], busy, 10, (true, true)),
+            ([0, 0, 12, 0], [50, 50, 0, 0], 10, (true, true)),
             // Long answers are still running.
             ([0, 0, 12, 40], busy, 600, (true, false)),
             ([1, 0, 50, 0], busy, 600, (true, false)),

@@ -20,7 +20,7 @@ const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
 /// The GPUs of the nodes. All but the first two are cordoned until the end.
 const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
 const IDLE_DELAY_S: u32 = 5;
-/// The ticks in which the leader must have reacted to a command.
+/// The ticks in which the leader must have divided the traffic anew.
 const REACTION: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ struct Asked {
     spec: DeploymentSpec,
     /// The highest share of the requests for each version whose canary is paused.
     caps: BTreeMap<String, u32>,
-    /// Whether a canary is all that can answer, by the admin's own doing or after the loss of a node.
+    /// Whether only canaries have been able to answer ever since the last command or the loss of a node.
     is_canary_alone: bool,
     /// The fixed size, unless it came with the version and is rolled back with it.
     size: Option<u32>,
@@ -65,7 +65,8 @@ struct Asked {
     stable: String,
     was_ready: BTreeSet<String>,
     has_answered: BTreeSet<String>,
-    last_command: u32,
+    /// The ticks for which a version has had too much traffic.
+    excess: u32,
 }
 
 struct Trial {
@@ -143,10 +144,7 @@ impl Trial {
             (Action::Scale(_) | Action::RollBack, None) => {}
         }
         if let Some(asked) = self.asked.get_mut(name) {
-            let serving = self.fleet.shares(&id);
-            asked.is_canary_alone =
-                !serving.is_empty() && serving.iter().all(|(key, _)| asked.caps.contains_key(&key.version));
-            asked.last_command = self.ticks;
+            asked.is_canary_alone = true;
         }
     }
 
@@ -201,7 +199,7 @@ impl Trial {
                 let now = fleet.state.deployments().get(&id).unwrap();
                 check_settings(name, asked, now)?;
                 check_promotion(fleet, &id, asked, now)?;
-                check_traffic(fleet, &id, asked, self.ticks)?;
+                check_traffic(fleet, &id, asked)?;
             }
         }
         Ok(())
@@ -351,19 +349,18 @@ fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deploym
     Ok(())
 }
 
-fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked, ticks: u32) -> Result<(), String> {
+fn check_traffic(fleet: &Fleet, id: &ModelId, asked: &mut Asked) -> Result<(), String> {
     let shares = fleet.shares(id);
     let cap = |key: &ModelKey| asked.caps.get(&key.version).map_or(100.0, |cap| f64::from(*cap));
     let is_within = shares.iter().all(|(key, share)| *share <= cap(key) + 0.01);
-    asked.is_canary_alone &= shares.iter().all(|(key, _)| key.version != asked.stable);
+    let lacks_stable = shares.iter().all(|(key, _)| key.version != asked.stable);
+    asked.is_canary_alone &= lacks_stable && !shares.is_empty();
     // Routing prefers a canary to an error.
-    let is_fallback = asked.spec.rollout.canary_percent.is_none()
-        && shares.iter().all(|(key, _)| key.version != asked.stable);
-    let is_excused = is_fallback
-        || asked.is_canary_alone
+    let is_fallback = asked.is_canary_alone
         || asked.stable == "crashes"
-        || ticks <= asked.last_command + REACTION;
-    ensure(is_within || is_excused, "a version gets more traffic than was asked for", id.as_str())
+        || (lacks_stable && !asked.caps.contains_key(asked.version()));
+    asked.excess = if is_within || is_fallback { 0 } else { asked.excess + 1 };
+    ensure(asked.excess <= REACTION, "a version gets more traffic than was asked for", id.as_str())
 }
 
 fn run(steps: &[Step]) -> Result<(), String> {
