@@ -9,6 +9,7 @@ use helixflow_model::{
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
+use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::routing::TimedReport;
 use helixflow_policy::state::{
     Capacity, ClusterState, Command, Coordinator, DeploymentChange, FEATURE_LEVEL, ModelKey, NodeUuid,
@@ -26,6 +27,8 @@ pub(super) struct SimulatedLeader {
     pub(super) models: Vec<ModelId>,
     pub(super) region: Region,
     monitor: ScalingMonitor,
+    /// The source of start records. A model is not scaled to zero before its first one.
+    rollouts: RolloutMonitor,
 }
 
 impl SimulatedLeader {
@@ -40,6 +43,7 @@ impl SimulatedLeader {
             models: Vec::new(),
             region: region.clone(),
             monitor: ScalingMonitor::default(),
+            rollouts: RolloutMonitor::default(),
         };
         leader
             .apply(Command::Bootstrap { cluster: ClusterId::new("simulated")?, incarnation: Incarnation(1) });
@@ -131,14 +135,16 @@ impl SimulatedLeader {
         let live = self.state.nodes().keys().copied().collect();
         let mut inputs = PlacementInputs { live, ready: ready.collect(), ..PlacementInputs::default() };
         self.monitor.record(DemandReport { coordinator: COORDINATOR, models }, now);
-        self.monitor.observe(&self.state, &mut inputs, reports, now);
+        self.monitor.observe(&self.state, &mut inputs, reports.clone(), now);
         // Planning takes most of the time, and has nothing to do while every model has its replicas.
         let placed = |key: &ModelKey| {
             self.state.replicas().values().filter(|replica| replica.model == *key).count() as u32
         };
         let is_settled = self.state.models().iter().all(|(key, spec)| placed(key) == spec.replicas);
         let plan = if is_settled { PlacementPlan::default() } else { plan(&self.state, &inputs) };
-        let steps = self.monitor.steps(&self.state, &plan, now);
+        let report_of = |node| reports.clone().find(|report| report.node == node);
+        let mut steps = self.rollouts.steps(&self.state, (&inputs, &plan), report_of, now);
+        steps.extend(self.monitor.steps(&self.state, &plan, now));
         plan.into_command().into_iter().chain(steps).for_each(|command| self.apply(command));
     }
 }
