@@ -9,7 +9,7 @@ use futures::future::join_all;
 use helixflow_env::Network;
 use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive};
 use helixflow_model::{Bytes, InspectedModel, ModelId, ModelSpec, Region};
-use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
+use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, keep_known_sizing, set_up};
 use helixflow_policy::state::{ClusterState, Node, NodeHealth, VersionSettings};
 use helixflow_proto::compatibility::outdated;
 use helixflow_proto::context::{CallContext, attach};
@@ -70,7 +70,8 @@ impl ModelService for Service {
         };
         let offers = self.offers(&nodes, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);
-        let ModelSetup { spec, notes } = setup.map_err(|refusal| status(Reason::Refused, refusal))?;
+        let ModelSetup { mut spec, notes } = setup.map_err(|refusal| status(Reason::Refused, refusal))?;
+        keep_known_sizing(&state, &mut spec);
         let (model, details) = model_to_wire(spec);
         Ok(Response::new(DescribeModelResponse { model: Some(model), details, notes }))
     }
@@ -112,6 +113,7 @@ impl Service {
     ) -> Result<Vec<EngineOffer>, Status> {
         let mut spec = ModelSpec {
             id: choices.id.clone().unwrap_or_else(|| model.spec.id.clone()),
+            gpus: choices.gpus,
             ..model.spec.clone()
         };
         if let Some(name) = &choices.engine {
@@ -127,11 +129,12 @@ impl Service {
         let context = within(context, ENGINE_TIMEOUT);
         let call = |mut client: NodeClient, request| async move { client.find_engine(request).await };
         let (wire, details) = model_to_wire(spec);
-        let request = FindEngineRequest { model: Some(wire), details };
+        let request =
+            FindEngineRequest { model: Some(wire), details, layout: model.layout.clone().map(Into::into) };
         let groups = groups.values().take(MAX_ENGINE_SETS);
         let answers = join_all(groups.map(|nodes| self.ask(nodes, request.clone(), &context, call))).await;
         let answers = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
-        Ok(answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect())
+        answers.into_iter().flatten().filter(|found| !found.name.is_empty()).map(offer).collect()
     }
 
     /// Returns the answer of the first node that can be reached; `None` if none can.
@@ -197,13 +200,15 @@ fn within(context: &CallContext, limit: Duration) -> CallContext {
     }
 }
 
-fn offer(FoundEngine { name, refusal, memory_bytes, refuses_arguments }: FoundEngine) -> EngineOffer {
-    EngineOffer {
+fn offer(found: FoundEngine) -> Result<EngineOffer, Status> {
+    let FoundEngine { name, refusal, memory_bytes, refuses_arguments, sizing } = found;
+    Ok(EngineOffer {
         name,
         refusal: Some(refusal).filter(|refusal| !refusal.is_empty()),
         refuses_arguments,
         memory: memory_bytes.map(Bytes),
-    }
+        sizing: sizing.map(TryInto::try_into).transpose()?,
+    })
 }
 
 fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {

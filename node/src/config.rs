@@ -18,11 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::attached::{EngineConfig, check_engines, read_engines};
 use crate::device::SimulatedConfig;
+use crate::weights::FetchSettings;
 
 /// The most threads that one engine accepts.
 const MAX_THREADS: u16 = 256;
 
-/// What the built-in engine computes on. The results are the same.
+/// The processor of the built-in engine. The results are the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Processor {
@@ -66,6 +67,9 @@ pub struct NodeConfig {
     /// disk.
     #[serde(default)]
     pub weights_limit: Option<Bytes>,
+    /// A file with the access token for Hugging Face, in place of `HF_TOKEN`. It is read for each download.
+    #[serde(default, deserialize_with = "config::path")]
+    pub hf_token_file: Option<PathBuf>,
     /// The device on which the built-in engine runs.
     #[serde(default)]
     pub processor: Processor,
@@ -113,6 +117,10 @@ pub struct NodeConfig {
     /// The unprivileged user that attached engines run as, without the node's credentials. The default is the node's own user.
     #[serde(default)]
     pub engine_user: Option<String>,
+    /// Whether the node waits for real GPUs at its start, and exits if it finds none. The default is true if it computes on GPUs or has
+    /// vLLM or SGLang for them, unless `simulated` differs from its default.
+    #[serde(default)]
+    pub require_gpus: Option<bool>,
     /// Simulated GPUs for a machine without GPUs.
     #[serde(default)]
     pub simulated: SimulatedConfig,
@@ -158,6 +166,19 @@ impl NodeConfig {
         self.simulated.check().map_err(|(key, problem)| ConfigError::Value { key, problem })?;
         let value = |problem| ConfigError::Value { key: "grpc.advertise", problem };
         self.grpc.check().map_err(value)
+    }
+
+    pub(crate) fn requires_gpus(&self) -> bool {
+        let needs_gpu = self.processor == Processor::Gpu || self.engines.iter().any(EngineConfig::needs_gpu);
+        self.require_gpus.unwrap_or(needs_gpu && self.simulated == SimulatedConfig::default())
+    }
+
+    pub(crate) fn fetch_settings(&self) -> FetchSettings {
+        let settings = FetchSettings::from_environment();
+        match self.hf_token_file.clone() {
+            None => settings,
+            token_file => FetchSettings { token: None, token_file, ..settings },
+        }
     }
 
     pub(crate) fn weights_dir(&self) -> PathBuf {

@@ -48,6 +48,14 @@ pub enum NodeError {
     /// A clock limit that an earlier run left on a GPU could not be released.
     #[error(transparent)]
     StillSet(#[from] ActiveClockLimit),
+    /// The containers of an earlier run could not be removed.
+    #[error("cannot remove the node's containers; check that Docker or Podman runs")]
+    Containers(#[source] io::Error),
+    /// The node must have GPUs, and has none.
+    #[error(
+        "this node needs a GPU, but none is available: {0}. To run without one, set `require_gpus = false`"
+    )]
+    NoGpu(String),
     /// The GPUs do not run the kernels.
     #[error("this node cannot compute on a GPU; fix the cause, or choose the processor `cpu`")]
     Gpu(#[from] helixflow_gpu::GpuError),

@@ -22,7 +22,8 @@ mod shard;
 pub mod weights;
 
 pub use attached::{
-    DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, RendererChoice, run_engine_guard,
+    DEFAULT_ENGINE_USER, Dialect, EngineConfig, EngineUser, LabelledContainers, RendererChoice,
+    run_engine_guard,
 };
 pub use config::{NodeConfig, Processor};
 pub use describe::{DescribeError, ModelDescription, describe, describe_on_hub};
@@ -31,7 +32,7 @@ pub use error::NodeError;
 pub use helixflow_actors::{ActorKind, ActorReport, ActorState, CertificateKeeper, Restarts};
 pub use helixflow_gpu::serve_device;
 pub use identity::{IdentityError, machine_uuid, named_uuid};
-pub use preflight::check_machine;
-pub use release::release_clocks;
+pub use preflight::{MachineReport, check_machine};
+pub use release::{release_clocks, remove_leftover_containers};
 pub use run::run;
 pub use shard::{isolate_templates, serve_template};

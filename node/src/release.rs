@@ -1,9 +1,10 @@
-//! Releases the clock limits that a killed node has left set. The node's systemd unit runs this after each stop.
+//! Releases the clock limits and removes the containers that a killed node has left. The node's systemd unit runs this after each stop.
 
 use std::sync::Arc;
 
 use helixflow_env::Env;
 
+use crate::attached::remove_containers;
 use crate::config::NodeConfig;
 use crate::device::{self, DriverProgram, HardwareGpus, Timeouts};
 use crate::error::NodeError;
@@ -29,4 +30,13 @@ pub async fn release_clocks(
         None => Ok(limited),
         Some(active) => Err(active.into()),
     }
+}
+
+/// Removes the containers of the node with this configuration, and returns their number. Fails if the node still runs.
+pub fn remove_leftover_containers(config: &NodeConfig, env: &Env) -> Result<usize, NodeError> {
+    if config.engines.iter().all(|engine| engine.image.is_none()) {
+        return Ok(0);
+    }
+    let _lock = run::lock(config, env)?;
+    remove_containers(&config.engines, &config.data_dir).map_err(NodeError::Containers)
 }

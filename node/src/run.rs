@@ -27,7 +27,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::attached::{AttachedEngines, EngineConfig};
+use crate::attached::{AttachedEngines, EngineConfig, remove_containers};
 use crate::config::{NodeConfig, Processor};
 use crate::device::{ActiveClockLimit, DriverProgram, HardwareGpus, NodeGpus, Timeouts};
 use crate::error::NodeError;
@@ -36,13 +36,15 @@ use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
 use crate::shard::{ShardDevices, ShardLoader};
-use crate::weights::{FetchSettings, WeightCache};
+use crate::weights::WeightCache;
 use crate::{background, device, grpc, http, identity};
 
 /// How long the servers may take to close their connections after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has built no report for this long makes no progress. Usually there is one each second.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The wait of a node that requires GPUs for a late driver or fabric manager. It ends within the start timeout of the systemd unit.
+const GPU_TIMEOUT: Duration = Duration::from_secs(240);
 /// The built-in engine leaves this part of a GPU's memory to the driver and to the buffers of steps.
 const RESERVED_MEMORY_DIVISOR: u64 = 10;
 /// Linux's limit for a host name.
@@ -68,20 +70,22 @@ async fn run_until(
     env: Env,
     hardware: Option<DriverProgram>,
     metrics: PrometheusHandle,
-    shutdown: BoxFuture<'static, ()>,
+    mut shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), NodeError> {
-    if let Err(error) = raise_open_file_limit() {
-        tracing::warn!(%error, "open file limit could not be raised");
-    }
+    raise_limits();
     let uuid = identity::named_uuid(&env, &config.data_dir, &config.region, config.machine_name.as_deref())?;
     let tls = open_certificate(&config, &env, &uuid)?;
     let (own, first_certificate) = (holder(&config, &uuid), Tls::first_certificate(&config.data_dir));
     let env =
         tls.iter().fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
     let _lock = lock(&config, &env)?;
+    remove_earlier_containers(&config).await;
     let grpc = bind("grpc", config.grpc.listen, &env).await?;
     let http = bind("http", config.http.listen, &env).await?;
-    let mut hardware = find_gpus(hardware, &config, &env).await?;
+    let mut hardware = tokio::select! {
+        found = find_gpus(hardware, &config, &env) => found?,
+        () = &mut shutdown => return Ok(()),
+    };
     let gpus = NodeGpus::detect(hardware.as_ref(), &config.simulated).await;
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
@@ -130,6 +134,25 @@ async fn run_until(
     stop.cancel();
     wait_until_closed(servers).await;
     outcome
+}
+
+fn raise_limits() {
+    if let Err(error) = raise_open_file_limit() {
+        tracing::warn!(%error, "open file limit could not be raised");
+    }
+}
+
+/// A runtime that is down keeps only its engines from starting, not the node.
+async fn remove_earlier_containers(config: &NodeConfig) {
+    if config.engines.iter().all(|engine| engine.image.is_none()) {
+        return;
+    }
+    let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
+    match background::run(move || remove_containers(&engines, &data_dir)).await {
+        Some(Ok(0)) | None => {}
+        Some(Ok(containers)) => tracing::info!(containers, "containers of an earlier run are removed"),
+        Some(Err(error)) => tracing::warn!(%error, "containers of an earlier run may still be there"),
+    }
 }
 
 async fn wait_until_closed(mut servers: JoinSet<ServerEnd>) {
@@ -296,7 +319,12 @@ async fn find_gpus(
     env: &Env,
 ) -> Result<Option<HardwareGpus>, NodeError> {
     let Some(program) = program else { return Ok(None) };
-    Ok(Some(HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), &config.data_dir).await?))
+    let mut hardware =
+        HardwareGpus::find(program, Timeouts::DEFAULT, Arc::clone(&env.disk), &config.data_dir).await?;
+    if config.requires_gpus() {
+        hardware.wait_for_all(GPU_TIMEOUT).await.map_err(NodeError::NoGpu)?;
+    }
+    Ok(Some(hardware))
 }
 
 /// Logs when GPUs answer that did not answer before the start timeout.
@@ -326,7 +354,7 @@ fn node_plan(
         weights: WeightCache {
             dir: config.weights_dir(),
             limit: config.weights_limit,
-            settings: FetchSettings::from_environment(),
+            settings: config.fetch_settings(),
             peers: PeerNetwork {
                 region: config.region.clone(),
                 network: Arc::clone(&env.network),

@@ -42,6 +42,7 @@ macro_rules! convert_structs {
 mod chat;
 mod deployment;
 mod gpu;
+mod gpu_sizing;
 mod identity;
 mod inventory;
 mod model_spec;

@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments
+        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -82,6 +82,10 @@ verify-random: build model ## Test the Raft log, decoding, the state machine, sc
 
 verify-deployments: ## Run 10,000 sequences of admin commands, demand and faults against rollouts, autoscaling and priorities
 	cargo test --workspace --locked --test policy operator:: -- --ignored
+
+verify-containers: build ## As root, serve from a real container, and kill its node and its guard. Installs podman and runc if they are missing
+	podman --version && runc --version || apt-get install --yes podman runc python3
+	$(PRODUCT_TESTS) engines_run_in_containers:: -- --ignored
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
 verify-studies: ## Run the whole-cluster simulations and the routing study of `make test` with their full samples
@@ -169,7 +173,7 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
 verify-vllm: build model $(VLLM)/installed ## Serve text, images, speech and a reranker with the real vLLM on the CPU, of which six gigabytes are installed
-	$(PRODUCT_TESTS) vllm_computes_for_nodes:: -- --ignored --nocapture --test-threads 1
+	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 # The binary that the next two verify, and that of the previous release. Neither name may come from the environment.
 BINARY := $(DEBUG)

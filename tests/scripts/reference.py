@@ -191,6 +191,8 @@ def keys(name: str, prefix: str = "") -> Iterator[list[str]]:
         kind = next((kind for kind, types in SCALARS.items() if inner in types), None)
         if re.fullmatch(r"BTreeMap<\w+, String>", inner):
             kind = "table of strings"
+        elif inner == "BTreeMap<String, Vec<String>>":
+            kind = "table of arrays of strings"
         elif not kind and item(inner).is_enum:
             kind = "string"
             doc += "".join(f'<br>`"{words(one.name, "-")}"`: {one.doc}' for one in item(inner).members)

@@ -9,8 +9,8 @@ JSON object, and the first key that occurs in the prompt selects its value. A pr
 that answer gets the rest. Such an answer stops for good before the byte at position N if there is a file `hold-N`,
 which becomes `held-NODE`; from then on, the bytes before N come out differently. The file `constrained` is the answer
 to any other schema. With the file `own-gpus`, the engine notes its GPUs and arguments, locks the GPUs unless it has a
-share, and takes a while to exit. With the argument `--crash` it never starts, and with `--fail` it fails every request
-for more tokens than a health probe asks for.
+share, notes a start beside another one, and takes a while to exit. With the argument `--crash` it never starts, and
+with `--fail` it fails every request for more tokens than a health probe asks for.
 
 The file `start-s` makes a start take that many seconds, in which the engine logs; with `fail-late` it then runs out of
 memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
@@ -352,6 +352,12 @@ def own_gpus() -> None:
             fcntl.flock(os.open(FOLDER / f"lock-{node}-{gpu}", os.O_CREAT | os.O_RDWR), mode | fcntl.LOCK_NB)
         except BlockingIOError:
             (FOLDER / f"conflict-{node}-{gpu}").touch()
+    with open(FOLDER / f"start-{node}-{gpus[0]}", "w") as start:
+        try:
+            fcntl.flock(start, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            (FOLDER / f"conflict-start-{node}-{gpus[0]}").touch()
+        time.sleep(0.5)
     note = {"node": node, "gpus": gpus, "arguments": sys.argv[5:]}
     (FOLDER / f"engine-{os.getpid()}").write_text(json.dumps(note))
     signal.signal(signal.SIGTERM, lambda *_: threading.Timer(2, os._exit, [0]).start())

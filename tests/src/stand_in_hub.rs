@@ -147,6 +147,10 @@ impl HubState {
     fn respond(&mut self, request: &HubRequest) -> HubResponse {
         self.requests.push(request.line.clone());
         let token = request.headers.get("authorization").map(|value| value.trim_start_matches("Bearer "));
+        if request.line == "GET /api/whoami-v2" {
+            let is_known = token.is_some_and(|token| [TOKEN, OTHER_TOKEN].contains(&token));
+            return HubResponse::new(if is_known { 200 } else { 401 }, String::new(), &Value::Null);
+        }
         let target = request.line.trim_start_matches("GET /").trim_start_matches("api/models/");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let [owner, name, kind, revision, ref inside @ ..] = path.splitn(5, '/').collect::<Vec<_>>()[..]

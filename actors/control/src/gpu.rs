@@ -12,12 +12,14 @@ use helixflow_model::{Band, ClockControl, GpuAssessment, GpuLimits, GpuReading, 
 use crate::faults::Faults;
 use crate::thermal::{Bands, ClockOrder, Governor, GovernorInput, Thermal};
 
+mod activity;
 mod clock_ownership;
 mod device_health;
 mod read_history;
 mod read_interval;
 mod sensor_health;
 
+pub use activity::{GpuActivity, GpuWork, used_memory};
 pub use clock_ownership::ClockLimitMethod;
 use clock_ownership::ClockOwnership;
 use device_health::{DeviceHealth, HealthSignals};
@@ -154,6 +156,7 @@ impl GpuControl {
             headroom: self.thermal.headroom(share),
             speed: self.governor.speed(&self.thermal),
             weight: Permille(self.history.weight()),
+            is_occupied: false,
         }
     }
 }

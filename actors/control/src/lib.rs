@@ -22,7 +22,8 @@ pub use backoff::Backoff;
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use faults::{Consequence, xid};
 pub use gpu::{
-    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuControl, READING_DEADLINE, ReadingOutcome,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
+    ReadingOutcome, used_memory,
 };
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, Stage};
 pub use load::LoadEstimate;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::{
-    ACTIVE_READ_INTERVAL, ClockLimitMethod, Consequence, DriverState, GpuControl, READING_DEADLINE,
-    ReadingOutcome, xid,
+    ACTIVE_READ_INTERVAL, ClockLimitMethod, Consequence, DriverState, GpuActivity, GpuControl,
+    READING_DEADLINE, ReadingOutcome, xid,
 };
-use helixflow_model::{ClockControl, GpuAssessment, GpuReading};
+use helixflow_model::{ClockControl, DeviceKind, GpuAssessment, GpuReading};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -39,13 +39,14 @@ pub(crate) enum GpuMessage {
     ClockSet(Result<ClockLimitMethod, ClockError>),
 }
 
-/// What a GPU's actor starts with.
+/// The arguments of a GPU's actor.
 pub(crate) struct GpuPlan<R> {
     pub(crate) clock: Arc<Clock>,
     pub(crate) releases: Releases,
     pub(crate) readings: watch::Sender<Readings>,
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
     pub(crate) alarm: Alarm,
+    pub(crate) activity: GpuActivity,
     /// Gets urgent changes; none while the telemetry actor restarts.
     pub(crate) telemetry: watch::Receiver<Option<Mailbox<TelemetryMessage>>>,
     pub(crate) status: ActorStatus,
@@ -145,13 +146,17 @@ impl<R: RunningShard> GpuState<R> {
         // Listens from here on, so that a request during the reading counts.
         let request = next_request(self.plan.shards.clone(), self.gpu.info().gpu.clone());
         let reading = self.read().await;
-        let driver = self.driver_state();
         let now = self.started.elapsed();
+        let driver = self.driver_state(now);
         self.clock.repeat_if_forgotten();
         if self.clock.is_pending() {
             self.control.record_pending_order(now);
         }
-        let outcome = self.control.update(reading, driver, now);
+        let mut outcome = self.control.update(reading, driver, now);
+        // A simulated GPU reports the memory of the whole machine.
+        if self.gpu.info().kind != DeviceKind::Simulated {
+            self.plan.activity.assess(&mut outcome.assessment, &outcome.reading, now);
+        }
         self.publish_status(&outcome);
         self.log_faults(&outcome.reading);
         let ReadingOutcome { reading, assessment, clock_order: order, next_read } = outcome;
@@ -194,7 +199,7 @@ impl<R: RunningShard> GpuState<R> {
     }
 
     /// Returns the state of the driver after this GPU's last attempt.
-    fn driver_state(&mut self) -> DriverState {
+    fn driver_state(&mut self, now: Duration) -> DriverState {
         let info = self.gpu.info();
         let gpu = &info.gpu;
         let progressing = self.progress.update(&self.plan.shards.borrow(), gpu);
@@ -205,9 +210,12 @@ impl<R: RunningShard> GpuState<R> {
             tracing::warn!(%gpu, progressing, "driver cannot read any of its GPUs");
         }
         self.is_driver_suspect = is_suspect;
-        match (is_suspect, is_busy) {
-            (true, _) => DriverState::Suspect { progressing },
-            (false, true) => DriverState::Busy,
+        let work = self.progress.work(&self.plan.shards.borrow(), gpu);
+        let is_excused =
+            self.plan.activity.record(work, matches!(self.failure, Some(ReadFailure::Late)), now);
+        match (is_suspect, is_busy || is_excused) {
+            (_, true) => DriverState::Busy,
+            (true, false) => DriverState::Suspect { progressing },
             (false, false) => DriverState::Healthy,
         }
     }

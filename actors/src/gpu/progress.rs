@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use helixflow_model::{Fence, GpuId};
+use helixflow_control::GpuWork;
+use helixflow_model::{Fence, GpuId, Permille, ShardPhase};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::host::RunningShard;
-use crate::shard_table::ShardTable;
+use crate::shard_table::{ShardSlot, ShardTable};
 
 /// A shard without requests computes a canary every ten seconds, and a batch may come before it.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(15);
@@ -33,8 +34,29 @@ impl Progress {
             .map(|(fence, shard)| (fence, shard.progress()))
             .map(|(fence, count)| (fence, (count, since(&fence, count))))
             .collect();
-        let is_recent = |(_, at): &(u64, Instant)| at.elapsed() < PROGRESS_WITHIN;
-        self.counts.is_empty() || self.counts.values().any(is_recent)
+        self.counts.is_empty() || self.is_computing()
+    }
+
+    fn is_computing(&self) -> bool {
+        self.counts.values().any(|(_, at)| at.elapsed() < PROGRESS_WITHIN)
+    }
+
+    /// Returns the work on the GPU, with the progress of the last update.
+    pub(super) fn work<R: RunningShard>(&self, table: &ShardTable<R>, gpu: &GpuId) -> GpuWork {
+        let share = |slot: &ShardSlot<R>| match (&slot.desired.replica, &slot.running) {
+            (_, _) if matches!(slot.phase, ShardPhase::Fetching | ShardPhase::Failed) => None,
+            (assigned, _) if !assigned.gpus.is_empty() => {
+                assigned.gpus.contains(gpu).then_some(assigned.gpu_share)
+            }
+            (_, Some(running)) => running.gpus().contains(gpu).then_some(Permille::WHOLE),
+            // The node chooses its GPUs, and tells them only once it runs.
+            (_, None) => Some(Permille::WHOLE),
+        };
+        let own = || table.values().filter_map(|slot| Some((slot.phase, share(slot)?)));
+        GpuWork {
+            claimed: Permille::clamped(own().map(|(_, share)| u32::from(share.0)).sum()),
+            is_working: self.is_computing() || own().any(|(phase, _)| phase == ShardPhase::Loading),
+        }
     }
 }
 

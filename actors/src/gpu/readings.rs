@@ -1,10 +1,17 @@
 //! The latest reading of every GPU. Each GPU's actor is the only writer of its entry.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use helixflow_model::{Band, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, SchedulingState};
+use helixflow_control::used_memory;
+use helixflow_model::{
+    Band, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, Permille, SchedulingState,
+};
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+/// Time limit for the next reading of a GPU. An idle one is read every second.
+const NEXT_READING: Duration = Duration::from_secs(5);
 
 /// The latest reading of each GPU.
 pub(crate) type Readings = BTreeMap<GpuId, AssessedReading>;
@@ -47,6 +54,16 @@ impl GpuWatch {
         readings.get(gpu).is_none_or(|reading| {
             reading.assessment.scheduling.accepts_shards() && reading.assessment.band < Band::Hot
         })
+    }
+
+    /// Returns the free share of a real GPU's memory at its next reading, or at its last one if none comes in time.
+    pub async fn free_memory(&self, gpu: &GpuId) -> Option<Permille> {
+        let (mut readings, asked) = (self.0.clone(), Instant::now());
+        let next = readings.wait_for(|readings| readings.get(gpu).is_some_and(|reading| reading.at > asked));
+        drop(tokio::time::timeout(NEXT_READING, next).await);
+        let readings = self.0.borrow();
+        let latest = readings.get(gpu).filter(|reading| reading.info.kind != DeviceKind::Simulated)?;
+        Some(Permille(Permille::WHOLE.0 - used_memory(&latest.reading)?.0))
     }
 
     /// Returns why the first of these GPUs takes no requests, if one does not; of all GPUs of the node where the list

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use helixflow_control::{ClockLimitMethod, ClockOrder};
+use helixflow_control::{ClockLimitMethod, ClockOrder, GpuActivity};
 use helixflow_model::{
     DeviceKind, GpuId, GpuInfo, GpuLimits, GpuReading, LoadReport, MegaHertz, MilliCelsius, NumericsClass,
     Permille, SensorValue,
@@ -129,6 +129,7 @@ async fn a_killed_actor_releases_its_clock_limit() {
         readings: watch::Sender::default(),
         shards: watch::Sender::new(ShardTable::<NoShard>::new()).subscribe(),
         alarm: watch::Sender::new(()),
+        activity: GpuActivity::new(&Default::default()),
         telemetry: watch::Sender::default().subscribe(),
         status: ActorTree::new().status(ActorKind::Gpu, "hot"),
     };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use helixflow_control::GpuActivity;
 use helixflow_control::{Backoff, Restart, RestartBudget, RestartPolicy};
 use helixflow_env::Env;
 use helixflow_model::NodeId;
@@ -160,6 +161,7 @@ impl<R: RunningShard> Services<R> {
             readings: self.readings.clone(),
             shards: self.shards.clone(),
             alarm: self.alarm.clone(),
+            activity: GpuActivity::new(&self.identity.inventory),
             telemetry: self.running.telemetry.subscribe(),
             status: self.status(&Service::Gpu(index)),
         };

@@ -167,7 +167,8 @@ async fn a_gpu_whose_readings_wait_for_our_own_order_is_not_fenced() {
         }
     })
     .await;
-    assert!(since.elapsed() < Duration::from_secs(30), "{:?}", since.elapsed());
+    // Any GPU's readings may be late for 15 s on top of that.
+    assert!(since.elapsed() < Duration::from_secs(30 + 15), "{:?}", since.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

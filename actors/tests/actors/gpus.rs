@@ -13,8 +13,8 @@ use crate::host::{Behavior, FakeHost, in_time, start_with};
 
 /// Twice the interval at which cool and idle GPUs are read.
 const TWO_INTERVALS: Duration = Duration::from_secs(2);
-/// A GPU without readings is fenced within this time.
-const FENCED_BY: Duration = Duration::from_secs(5);
+/// A GPU without readings is fenced within this time after its last progress.
+const FENCED_BY: Duration = Duration::from_secs(20);
 
 fn gpu<'r>(report: &'r NodeReport, gpu: &FakeGpu) -> &'r GpuReport {
     report.gpus.iter().find(|report| report.info.gpu == *gpu.id()).expect("a GPU that is reported")
@@ -79,7 +79,7 @@ async fn an_idle_gpu_is_read_as_soon_as_a_request_comes_and_then_as_often_as_an_
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_readings_fence_their_gpu_and_no_other() {
+async fn late_readings_fence_their_gpu_only_once_it_stops_computing_and_no_other() {
     let env = Env::simulated(2);
     let coordinator = Coordinator::start(&env).await;
     let (host, _log) = FakeHost::new(Behavior::Healthy);
@@ -90,9 +90,14 @@ async fn missing_readings_fence_their_gpu_and_no_other() {
     let gpus = node.gpus();
     assert_eq!(gpus.first_unavailable(&[]), None);
 
-    let blocked_at = in_time(blocked.next_blocked_read()).await;
+    in_time(blocked.next_blocked_read()).await;
+    coordinator.report(|report| report.gpus.iter().any(|gpu| gpu.age > Duration::from_secs(60))).await;
+    assert_eq!(gpus.first_unavailable(&[]), None);
+
+    host.behavior.send_replace(Behavior::DoesNotCompute);
+    let stopped_at = Instant::now();
     coordinator.report(|_| gpus.first_unavailable(&[blocked.id().clone()]).is_some()).await;
-    assert!(blocked_at.elapsed() <= FENCED_BY, "{:?}", blocked_at.elapsed());
+    assert!(stopped_at.elapsed() <= FENCED_BY, "{:?}", stopped_at.elapsed());
     assert_eq!(gpus.first_unavailable(&[healthy.id().clone()]), None);
     assert!(gpus.first_unavailable(&[]).is_some_and(|cause| cause.contains(blocked.id().as_str())));
 }

@@ -113,6 +113,7 @@ fn first_report(
                 headroom: None,
                 speed: Permille(1000),
                 weight: Permille(1000),
+                is_occupied: false,
             },
         });
     }

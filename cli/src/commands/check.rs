@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::ValueHint;
 use helixflow_coordinator::CoordinatorConfig;
 use helixflow_env::Env;
@@ -13,7 +13,7 @@ use helixflow_env::consul::ConsulConfig;
 use helixflow_env::net::grpc::ExpectedServer;
 use helixflow_env::net::{Tls, TlsConfig};
 use helixflow_model::{ClusterId, Role};
-use helixflow_node::{NodeConfig, check_machine};
+use helixflow_node::{MachineReport, NodeConfig, check_machine};
 use helixflow_records::postgres::check_files;
 use tokio::time::timeout;
 
@@ -25,6 +25,8 @@ use crate::output::terminal::{self, shell_word};
 
 /// How long a coordinator may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The folder of the services' configurations.
+const SERVICE_FOLDER: &str = "/etc/helixflow";
 /// The `PATH` that systemd gives to services.
 const SERVICE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The permissions of others than the owner and the group, which may be that of the service.
@@ -33,12 +35,12 @@ const OTHERS: u32 = 0o007;
 /// The configuration to check.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Configuration of a coordinator or a node
+    /// Configuration of a coordinator or a node [default: those in /etc/helixflow]
     #[arg(value_name = "FILE.toml", value_hint = ValueHint::FilePath, value_parser = expand_path)]
-    file: PathBuf,
+    file: Option<PathBuf>,
 }
 
-/// What both kinds of configurations have.
+/// The keys that both kinds of configurations have.
 struct Checked {
     cluster: ClusterId,
     tls: Option<TlsConfig>,
@@ -46,14 +48,33 @@ struct Checked {
     /// The coordinators that the process calls first.
     coordinators: Vec<String>,
     consul: Option<ConsulConfig>,
-    /// What a node's machine lacks.
-    problems: Vec<String>,
+    /// The findings on a node's machine.
+    machine: MachineReport,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let installed = || {
+        ["coordinator.toml", "node.toml"]
+            .map(|name| Path::new(SERVICE_FOLDER).join(name))
+            .into_iter()
+            .filter(|file| file.exists())
+    };
+    let files: Vec<PathBuf> = args.file.clone().map_or_else(|| installed().collect(), |file| vec![file]);
+    ensure!(
+        !files.is_empty(),
+        "{SERVICE_FOLDER} has no configuration: run `helixflow init` or `helixflow join`, or name a file"
+    );
+    let are_good = files.iter().try_fold(true, |are_good, file| anyhow::Ok(check(file)? && are_good))?;
+    Ok(if are_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints the findings on one file, and returns whether it is good.
+fn check(file: &Path) -> anyhow::Result<bool> {
     let env = Env::real();
-    let checked = read(&env, &args.file)?;
-    let mut problems = checked.problems;
+    let checked = read(&env, file)?;
+    let MachineReport { passed, warnings, mut problems } = checked.machine;
+    passed.iter().try_for_each(|line| terminal::line(format_args!("ok       {line}")))?;
+    warnings.iter().try_for_each(|line| terminal::line(format_args!("warning  {line}")))?;
     let tls = match Tls::of_process(checked.tls.as_ref(), &checked.data_dir, &env.disk) {
         Ok(tls) => tls,
         Err(error) => {
@@ -87,11 +108,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let env = tls.into_iter().fold(env, |env, tls| env.with_tls(tls));
     problems.extend(runtime()?.block_on(unreachable(&env, &checked.coordinators)));
     if problems.is_empty() {
-        terminal::line(format_args!("{} is good", args.file.display()))?;
-        return Ok(ExitCode::SUCCESS);
+        terminal::line(format_args!("{} is good", file.display()))?;
     }
     problems.iter().try_for_each(terminal::line)?;
-    Ok(ExitCode::FAILURE)
+    Ok(problems.is_empty())
 }
 
 /// Reads either kind of configuration: only a coordinator's has an id.
@@ -105,16 +125,24 @@ fn read(env: &Env, file: &Path) -> anyhow::Result<Checked> {
         let mut with_file = records.postgres.iter().filter(|postgres| postgres.keys_file.is_some());
         with_file.try_for_each(|postgres| check_files(postgres, env.disk.as_ref()))?;
         sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
-        return Ok(Checked { cluster, tls, data_dir, coordinators: join, consul, problems: Vec::new() });
+        return Ok(Checked {
+            cluster,
+            tls,
+            data_dir,
+            coordinators: join,
+            consul,
+            machine: MachineReport::default(),
+        });
     }
     let config = NodeConfig::load(env.disk.as_ref(), file).map_err(hide_keys)?;
     // A service does not have the PATH of this shell, with its virtual environment.
-    let is_service = std::path::absolute(file).is_ok_and(|file| file.starts_with("/etc/helixflow"));
+    let is_service = std::path::absolute(file).is_ok_and(|file| file.starts_with(SERVICE_FOLDER));
     let path = std::env::var_os("PATH").filter(|_| !is_service).unwrap_or_else(|| SERVICE_PATH.into());
-    let problems = runtime()?.block_on(check_machine(&config, env.disk.as_ref(), &path, device_reader()?));
+    let machine =
+        runtime()?.block_on(check_machine(&config, env.disk.as_ref(), &path, is_service, device_reader()?));
     let NodeConfig { cluster, tls, data_dir, coordinators, region, sentry, consul, .. } = config;
     sentry.map(|sentry| error_events::options(&sentry, &region)).transpose()?;
-    Ok(Checked { cluster, tls, data_dir, coordinators, consul, problems })
+    Ok(Checked { cluster, tls, data_dir, coordinators, consul, machine })
 }
 
 /// Returns a complaint about a file with a private key that others may read.

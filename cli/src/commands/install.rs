@@ -185,8 +185,9 @@ fn print_next_steps(args: &Args, env: &Env) -> anyhow::Result<ExitCode> {
     } else {
         ""
     };
+    let engine = if args.service == Service::Node { " --engine vllm" } else { "" };
     terminal::line(format_args!(
-        "\nNext:\n{first}  helixflow join HOST:PORT --token TOKEN --region NAME\n  systemctl enable --now helixflow-{name}"
+        "\nNext:\n{first}  helixflow join HOST:PORT --token TOKEN --region NAME{engine}\n  systemctl enable --now helixflow-{name}"
     ))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -15,11 +15,12 @@ use helixflow_proto::v1::{JoinRequest, JoinResponse};
 use crate::context::ca;
 use crate::context::endpoint::{parse_endpoint, runtime};
 use crate::context::machine::{MachineFiles, MachineOptions, Member};
+use crate::context::node_setup::NodeSetup;
 use crate::context::operator::OperatorFolder;
 use crate::daemon::config_error::hide_keys;
 use crate::output::terminal;
 
-/// What joins which cluster.
+/// Options of `join`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "`helixflow token create` on a machine that is in the cluster prints the token. The token sets the role \
@@ -46,6 +47,8 @@ pub(crate) struct Args {
     machine_name: Option<String>,
     #[command(flatten)]
     machine: MachineOptions,
+    #[command(flatten)]
+    node: NodeSetup,
 }
 
 /// The length of the secret and of each fingerprint in a token.
@@ -92,6 +95,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     if args.machine_name.is_some() && token.role != Role::Node {
         bail!("the token is for a new {}: omit --machine-name", token.role);
+    }
+    if args.node.is_given() && token.role != Role::Node {
+        bail!("the token is for a new {}: omit {}", token.role, NodeSetup::NAMES);
     }
     match token.role {
         Role::Operator => join_operator(&env, args, token)?,
@@ -155,12 +161,14 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
             bail!("{} has another machine_name, or none: omit --machine-name", files.config.display());
         }
         args.machine.check_kept(&files.config, &known.grpc)?;
+        args.node.apply_to_kept(env, &files, &known)?;
         (request.cluster, request.region) = (known.cluster.to_string(), known.region.to_string());
         named = known.machine_name.map(|name| (known.region, name));
     } else {
         files.check_unused(env)?;
     }
     files.check_writable(env)?;
+    let keys = args.node.keys(&files)?;
     let found = runtime()?.block_on(env.network.connect(args.coordinator.clone()));
     let found = found.with_context(|| format!("no coordinator answers at {}", args.coordinator))?;
     let host = args.machine.host(found.local_address())?;
@@ -175,7 +183,10 @@ fn join_machine(env: &Env, args: &Args, token: Token, process: &'static str) -> 
     let (certificate, joined) = exchange(env, &args.coordinator, token, request)?;
     ca::write(env, &files.certificate(), &certificate)?;
     if !returns {
-        files.write(env, &config(args, &files, &host, &joined)?)?;
+        if is_node {
+            args.node.store_token(env, &files)?;
+        }
+        files.write(env, &config(args, &files, &host, &joined, keys)?)?;
     }
     terminal::line(format_args!(
         "this machine is in cluster {}. Start it:\n  {}",
@@ -194,6 +205,7 @@ fn config(
     files: &MachineFiles,
     host: &str,
     joined: &JoinResponse,
+    keys: serde_json::Value,
 ) -> anyhow::Result<String> {
     let identity: Identity = joined.identity.clone().unwrap_or_default().try_into()?;
     let cluster = ClusterId::new(joined.cluster.as_str())?;
@@ -201,7 +213,7 @@ fn config(
     let (coordinators, observer) = (joined.coordinators.as_slice(), *observer);
     let member = Member { cluster: &cluster, region: &region, host, coordinators, observer };
     match identity.role {
-        Role::Node => machine.node(files, &member, machine_name.as_deref()),
+        Role::Node => machine.node(files, &member, machine_name.as_deref(), keys),
         _ => Ok(machine.coordinator(files, CoordinatorId(identity.name.parse()?), &member)?.0),
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct MachineFiles {
     pub(crate) data_dir: PathBuf,
 }
 
-/// What the configurations of coordinators and nodes have in common.
+/// The keys that the configurations of coordinators and nodes have in common.
 pub(crate) struct Member<'a> {
     pub(crate) cluster: &'a ClusterId,
     pub(crate) region: &'a Region,
@@ -66,6 +66,10 @@ pub(crate) struct Member<'a> {
 impl MachineFiles {
     pub(crate) fn certificate(&self) -> PathBuf {
         self.data_dir.join("certificate.pem")
+    }
+
+    pub(crate) const fn is_service(&self) -> bool {
+        self.is_service
     }
 
     /// The command that starts the process.
@@ -185,12 +189,24 @@ impl MachineOptions {
         Ok((toml::to_string(&file).context("encoding the configuration")?, grpc))
     }
 
-    /// Returns the configuration of a node.
+    /// Returns the options for a node beside the coordinator that these options describe.
+    pub(crate) fn beside_coordinator(&self) -> Self {
+        Self { port: self.port.map(|port| port + (NODE_PORT - COORDINATOR_PORT)), ..self.clone() }
+    }
+
+    /// Uses the machine's host name unless an address is given.
+    pub(crate) fn or_host_name(&self) -> Self {
+        let name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Self { advertise: self.advertise.clone().or_else(|| Some(name())), ..self.clone() }
+    }
+
+    /// Returns the configuration of a node, with further `keys`.
     pub(crate) fn node(
         &self,
         files: &MachineFiles,
         member: &Member<'_>,
         name: Option<&str>,
+        keys: Value,
     ) -> anyhow::Result<String> {
         let port = self.port.unwrap_or(NODE_PORT);
         let mut file = json!({
@@ -202,6 +218,9 @@ impl MachineOptions {
             "http": { "listen": format!("127.0.0.1:{}", port + PORT_STEP) },
             "tls": files.tls(),
         });
+        if let (Some(file), Value::Object(keys)) = (file.as_object_mut(), keys) {
+            file.extend(keys);
+        }
         if let Some(name) = name {
             file["machine_name"] = json!(name);
         }

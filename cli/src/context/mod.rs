@@ -12,5 +12,6 @@ pub(crate) mod endpoint;
 pub(crate) mod environment;
 pub(crate) mod interrupt;
 pub(crate) mod machine;
+pub(crate) mod node_setup;
 pub(crate) mod operator;
 pub(crate) mod subject;

@@ -3,15 +3,22 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Bytes, GpuRequest, InspectedModel, ModelId, ModelSource, ModelSpec, NodeLabels, Region,
+    Bytes, DeviceKind, GpuRequest, GpuSizing, InspectedModel, ModelId, ModelSource, ModelSpec, ModelTask,
+    NodeLabels, Region,
 };
 
 use crate::placement::{
-    PlacementInputs, ShortfallReason, gpu_memory_limit, longest_context, longest_context_within,
+    LONG_CONVERSATION, MemoryEstimate, PlacementInputs, ShortfallReason, gpu_memory_limit, longest_context,
+    longest_context_within, memory_estimates, placeable_replicas,
 };
 use crate::state::{ClusterState, ModelKey, NodeHealth, VersionSettings};
 
-/// What the user has chosen.
+/// The number and the length of the conversations for which a replica gets GPUs, if the fleet has enough.
+const AMPLE_ROOM: (u32, u32) = (4, LONG_CONVERSATION);
+/// The same if more of the requested replicas then fit.
+const LEAST_ROOM: (u32, u32) = (1, 32_768);
+
+/// The choices of the user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelChoices {
     /// The model's id, in place of its own names.
@@ -54,6 +61,8 @@ pub struct EngineOffer {
     pub refuses_arguments: bool,
     /// The memory of the GPUs that one replica gets, if the node starts the engine.
     pub memory: Option<Bytes>,
+    /// The model's memory on each GPU, if the node knows how the engine uses it.
+    pub sizing: Option<GpuSizing>,
 }
 
 /// A model that can be added.
@@ -61,7 +70,7 @@ pub struct EngineOffer {
 pub struct ModelSetup {
     /// The model.
     pub spec: ModelSpec,
-    /// What the user should know about the choices.
+    /// Notes on the choices, for the user.
     pub notes: Vec<String>,
 }
 
@@ -80,11 +89,17 @@ pub fn set_up(
     model.spec.aliases.retain(|alias| state.resolve_model(alias).is_none_or(|owner| *owner == id));
     model.spec.replicas = choices.replicas;
     let mut notes = std::mem::take(&mut model.notes);
-    let (spec, engine) = choose_engine(&model, choices.engine.as_deref(), offers, &mut notes)?;
+    let (mut spec, engine) = choose_engine(&model, choices.engine.as_deref(), offers, &mut notes)?;
+    check_gpus(choices, offers)?;
     let pinned = |spec: ModelSpec| {
         let spec = choices.gpus.into_iter().fold(spec, ModelSpec::with_gpus);
         engine.into_iter().try_fold(spec, ModelSpec::with_engine).map_err(|error| error.to_string())
     };
+    let offer = offers.iter().find(|offer| Some(offer.name.as_str()) == engine && offer.sizing.is_some());
+    if let Some(sizing) = offer.and_then(|offer| offer.sizing.clone()).filter(|_| state.stores_gpu_sizing()) {
+        apply_sizing(&mut spec, sizing);
+        spec.sizing = choose_room(state, &pinned(spec.clone())?, choices);
+    }
     let context = match choices.context {
         Some(context) => Some(context),
         None => {
@@ -99,7 +114,98 @@ pub fn set_up(
     };
     let mut spec = pinned(spec.within_context(context))?;
     keep_known_commit(state, &mut spec);
+    notes.extend(room_note(state, &spec, choices));
+    notes.extend(
+        cpu_note(state, &spec, choices)
+            .filter(|_| offers.iter().all(|offer| offer.refusal.is_some()) && engine.is_none()),
+    );
     Ok(ModelSetup { spec, notes })
+}
+
+/// Refuses a number of GPUs that the engine would refuse, after the download.
+pub fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), String> {
+    let offer = offers.iter().find(|offer| offer.refusal.is_none());
+    let Some((EngineOffer { name, sizing: Some(sizing), .. }, gpus)) = offer.zip(choices.gpus) else {
+        return Ok(());
+    };
+    if sizing.split(gpus.count()).is_some() {
+        return Ok(());
+    }
+    let counts: Vec<String> = sizing.splits.iter().map(|split| split.gpus.to_string()).collect();
+    Err(format!(
+        "the engine {name} cannot divide the heads and the weights of this model evenly between {gpus} GPUs: use one of {}",
+        counts.join(", ")
+    ))
+}
+
+/// Placement also compares a model's memory with that of the whole node, so that must shrink with the engine's flags too.
+fn apply_sizing(spec: &mut ModelSpec, sizing: GpuSizing) {
+    if let (Some(profile), Some(split)) = (&mut spec.profile, sizing.splits.first()) {
+        let sum = |each: Bytes| Bytes(each.0.saturating_mul(split.gpus.into()));
+        profile.weights = profile.weights.min(sum(split.weights));
+        profile.kv.per_token = profile.kv.per_token.min(sum(split.kv.per_token));
+        profile.kv.per_window_token = profile.kv.per_window_token.min(sum(split.kv.per_window_token));
+        spec.memory = profile.memory(spec.context);
+    }
+    spec.sizing = Some(sizing);
+}
+
+/// Returns the sizing with ample room, unless that leaves fewer of the requested replicas a place.
+fn choose_room(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> Option<GpuSizing> {
+    let (observed, settings) = (all_live(state), choices.placement());
+    let with_room = |(conversations, conversation_tokens)| {
+        let sizing =
+            spec.sizing.clone().map(|sizing| GpuSizing { conversations, conversation_tokens, ..sizing });
+        let spec = ModelSpec { sizing: sizing.clone(), ..spec.clone() };
+        let longest = || longest_context_within(&spec, gpu_memory_limit(state, &spec, &settings)?);
+        let trial = spec.clone().within_context(choices.context.or_else(longest));
+        (placeable_replicas(state, &observed, &trial, &settings, choices.replaces_versions), sizing)
+    };
+    let (ample, least) = (with_room(AMPLE_ROOM), with_room(LEAST_ROOM));
+    if least.0 > ample.0 { least.1 } else { ample.1 }
+}
+
+/// Warns of a KV cache that holds few long conversations, or not even the context that the user has set.
+fn room_note(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> Option<String> {
+    let wanted = AMPLE_ROOM.0.min(spec.sizing.as_ref()?.sequences);
+    let advice = "more GPUs for each replica, a quantized model or the engine argument --kv-cache-dtype=fp8";
+    let estimates = memory_estimates(state, spec, &choices.placement());
+    let Some(worst) = estimates.into_iter().min_by_key(|estimate| estimate.conversations) else {
+        return choices.context.map(|_| {
+            format!("no node's GPUs hold it with {} tokens: use a shorter --context, {advice}", spec.context)
+        });
+    };
+    let MemoryEstimate { gpu, gpus, conversations, conversation_tokens, .. } = worst;
+    (gpus > 0 && conversations < wanted).then(|| {
+        format!(
+            "on {gpus} × {gpu}, its KV cache holds only {conversations} of {wanted} conversations of {conversation_tokens} tokens, so long \
+             requests will queue: use {advice}"
+        )
+    })
+}
+
+/// Warns of machines whose GPUs would stay idle while the built-in engine computes on their CPUs.
+fn cpu_note(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> Option<String> {
+    let settings = choices.placement();
+    let nodes =
+        state.nodes().values().filter(|node| node.health == NodeHealth::Live && settings.selects(node));
+    let idle = nodes.map(|node| &node.inventory).find(|inventory| {
+        !inventory.built_in_uses_gpus
+            && inventory.gpus.iter().any(|gpu| gpu.traits.kind != DeviceKind::Simulated)
+    })?;
+    let engine = if spec.has_safetensors() { "vllm" } else { "llama-server" };
+    (spec.task() == ModelTask::Generate).then(|| {
+        format!(
+            "it will compute on the CPU of {}, although that machine has GPUs: add the engine {engine} to the node, or choose a model \
+             that its engines can read",
+            idle.host
+        )
+    })
+}
+
+fn all_live(state: &ClusterState) -> PlacementInputs {
+    let live = state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Live).map(|(id, _)| *id);
+    PlacementInputs { live: live.collect(), ..PlacementInputs::default() }
 }
 
 /// Returns the model for its engine, and the name of the attached engine that it must require.
@@ -140,9 +246,7 @@ fn fit_context(
     limit: Option<Bytes>,
     notes: &mut Vec<String>,
 ) -> Option<u32> {
-    let live = state.nodes().iter().filter(|(_, node)| node.health == NodeHealth::Live).map(|(id, _)| *id);
-    let (observed, own) =
-        (PlacementInputs { live: live.collect(), ..PlacementInputs::default() }, spec.context);
+    let (observed, own) = (all_live(state), spec.context);
     let fit = longest_context(state, &observed, spec, &choices.placement(), choices.replaces_versions, limit);
     let context = match fit {
         Ok(context) => context,
@@ -169,5 +273,13 @@ fn keep_known_commit(state: &ClusterState, spec: &mut ModelSpec) {
     let known = state.models().get(&ModelKey::of(spec)).filter(|known| known.sha256 == spec.sha256);
     if let Some(known) = known.filter(|known| is_on_hub(known) && is_on_hub(spec)) {
         spec.sources.clone_from(&known.sources);
+    }
+}
+
+/// Gives a described model the memory of the served version with its name, so that adding it again changes nothing.
+pub fn keep_known_sizing(state: &ClusterState, spec: &mut ModelSpec) {
+    let known = state.models().get(&ModelKey::of(spec));
+    if let Some(known) = known.filter(|known| known.sha256 == spec.sha256 && known.sizing != spec.sizing) {
+        (spec.profile, spec.memory, spec.sizing) = (known.profile, known.memory, known.sizing.clone());
     }
 }

@@ -146,6 +146,7 @@ mod tests {
             headroom: Some(MilliCelsius(-1)),
             speed: Permille(1000),
             weight: Permille(1000),
+            is_occupied: false,
         };
         GpuReport { info, reading, age: Duration::from_secs(60), assessment }
     }

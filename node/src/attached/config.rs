@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::dialect::Dialect;
 
 /// The most sequences that an engine may compute at a time.
-const MAX_SEQUENCES: u32 = 4096;
+pub(super) const MAX_SEQUENCES: u32 = 4096;
 const DEFAULT_SEQUENCES: u32 = 16;
 /// The most engines of a node. Each is a feature of its GPUs, of which the cluster accepts 32.
 const MAX_ENGINES: usize = 16;
@@ -27,8 +27,8 @@ const DEFAULT_STALL_LIMIT_S: u32 = 120;
 const MAX_GPUS: usize = 64;
 /// The KV cache in tokens that placement counts for a replica, unless the context is longer.
 const MIN_SHARED_KV_TOKENS: u64 = 16_384;
-/// The fraction of its GPU memory that an engine may fill. The rest is for the driver's context and for activations.
-const MEMORY_FRACTION: f64 = 0.9;
+/// The fraction of its share of a GPU that an engine may fill. The rest is for the driver's context and for activations.
+pub(super) const SHARE_FRACTION: f64 = 0.9;
 /// The longest limit: a day.
 const MAX_LIMIT_S: u32 = 86_400;
 
@@ -43,6 +43,15 @@ pub struct EngineConfig {
     /// The program and its arguments, with placeholders in braces. Empty for an engine that is already running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
+    /// The container image in which the command runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+    /// The command of Docker or Podman, such as `["podman", "--remote"]`. The default is `docker`.
+    #[serde(default, deserialize_with = "config::one_or_more", skip_serializing_if = "Vec::is_empty")]
+    pub container_runtime: Vec<String>,
+    /// Further options for its `run` command. They override those of the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub container_arguments: Vec<String>,
     /// Arguments that are appended to the command for an embedding model.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub embedding_arguments: Vec<String>,
@@ -55,7 +64,10 @@ pub struct EngineConfig {
     /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,
-    /// Who renders chats and parses their answers: `auto` for the node wherever it can, or `engine`.
+    /// Further allowed flags, whose value is a JSON object, each with the keys that it may have. A nested key is written with dots.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub allowed_json_flags: BTreeMap<String, Vec<String>>,
+    /// The renderer of chats and parser of their answers: `auto` for the node wherever it can, or `engine`.
     #[serde(default, skip_serializing_if = "RendererChoice::is_auto")]
     pub chat_renderer: RendererChoice,
     /// The engine's tool call parser for each `model_type`. It is used only for a model whose calls the node does not parse.
@@ -100,7 +112,7 @@ pub struct EngineConfig {
     pub stall_limit_s: u32,
 }
 
-/// Who renders chats and parses their answers.
+/// The renderer of chats and parser of their answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RendererChoice {
@@ -124,14 +136,41 @@ const KNOWN: [(&str, &str); 3] = [
     ("vllm", include_str!("../../../cluster-configs/engines/vllm.toml")),
 ];
 
-/// Reads engines: each is a table, or the name of a known one.
+/// Reads engines: each is the name of a known one, or a table, which may extend a known one.
 pub(crate) fn read_engines<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<EngineConfig>, D::Error> {
     let entries = Vec::<toml::Value>::deserialize(input)?.into_iter();
     let engines = entries.map(|entry| match entry {
         toml::Value::String(name) => EngineConfig::known(&name).map_err(D::Error::custom),
-        table => EngineConfig::deserialize(table).map(|engine| vec![engine]).map_err(D::Error::custom),
+        table => {
+            let table = extend(table).map_err(D::Error::custom)?;
+            EngineConfig::deserialize(table).map(|engine| vec![engine]).map_err(D::Error::custom)
+        }
     });
     Ok(engines.collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+fn known_text(name: &str) -> Result<&'static str, String> {
+    let unknown = || {
+        format!("unknown engine {name:?}: use one of {}, or a table", EngineConfig::KNOWN_NAMES.join(", "))
+    };
+    KNOWN.iter().find(|(known, _)| *known == name).map(|(_, text)| *text).ok_or_else(unknown)
+}
+
+/// Lays a table over the known engine that its key `extends` names. Tables are merged, and other values replaced.
+fn extend(mut table: toml::Value) -> Result<toml::Value, String> {
+    let Some(keys) = table.as_table_mut() else { return Ok(table) };
+    let Some(name) = keys.remove("extends") else { return Ok(table) };
+    let text = known_text(name.as_str().ok_or("extends: write the name of a known engine in quotes")?)?;
+    let mut file: BTreeMap<String, Vec<toml::Table>> =
+        toml::from_str(text).map_err(|error| error.to_string())?;
+    let mut merged = file.remove("engines").and_then(|mut engines| engines.pop()).unwrap_or_default();
+    for (key, value) in std::mem::take(keys) {
+        match (merged.get_mut(&key), value) {
+            (Some(toml::Value::Table(known)), toml::Value::Table(more)) => known.extend(more),
+            (_, value) => drop(merged.insert(key, value)),
+        }
+    }
+    Ok(merged.into())
 }
 
 const fn default_sequences() -> u32 {
@@ -150,7 +189,7 @@ const fn default_stall_limit() -> u32 {
     DEFAULT_STALL_LIMIT_S
 }
 
-/// What the placeholders of a command stand for.
+/// The values of the placeholders in a command.
 #[derive(Default)]
 pub(super) struct Placeholders {
     /// The model's GGUF file or folder.
@@ -165,6 +204,8 @@ pub(super) struct Placeholders {
     pub(super) gpus: usize,
     /// The replica's share of its GPU; `None` for whole GPUs.
     pub(super) share: Option<Permille>,
+    /// The free part of the GPU's memory, for an engine whose fraction refers to that.
+    pub(super) free: Option<Permille>,
 }
 
 /// Returns the name under which an engine that the node starts serves a model. SGLang reserves `:` for LoRA adapters, and an
@@ -209,9 +250,10 @@ impl Placeholders {
                 "threads" => filled.push_str(&self.threads.to_string()),
                 "gpus" | "boards" => filled.push_str(&self.gpus.to_string()),
                 "memory_fraction" => {
-                    let share =
-                        f64::from(self.share.unwrap_or(Permille::WHOLE).0) / f64::from(Permille::WHOLE.0);
-                    filled.push_str(&((share * MEMORY_FRACTION * 1e4).round() / 1e4).to_string());
+                    let [share, free] = [self.share, self.free]
+                        .map(|part| f64::from(part.unwrap_or(Permille::WHOLE).0.max(1)));
+                    let fraction = (share / free).min(1.0) * SHARE_FRACTION;
+                    filled.push_str(&((fraction * 1e4).round() / 1e4).to_string());
                 }
                 unknown => return Err(unknown.to_owned()),
             }
@@ -230,13 +272,14 @@ struct EnginesFile {
 }
 
 impl EngineConfig {
+    /// The names of the shipped configurations.
+    pub const KNOWN_NAMES: [&str; 3] = [KNOWN[0].0, KNOWN[1].0, KNOWN[2].0];
+
     /// Returns a known engine with its usual configuration.
     pub(super) fn known(name: &str) -> Result<Vec<Self>, String> {
-        let Some((_, text)) = KNOWN.iter().find(|(known, _)| *known == name) else {
-            let names = KNOWN.map(|(name, _)| name).join(", ");
-            return Err(format!("unknown engine {name:?}: use one of {names}, or a table"));
-        };
-        toml::from_str(text).map(|EnginesFile { engines }| engines).map_err(|error| error.to_string())
+        toml::from_str(known_text(name)?)
+            .map(|EnginesFile { engines }| engines)
+            .map_err(|error| error.to_string())
     }
 
     /// Returns a known engine, or reads and checks a file of `[[engines]]`.
@@ -255,6 +298,12 @@ impl EngineConfig {
     /// Returns whether the command has a placeholder, which is given with its braces.
     pub(super) fn has_placeholder(&self, placeholder: &str) -> bool {
         self.command.iter().any(|argument| argument.contains(placeholder))
+    }
+
+    /// Returns whether the engine is SGLang, as far as that is known before it has started.
+    pub(super) fn is_sglang(&self) -> bool {
+        let is_named = || self.command.iter().any(|argument| argument.contains("sglang"));
+        self.dialect == Dialect::Sglang || (self.dialect == Dialect::Completions && is_named())
     }
 
     pub(super) fn stall_limit(&self) -> Duration {
@@ -280,6 +329,33 @@ impl EngineConfig {
         self.command.iter().chain(appended).chain(for_share).map(|argument| values.fill(argument)).collect()
     }
 
+    /// Returns the flags that a deployment may set.
+    pub(super) fn flags_for_deployments(&self) -> impl Iterator<Item = &str> {
+        self.allowed_flags.iter().chain(self.allowed_json_flags.keys()).map(String::as_str)
+    }
+
+    /// Returns whether a text can name a container image, and cannot be taken for an option.
+    pub fn is_image_name(text: &str) -> bool {
+        text.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && text.bytes().all(|byte| byte.is_ascii_graphic())
+    }
+
+    fn container_problem(&self) -> Option<String> {
+        match &self.image {
+            Some(_) if self.address.is_some() => {
+                Some("the node does not start an engine with an address: remove the key".to_owned())
+            }
+            Some(image) if !Self::is_image_name(image) => {
+                Some(format!("{image:?} is not the name of an image: write it like vllm/vllm-openai:v0.36.0"))
+            }
+            None if !self.container_runtime.is_empty() || !self.container_arguments.is_empty() => Some(
+                "it is missing: name the image, or remove container_runtime and container_arguments"
+                    .to_owned(),
+            ),
+            _ => None,
+        }
+    }
+
     fn problem(&self) -> Option<String> {
         let Self { name, command, address, models, sequences, gpus, .. } = self;
         if !(1..=MAX_NAME_BYTES).contains(&name.len())
@@ -300,13 +376,16 @@ impl EngineConfig {
         if let Some(Err(error)) = address.as_ref().map(|address| check_address(address)) {
             return Some(format!("{name}.address: {error}"));
         }
-        if address.is_some() && !self.allowed_flags.is_empty() {
+        if let Some(problem) = self.container_problem() {
+            return Some(format!("{name}.image: {problem}"));
+        }
+        if address.is_some() && self.flags_for_deployments().next().is_some() {
             return Some(format!(
                 "{name}.allowed_flags: the node does not start an engine with an address: remove the key"
             ));
         }
         if let Some(flag) =
-            self.allowed_flags.iter().find(|flag| !flag.starts_with('-') || flag.contains(['=', ' ']))
+            self.flags_for_deployments().find(|flag| !flag.starts_with('-') || flag.contains(['=', ' ']))
         {
             return Some(format!(
                 "{name}.allowed_flags: {flag:?} is not a flag: write it with its dashes and without a value"
@@ -388,6 +467,7 @@ mod tests {
             threads: 2,
             gpus: 1,
             share: None,
+            free: None,
         }
     }
 
@@ -418,6 +498,15 @@ mod tests {
             assert!(command.expect("known placeholders").join(" ").ends_with(&format!("{flag} 0.225")));
             assert!(!known_command(name, ModelTask::Generate, 512).contains(flag));
         }
+    }
+
+    #[test]
+    fn the_last_quarter_of_a_gpu_gets_as_much_memory_as_the_first() {
+        let fraction = |free| {
+            Placeholders { share: Some(Permille(250)), free: Some(Permille(free)), ..values(512) }
+                .fill("{memory_fraction}")
+        };
+        assert_eq!([1000, 750, 300, 10].map(|free| fraction(free).unwrap()), ["0.225", "0.3", "0.75", "0.9"]);
     }
 
     /// Every user of a machine can read the arguments of a process, but not its environment.
@@ -477,11 +566,30 @@ mod tests {
     }
 
     #[test]
+    fn two_versions_extend_one_known_engine() {
+        let text = "[[engines]]\nextends = \"vllm\"\nimage = \"vllm:1\"\n\
+                    [[engines]]\nextends = \"vllm\"\nname = \"next\"\nimage = \"vllm:2\"\nenvironment = { A = \"1\" }";
+        let (engines, mut known) = (
+            toml::from_str::<EnginesFile>(text).unwrap().engines,
+            EngineConfig::known("vllm").unwrap().remove(0),
+        );
+        assert!(check_engines(&engines).is_ok());
+        assert_eq!(engines[0], EngineConfig { image: Some("vllm:1".to_owned()), ..known.clone() });
+        known.environment.insert("A".to_owned(), "1".to_owned());
+        assert_eq!(
+            engines[1],
+            EngineConfig { name: "next".to_owned(), image: Some("vllm:2".to_owned()), ..known }
+        );
+    }
+
+    #[test]
     fn an_engine_that_cannot_be_used_is_refused_with_the_reason() {
         for (find, replace, complaint) in [
             ("\"llama\"", "\"my llama\"", "\"my llama\" must consist of"),
             ("{port}", "8080", "{port} is missing"),
             ("{model}", "{file}", "unknown placeholder {file}: use one of {model}"),
+            ("sequences = 4", "image = \"--privileged\"", "is not the name of an image"),
+            ("sequences = 4", "container_runtime = \"podman\"", "name the image"),
             ("sequences = 4", "sequences = 0", "sequences: 0 is not in the range 1 to 4096"),
             ("sequences = 4", "embedding_arguments = [\"{pool}\"]", "unknown placeholder {pool}"),
             ("sequences = 4", "start_limit_s = 0", "start_limit_s: 0 is not"),

@@ -238,7 +238,7 @@ async fn serve(
 }
 
 impl Calls {
-    /// Starts to read how full the KV cache is.
+    /// Starts to read the engine's KV cache usage and queue.
     pub(super) fn read_metrics(&self) -> AbortOnDropHandle<()> {
         let calls = self.clone();
         let task = tokio::spawn(async move {
@@ -246,7 +246,7 @@ impl Calls {
             loop {
                 ticks.tick().await;
                 let metrics = calls.client.get("/metrics").await.unwrap_or_default();
-                calls.traffic.set_kv_usage(calls.api.kv_usage(&String::from_utf8_lossy(&metrics)));
+                calls.traffic.set_engine_load(calls.api.read_load(&String::from_utf8_lossy(&metrics)));
             }
         });
         AbortOnDropHandle::new(task)

@@ -14,9 +14,14 @@ const LAST_LINES: usize = 3;
 const SHOWN_CHARACTERS: usize = 500;
 const READ_LOG: &str = "an admin can read it with `helixflow logs`";
 
-/// The beginnings of errors that are not Python exceptions: pydantic's details, those of llama.cpp, and the guard's.
-const ERROR_STARTS: [&str; 4] =
-    ["Value error, ", "error loading model: ", "failed to allocate ", "helixflow: starting "];
+/// The beginnings of errors that are not Python exceptions: pydantic's details, those of llama.cpp, Docker's, and the guard's.
+const ERROR_STARTS: [&str; 5] = [
+    "Value error, ",
+    "Error response from daemon: ",
+    "error loading model: ",
+    "failed to allocate ",
+    "helixflow: starting ",
+];
 /// Parts of lines whose error is harmless, or only follows from another one.
 const NOT_CAUSES: [&str; 8] = [
     "WARNING",
@@ -29,7 +34,11 @@ const NOT_CAUSES: [&str; 8] = [
     "died unexpectedly",
 ];
 /// Phrases of errors, in lower case, with the next step for each kind. The first match counts.
-const ADVICE: [(&[&str], &str); 6] = [
+const ADVICE: [(&[&str], &str); 7] = [
+    (
+        &["could not select device driver", "unresolvable cdi devices"],
+        "install the NVIDIA Container Toolkit; `helixflow check` tests it",
+    ),
     (
         &["custom code", "trust_remote_code", "trust-remote-code"],
         "the model runs its own Python code; if you trust it, add --trust-remote-code to the engine's command",

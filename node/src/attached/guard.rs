@@ -5,7 +5,7 @@
 //! when the node is killed.
 
 use std::ffi::OsString;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -17,6 +17,7 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
 };
 
+use super::container::LabelledContainers;
 use super::process_table::parents;
 use super::user::EngineUser;
 
@@ -26,18 +27,32 @@ const GRACE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Returns the arguments with which this binary becomes a guard, before the engine's program and its arguments.
-pub(super) fn guard_arguments(user: Option<&EngineUser>) -> Vec<&str> {
-    let user = user.into_iter().flat_map(|user| ["--user", user.name()]);
-    ["node", "run-engine"].into_iter().chain(user).chain(["--"]).collect()
+pub(super) fn guard_arguments(
+    user: Option<&EngineUser>,
+    container: Option<&LabelledContainers>,
+) -> Vec<String> {
+    let user = user.map(|user| format!("--user={}", user.name()));
+    let runtime =
+        container.iter().flat_map(|container| &container.runtime).map(|word| format!("--runtime={word}"));
+    let label = container.map(|container| format!("--label={}", container.label));
+    ["node", "run-engine"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(user)
+        .chain(runtime)
+        .chain(label)
+        .chain(["--".to_owned()])
+        .collect()
 }
 
-/// Runs an engine until it ends or this process's input does. Returns how the engine ended, once no process of it is left.
+/// Runs an engine until it ends or this process's input does. Returns how the engine ended, once no process or container of it is left.
 ///
 /// # Errors
 /// When the engine cannot be started.
 pub fn run_engine_guard(
     mut command: impl Iterator<Item = OsString>,
     user: Option<&EngineUser>,
+    container: Option<&LabelledContainers>,
 ) -> io::Result<ExitStatus> {
     let program = command.next().ok_or_else(|| io::Error::other("no program is given"))?;
     set_child_subreaper(Some(getpid()))?;
@@ -50,7 +65,7 @@ pub fn run_engine_guard(
     })?;
     let child = spawn(Command::new(program).args(command).stdin(Stdio::null()).process_group(0), user)?;
     let engine = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
-    Ok(supervise(engine, &stopped))
+    Ok(supervise(engine, container, &stopped))
 }
 
 /// Starts the engine. The guard keeps its own credentials, so an unprivileged engine cannot kill it.
@@ -62,13 +77,14 @@ fn spawn(command: &mut Command, user: Option<&EngineUser>) -> io::Result<Child> 
 }
 
 /// Waits for the end of the engine, which is ended after a stop, and then ends its other processes.
-fn supervise(engine: Pid, stopped: &Receiver<()>) -> ExitStatus {
+fn supervise(engine: Pid, mut container: Option<&LabelledContainers>, stopped: &Receiver<()>) -> ExitStatus {
     let (mut grace, mut ended) = (None, None);
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) => {
                 if pid == engine {
                     ended = Some(ExitStatus::from_raw(status.as_raw()));
+                    remove(&mut container);
                 }
                 continue;
             }
@@ -76,6 +92,7 @@ fn supervise(engine: Pid, stopped: &Receiver<()>) -> ExitStatus {
             Ok(None) | Err(_) => {}
         }
         if ended.is_some() || grace == Some(Duration::ZERO) {
+            remove(&mut container);
             kill_all(engine);
         }
         let is_stopped = match stopped.recv_timeout(POLL) {
@@ -92,6 +109,14 @@ fn supervise(engine: Pid, stopped: &Receiver<()>) -> ExitStatus {
             grace = Some(GRACE);
         }
         grace = grace.map(|left| left.saturating_sub(POLL));
+    }
+}
+
+/// Removes the container once. That comes before the kill, since Podman needs its own processes for it.
+fn remove(container: &mut Option<&LabelledContainers>) {
+    if let Some(Err(error)) = container.take().map(LabelledContainers::remove) {
+        // This is the engine's log, and nothing is left to do if it cannot be written.
+        let _ = writeln!(io::stderr(), "WARNING {error}");
     }
 }
 

@@ -1,45 +1,42 @@
 //! Engine startup: carries out the launch plan of a shard, or connects to a running engine.
 
-use std::ffi::OsString;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_actors::{ShardError, ShardStatusText};
+use helixflow_actors::{GpuWatch, ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{LayerRange, ModelId, ModelSpec, ModelTask};
+use helixflow_model::{GpuSizing, LayerRange, ModelLayout, ModelSpec, ModelTask};
 use helixflow_proto::v1::ReadLogsRequest;
 
 use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::EngineConfig;
+use super::container::ContainerRuntime;
 use super::dialect::{Dialect, EngineInfo};
 use super::engine::{AttachedEngine, Calls};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
-use super::guard::guard_arguments;
+use super::invocation::{ContainerPlace, EngineInvocation, Invocation};
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
 use super::partial_tokens::PartialTokens;
 use super::plan::{LaunchPlan, LaunchRequest, ReadinessCheck, Resources, plan};
-use super::process::{EngineCommand, EngineProcess, Stopping};
+use super::process::{EngineCommand, EngineProcess, Held, Stopping};
 use super::readiness::StartupProbe;
-use super::search_path::search_path;
 use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
+use super::start_turns::StartTurns;
 use super::token_names::TokenNames;
 use super::traffic::Traffic;
 use super::user::EngineUser;
-use super::{numerics, parsers};
+use super::{flags, numerics, parsers, sizing};
 use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
-
-/// The search path for programs if the node has no `PATH`.
-const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// The engines that this node can attach.
 pub(crate) struct AttachedEngines {
@@ -53,6 +50,7 @@ pub(crate) struct AttachedEngines {
     threads: usize,
     queue_length: Option<u32>,
     stopping: Stopping,
+    turns: StartTurns,
     log_names: LogNames,
 }
 
@@ -68,6 +66,7 @@ impl AttachedEngines {
             threads: config.threads(),
             queue_length: config.queue_length.map(|length| length.get().into()),
             stopping: Stopping::default(),
+            turns: StartTurns::default(),
             log_names: LogNames::default(),
         }
     }
@@ -79,6 +78,11 @@ impl AttachedEngines {
     /// Returns the engine with which this node would run a whole replica of a model.
     pub(crate) fn choose(&self, spec: &ModelSpec) -> EngineChoice {
         selection::choose(&self.engines, spec)
+    }
+
+    /// Returns the memory of a model on each GPU of the engine that would run it.
+    pub(crate) fn size(&self, spec: &ModelSpec, layout: &ModelLayout) -> Option<GpuSizing> {
+        sizing::sizing(selection::select(&self.engines, spec).ok()??, spec, layout)
     }
 
     /// Returns the engine for a shard: the one that its model requires, or the first that serves it; `None` for the built-in one.
@@ -94,16 +98,21 @@ impl AttachedEngines {
         &self,
         config: &EngineConfig,
         shard: LaunchRequest<'_>,
+        gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Arc<dyn Backend>, ShardError> {
-        let mut config = config.clone();
+        let mut config = EngineConfig { sequences: flags::sequences(config, shard.spec), ..config.clone() };
         if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
             config.gpus = assigned.gpus().len();
         }
         check_gpus(&config, shard.gpu)?;
+        let _turn = match shard.shared_gpu() {
+            Some((gpu, _)) => Some(self.turns.wait(gpu, notes).await),
+            None => None,
+        };
         // The loop ends, since each further start has fewer sequences.
         loop {
-            let error = match self.attach(&config, &shard, notes).await {
+            let error = match self.attach(&config, &shard, gpus, notes).await {
                 Ok(engine) => return Ok(Arc::new(engine)),
                 Err(error) => error,
             };
@@ -124,6 +133,7 @@ impl AttachedEngines {
         &self,
         config: &EngineConfig,
         shard: &LaunchRequest<'_>,
+        gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<AttachedEngine, LaunchError> {
         notes.set(format!("starting the engine {}", config.name));
@@ -133,14 +143,19 @@ impl AttachedEngines {
             Some(address) => (EngineClient::new(address.clone(), key), None, ReadinessCheck::of(shard)),
             None => {
                 self.stopping.wait().await;
+                // SGLang applies its fraction to the memory that is free when it starts.
+                let free = match shard.shared_gpu().filter(|_| config.is_sglang()) {
+                    Some((gpu, _)) => gpus.free_memory(&gpu).await,
+                    None => None,
+                };
                 let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
                 let port = self.free_port().await.map_err(start)?;
-                let plan = plan(config, shard, &Resources { port, key: &key, threads: self.threads });
+                let plan = plan(config, shard, &Resources { port, key: &key, threads: self.threads, free });
                 let plan = plan.map_err(|unknown| {
                     start(io::Error::other(format!("unknown placeholder {{{unknown}}}")))
                 })?;
                 let (check, process) =
-                    (plan.readiness, self.start(plan, &shard.spec.id, shard.gpu, &key).map_err(start)?);
+                    (plan.readiness, self.start(config, plan, shard, &key).map_err(start)?);
                 (
                     EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)),
                     Some(process),
@@ -203,32 +218,53 @@ impl AttachedEngines {
         Ok(ready.task)
     }
 
-    /// Carries out a plan: finds the program, prepares its user and its log, and starts it through its guard.
+    /// Carries out a plan: prepares the engine's user and its log, and starts its program or its container through its guard.
     fn start(
         &self,
+        config: &EngineConfig,
         plan: LaunchPlan,
-        model: &ModelId,
-        gpu: Option<&DeviceAllocation>,
+        shard: &LaunchRequest<'_>,
         key: &EngineKey,
     ) -> io::Result<EngineProcess> {
         let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
-        let path = environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
-        let program = arguments.first().map_or("", String::as_str);
-        let path = search_path(program, &path.unwrap_or_else(|| DEFAULT_PATH.into()))?;
-        let variables =
-            devices.into_iter().chain(environment).map(|(name, value)| (name, OsString::from(value)));
-        let environment = variables.chain([("PATH".to_owned(), path)]).collect();
-        let name = self.log_names.take(&log_stem, model.clone(), key.clone());
-        let log = self.data_dir.join(&name.file);
         let user = self.user.as_deref().map(EngineUser::find).transpose()?;
-        let base_environment = match &user {
-            Some(user) => user.prepare(&self.data_dir, &self.weights_dir, &readable)?,
-            None => std::env::vars_os().collect(),
+        let home = user
+            .as_ref()
+            .map(|user| user.prepare(&self.data_dir, &self.weights_dir, &readable))
+            .transpose()?;
+        let engine = EngineInvocation {
+            arguments,
+            environment: devices.into_iter().chain(environment).collect(),
+            user,
+            home,
         };
-        let held = (name, gpu.and_then(DeviceAllocation::lease));
-        let command = EngineCommand { arguments, base_environment, environment, log, held };
-        let guard = DriverProgram::this_binary(&guard_arguments(user.as_ref()))?;
-        EngineProcess::start(&guard, command, self.stopping.clone())
+        let Invocation { guard, arguments, base_environment, environment, container } =
+            match ContainerRuntime::of(config) {
+                Some(runtime) => {
+                    let name = format!("helixflow-{}-{:016x}", config.name, self.env.random.next_u64());
+                    let gpu_kind = shard.gpu.map(|gpus| gpus.traits().kind);
+                    engine.in_container(
+                        config,
+                        ContainerPlace {
+                            runtime,
+                            name,
+                            data_dir: &self.data_dir,
+                            model: &readable,
+                            gpu_kind,
+                        },
+                    )?
+                }
+                None => engine.on_machine()?,
+            };
+        let name = self.log_names.take(&log_stem, shard.spec.id.clone(), key.clone());
+        let log = self.data_dir.join(&name.file);
+        let held = Held { _log: name, _gpus: shard.gpu.and_then(DeviceAllocation::lease), container };
+        let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
+        EngineProcess::start(
+            &guard,
+            EngineCommand { arguments, base_environment, environment, log, held },
+            self.stopping.clone(),
+        )
     }
 
     /// Returns a port that is free now. If another program takes it first, the engine ends and is started again.

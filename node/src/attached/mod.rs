@@ -3,7 +3,12 @@
 //! ```text
 //! config     which engines a node has
 //! selection  which of them runs a model; pure
+//! allowed_arguments  the engine arguments that a deployment may give; pure
+//! flags      the flags with which an engine starts for a model; pure
+//! sizing     the memory of a model on each GPU of an engine; pure
 //! guard      the process that starts an engine and ends everything that the engine leaves behind
+//! container  engines in containers
+//! invocation the command that a guard runs for a program or a container
 //! user       the unprivileged user that an engine runs as
 //! process    an engine's process, from the node's side
 //! engine_log why an engine has ended
@@ -28,6 +33,7 @@
 //! numerics   the numerics class of an engine; pure
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
+//! start_turns     one start at a time on a shared GPU
 //! process_table   the machine's processes
 //! api_key    the key with which the node calls an engine
 //! served_model  the model's name at an engine, and whether the engine still serves it
@@ -35,18 +41,22 @@
 //!
 //! Wherever the node can render a prompt, an engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
 
+mod allowed_arguments;
 mod api_key;
 mod bias;
 mod chat;
 mod choice;
 mod client;
 mod config;
+mod container;
 mod dialect;
 mod engine;
 mod engine_log;
 mod error;
+mod flags;
 mod generation;
 mod guard;
+mod invocation;
 mod launch;
 mod log_names;
 mod log_reader;
@@ -65,13 +75,17 @@ mod search_path;
 mod segments;
 mod selection;
 mod served_model;
+mod sizing;
 mod start_progress;
+mod start_turns;
 mod token_names;
 mod traffic;
 mod user;
 
 pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};
+pub use container::LabelledContainers;
+pub(crate) use container::remove_containers;
 pub use dialect::Dialect;
 pub use guard::run_engine_guard;
 pub(crate) use launch::AttachedEngines;

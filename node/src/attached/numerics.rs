@@ -11,6 +11,9 @@ use super::config::{EngineConfig, RendererChoice};
 /// Digits of the hash in a class.
 const DIGITS: usize = 12;
 
+/// A variable that the shipped configuration has gained, and that changes no result.
+const UNHASHED: &str = "VLLM_NO_USAGE_STATS";
+
 /// Returns the class of an engine that reports this version, with the arguments of a deployment.
 pub(super) fn class(
     config: &EngineConfig,
@@ -19,12 +22,18 @@ pub(super) fn class(
     gpu: Option<&GpuTraits>,
 ) -> String {
     let command = list(config.command.iter().chain(arguments).map(|argument| quoted(argument)));
-    let environment =
-        list(config.environment.iter().map(|(name, value)| format!("{}: {}", quoted(name), quoted(value))));
+    let environment = list(
+        config
+            .environment
+            .iter()
+            .filter(|(name, _)| *name != UNHASHED)
+            .map(|(name, value)| format!("{}: {}", quoted(name), quoted(value))),
+    );
     let (version, count, gpu) =
         (version.unwrap_or("unknown"), config.gpus, gpu.map_or_else(|| "None".to_owned(), gpu_text));
     let renderer = if config.chat_renderer == RendererChoice::Engine { " engine" } else { "" };
-    let text = format!("{version} ([{command}], {{{environment}}}, {count}, {gpu}){renderer}");
+    let image = config.image.as_deref().map(quoted).unwrap_or_default();
+    let text = format!("{version} ([{command}], {{{environment}}}, {count}, {gpu}){renderer}{image}");
     let hash = hex::encode(Sha256::digest(text));
     format!("{}-{}", config.name, hash.get(..DIGITS).unwrap_or(&hash))
 }

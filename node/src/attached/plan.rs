@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_model::{ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, TokenId};
 use helixflow_text::{TemplateSupport, Tokenizer};
 
 use super::api_key::EngineKey;
@@ -19,6 +19,14 @@ pub(crate) struct LaunchRequest<'a> {
     pub(crate) model: PathBuf,
     pub(crate) input: InputTraits,
     pub(crate) gpu: Option<&'a DeviceAllocation>,
+}
+
+impl LaunchRequest<'_> {
+    /// Returns the GPU of a replica that has only a share of one, with that share.
+    pub(super) fn shared_gpu(&self) -> Option<(GpuId, Permille)> {
+        let share = self.gpu?.assigned_share().filter(|share| (1..Permille::WHOLE.0).contains(&share.0))?;
+        Some((self.gpu?.gpus().pop()?, share))
+    }
 }
 
 /// The input of a model, as the node has read it from the model's files.
@@ -37,6 +45,8 @@ pub(super) struct Resources<'a> {
     pub(super) port: u16,
     pub(super) key: &'a EngineKey,
     pub(super) threads: usize,
+    /// The free part of a shared GPU's memory, if the engine needs to know it.
+    pub(super) free: Option<Permille>,
 }
 
 /// The process of an engine. It contains the engine's key, and so has no `Debug`.
@@ -74,7 +84,7 @@ pub(super) fn plan(
     shard: &LaunchRequest<'_>,
     resources: &Resources<'_>,
 ) -> Result<LaunchPlan, String> {
-    let (spec, share) = (shard.spec, shard.gpu.and_then(DeviceAllocation::assigned_share));
+    let spec = shard.spec;
     let values = Placeholders {
         model: shard.model.to_string_lossy().into_owned(),
         name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
@@ -84,7 +94,8 @@ pub(super) fn plan(
         sequences: config.sequences,
         threads: resources.threads,
         gpus: config.gpus,
-        share: share.filter(|share| (1..Permille::WHOLE.0).contains(&share.0)),
+        share: shard.shared_gpu().map(|(_, share)| share),
+        free: resources.free,
     };
     let mut arguments = config.command(spec.task(), &values)?;
     arguments.extend(parsers::arguments(config, spec, &shard.input));
@@ -127,7 +138,7 @@ mod tests {
         let input =
             InputTraits { tokenizer: None, support, takes_images: false, has_response_template: false };
         let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
-        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3 }).unwrap()
+        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3, free: None }).unwrap()
     }
 
     fn value<'a>(plan: &'a LaunchPlan, flag: &str) -> Option<&'a str> {

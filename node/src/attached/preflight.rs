@@ -2,50 +2,133 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use helixflow_env::Disk;
-use rustix::fs::{Access, access};
-use rustix::process::geteuid;
+use rustix::fs::Access;
 
 use super::api_key::EngineKey;
 use super::config::EngineConfig;
-use super::search_path::find_program;
-use super::user::EngineUser;
+use super::container::ContainerRuntime;
+use super::dialect::Dialect;
+use super::search_path::{find_program, search_path};
+use crate::preflight::{EngineView, MachineReport};
+
+/// The oldest CUDA toolkit with which DeepGEMM compiles its kernels.
+const MIN_TOOLKIT: (u32, u32) = (12, 9);
+/// The folders in which Podman looks for the descriptions of GPUs.
+const CDI_FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 impl EngineConfig {
-    /// Checks the key file, and that the engine's user can run the program. `path` is the node's `PATH`.
-    pub(crate) fn check_installed(
-        &self,
-        disk: &dyn Disk,
-        path: &OsStr,
-        user: Option<&EngineUser>,
-    ) -> io::Result<()> {
-        if let Some(file) = &self.api_key_file {
-            let unusable = |error| {
-                io::Error::other(format!("the api_key_file {} cannot be used: {error}", file.display()))
-            };
-            EngineKey::read(disk, file).map_err(unusable)?;
+    /// Checks the key file, and the program or the container of the engine.
+    pub(crate) fn check_installed(&self, disk: &dyn Disk, view: &EngineView<'_>, report: &mut MachineReport) {
+        let named = |text: String| format!("engine {}: {text}", self.name);
+        let key = self.api_key_file.iter().try_for_each(|file| {
+            EngineKey::read(disk, file)
+                .map(drop)
+                .map_err(|error| format!("the api_key_file {} cannot be used: {error}", file.display()))
+        });
+        let mut warnings = Vec::new();
+        let found = key.and_then(|()| match ContainerRuntime::of(self) {
+            Some(runtime) => self.check_container(&runtime, view, &mut warnings).map(Some),
+            None => self
+                .command
+                .first()
+                .map(|program| self.check_program(program, view, &mut warnings))
+                .transpose(),
+        });
+        match found {
+            Ok(found) => report.passed.extend(found.map(named)),
+            Err(problem) => report.problems.push(named(problem)),
         }
-        let Some(program) = self.command.first() else { return Ok(()) };
-        let file = find_program(program, self.environment.get("PATH").map_or(path, OsStr::new))?;
-        let can_run = || Ok(access(&file, Access::EXEC_OK)?);
-        // Only root can try it as another user.
-        let user = user.filter(|_| geteuid().is_root());
-        user.map_or_else(can_run, |user| user.run(can_run)).map_err(|error| {
-            let who = user.map_or("the node", EngineUser::name);
-            io::Error::other(format!(
-                "{who} cannot run {}: {error}; correct the permissions of its path",
-                file.display()
-            ))
-        })
+        report.warnings.extend(warnings.into_iter().map(named));
     }
 
-    /// Whether this is a shipped configuration that runs only on GPUs.
-    pub(crate) fn needs_gpu(&self) -> bool {
-        ["vllm", "sglang"]
-            .into_iter()
-            .flat_map(Self::known)
-            .flatten()
-            .any(|known| known.command == self.command)
+    fn check_program(
+        &self,
+        program: &str,
+        view: &EngineView<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<String, String> {
+        let path = self.environment.get("PATH").map_or(view.path, OsStr::new);
+        let file = find_program(program, path).map_err(|error| error.to_string())?;
+        let denied = |error| {
+            format!(
+                "{} cannot run {}: {error}; correct the permissions of its path",
+                view.who(),
+                file.display()
+            )
+        };
+        view.access(&file, Access::EXEC_OK).map_err(denied)?;
+        if !(self.needs_gpu() && view.has_nvidia_gpus) {
+            return Ok(file.display().to_string());
+        }
+        let home = self.environment.get("CUDA_HOME").map_or("/usr/local/cuda", String::as_str);
+        let nvcc = search_path(program, path).and_then(|path| find_program("nvcc", &path));
+        match view.run(|| toolkit_version(nvcc.unwrap_or_else(|_| Path::new(home).join("bin/nvcc")))) {
+            Ok(version) if version >= MIN_TOOLKIT => return Ok(format!("{}, with the CUDA toolkit {}.{}", file.display(), version.0, version.1)),
+            _ => warnings.push(format!(
+                "{} finds no nvcc of CUDA {}.{} or later, which SGLang and vLLM's kernels for FP8 and sparse attention need: install the CUDA \
+                 toolkit, or use the engine's image",
+                view.who(),
+                MIN_TOOLKIT.0,
+                MIN_TOOLKIT.1
+            )),
+        }
+        Ok(file.display().to_string())
     }
+
+    fn check_container(
+        &self,
+        runtime: &ContainerRuntime,
+        view: &EngineView<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<String, String> {
+        let (image, command) = (self.image.as_deref().unwrap_or_default(), runtime.0.join(" "));
+        let unit = if runtime.is_podman() { "podman.socket" } else { "docker" };
+        runtime
+            .call(&["ps", "--quiet", "--filter=label=helixflow.node"])
+            .map_err(|error| format!("{error}; install it, and run `systemctl enable --now {unit}`"))?;
+        if runtime.call(&["image", "inspect", "--format={{.Id}}", image]).is_err() {
+            warnings.push(format!("the first replica must wait for its image: run `{command} pull {image}`"));
+        }
+        let has_files =
+            |folder: &&str| Path::new(folder).read_dir().is_ok_and(|mut files| files.next().is_some());
+        let has_toolkit = if runtime.is_podman() {
+            CDI_FOLDERS.iter().any(has_files)
+        } else {
+            find_program("nvidia-ctk", view.path).is_ok()
+        };
+        if view.has_nvidia_gpus && !has_toolkit {
+            let next = if runtime.is_podman() {
+                "cdi generate --output=/etc/cdi/nvidia.yaml"
+            } else {
+                "runtime configure --runtime=docker"
+            };
+            return Err(format!(
+                "`{command}` cannot pass GPUs: install the NVIDIA Container Toolkit, and run `nvidia-ctk {next}`"
+            ));
+        }
+        Ok(format!("{command} runs {image}"))
+    }
+
+    /// Whether the node starts this engine on GPUs, without which it does not run.
+    pub(crate) fn needs_gpu(&self) -> bool {
+        let is_for_cpu = self.environment.get("VLLM_TARGET_DEVICE").is_some_and(|device| device == "cpu");
+        matches!(self.dialect, Dialect::Vllm | Dialect::Sglang)
+            && self.has_placeholder("{gpus}")
+            && !is_for_cpu
+    }
+}
+
+/// Reads the version from a line such as `Cuda compilation tools, release 12.9, V12.9.86`.
+fn toolkit_version(nvcc: PathBuf) -> io::Result<(u32, u32)> {
+    let output = Command::new(nvcc).arg("--version").output()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = || {
+        let (major, minor) = text.split_once("release ")?.1.split(',').next()?.split_once('.')?;
+        Some((major.parse().ok()?, minor.parse().ok()?))
+    };
+    version().ok_or_else(|| io::Error::other("it states no version"))
 }

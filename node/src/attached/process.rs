@@ -14,9 +14,11 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::container::LabelledContainers;
 use super::engine_log::EngineLog;
 use super::log_names::LogName;
 use super::start_progress::StartProgress;
+use crate::background;
 use crate::device::DriverProgram;
 
 /// How often the length of the log is checked.
@@ -32,7 +34,24 @@ pub(super) struct EngineCommand {
     pub(super) environment: Vec<(String, OsString)>,
     pub(super) log: PathBuf,
     /// Kept until the process has exited, since it writes its log and fills its GPUs until then.
-    pub(super) held: (LogName, Option<Arc<GpuLease>>),
+    pub(super) held: Held,
+}
+
+/// The resources of a running engine.
+pub(super) struct Held {
+    pub(super) _log: LogName,
+    pub(super) _gpus: Option<Arc<GpuLease>>,
+    pub(super) container: Option<LabelledContainers>,
+}
+
+impl Held {
+    /// Frees them. A guard that was killed has left its container behind, which must go before the GPUs do.
+    async fn release(mut self, has_lost_guard: bool) {
+        let Some(container) = self.container.take().filter(|_| has_lost_guard) else { return };
+        if let Some(Err(error)) = background::run(move || container.remove()).await {
+            tracing::warn!(%error, "container of an engine is still there");
+        }
+    }
 }
 
 /// An engine that was started. Dropping it ends it.
@@ -124,7 +143,7 @@ async fn supervise(
     mut guard: Child,
     mut log: EngineLog,
     has_served: Arc<AtomicBool>,
-    held: impl Send,
+    held: Held,
     stop: CancellationToken,
     reason: watch::Sender<Option<String>>,
     stopping: Stopping,
@@ -143,9 +162,10 @@ async fn supervise(
             _ = check.tick() => log.rotate(),
         }
     };
+    let has_lost_guard = !status.as_ref().is_ok_and(|status| status.code().is_some());
     reason.send_replace(Some(description(status, &log.explain(has_served.load(SeqCst)))));
     stop.cancelled().await;
-    drop(held);
+    held.release(has_lost_guard).await;
     stopping.0.send_modify(|count| *count -= 1);
 }
 

@@ -1,7 +1,8 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, LaunchOptions, ModelSpec, WeightFormat};
+use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, WeightFormat};
 
+use super::allowed_arguments::{self, ArgumentRefusal};
 use super::config::EngineConfig;
 use super::dialect::Dialect;
 use crate::weights::weight_format;
@@ -33,11 +34,8 @@ pub(super) enum EngineRefusal {
         "only the built-in engine quantizes while it loads: add the model without --quantize to run it on {0}"
     )]
     Quantization(String),
-    #[error(
-        "the engine {engine} does not allow the argument {argument:?}: add its flag to `allowed_flags` in the nodes' configuration, \
-         which lists {allowed}"
-    )]
-    Argument { engine: String, argument: String, allowed: String },
+    #[error("the engine {0} {1}")]
+    Argument(String, ArgumentRefusal),
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -99,7 +97,7 @@ pub(super) fn choose(engines: &[EngineConfig], spec: &ModelSpec) -> EngineChoice
         Err(refusal) => EngineChoice {
             name: spec.requires.engine().map(str::to_owned),
             refusal: Some(refusal.to_string()),
-            refuses_arguments: matches!(refusal, EngineRefusal::Argument { .. }),
+            refuses_arguments: matches!(refusal, EngineRefusal::Argument(..)),
             gpus: None,
         },
     }
@@ -116,33 +114,9 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
     }
 }
 
-/// Refuses every argument but the allowed flags and their values, so that an admin's credential cannot run commands on a node.
 fn check_arguments(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
-    let mut arguments = spec.launch.engine_args.iter().map(String::as_str);
-    let unlisted =
-        spec.launch.flags().find(|flag| !engine.allowed_flags.iter().any(|allowed| allowed == flag));
-    // Python's argparse and other parsers can read further arguments from `@FILE`.
-    let Some(argument) =
-        unlisted.or_else(|| positional(&spec.launch)).or_else(|| arguments.find(|one| one.starts_with('@')))
-    else {
-        return Ok(());
-    };
-    let allowed =
-        if engine.allowed_flags.is_empty() { "none".to_owned() } else { engine.allowed_flags.join(", ") };
-    Err(EngineRefusal::Argument { engine: engine.name.clone(), argument: argument.to_owned(), allowed })
-}
-
-/// Returns the first argument that is neither a flag nor its value. A flag without `=` may take one value, or a list of numbers.
-fn positional(launch: &LaunchOptions) -> Option<&str> {
-    let (mut flags, mut values) = (launch.flags().peekable(), None);
-    launch.engine_args.iter().map(String::as_str).find(|argument| {
-        if flags.next_if(|flag| argument.split('=').next() == Some(flag)).is_some() {
-            values = (!argument.contains('=')).then_some(0);
-            return false;
-        }
-        values = values.map(|count| count + 1).filter(|count| *count == 1 || argument.parse::<f64>().is_ok());
-        values.is_none()
-    })
+    allowed_arguments::check(engine, spec)
+        .map_err(|refusal| EngineRefusal::Argument(engine.name.clone(), refusal))
 }
 
 #[cfg(test)]
@@ -206,7 +180,7 @@ mod tests {
             let mut spec = requiring("a", spec("llama", WeightFormat::Gguf));
             spec.launch.engine_args = arguments.iter().map(ToString::to_string).collect();
             match select(&engines, &spec) {
-                Err(EngineRefusal::Argument { argument, .. }) => Some(argument),
+                Err(EngineRefusal::Argument(_, ArgumentRefusal::Unlisted { argument, .. })) => Some(argument),
                 other => other.map(|_| None).unwrap(),
             }
         };

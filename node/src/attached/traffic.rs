@@ -1,9 +1,10 @@
-//! Load tracking for an attached engine: the node counts sequences and tokens, since all requests pass through it.
+//! Load tracking for an attached engine: the node counts sequences and tokens, and the engine's metrics tell which of them wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_engine::compute::PAGE_POSITIONS;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
 use helixflow_model::{FairLimit, FairPermit, LoadReport};
@@ -11,13 +12,16 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::dialect::EngineLoad;
 use super::error::EngineError;
 
 /// Sequences that may wait by default, for each one that can be computed at a time.
 const WAITING: u32 = 4;
 
-/// Engines tell the used share of their KV cache, not its size. So it counts as this many pages.
+/// The pages of a KV cache whose size the engine does not report.
 const KV_PARTS: u32 = 1000;
+/// The used share of the KV cache from which a queue is due to the cache, and not to prompts that take turns. A long prompt may need the rest.
+const FULL_CACHE: f64 = 0.7;
 
 /// A request that arrives this long after an engine's last progress is not the cause of its stall.
 const STALL_ONSET: Duration = Duration::from_secs(1);
@@ -49,8 +53,8 @@ struct State {
     /// The last token, or the first request after a time without any.
     last: Instant,
     is_draining: bool,
-    /// The used share of the KV cache; `None` if the engine does not report it.
-    kv_usage: Option<f64>,
+    /// The engine's latest metrics.
+    engine: EngineLoad,
 }
 
 /// Why a request is not let in.
@@ -90,7 +94,7 @@ impl Traffic {
             rate: TokenRate::default(),
             last: Instant::now(),
             is_draining: false,
-            kv_usage: None,
+            engine: EngineLoad::default(),
         };
         Self {
             sequences,
@@ -146,10 +150,10 @@ impl Traffic {
         (state.last, state.tokens) = (now, state.tokens + 1);
     }
 
-    /// Records which share of the KV cache is in use. It grows during a long prefill, which generates no token.
-    pub(super) fn set_kv_usage(&self, share: Option<f64>) {
-        let before = std::mem::replace(&mut self.state.lock().kv_usage, share);
-        if before.zip(share).is_some_and(|(before, now)| now > before) {
+    /// Records the engine's metrics. The KV cache usage grows during a long prefill, which generates no token.
+    pub(super) fn set_engine_load(&self, load: EngineLoad) {
+        let before = std::mem::replace(&mut self.state.lock().engine, load);
+        if before.kv_usage.zip(load.kv_usage).is_some_and(|(before, now)| now > before) {
             self.count_prefill_step();
         }
     }
@@ -181,19 +185,23 @@ impl Traffic {
 
     pub(super) fn load(&self) -> LoadReport {
         let state = self.state.lock();
-        let active = state.open.min(self.sequences);
-        let kv_free =
-            state.kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(KV_PARTS)) as u32);
+        let EngineLoad { kv_usage, kv_tokens, running, waiting } = state.engine;
+        // The metrics are seconds old, so they only bound the batch, and the node's own count gives the queue.
+        let batch = running.filter(|_| waiting.is_some_and(|waiting| waiting > 0.0));
+        let batch = batch.map_or(self.sequences, |running| (running as u32).max(1).min(self.sequences));
+        let active = state.open.min(batch);
+        let pages = kv_tokens.map_or(KV_PARTS, |tokens| ((tokens / PAGE_POSITIONS as f64) as u32).max(1));
+        let kv_free = kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(pages)) as u32);
         LoadReport {
             queued: state.open - active,
             active,
-            sequences: self.sequences,
+            sequences: if kv_usage.is_some_and(|share| share >= FULL_CACHE) { batch } else { self.sequences },
             // A lower bound of one token for each prompt. Engines do not report how much of a prompt is cached, and its whole
             // length would steer requests away from the replica that has their prefix.
             prefill_backlog: u32::try_from(state.prefilling.len()).unwrap_or(u32::MAX),
             millitokens_per_second: state.rate.millitokens_per_second(),
             kv_pages_free: kv_free.unwrap_or_default(),
-            kv_pages_total: kv_free.map_or(0, |_| KV_PARTS),
+            kv_pages_total: kv_free.map_or(0, |_| pages),
             ..LoadReport::default()
         }
     }
@@ -237,10 +245,29 @@ mod tests {
     fn only_a_growing_kv_cache_is_progress() {
         let traffic = Traffic::new(1, None);
         let steps = [Some(0.5), Some(0.5), Some(0.5001), None, Some(0.2), Some(0.1)].map(|usage| {
-            traffic.set_kv_usage(usage);
+            traffic.set_engine_load(EngineLoad { kv_usage: usage, ..EngineLoad::default() });
             traffic.progress().steps
         });
         assert_eq!(steps, [0, 0, 1, 1, 1, 1]);
+    }
+
+    #[test]
+    fn requests_that_the_engine_holds_back_are_queued_and_a_full_cache_limits_the_batch() {
+        let traffic = Arc::new(Traffic::new(256, None));
+        let _open = traffic.enter(10, None).unwrap();
+        let report = |kv_usage, waiting| {
+            traffic.set_engine_load(EngineLoad {
+                kv_usage: Some(kv_usage),
+                kv_tokens: Some(6400.0),
+                running: Some(2.0),
+                waiting: Some(waiting),
+            });
+            let LoadReport { active, queued, sequences, kv_pages_free, kv_pages_total, .. } = traffic.load();
+            [active, queued, sequences, kv_pages_free, kv_pages_total]
+        };
+        assert_eq!(report(0.75, 8.0), [2, 8, 2, 25, 100]);
+        assert_eq!(report(0.25, 8.0), [2, 8, 256, 75, 100], "prompts that take turns");
+        assert_eq!(report(0.75, 0.0), [10, 0, 256, 25, 100], "requests that came after the metrics");
     }
 
     #[tokio::test(start_paused = true)]

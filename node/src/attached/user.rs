@@ -73,13 +73,18 @@ impl EngineUser {
         Ok(Self { name: name.to_owned(), uid: user.uid(), gid: user.primary_group_id(), groups })
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the ids of the user, of its group and of its supplementary groups.
+    pub(super) fn ids(&self) -> (u32, u32, &[u32]) {
+        (self.uid, self.gid, &self.groups)
     }
 
     /// Runs `work` with the credentials of this user, which the processes that it starts inherit. Linux keeps credentials for each
     /// thread, so only a short-lived thread loses its privileges.
-    pub(super) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new()
                 .spawn_scoped(scope, || self.switch_thread().and_then(|()| work()))?;
@@ -98,15 +103,10 @@ impl EngineUser {
         Ok(set_thread_res_uid(uid, uid, uid)?)
     }
 
-    /// Creates the user's home directory and grants read access to a model. Returns the engine's base environment.
+    /// Creates the user's home directory and grants read access to a model. Returns that directory.
     ///
     /// Only files in `weights_dir` are changed. A model elsewhere belongs to the admin, who must make it readable.
-    pub(super) fn prepare(
-        &self,
-        data_dir: &Path,
-        weights_dir: &Path,
-        model: &Path,
-    ) -> io::Result<Vec<(OsString, OsString)>> {
+    pub(super) fn prepare(&self, data_dir: &Path, weights_dir: &Path, model: &Path) -> io::Result<PathBuf> {
         if !geteuid().is_root() && geteuid().as_raw() != self.uid {
             return Err(io::Error::other(format!(
                 "only root can start an engine as {}: run the node as root, or remove engine_user",
@@ -120,18 +120,21 @@ impl EngineUser {
             let has_parts = model.is_file() && parent != weights_dir && parent.starts_with(&weights_dir);
             self.grant_read(&weights_dir, if has_parts { &parent } else { model })?;
         }
+        Ok(home)
+    }
+
+    /// Returns the base environment of an engine that runs outside a container.
+    pub(super) fn environment(&self, home: PathBuf) -> Vec<(OsString, OsString)> {
         let is_inherited = |name: &OsString| {
             name.to_str().is_some_and(|name| INHERITED.iter().any(|prefix| name.starts_with(prefix)))
         };
         let own = [("HOME", home.into()), ("USER", (&self.name).into()), ("LOGNAME", (&self.name).into())];
         let inherited = std::env::vars_os().filter(|(name, _)| is_inherited(name));
-        Ok(inherited.chain(own.map(|(name, value)| (name.into(), value))).collect())
+        inherited.chain(own.map(|(name, value)| (name.into(), value))).collect()
     }
 
     fn create_home(&self, data_dir: &Path) -> io::Result<PathBuf> {
-        // Each user has its own, so that root never walks through files that an engine controls.
-        let home = data_dir.join(format!("{HOME}-{}", self.uid));
-        DirBuilder::new().recursive(true).mode(0o700).create(&home)?;
+        let home = create_home(data_dir, self.uid)?;
         lchown(&home, Some(self.uid), Some(self.gid))?;
         // The node's key and ledger stay readable by their owner alone.
         add_permissions(data_dir, TRAVERSE)?;
@@ -165,6 +168,13 @@ impl EngineUser {
         }
         Ok(())
     }
+}
+
+/// Creates the home directory of a user's engines. Each user has its own, so that root never walks through files that an engine controls.
+pub(super) fn create_home(data_dir: &Path, uid: u32) -> io::Result<PathBuf> {
+    let home = data_dir.join(format!("{HOME}-{uid}"));
+    DirBuilder::new().recursive(true).mode(0o700).create(&home)?;
+    Ok(home)
 }
 
 fn add_permissions(path: &Path, bits: u32) -> io::Result<()> {

@@ -75,6 +75,7 @@ pub(super) fn gguf(
             return Ok(InspectedModel {
                 spec: spec(weights, &shape, attached),
                 built_in: Err(refusal),
+                layout: None,
                 notes,
             });
         }
@@ -85,13 +86,14 @@ pub(super) fn gguf(
         return Ok(InspectedModel {
             spec: spec(weights, &shape, attached),
             built_in: Ok(Some(profile)),
+            layout: None,
             notes,
         });
     }
     let mut spec = spec(weights, &shape, profile);
     // Coordinators of earlier releases can store a model without a profile.
     spec.profile = spec.profile.filter(|_| !has_chunks);
-    Ok(InspectedModel { spec, built_in: Ok(None), notes })
+    Ok(InspectedModel { spec, built_in: Ok(None), notes, layout: None })
 }
 
 /// The built-in engine needs the node's tokenizer.
@@ -102,7 +104,7 @@ fn with_tokenizer(
     built_in.and_then(|model| input.tokenizer_problem().map_or(Ok(model), |problem| Err(problem.to_owned())))
 }
 
-/// What the small files and the headers of a safetensors model say.
+/// The description of a safetensors model from its small files and headers.
 pub(super) struct FolderContents {
     shape: ModelShape,
     built_in: Result<BuiltInModel, String>,
@@ -145,7 +147,12 @@ impl FolderContents {
         let attached =
             ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
         let spec = ModelSpec { quantization, ..spec(weights, &shape, attached) };
-        InspectedModel { spec, built_in: built_in.map(|built_in| Some(built_in.profile)), notes: shape.notes }
+        InspectedModel {
+            spec,
+            built_in: built_in.map(|built_in| Some(built_in.profile)),
+            notes: shape.notes,
+            layout: shape.layout,
+        }
     }
 }
 
@@ -170,5 +177,6 @@ fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> Mod
         aliases: BTreeSet::new(),
         gpus: None,
         launch: Default::default(),
+        sizing: None,
     }
 }

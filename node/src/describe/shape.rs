@@ -8,6 +8,7 @@ mod context;
 mod gguf;
 mod kv;
 mod layers;
+mod layout;
 mod speech;
 mod task;
 #[cfg(test)]
@@ -16,7 +17,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::num::Saturating;
 
-use helixflow_model::{ArchitectureName, Bytes, KvProfile, ModelTask};
+use helixflow_model::{ArchitectureName, Bytes, KvProfile, ModelLayout, ModelTask};
 
 use self::config::Config;
 
@@ -30,7 +31,7 @@ const FLOAT: Size = Saturating(4);
 /// A dimension or a number of bytes. It comes from an untrusted file, so it must not overflow.
 type Size = Saturating<u64>;
 
-/// What placement needs to know of a model, apart from the size of its weights.
+/// The properties of a model that placement needs, apart from the size of its weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ModelShape {
     /// `model_type` or `general.architecture`, or `other`. Always a valid [`ArchitectureName`].
@@ -40,7 +41,9 @@ pub(crate) struct ModelShape {
     pub(crate) context: u32,
     pub(crate) task: ModelTask,
     pub(crate) kv: KvProfile,
-    /// What had to be assumed, for the user.
+    /// Present for a generative model with a configuration file.
+    pub(crate) layout: Option<ModelLayout>,
+    /// Assumptions, for the user.
     pub(crate) notes: Vec<String>,
 }
 
@@ -101,11 +104,16 @@ impl ModelShape {
         let is_encoder = task != ModelTask::Generate && task::is_encoder(&config);
         let mut notes = Vec::new();
         let context = context::longest(&config, files, task, is_encoder, &mut notes)?;
-        let kv = if is_encoder { KvProfile::default() } else { kv::profile(&config, layers, &mut notes)? };
+        let kv = if is_encoder {
+            KvProfile::default()
+        } else {
+            kv::profile(&config, layers, kv::CacheFormat::DEFAULT, &mut notes)?
+        };
+        let layout = (task == ModelTask::Generate).then(|| layout::read(&config, layers)).transpose()?;
         // Many layers give the same note.
         notes.sort();
         notes.dedup();
-        Ok(Self { architecture: valid_name(&config.architecture), layers, context, task, kv, notes })
+        Ok(Self { architecture: valid_name(&config.architecture), layers, context, task, kv, layout, notes })
     }
 }
 

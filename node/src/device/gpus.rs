@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use helixflow_actors::{ClockError, Gpu, GpuAccessError};
@@ -17,6 +18,9 @@ use super::journal::{Journal, JournalError};
 use super::protocol::{Inventory, Operation, Response};
 use super::supervisor::{DriverClient, DriverProgram, Timeouts};
 use super::topology::GpuLinks;
+
+/// The wait for further GPUs of a machine that has some: longer than the pause between two attempts to open one.
+const FURTHER_GPUS: Duration = Duration::from_secs(90);
 
 /// All GPUs, and the driver process that reads them.
 #[derive(Debug)]
@@ -45,23 +49,24 @@ pub struct ActiveClockLimit {
 #[error("the driver did not respond in time; run `nvidia-smi` to see whether it hangs")]
 struct DriverTimeout;
 
-/// Opens the drivers without changing any setting, and returns their problems.
+/// Opens the drivers without changing any setting, and returns their GPUs and their problems.
 pub(crate) async fn probe_drivers(
     program: DriverProgram,
     timeouts: Timeouts,
     needs_gpu: bool,
-) -> Vec<String> {
+) -> (Vec<GpuInfo>, Vec<String>) {
     let driver = DriverClient::start(program, timeouts);
-    match timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten() {
-        None => vec![DriverTimeout.to_string()],
-        Some(Inventory { gpus, absent, errors, .. }) if needs_gpu && gpus.is_empty() && errors.is_empty() => {
-            vec![format!(
-                "this configuration needs a GPU, but none is found: install the driver ({})",
-                absent.join("; ")
-            )]
-        }
-        Some(inventory) => inventory.errors,
+    let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
+    let Some(Inventory { gpus, absent, mut errors, .. }) = inventory else {
+        return (Vec::new(), vec![DriverTimeout.to_string()]);
+    };
+    if needs_gpu && gpus.is_empty() && errors.is_empty() {
+        errors.push(format!(
+            "this configuration needs a GPU, but none is found: install the driver ({})",
+            absent.join("; ")
+        ));
     }
+    (gpus, errors)
 }
 
 impl HardwareGpus {
@@ -80,7 +85,7 @@ impl HardwareGpus {
         let inventory = timeout(timeouts.startup, driver.wait_for_inventory(|_| true)).await.ok().flatten();
         let hardware = Self { driver, journal, timeouts, inventory };
         match &hardware.inventory {
-            None => tracing::warn!("GPU drivers did not respond in time; starting without GPUs"),
+            None => tracing::warn!("GPU drivers did not respond in time"),
             Some(inventory) => {
                 for reason in &inventory.absent {
                     tracing::info!(reason, "driver has no GPU");
@@ -92,6 +97,32 @@ impl HardwareGpus {
             }
         }
         Ok(hardware)
+    }
+
+    /// Waits until every driver and every GPU has opened. A node starts without a broken GPU, but not without any.
+    ///
+    /// # Errors
+    /// The reasons, if there is no GPU after `limit`.
+    pub async fn wait_for_all(&mut self, limit: Duration) -> Result<(), String> {
+        let is_settled = |inventory: &Inventory| inventory.errors.is_empty() && inventory.opening.is_empty();
+        if !self.inventory.as_ref().is_some_and(is_settled) {
+            let limit = if self.gpus().is_empty() { limit } else { limit.min(FURTHER_GPUS) };
+            tracing::warn!(?limit, reason = self.obstacles(), "waiting for GPUs");
+            drop(timeout(limit, self.driver.wait_for_inventory(is_settled)).await);
+            self.inventory = self.driver.inventory();
+            self.release_earlier_limits().await;
+        }
+        if self.gpus().is_empty() { Err(self.obstacles()) } else { Ok(()) }
+    }
+
+    fn obstacles(&self) -> String {
+        match &self.inventory {
+            Some(Inventory { errors, .. }) if !errors.is_empty() => errors.join("; "),
+            Some(Inventory { absent, opening, .. }) if opening.is_empty() => {
+                format!("install the driver ({})", absent.join("; "))
+            }
+            _ => DriverTimeout.to_string(),
+        }
     }
 
     /// Returns the GPUs that were found.

@@ -53,6 +53,7 @@ fn gpu() -> GpuReport {
         headroom: Some(MilliCelsius(-1_000)),
         speed: Permille(820),
         weight: Permille(1000),
+        is_occupied: false,
     };
     let id = GpuId::new("GPU-1").expect("a valid name");
     let info = GpuInfo { gpu: id, name: "H100".to_owned(), kind: DeviceKind::Nvidia, limits };

@@ -54,13 +54,14 @@ impl InspectionService for InspectionGrpcService {
         &self,
         request: Request<FindEngineRequest>,
     ) -> Result<Response<FoundEngine>, Status> {
-        let FindEngineRequest { model, details } = request.into_inner();
-        let EngineChoice { name, refusal, refuses_arguments, gpus } =
-            self.engines.choose(&model_from_wire(model, details)?);
+        let FindEngineRequest { model, details, layout } = request.into_inner();
+        let (spec, layout) = (model_from_wire(model, details)?, layout.map(TryInto::try_into).transpose()?);
+        let EngineChoice { name, refusal, refuses_arguments, gpus } = self.engines.choose(&spec);
         Ok(Response::new(FoundEngine {
             name: name.unwrap_or_default(),
             refusal: refusal.unwrap_or_default(),
             refuses_arguments,
+            sizing: layout.and_then(|layout| self.engines.size(&spec, &layout)).map(Into::into),
             memory_bytes: gpus.map(|gpus| self.gpu_memory.0.saturating_mul(gpus as u64)),
         }))
     }

@@ -76,7 +76,7 @@ impl ShardHost for ShardLoader {
         let verified = verify(weights.take_check(), notes);
         if let Some(config) = engine {
             verified.await?;
-            return self.attach(config, assignment, weights, gpu, notes).await;
+            return self.attach(config, assignment, weights, gpu, gpus, notes).await;
         }
         let pace = gpu.as_ref().and_then(DeviceAllocation::pace);
         let context = usize::try_from(assignment.spec.context).unwrap_or(usize::MAX);
@@ -147,9 +147,12 @@ impl ShardLoader {
         assignment: &DesiredShard,
         weights: ShardFiles,
         gpu: Option<DeviceAllocation>,
+        gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
-        let (model, options) = (weights.path().to_owned(), assignment.spec.launch.clone());
+        // A container has another working directory.
+        let model = std::path::absolute(weights.path()).unwrap_or_else(|_| weights.path().to_owned());
+        let options = assignment.spec.launch.clone();
         let input = background::run(move || read_input(&weights, &options));
         let input = input.await.ok_or(ModelLoadError::Panicked)??;
         if let (Some(problem), ModelTask::Embed | ModelTask::Rerank) =
@@ -159,7 +162,7 @@ impl ShardLoader {
         }
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
-        let engine = self.engines.launch(config, request, notes).await?;
+        let engine = self.engines.launch(config, request, gpus, notes).await?;
         Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, input, gpu).await?)))
     }
 

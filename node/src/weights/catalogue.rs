@@ -93,6 +93,8 @@ struct EntryFields {
     gpus: Option<helixflow_model::GpuRequest>,
     #[serde(skip)]
     launch: helixflow_model::LaunchOptions,
+    #[serde(skip)]
+    sizing: Option<helixflow_model::GpuSizing>,
 }
 
 impl Catalogue {

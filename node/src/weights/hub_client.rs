@@ -163,6 +163,26 @@ impl HubClient {
     }
 }
 
+/// The hub's answer to the token of a node.
+pub(crate) enum HubAccess {
+    Anonymous,
+    Token,
+    /// A mirror has no route for that.
+    Unverified,
+    Rejected,
+}
+
+/// Asks the hub once whose token this is.
+pub(crate) async fn hub_access(settings: &FetchSettings) -> Result<HubAccess, FetchError> {
+    let client = HubClient::new(settings, "")?;
+    Ok(match client.get(&format!("{}/api/whoami-v2", client.hub), None).await?.status() {
+        _ if client.authorization.is_none() => HubAccess::Anonymous,
+        StatusCode::OK => HubAccess::Token,
+        StatusCode::UNAUTHORIZED => HubAccess::Rejected,
+        _ => HubAccess::Unverified,
+    })
+}
+
 /// The bytes that a request reads.
 pub(super) enum Wanted {
     /// The whole body, cut after this many bytes.

@@ -55,6 +55,7 @@ pub use fetch::{fetch, link_by_name};
 pub(crate) use folder::{ModelFolder, SmallFiles, is_weights, manifest_sha256};
 pub(crate) use folder_fetch::{FolderCheck, weight_format};
 pub(crate) use holders::{open_stored, read_message};
+pub(crate) use hub_client::{HubAccess, hub_access};
 pub use hub_name::{HubName, InvalidHubName};
 pub use limits::OversizedFile;
 pub(crate) use local::folder_id;

@@ -93,6 +93,26 @@ async fn a_driver_that_blocks_at_the_start_delays_the_node_only_until_the_timeou
 }
 
 #[tokio::test]
+async fn a_node_that_requires_gpus_waits_for_the_fabric_manager_to_register_all_of_them() {
+    let machine = Machine::new(json!([{ "fabric": 2 }, { "fabric": 2 }]));
+    let mut hardware = machine.hardware().await;
+    let reason = hardware.wait_for_all(Duration::ZERO).await.expect_err("no GPU");
+    assert!(reason.contains("NVIDIA GPU 1 waits for the fabric manager"), "{reason}");
+    machine.script.change(|script| (0..2).for_each(|gpu| script["gpus"][gpu]["fabric"] = json!(3)));
+    assert_eq!(within(hardware.wait_for_all(Duration::from_secs(600))).await, Ok(()));
+    assert_eq!(hardware.gpus().len(), 2);
+}
+
+#[tokio::test]
+async fn a_node_that_requires_gpus_starts_without_a_broken_one_but_not_without_a_driver() {
+    let machine = Machine::new(json!([{ "errors": { "nvmlDeviceGetUUID": 15 } }, {}]));
+    assert_eq!(machine.hardware().await.wait_for_all(Duration::ZERO).await, Ok(()));
+    machine.script.change(|script| script["errors"] = json!({ "nvmlInit_v2": 9 }));
+    let reason = machine.hardware().await.wait_for_all(Duration::ZERO).await.expect_err("no GPU");
+    assert!(reason.contains("run `nvidia-smi`"), "{reason}");
+}
+
+#[tokio::test]
 async fn a_driver_process_that_never_opens_the_drivers_is_replaced() {
     let machine = Machine::new(json!([{}]));
     machine.script.change(|script| script["held"] = json!(["nvmlInit_v2"]));

@@ -123,6 +123,8 @@ pub(crate) fn metrics() -> PrometheusHandle {
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         engine_user: None,
+        require_gpus: None,
+        hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,
         labels: Default::default(),

@@ -31,6 +31,7 @@ impl ModelSpec {
             aliases: BTreeSet::new(),
             gpus: None,
             launch: LaunchOptions::default(),
+            sizing: None,
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What the files of a model say, before an engine and a context length are chosen for a cluster.
+//! The description of a model from its files, before an engine and a context length are chosen for a cluster.
 
-use crate::{ModelProfile, ModelSpec, ModelTask};
+use crate::{ModelLayout, ModelProfile, ModelSpec, ModelTask};
 
 /// A model whose small files and headers were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,8 +9,10 @@ pub struct InspectedModel {
     pub spec: ModelSpec,
     /// Its profile on the built-in engine if that differs, or why the built-in engine cannot run it.
     pub built_in: Result<Option<ModelProfile>, String>,
-    /// What the user should know, such as values that had to be assumed.
+    /// Notes for the user, such as values that had to be assumed.
     pub notes: Vec<String>,
+    /// Its layout, if it is a generative model in safetensors files.
+    pub layout: Option<ModelLayout>,
 }
 
 impl From<ModelSpec> for InspectedModel {
@@ -24,7 +26,7 @@ impl From<ModelSpec> for InspectedModel {
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
         };
-        Self { spec, built_in, notes: Vec::new() }
+        Self { spec, built_in, notes: Vec::new(), layout: None }
     }
 }
 

@@ -7,6 +7,7 @@ mod deployment;
 mod deprecated;
 mod fixtures;
 mod gpu_request;
+mod gpu_sizing;
 mod inspected_model;
 mod inventory;
 mod launch_options;
@@ -25,6 +26,7 @@ pub use deprecated::{
     Duty, LegacyArchitecture as Architecture, ReplicaAssignment, ReplicaPhase, ReplicaReport, Sensed,
 };
 pub use gpu_request::{GpuRequest, InvalidGpuRequest};
+pub use gpu_sizing::{CacheSplit, GpuSizing, ModelLayout, ReserveTier, TensorSplit};
 pub use helixflow_base::*;
 pub use inspected_model::InspectedModel;
 pub use inventory::{

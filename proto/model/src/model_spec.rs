@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ArchitectureName, Bytes, GpuRequest, InvalidName, KvProfile, LaunchOptions, ModelId, ModelProfile,
-    ModelTask, Quantization, Requirements, engine_feature,
+    ArchitectureName, Bytes, GpuRequest, GpuSizing, InvalidName, KvProfile, LaunchOptions, ModelId,
+    ModelProfile, ModelTask, Quantization, Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -144,6 +144,9 @@ pub struct ModelSpec {
     /// Its engine arguments and parser overrides.
     #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
     pub launch: LaunchOptions,
+    /// Its memory on each GPU of the engine that it requires. Without it, placement compares `memory` with the sum of the GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sizing: Option<GpuSizing>,
 }
 
 impl ModelSpec {

@@ -41,6 +41,9 @@ pub struct GpuAssessment {
     pub speed: Permille,
     /// The weight of this assessment in routing: lower while readings are late.
     pub weight: Permille,
+    /// Whether a process that the node has not started fills its memory. It is then cordoned.
+    #[serde(default)]
+    pub is_occupied: bool,
 }
 
 /// The requests that a replica has ended since it was assigned to its node. Invalid ones do not count.

@@ -102,6 +102,7 @@ impl From<GpuAssessment> for v1::BoardStanding {
             headroom_millicelsius: assessment.headroom.map(|t| t.0),
             speed_permille: assessment.speed.0.into(),
             weight_permille: assessment.weight.0.into(),
+            occupied: assessment.is_occupied,
         }
     }
 }
@@ -119,6 +120,7 @@ impl TryFrom<v1::BoardStanding> for GpuAssessment {
             headroom: wire.headroom_millicelsius.map(MilliCelsius),
             speed: permille("speed_permille", wire.speed_permille)?,
             weight: permille("weight_permille", wire.weight_permille)?,
+            is_occupied: wire.occupied,
         })
     }
 }
@@ -179,6 +181,7 @@ mod tests {
                 headroom: Some(MilliCelsius(-1_000)),
                 speed: Permille(900),
                 weight: Permille(1000),
+                is_occupied: false,
             },
         }
     }

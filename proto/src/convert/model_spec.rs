@@ -18,6 +18,7 @@ pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails
         aliases: spec.aliases.iter().cloned().collect(),
         gpu_thousandths: spec.gpus.map_or(0, GpuRequest::thousandths),
         launch: (!spec.launch.is_empty()).then(|| spec.launch.clone().into()),
+        sizing: spec.sizing.clone().map(Into::into),
     };
     (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
 }
@@ -28,7 +29,7 @@ pub fn model_from_wire(
     details: Option<v1::ModelDetails>,
 ) -> Result<ModelSpec, InvalidMessage> {
     let spec = ModelSpec::try_from(model.ok_or_else(|| InvalidMessage::missing("model"))?)?;
-    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths, launch } =
+    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths, launch, sizing } =
         details.unwrap_or_default();
     Ok(ModelSpec {
         profile: profile.map(Into::into),
@@ -37,6 +38,7 @@ pub fn model_from_wire(
         aliases: aliases.into_iter().collect(),
         gpus: parse_gpu_request(gpu_thousandths)?,
         launch: launch.unwrap_or_default().into(),
+        sizing: sizing.map(TryInto::try_into).transpose()?,
         ..spec
     })
 }
@@ -89,12 +91,13 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             aliases: [].into(),
             gpus: None,
             launch: Default::default(),
+            sizing: None,
         })
     }
 }
 
 impl From<InspectedModel> for v1::InspectedModel {
-    fn from(InspectedModel { spec, built_in, notes }: InspectedModel) -> Self {
+    fn from(InspectedModel { spec, built_in, notes, layout }: InspectedModel) -> Self {
         let (model, details) = model_to_wire(spec);
         Self {
             model: Some(model),
@@ -102,6 +105,7 @@ impl From<InspectedModel> for v1::InspectedModel {
             built_in: built_in.clone().ok().flatten().map(Into::into),
             built_in_refusal: built_in.err().unwrap_or_default(),
             notes,
+            layout: layout.map(Into::into),
         }
     }
 }
@@ -110,11 +114,11 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::InspectedModel) -> Result<Self, InvalidMessage> {
-        let v1::InspectedModel { model, details, built_in, built_in_refusal, notes } = wire;
+        let v1::InspectedModel { model, details, built_in, built_in_refusal, notes, layout } = wire;
         let spec = model_from_wire(model, details)?;
         let built_in =
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
-        Ok(Self { spec, built_in, notes })
+        Ok(Self { spec, built_in, notes, layout: layout.map(TryInto::try_into).transpose()? })
     }
 }
 
@@ -291,6 +295,7 @@ mod tests {
             aliases: ["owner/name".to_owned()].into(),
             gpus: None,
             launch: Default::default(),
+            sizing: None,
         }
     }
 

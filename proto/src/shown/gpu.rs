@@ -2,7 +2,7 @@
 //!
 //! Names are those of `helixflow_model`. A value of another version that this build does not know is "unknown".
 
-use helixflow_model::{Band, ClockControl, ClockReasons, DeviceKind, SchedulingState};
+use helixflow_model::{Band, Bytes, ClockControl, ClockReasons, DeviceKind, SchedulingState};
 use serde::Serialize;
 
 use crate::v1::{self, Partition, Sensor};
@@ -56,6 +56,8 @@ pub struct ShownGpu {
     pub speed: f64,
     /// Weight of its readings in routing, 0 to 1; lower while they are late.
     pub weight: f64,
+    /// Whether a process that the node has not started fills its memory.
+    pub occupied: bool,
     /// Age of the reading when the coordinator answered; null if the node has never reported.
     pub reading_age_ms: Option<u64>,
     /// Memory of all devices; null if none is listed, as for GPUs of other regions.
@@ -122,6 +124,7 @@ impl ShownGpu {
             headroom_celsius: assessment.headroom_millicelsius.map(degrees),
             speed: thousandths(assessment.speed_permille),
             weight: thousandths(assessment.weight_permille),
+            occupied: assessment.occupied,
             reading_age_ms,
             memory_total_bytes: sum_of(&devices, |device| device.memory_total_bytes),
             memory_used_bytes: sum_of(&devices, |device| device.memory_used_bytes),
@@ -220,9 +223,17 @@ impl ShownGpu {
         self.reasons.iter().flatten().copied().filter(|reason| *reason != "idle")
     }
 
+    /// The note on a foreign process that fills its memory.
+    pub fn occupation(&self) -> Option<String> {
+        let used =
+            self.memory_used_bytes.map(|used| format!(" ({} in use)", Bytes(used))).unwrap_or_default();
+        self.occupied.then(|| format!("another process fills its memory{used}"))
+    }
+
     /// Short notes on everything unusual, the most important first.
     pub fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.scheduling_restriction().into_iter().map(str::to_owned).collect();
+        notes.extend(self.occupation());
         let reasons: Vec<&str> = self.limiting_reasons().collect();
         for (what, names) in [("", &reasons), ("missing ", &self.missing), ("frozen ", &self.frozen)] {
             if !names.is_empty() {

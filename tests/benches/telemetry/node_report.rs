@@ -100,6 +100,7 @@ fn gpu_report(node: u64, is_serving: bool, noise: &mut Noise) -> BoardReport {
             headroom_millicelsius: Some(margin),
             speed_permille: 900 + noise.below(101),
             weight_permille: 1000,
+            occupied: false,
         }),
     }
 }

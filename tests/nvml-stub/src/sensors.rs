@@ -3,7 +3,7 @@
 use std::ffi::{c_int, c_uint, c_ulonglong};
 
 use nvml_wrapper_sys::bindings::{
-    nvmlDevice_t, nvmlFieldValue_t, nvmlMarginTemperature_t, nvmlMemory_v2_t,
+    nvmlDevice_t, nvmlFieldValue_t, nvmlGpuFabricInfo_t, nvmlMarginTemperature_t, nvmlMemory_v2_t,
     nvmlReturn_enum_NVML_ERROR_ARGUMENT_VERSION_MISMATCH, nvmlReturn_enum_NVML_ERROR_INSUFFICIENT_SIZE,
     nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT, nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED,
     nvmlReturn_enum_NVML_SUCCESS, nvmlReturn_t, nvmlUtilization_t, nvmlValue_t,
@@ -102,6 +102,18 @@ unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
         // SAFETY: the caller passes a pointer to a valid struct.
         let memory = unsafe { &mut *memory };
         (memory.total, memory.used, memory.free) = (total, used, total.saturating_sub(used));
+        nvmlReturn_enum_NVML_SUCCESS
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
+    device: nvmlDevice_t,
+    info: *mut nvmlGpuFabricInfo_t,
+) -> nvmlReturn_t {
+    stub_gpu_call("nvmlDeviceGetGpuFabricInfo", device, |gpu| {
+        // SAFETY: the caller passes a pointer to a valid struct.
+        unsafe { &mut *info }.state = gpu.number("fabric", 0) as u8;
         nvmlReturn_enum_NVML_SUCCESS
     })
 }

@@ -13,8 +13,10 @@ pub(super) fn families() -> Vec<Family> {
     vec![
         qwen_2_5(),
         qwen_3(),
+        qwen_3_large(),
         qwen_3_coder(),
         llama_3(),
+        llama_3_large(),
         ministral_3(),
         mistral_small(),
         glm_4_7(),
@@ -49,6 +51,33 @@ fn qwen_3() -> Family {
         .shards(5, 16_381 * MB)
         // 8 KV heads of 128.
         .expecting(36, 40_960, 40_960 * 36 * 8 * 128 * 2 * 2)
+}
+
+fn qwen_3_large() -> Family {
+    let config = json!({
+        "architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3", "num_hidden_layers": 64, "hidden_size": 5120,
+        "num_attention_heads": 64, "num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 40_960,
+        "intermediate_size": 25_600, "vocab_size": 151_936, "torch_dtype": "bfloat16",
+    });
+    Family::new("Qwen3", "Qwen/Qwen3-32B", &config)
+        .byte_level(ByteLevel::qwen(&[QWEN_2]))
+        .template_in_config()
+        .shards(17, 65_524 * MB)
+        .expecting(64, 40_960, 40_960 * 64 * 8 * 128 * 2 * 2)
+}
+
+fn llama_3_large() -> Family {
+    let config = json!({
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 80, "hidden_size": 8192,
+        "num_attention_heads": 64, "num_key_value_heads": 8, "max_position_embeddings": 131_072, "vocab_size": 128_256,
+        "intermediate_size": 28_672, "torch_dtype": "bfloat16",
+    });
+    Family::new("Llama 3", "meta-llama/Llama-3.3-70B-Instruct", &config)
+        .gated()
+        .byte_level(ByteLevel::new(&[LLAMA_3], ["<|begin_of_text|>", "<|eot_id|>"]).adding_start())
+        .template_in_config()
+        .shards(30, 141_107 * MB)
+        .expecting(80, 131_072, 131_072 * 80 * 8 * 128 * 2 * 2)
 }
 
 fn qwen_3_coder() -> Family {

@@ -1,14 +1,19 @@
 //! An admin learns why an engine fails without logging in to its machine: from `status`, `model list`, `logs`, `events` and `check`.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
+use std::fs::Permissions;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use helixflow_env::net::grpc::SERVER_KEEP_ALIVE;
 use helixflow_tests::cluster::{TestCluster, new_data_dir, write_tiny_model};
+use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::program::{TestProcess, check_refusal, run, run_with, stdout_of};
+use helixflow_tests::stand_in_hub::StandInHub;
 use helixflow_tests::{binary, workspace_root};
 use serde_json::json;
 
@@ -116,14 +121,93 @@ fn check_looks_for_the_program_the_user_and_the_driver() -> Result<()> {
 
     fs::write(&file, format!("engines = ['vllm', {MISSING}]\nengine_user = 'no-such-user'\n{example}"))?;
     let empty = folder.path().to_str().context("a path")?;
-    let variables = [("HELIXFLOW_SYSFS", empty), ("HELIXFLOW_NVML_LIBRARY", "/missing")];
+    let hub = StandInHub::start()?;
+    let variables = [
+        ("HELIXFLOW_SYSFS", empty),
+        ("HELIXFLOW_NVML_LIBRARY", "/missing"),
+        ("HF_ENDPOINT", &hub.endpoint),
+        ("HF_TOKEN", "revoked"),
+    ];
     let problems = String::from_utf8(run_with(&["check", &file], "", &variables)?.stdout)?;
     for problem in [
         "the program no-such-program is not found",
         "\"no-such-user\" does not exist",
         "needs a GPU, but none is found",
+        "hub: it rejects the token",
     ] {
         assert!(problems.contains(problem), "{problems}");
     }
     Ok(())
+}
+
+/// Writes the configuration of a node in `folder` with these further keys.
+fn write_node(folder: &Path, keys: &str) -> Result<String> {
+    let (file, data_dir) = (folder.join("node.toml"), folder.join("node"));
+    let ports = "grpc.listen = '127.0.0.1:0'\nhttp.listen = '127.0.0.1:0'\ncoordinators = '127.0.0.1:1'";
+    fs::write(&file, format!("cluster = 'c'\nregion = 'r'\ndata_dir = {data_dir:?}\n{ports}\n{keys}"))?;
+    Ok(file.display().to_string())
+}
+
+#[test]
+fn check_tests_the_toolkit_and_the_way_to_the_weights_as_the_user_of_the_engines() -> Result<()> {
+    let (hub, folder) = (StandInHub::start()?, tempfile::tempdir()?);
+    let (root, script) = (folder.path(), folder.path().join("nvml.json"));
+    fs::write(&script, r#"{"gpus": [{"uuid": "GPU-0"}]}"#)?;
+    let check = |release: &str, mode: u32| {
+        for program in ["vllm", "nvcc"] {
+            fs::write(
+                root.join(program),
+                format!("#!/bin/sh\necho 'Cuda compilation tools, release {release}, V{release}.1'"),
+            )?;
+            fs::set_permissions(root.join(program), Permissions::from_mode(0o755))?;
+        }
+        fs::set_permissions(root, Permissions::from_mode(mode))?;
+        let file = write_node(
+            root,
+            &format!(
+                "engine_user = 'nobody'\nengines = [{{ extends = 'vllm', environment.PATH = {root:?} }}]"
+            ),
+        )?;
+        let (stub, script) = (nvml_stub()?.display().to_string(), script.display().to_string());
+        let variables = [
+            ("HELIXFLOW_NVML_LIBRARY", stub.as_str()),
+            ("HELIXFLOW_NVML_STUB", &script),
+            ("HF_ENDPOINT", &hub.endpoint),
+        ];
+        anyhow::Ok(String::from_utf8(run_with(&["check", &file], "", &variables)?.stdout)?)
+    };
+    for (release, expected) in
+        [("13.0", "with the CUDA toolkit 13.0"), ("12.4", "finds no nvcc of CUDA 12.9")]
+    {
+        let found = check(release, 0o755)?;
+        assert!(
+            [expected, "driver: 1 × ", "shared memory: ", "disk: ", "can read them"]
+                .iter()
+                .all(|text| found.contains(text)),
+            "{found}"
+        );
+    }
+    // Only root can switch users.
+    let closed = check("13.0", 0o700)?;
+    assert_eq!(
+        ["nobody cannot enter", "nobody cannot run"].map(|text| closed.contains(text)),
+        [rustix::process::geteuid().is_root(); 2],
+        "{closed}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_node_with_vllm_exits_instead_of_simulating_a_gpu() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let file = write_node(folder.path(), "engines = ['vllm']")?;
+    let variables = [
+        ("HELIXFLOW_SYSFS", folder.path().to_str().context("a path")?),
+        ("HELIXFLOW_NVML_LIBRARY", "/missing"),
+    ];
+    check_refusal(
+        &run_with(&["node", "run", "--config", &file], "", &variables)?,
+        1,
+        &["install the driver", "require_gpus = false"],
+    )
 }

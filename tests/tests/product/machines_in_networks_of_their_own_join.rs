@@ -1,5 +1,5 @@
 //! Six machines, each with its own network namespace and an empty folder, form a cluster of three coordinators and three
-//! nodes with the commands of the README.
+//! nodes with the commands of `docs/operations.md`.
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes and waits for them")]
 
 use std::process::{Command, Stdio};

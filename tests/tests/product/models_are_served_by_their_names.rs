@@ -28,14 +28,14 @@ const REPO: &str = "owner/tiny";
 const VLLM: &str = "[[engines]]\nname = \"vllm\"\ndialect = \"completions\"\ncommand = [\"false\", \"{model}\", \"{port}\"]\n";
 
 /// Starts a cluster with the tiny GGUF model and a weights directory of its own, whose nodes use this hub.
-fn start(hub: &StandInHub, options: &[&str]) -> Result<TestCluster> {
+pub(crate) fn start(hub: &StandInHub, options: &[&str]) -> Result<TestCluster> {
     let dir = tempfile::tempdir()?;
     let (model, home) = (write_tiny_model(dir.path())?, dir.path().join("hf").display().to_string());
     let variables = [("HF_ENDPOINT", hub.endpoint.as_str()), ("HF_TOKEN", TOKEN), ("HF_HOME", &home)];
     TestCluster::start_in(dir, &[options, &["--model", &model]].concat(), &variables)
 }
 
-fn client(cluster: &TestCluster) -> Result<Client> {
+pub(crate) fn client(cluster: &TestCluster) -> Result<Client> {
     Ok(Client::new(
         &Env::real().with_tls(cluster.certificate()?),
         &cluster.endpoints()?,
@@ -103,7 +103,7 @@ fn the_default_model_an_embedding_model_and_a_reranker_are_served_from_hugging_f
 }
 
 /// Returns a family's files. Each file of weights has one tensor, and a hash of its own.
-fn repository(family: &Family) -> Vec<(String, HubFile)> {
+pub(crate) fn repository(family: &Family) -> Vec<(String, HubFile)> {
     let weights = family.weight_files.iter().map(|(path, size)| {
         const HEADER: u64 = 256;
         let tensor = json!({ "dtype": "U8", "shape": [size - HEADER], "data_offsets": [0, size - HEADER] });

@@ -100,6 +100,8 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
 fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         engine_user: None,
+        require_gpus: None,
+        hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,
         labels: Default::default(),

@@ -69,7 +69,7 @@ fn start(nodes: &str, models: &[&str], keys: &str) -> Result<TestCluster> {
     Ok(cluster)
 }
 
-fn run_script(name: &str, arguments: &[&str]) -> Result<String> {
+pub(crate) fn run_script(name: &str, arguments: &[&str]) -> Result<String> {
     let script = workspace_root().join("tests/scripts").join(name);
     stdout_of(Command::new(path("HELIXFLOW_TEST_VLLM")?).arg(script).args(arguments).output()?)
 }
@@ -139,6 +139,24 @@ async fn vllm_serves_a_repository_and_continues_sampled_answers() -> Result<()> 
         ..Default::default()
     };
     survives_the_death_of_its_node(&cluster, &client, request).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs vLLM: make verify-vllm"]
+async fn a_token_takes_as_many_bytes_of_the_kv_cache_as_estimated() -> Result<()> {
+    let cluster = start("1", &[REPOSITORY], "")?;
+    let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
+    let model = client.status().await?.models.pop().context("a model")?;
+    let sizing = model.details.and_then(|details| details.sizing).context("a sizing")?;
+    let estimated = sizing.splits[0].kv.context("a cache")?.bytes_per_token;
+    let pages =
+        |cluster: &TestCluster| cluster.status().ok()?["nodes"][0]["replicas"][0]["kv_pages_total"].as_u64();
+    cluster.wait_for("the size of the cache", |cluster| pages(cluster) > Some(0))?;
+    // The engine has 1 GiB for its cache, in blocks of 128 tokens. A page has 64.
+    let tokens = pages(&cluster).context("pages")? * 64;
+    println!("{estimated} bytes for a token are estimated, and vLLM holds {tokens} tokens in 1 GiB");
+    assert_eq!(tokens, (1 << 30) / (estimated * 128) * 128);
+    Ok(())
 }
 
 /// Returns the text and the replayed tokens of a sampled chat. With `kills`, its node is killed after ten tokens.

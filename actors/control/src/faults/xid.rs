@@ -67,7 +67,8 @@ const TABLE: &[(u32, Consequence, &str)] = &[
     (95, Reset, "uncontained memory error"),
     (106, Ignore, "SMBPBI test message"),
     (107, Ignore, "SMBPBI test message, silent"),
-    (109, Reset, "context switch timeout"),
+    // The catalog advises a reset, but a busy application causes it too. A GPU that needs one says so in its recovery action.
+    (109, Count, "context switch timeout"),
     (110, Reset, "security fault"),
     (119, Reset, "timeout of a call to the GPU's system processor (GSP)"),
     (120, Reset, "error of the GPU's system processor (GSP)"),

@@ -12,8 +12,7 @@ pub const READING_DEADLINE: Duration = Duration::from_millis(200);
 /// The number of attempts that are remembered …
 const ATTEMPTS: u32 = 10;
 
-/// … of which so many without a reading fence the GPU: one stall of a busy machine does not, a blocked call does
-/// after about a second.
+/// … of which so many fence the GPU, if their readings are missing by its fault.
 const FENCING_ATTEMPTS: u32 = 4;
 
 /// The weight lost with each remembered attempt that brought no reading, and the least weight, permille.
@@ -33,7 +32,7 @@ pub enum DriverState {
         /// Whether the shards of this GPU still compute, or there are none: then nothing speaks against the GPU.
         progressing: bool,
     },
-    /// It sets this GPU's clock for us, and the reading waits for that.
+    /// The reading waits while it sets this GPU's clock for us, or serves an engine.
     Busy,
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, RolloutPhase};
+use helixflow_model::Bytes;
+use helixflow_proto::v1::{AppliedDeployment, DeploymentStatus, MemoryEstimate, RolloutPhase};
 use serde_json::{Value, json};
 
 use super::entry::Entry;
@@ -48,7 +49,45 @@ pub(super) fn to_json(applied: &AppliedDeployment) -> Value {
         "action": action(applied),
         "before": side(&applied.before, &applied.version_before),
         "after": side(&applied.after, &applied.version_after),
+        "estimates": applied.estimates.iter().map(estimate_json).collect::<Vec<_>>(),
     })
+}
+
+fn estimate_json(estimate: &MemoryEstimate) -> Value {
+    let MemoryEstimate {
+        gpu,
+        gpus,
+        context,
+        weight_bytes,
+        kv_bytes,
+        kv_tokens,
+        conversations,
+        conversation_tokens,
+    } = estimate;
+    json!({
+        "gpu": gpu, "gpus": gpus, "context": context, "weight_bytes": weight_bytes, "kv_bytes": kv_bytes, "kv_tokens": kv_tokens,
+        "conversations": conversations, "conversation_tokens": conversation_tokens,
+    })
+}
+
+/// Prints a table with the expected memory of one replica on each kind of GPU.
+pub(crate) fn print_estimates(estimates: &[MemoryEstimate]) -> anyhow::Result<()> {
+    if estimates.is_empty() {
+        return Ok(());
+    }
+    let mut table = terminal::table(&["each replica on", "weights", "KV cache", "context", "concurrency"]);
+    for estimate in estimates {
+        let MemoryEstimate { gpu, gpus, kv_tokens, conversations, conversation_tokens, .. } = estimate;
+        let has_cache = |text: String| if estimate.kv_bytes == 0 { "–".to_owned() } else { text };
+        table.add_row([
+            if *gpus == 0 { "any node".to_owned() } else { format!("{gpus} × {gpu}") },
+            Bytes(estimate.weight_bytes).to_string(),
+            has_cache(format!("{}, {kv_tokens} tokens", Bytes(estimate.kv_bytes))),
+            estimate.context.to_string(),
+            has_cache(format!("{conversations} × {conversation_tokens} tokens")),
+        ]);
+    }
+    terminal::line(table)
 }
 
 /// Prints the notes on the chosen engines and context lengths to standard error.

@@ -35,7 +35,7 @@ struct Source {
     /// it, else the built-in engine]
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
-    /// GPUs for each replica: the tensor-parallel size, or a share of one GPU such as 0.25 [default: as many as the model needs]
+    /// GPUs for each replica: the tensor-parallel size, or a share of one GPU such as 0.25 [default: enough for the weights and four long conversations]
     #[arg(long, value_name = "N")]
     gpus: Option<GpuRequest>,
     /// Run a safetensors model on the built-in engine, with its weights in this format [default there: q8_0]
@@ -59,7 +59,7 @@ pub(crate) struct AddArgs {
     /// Staleness limit: a coordinator without a quorum for this long rejects the model's requests
     #[arg(long, value_name = "SECONDS")]
     max_staleness: Option<u32>,
-    /// Show the planned replica moves, and change nothing
+    /// Show the weights, the KV cache and the concurrency of a replica, and the planned moves; change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -177,6 +177,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     let answer = session.wait(args.source.apply(client, request))?.map_err(refusal)?;
     let applied = only(&answer)?;
     if let Some(plan) = &answer.plan {
+        report::print_estimates(&applied.estimates)?;
         return plan::print_dry_run(plan);
     }
     let AppliedDeployment { name, version_before: old, version_after: new, .. } = applied;

@@ -1,5 +1,4 @@
-//! `helixflow node`: runs a node, inspects its actors, takes nodes out of service, and releases clock limits that a dead node
-//! left behind.
+//! `helixflow node`: runs a node, inspects its actors, takes nodes out of service, and cleans up after a dead node.
 
 mod inspect;
 mod maintenance;
@@ -18,7 +17,7 @@ use clap::ValueHint;
 use helixflow_env::Env;
 use helixflow_env::config::expand_path;
 use helixflow_node::device::{DriverPaths, run_driver_process};
-use helixflow_node::{EngineUser, NodeConfig, run_engine_guard, serve_device};
+use helixflow_node::{EngineUser, LabelledContainers, NodeConfig, run_engine_guard, serve_device};
 use helixflow_proto::v1::Duty;
 
 use crate::context::endpoint;
@@ -52,6 +51,8 @@ pub(crate) enum Command {
     Remove(remove::Args),
     /// Release the GPU clock limits that a dead node has left on this machine
     ReleaseClocks(ReleaseArgs),
+    /// Remove the engine containers that a dead node has left on this machine
+    RemoveContainers(ReleaseArgs),
     /// Read devices for the parent node
     #[command(hide = true)]
     ReadDevices,
@@ -67,6 +68,12 @@ pub(crate) enum Command {
         /// The user that the engine runs as
         #[arg(long)]
         user: Option<String>,
+        /// A word of the command of Docker or Podman
+        #[arg(long)]
+        runtime: Vec<String>,
+        /// The label of the engine's container
+        #[arg(long, requires = "runtime")]
+        label: Option<String>,
         /// The program and its arguments
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<OsString>,
@@ -82,27 +89,36 @@ pub(crate) fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
         Command::Remove(args) => remove::run(&args),
         Command::Uncordon(args) => maintenance::run(&args, Duty::Full, false),
         Command::ReleaseClocks(args) => release_clocks(&args),
+        Command::RemoveContainers(args) => remove_containers(&args),
         Command::ReadDevices => {
             run_driver_process(DriverPaths::from_environment())?;
             Ok(ExitCode::SUCCESS)
         }
         Command::RunDevice => Ok(serve_device().map(|()| ExitCode::SUCCESS)?),
         Command::RunTemplate => Ok(helixflow_node::serve_template().map(|()| ExitCode::SUCCESS)?),
-        Command::RunEngine { user, command } => run_engine(user.as_deref(), command),
+        Command::RunEngine { user, runtime, label, command } => run_engine(
+            user.as_deref(),
+            label.map(|label| LabelledContainers { runtime, label }).as_ref(),
+            command,
+        ),
     }
 }
 
 /// Ends with the engine's exit code, or 128 plus the number of the signal that killed it.
-fn run_engine(user: Option<&str>, command: Vec<OsString>) -> anyhow::Result<ExitCode> {
+fn run_engine(
+    user: Option<&str>,
+    container: Option<&LabelledContainers>,
+    command: Vec<OsString>,
+) -> anyhow::Result<ExitCode> {
     let user = user.map(EngineUser::find).transpose()?;
     let program = command.first().map(|program| program.display().to_string()).unwrap_or_default();
-    let status = run_engine_guard(command.into_iter(), user.as_ref())
+    let status = run_engine_guard(command.into_iter(), user.as_ref(), container)
         .with_context(|| format!("starting {program}"))?;
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)))
 }
 
-/// Options of `node release-clocks`.
+/// Options of the commands that clean up after a node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReleaseArgs {
     /// Configuration of the node
@@ -119,6 +135,17 @@ fn release_clocks(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
         0 => "no clock limits to release on this machine's GPUs".to_owned(),
         1 => "the clock limit on one GPU is released".to_owned(),
         count => format!("the clock limits on {count} GPUs are released"),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn remove_containers(args: &ReleaseArgs) -> anyhow::Result<ExitCode> {
+    let env = Env::real();
+    let config = NodeConfig::load(env.disk.as_ref(), &args.config).map_err(hide_keys)?;
+    terminal::line(match helixflow_node::remove_leftover_containers(&config, &env)? {
+        0 => "no containers to remove".to_owned(),
+        1 => "one container is removed".to_owned(),
+        count => format!("{count} containers are removed"),
     })?;
     Ok(ExitCode::SUCCESS)
 }

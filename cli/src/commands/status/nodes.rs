@@ -89,6 +89,7 @@ fn gpu_state(gpu: &ShownGpu) -> String {
     let parts = [
         gpu.elevated_band().map(str::to_owned),
         gpu.scheduling_restriction().map(str::to_owned),
+        gpu.occupation(),
         gpu.core_clock_mhz.map(|clock| format!("{clock} MHz")),
         gpu.target_clock_mhz.map(|clock| format!("limit {clock}")),
         gpu.is_clocked_by_others().then(|| "set by another program".to_owned()),

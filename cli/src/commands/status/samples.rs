@@ -51,6 +51,7 @@ pub(crate) fn hot_gpu() -> BoardReport {
             headroom_millicelsius: Some(-1_000),
             speed_permille: 820,
             weight_permille: 1000,
+            occupied: false,
         }),
     }
 }
@@ -73,6 +74,7 @@ pub(crate) fn cool_gpu(gpu: &str, millicelsius: i32) -> BoardReport {
             control: ClockControl::MonitorOnly.into(),
             speed_permille: 1000,
             weight_permille: 1000,
+            occupied: false,
             ..Default::default()
         }),
         ..Default::default()

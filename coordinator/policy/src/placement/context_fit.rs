@@ -1,13 +1,17 @@
-//! The longest context with which a new model fits the free memory of the cluster.
+//! The fit of a new model into the cluster: its longest context, the replicas that can be placed, and their memory.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
-use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId};
+use helixflow_model::{Bytes, ModelProfile, ModelSpec, NodeId, NodeInventory};
 
 use super::{
-    Obstacle, PlacementInputs, ShortfallReason,
+    MemoryEstimate, Obstacle, PlacementInputs, ShortfallReason,
     capacity::FreeCapacity,
-    gpu_needs::owned_memory,
+    gpu_needs::{owned_memory, sized_replicas},
     plan,
     search::{Search, can_be_split},
 };
@@ -29,7 +33,7 @@ pub struct NoContextFits {
     pub context: u32,
     /// Why no replica can be placed with it.
     pub reason: ShortfallReason,
-    /// What keeps each node from taking one; empty if the limit does.
+    /// The obstacle of each node; empty if the limit does.
     pub obstacles: BTreeMap<NodeId, Obstacle>,
     /// Whether only a single node's memory counts.
     needs_one_node: bool,
@@ -67,33 +71,69 @@ pub fn longest_context(
     replaces_versions: bool,
     limit: Option<Bytes>,
 ) -> Result<u32, NoContextFits> {
-    let mut state = state.clone();
-    // Models that wait for the next plan were there first.
-    if let Some(command) = plan(&state, observed).into_command() {
-        state.apply(state.epoch().0.saturating_add(1), command);
-    }
-    let is_replaced =
-        |known: &ModelSpec| known.id == spec.id && (replaces_versions || known.sha256 == spec.sha256);
-    state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
-    // No served model has the empty version, so the trial inherits no replicas and no failures.
-    let key = ModelKey { id: spec.id.clone(), version: String::new() };
-    state.settings.versions.insert_mut(key.clone(), settings.clone());
-    let mut trial = Trial { state, observed, key, spec, limit };
+    let mut trial = Trial { limit, ..Trial::new(state, observed, spec, settings, replaces_versions) };
     let all = if spec.replicas > 1 { trial.longest(spec.replicas).ok() } else { None };
     all.map_or_else(|| trial.longest(1), Ok)
 }
 
-/// Returns the memory of the GPUs that a replica would own; `None` if it would own none on any live node. Without a request, these are
-/// the fewest GPUs that hold a context of 32,768 tokens, so that a model does not take more GPUs only for a very long context.
+/// Returns how many of a model's replicas the planner would place, with the same memory counted as free as in [`longest_context`].
+pub(crate) fn placeable_replicas(
+    state: &ClusterState,
+    observed: &PlacementInputs,
+    spec: &ModelSpec,
+    settings: &VersionSettings,
+    replaces_versions: bool,
+) -> u32 {
+    let mut trial = Trial::new(state, observed, spec, settings, replaces_versions);
+    let wanted = spec.replicas.max(1);
+    trial.place_all(spec.clone(), wanted, false).map_or_else(|(placed, _)| placed, |()| wanted)
+}
+
+fn inventories<'a>(
+    state: &'a ClusterState,
+    settings: &'a VersionSettings,
+) -> impl Iterator<Item = &'a NodeInventory> {
+    let nodes = state.nodes().values().filter(|node| !state.is_lost(node) && settings.selects(node));
+    nodes.map(|node| &*node.inventory)
+}
+
+/// Returns the memory of the GPUs that a replica would own; `None` if it would own none on any live node. Without a request, their
+/// number suits the conversations of its sizing, or else 32,768 tokens, so that a model does not take more GPUs only for a very long context.
 pub(crate) fn gpu_memory_limit(
     state: &ClusterState,
     spec: &ModelSpec,
     settings: &VersionSettings,
 ) -> Option<Bytes> {
-    let ample = spec.clone().within_context(Some(AMPLE));
-    let nodes = state.nodes().values().filter(|node| !state.is_lost(node));
-    let nodes = nodes.filter(|node| settings.selects(node));
-    nodes.filter_map(|node| owned_memory(&node.inventory, &ample)).max()
+    let ample = spec.sizing.as_ref().map_or(AMPLE, |sizing| sizing.conversation_tokens);
+    let ample = spec.clone().within_context(Some(ample));
+    let sized = inventories(state, settings).flat_map(|inventory| sized_replicas(inventory, &ample));
+    let limits = sized.map(|(_, sized)| match sized.longest_context(spec.context) {
+        context if context == spec.context => spec.memory,
+        context if context >= SHORTEST => spec.with_context(context / STEP * STEP).memory,
+        _ => sized.available(&spec.clone().within_context(Some(SHORTEST))),
+    });
+    limits.max().or_else(|| {
+        inventories(state, settings).filter_map(|inventory| owned_memory(inventory, &ample)).max()
+    })
+}
+
+/// Returns the memory of a replica on each kind of GPU on which it fits. A model that gets no GPUs by a sizing has one estimate.
+pub fn memory_estimates(
+    state: &ClusterState,
+    spec: &ModelSpec,
+    settings: &VersionSettings,
+) -> Vec<MemoryEstimate> {
+    let sized: Vec<_> =
+        inventories(state, settings).flat_map(|inventory| sized_replicas(inventory, spec)).collect();
+    if sized.is_empty() {
+        return vec![MemoryEstimate::unsized_model(spec)];
+    }
+    let fitting = sized.into_iter().filter(|(_, sized)| sized.holds(1, spec.context));
+    fitting
+        .map(|(gpu, sized)| sized.estimate(gpu, spec.context))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Returns the longest context with which a replica needs at most `limit`; `None` if the shortest one needs more.
@@ -115,7 +155,28 @@ struct Trial<'a> {
     limit: Option<Bytes>,
 }
 
-impl Trial<'_> {
+impl<'a> Trial<'a> {
+    fn new(
+        state: &ClusterState,
+        observed: &'a PlacementInputs,
+        spec: &'a ModelSpec,
+        settings: &VersionSettings,
+        replaces_versions: bool,
+    ) -> Self {
+        let mut state = state.clone();
+        // Models that wait for the next plan were there first.
+        if let Some(command) = plan(&state, observed).into_command() {
+            state.apply(state.epoch().0.saturating_add(1), command);
+        }
+        let is_replaced =
+            |known: &ModelSpec| known.id == spec.id && (replaces_versions || known.sha256 == spec.sha256);
+        state.replicas.retain(|_, replica| !state.models.get(&replica.model).is_some_and(is_replaced));
+        // No served model has the empty version, so the trial inherits no replicas and no failures.
+        let key = ModelKey { id: spec.id.clone(), version: String::new() };
+        state.settings.versions.insert_mut(key.clone(), settings.clone());
+        Self { state, observed, key, spec, limit: None }
+    }
+
     fn longest(&mut self, replicas: u32) -> Result<u32, NoContextFits> {
         let whole = self.search(replicas, false);
         let is_enough = whole.as_ref().is_ok_and(|context| *context >= AMPLE.min(self.spec.context));
@@ -141,7 +202,7 @@ impl Trial<'_> {
     }
 
     fn place(&mut self, context: u32, replicas: u32, may_split: bool) -> Result<(), NoContextFits> {
-        let mut spec =
+        let spec =
             if context == self.spec.context { self.spec.clone() } else { self.spec.with_context(context) };
         if let Some(free) = self.limit.filter(|limit| spec.memory > *limit) {
             let reason = match spec.gpus {
@@ -150,14 +211,27 @@ impl Trial<'_> {
             };
             return Err(NoContextFits { context, reason, obstacles: BTreeMap::new(), needs_one_node: true });
         }
+        self.place_all(spec, replicas, may_split).map_err(|(_, why)| why)
+    }
+
+    /// The error has the number of replicas that were placed.
+    fn place_all(
+        &mut self,
+        mut spec: ModelSpec,
+        replicas: u32,
+        may_split: bool,
+    ) -> Result<(), (u32, NoContextFits)> {
         spec.profile = Some(ModelProfile { can_be_split: may_split, ..spec.effective_profile() });
         Arc::make_mut(&mut self.state.models).insert(self.key.clone(), spec.clone());
         let mut capacity = FreeCapacity::of(&self.state, self.observed);
-        for _ in 0..replicas {
+        for placed in 0..replicas {
             let search = Search::new(&capacity, &self.key, &spec);
             let shards = search.shards().map_err(|reason| {
                 let obstacles = search.obstacles();
-                NoContextFits { context, reason, obstacles, needs_one_node: !may_split }
+                (
+                    placed,
+                    NoContextFits { context: spec.context, reason, obstacles, needs_one_node: !may_split },
+                )
             })?;
             capacity.reserve(&self.key, &shards);
         }

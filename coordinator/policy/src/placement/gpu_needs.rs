@@ -4,10 +4,10 @@ use helixflow_model::{
     Bytes, EngineGpus, GpuScaling, GpuUse, ModelSource, ModelSpec, NodeInventory, Permille, WeightFormat,
 };
 
-use super::Obstacle;
+use super::{Obstacle, sizing::SizedReplica};
 use crate::state::{GpuClaim, GpuSet, VersionSettings};
 
-/// The part of a GPU's memory that weights and KV cache may fill, in thousandths. vLLM has the same default.
+/// The part of a GPU's memory that the weights and the KV cache of a model without a sizing may fill, in thousandths.
 const USABLE: u128 = 900;
 const WHOLE: u128 = Permille::WHOLE.0 as u128;
 
@@ -26,7 +26,7 @@ pub(super) struct GpuNeed {
     configured: u32,
 }
 
-/// What a shard needs on one node.
+/// The needs of a shard on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum GpuNeeds {
     /// No GPU is assigned.
@@ -124,13 +124,15 @@ impl Product {
             is_packed,
             configured: count,
         };
+        let sized = self.sized(spec, gpu_use);
         let (need, must_fit) = match (spec.gpus, gpu_use) {
             (Some(gpus), GpuUse::Owned(engine)) if gpus.share() < Permille::WHOLE && !engine.can_share => {
                 return Err(Obstacle::CannotShareGpus);
             }
             (Some(gpus), _) => (need(gpus.count(), gpus.share(), true), gpu_use != GpuUse::Paced),
             (None, GpuUse::Owned(engine)) => {
-                let need = need(self.derive_count(engine, memory), Permille::WHOLE, true);
+                let count = sized.map_or_else(|| self.derive_count(engine, memory), |sized| sized.split.gpus);
+                let need = need(count, Permille::WHOLE, true);
                 // Other engines offload layers to the CPU, or have weights of their own.
                 (GpuNeed { configured: engine.count, ..need }, engine.scaling == GpuScaling::PowerOfTwo)
             }
@@ -142,16 +144,23 @@ impl Product {
             }
             (None, GpuUse::Paced | GpuUse::Unassigned) => (need(1, Permille(0), false), false),
         };
-        let available = scaled(self.memory, need.count, need.share.0.into());
+        let all = scaled(self.memory, need.count, need.share.0.into());
+        let (fits, available) =
+            sized.map_or((memory <= all, all), |sized| (sized.holds(1, spec.context), sized.available(spec)));
         if need.count > self.gpus.count() {
             Err(Obstacle::TooFewGpus { needed: need.count, found: self.gpus.count() })
-        } else if !must_fit || memory <= available {
+        } else if !must_fit || fits {
             Ok(vec![need])
         } else if spec.gpus.is_some() {
             Err(Obstacle::GpusTooSmall { available })
         } else {
             Err(Obstacle::NotEnoughMemory { free: available })
         }
+    }
+
+    fn sized(self, spec: &ModelSpec, gpu_use: GpuUse) -> Option<SizedReplica<'_>> {
+        let GpuUse::Owned(engine) = gpu_use else { return None };
+        SizedReplica::of(spec, engine, self.memory, self.gpus.count())
     }
 
     /// Returns the fewest GPUs that the engine can use and that hold the model; the most that it can use if none do.
@@ -192,6 +201,20 @@ pub(super) fn owned_memory(inventory: &NodeInventory, spec: &ModelSpec) -> Optio
         }
     };
     products(inventory, spec).into_iter().filter_map(of_product).max()
+}
+
+/// Returns the replica of a model with a sizing on each product of a node, with the product's name.
+pub(super) fn sized_replicas<'a>(
+    inventory: &'a NodeInventory,
+    spec: &'a ModelSpec,
+) -> Vec<(&'a str, SizedReplica<'a>)> {
+    let engine = inventory.engine(spec, weight_format(spec, &VersionSettings::default()));
+    let gpu_use = inventory.gpu_use(spec, engine);
+    let on = |product: Product| {
+        let sized = product.sized(spec, gpu_use).filter(|sized| sized.split.gpus <= product.gpus.count())?;
+        Some((inventory.gpus.get(product.gpus.indices().next()?)?.name.as_str(), sized))
+    };
+    products(inventory, spec).into_iter().filter_map(on).collect()
 }
 
 /// Returns the memory of `count` GPUs times a share in thousandths.

@@ -25,9 +25,10 @@ mod preemption;
 mod room;
 mod search;
 mod sharing;
+mod sizing;
 
-pub use context_fit::{NoContextFits, longest_context};
-pub(crate) use context_fit::{gpu_memory_limit, longest_context_within};
+pub use context_fit::{NoContextFits, longest_context, memory_estimates};
+pub(crate) use context_fit::{gpu_memory_limit, longest_context_within, placeable_replicas};
 pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};
 pub use losses::LossLog;
@@ -35,3 +36,5 @@ pub use obstacle::Obstacle;
 pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason};
 pub use planner::{explain, plan};
 pub use sharing::ElasticDemand;
+pub(crate) use sizing::LONG_CONVERSATION;
+pub use sizing::MemoryEstimate;

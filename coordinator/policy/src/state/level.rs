@@ -5,7 +5,7 @@
 
 use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
 
-use super::{ClusterState, Command, Move, MoveReason, legacy::Frozen};
+use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
 /// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
 pub const FEATURE_LEVEL: FeatureLevel = STREAM_FAILOVER;
@@ -38,6 +38,9 @@ const STREAM_FAILOVER: FeatureLevel = FeatureLevel(11);
 /// Rollouts follow scaling, deployments record their starts, and replicas move to make room. The same release has both.
 pub(super) const SCALED_ROLLOUTS: FeatureLevel = STREAM_FAILOVER;
 
+/// Versions have their memory on each GPU. The same release has this too.
+const GPU_SIZING: FeatureLevel = STREAM_FAILOVER;
+
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
@@ -47,6 +50,8 @@ impl Command {
             {
                 STREAM_FAILOVER
             }
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_sizing) => GPU_SIZING,
+            Self::AddVersion { spec, .. } if spec.sizing.is_some() => GPU_SIZING,
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -109,6 +114,10 @@ impl Command {
     }
 }
 
+fn has_sizing(change: &DeploymentChange) -> bool {
+    matches!(&change.version, TargetVersion::Described { spec, .. } if spec.sizing.is_some())
+}
+
 const fn makes_room(step: &Move) -> bool {
     matches!(
         step,
@@ -156,6 +165,11 @@ impl ClusterState {
     /// Whether every coordinator knows keys for streams and the status of regions.
     pub(crate) fn knows_operator_settings(&self) -> bool {
         self.feature_level() >= OPERATOR_SETTINGS
+    }
+
+    /// Whether every coordinator can store a version's memory on each GPU.
+    pub(crate) fn stores_gpu_sizing(&self) -> bool {
+        self.feature_level() >= GPU_SIZING
     }
 
     /// The feature level of a coordinator; the lowest one until it is registered.

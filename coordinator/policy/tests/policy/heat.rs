@@ -33,6 +33,7 @@ fn gpu(Heat { scheduling, band }: Heat) -> GpuReport {
             headroom: None,
             speed: Permille(1000),
             weight: Permille(1000),
+            is_occupied: false,
         },
     }
 }

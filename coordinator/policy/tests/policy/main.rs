@@ -12,6 +12,7 @@ mod fleet;
 mod gpu_fleet;
 mod gpu_ownership;
 mod gpu_properties;
+mod gpu_sizing;
 mod group;
 mod heat;
 mod judge;

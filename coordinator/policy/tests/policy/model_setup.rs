@@ -14,7 +14,12 @@ fn model(built_in: Result<(), &str>) -> InspectedModel {
         ModelProfile { weights: Bytes(WEIGHTS), kv: KvProfile::dense(Bytes(1)), ..ModelProfile::default() };
     let spec =
         ModelSpec { context: CONTEXT, profile: Some(profile), ..spec("m", WEIGHTS + u64::from(CONTEXT), 1) };
-    InspectedModel { spec, built_in: built_in.map(|()| None).map_err(str::to_owned), notes: Vec::new() }
+    InspectedModel {
+        spec,
+        built_in: built_in.map(|()| None).map_err(str::to_owned),
+        notes: Vec::new(),
+        layout: None,
+    }
 }
 
 fn on_node(

@@ -27,6 +27,7 @@ const COOL: GpuAssessment = GpuAssessment {
     headroom: Some(MilliCelsius(30_000)),
     speed: Permille(1000),
     weight: Permille(1000),
+    is_occupied: false,
 };
 
 fn gpu(name: &str, assessment: GpuAssessment) -> GpuReport {
@@ -285,6 +286,7 @@ fn any_standing() -> impl Strategy<Value = GpuAssessment> {
             headroom: headroom.map(MilliCelsius),
             speed: Permille(speed),
             weight: Permille(weight),
+            is_occupied: false,
             ..COOL
         }
     })

@@ -47,6 +47,7 @@ fn add_described_model() -> Command {
         aliases: ["Qwen/Qwen3-8B@main".to_owned()].into(),
         gpus: None,
         launch: Default::default(),
+        sizing: None,
         ..demanding()
     };
     Command::AddVersion { spec, settings: Some(Box::default()) }

@@ -9,14 +9,17 @@ use helixflow_model::{
     WeightChunk,
 };
 use helixflow_policy::deployment_setup::{check_names, choices, name_version, pinned_commit, version_of};
-use helixflow_policy::model_setup::{ModelSetup, set_up};
+use helixflow_policy::model_setup::{ModelSetup, check_gpus, set_up};
+use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
-    ClusterState, Command, CommandRefusal, DeploymentChange, TargetVersion, replicas_after_change,
+    ClusterState, Command, CommandRefusal, DeploymentChange, ModelKey, TargetVersion, replicas_after_change,
 };
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::{deployment_from_wire, deployment_to_wire};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
-use helixflow_proto::v1::{AppliedDeployment, ApplyDeploymentsRequest, InspectModelRequest, LocalModel};
+use helixflow_proto::v1::{
+    self, AppliedDeployment, ApplyDeploymentsRequest, InspectModelRequest, LocalModel,
+};
 use tonic::Status;
 
 use crate::cluster::refusal_status;
@@ -33,7 +36,7 @@ const MAX_INSPECTIONS: usize = 8;
 struct Wanted {
     name: ModelId,
     spec: DeploymentSpec,
-    /// What the caller has inspected; empty for a model on the hub.
+    /// The caller's own inspection; empty for a model on the hub.
     local: Vec<InspectedModel>,
     chunks: Vec<WeightChunk>,
 }
@@ -52,7 +55,7 @@ impl Resolver<'_> {
         state: &ClusterState,
         request: ApplyDeploymentsRequest,
     ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
-        let prune = request.prune;
+        let (prune, dry_run) = (request.prune, request.dry_run);
         let mut wanted = read(request)?;
         let served = state.models().keys().map(|key| &key.id);
         let remove: BTreeSet<ModelId> =
@@ -80,6 +83,9 @@ impl Resolver<'_> {
             };
             preview(&mut draft, [(name.clone(), change.clone())].into(), BTreeSet::new());
             changes.insert(name, change);
+        }
+        for one in applied.iter_mut().filter(|_| dry_run) {
+            one.estimates = estimates(&draft, one).unwrap_or_default();
         }
         applied.sort_by(|one, other| one.name.cmp(&other.name));
         Ok((Command::ApplyDeployments { changes, remove }, applied))
@@ -167,6 +173,7 @@ impl Resolver<'_> {
             .map_err(|error| in_model(name, &error))?;
         set_up(state, &model, &choices, &offers).map_err(|refusal| {
             let key = match &template.engine {
+                _ if check_gpus(&choices, &offers).is_err() => "gpus",
                 Some(_) if offers.first().is_some_and(|offer| offer.refuses_arguments) => "engine_args",
                 Some(_) => "engine",
                 None => "model",
@@ -220,6 +227,28 @@ fn preview(
     remove: BTreeSet<ModelId>,
 ) {
     draft.apply(draft.epoch().0.saturating_add(1), Command::ApplyDeployments { changes, remove });
+}
+
+/// Returns the memory of a replica of the version that a request leads to.
+fn estimates(draft: &ClusterState, applied: &AppliedDeployment) -> Option<Vec<v1::MemoryEstimate>> {
+    let key =
+        ModelKey { id: ModelId::new(applied.name.as_str()).ok()?, version: applied.version_after.clone() };
+    let to_wire = |estimate: MemoryEstimate| v1::MemoryEstimate {
+        gpu: estimate.gpu,
+        gpus: estimate.gpus,
+        context: estimate.context,
+        weight_bytes: estimate.weights.0,
+        kv_bytes: estimate.kv_cache.0,
+        kv_tokens: estimate.kv_tokens,
+        conversations: estimate.conversations,
+        conversation_tokens: estimate.conversation_tokens,
+    };
+    Some(
+        memory_estimates(draft, draft.models().get(&key)?, draft.version_settings(&key))
+            .into_iter()
+            .map(to_wire)
+            .collect(),
+    )
 }
 
 fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {

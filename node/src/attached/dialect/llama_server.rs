@@ -25,10 +25,6 @@ impl EngineApi for LlamaServer {
         }
     }
 
-    fn kv_usage(&self, _: &str) -> Option<f64> {
-        None
-    }
-
     fn unsupported(&self, sampling: &Sampling) -> Option<&'static str> {
         (sampling.min_tokens > 0)
             .then_some("min_tokens")

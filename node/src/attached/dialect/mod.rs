@@ -49,7 +49,20 @@ impl Dialect {
     }
 }
 
-/// What an engine reports about itself.
+/// An engine's own view of its load. A value is `None` if the engine does not report it.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct EngineLoad {
+    /// The used share of the KV cache.
+    pub(super) kv_usage: Option<f64>,
+    /// The size of the KV cache in tokens.
+    pub(super) kv_tokens: Option<f64>,
+    /// The requests in the batch.
+    pub(super) running: Option<f64>,
+    /// The requests in the engine's queue.
+    pub(super) waiting: Option<f64>,
+}
+
+/// An engine's description of itself.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct EngineInfo {
     pub(super) version: Option<String>,
@@ -98,7 +111,7 @@ impl Parsers<'_> {
     }
 }
 
-/// What an engine has sent.
+/// An event that an engine has sent.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct EngineEvent {
     pub(super) tokens: Vec<(TokenId, Option<Logprobs>)>,
@@ -125,8 +138,10 @@ pub(super) trait EngineApi: Sync {
     /// Reads that description.
     fn read_info(&self, info: &Value) -> EngineInfo;
 
-    /// Reads from the engine's metrics which share of the KV cache is in use.
-    fn kv_usage(&self, metrics: &str) -> Option<f64>;
+    /// Reads the engine's metrics.
+    fn read_load(&self, _: &str) -> EngineLoad {
+        EngineLoad::default()
+    }
 
     /// Returns the name of a parameter that the engine cannot obey.
     fn unsupported(&self, _: &Sampling) -> Option<&'static str> {
@@ -222,14 +237,22 @@ fn unreadable(error: impl std::fmt::Display) -> EngineError {
     EngineError::Failed(format!("cannot parse the engine's response: {error}"))
 }
 
-/// Returns the mean of the series with this name in Prometheus' text format. With data parallelism, each rank has one.
-fn gauge(metrics: &str, name: &str) -> Option<f64> {
-    let values = metrics.lines().filter_map(|line| {
-        let (series, value) = line.rsplit_once(' ')?;
-        value.parse::<f64>().ok().filter(|_| series.split('{').next() == Some(name))
-    });
-    let (sum, count) = values.fold((0.0, 0_u32), |(sum, count), value| (sum + value, count + 1));
-    (count > 0).then(|| sum / f64::from(count))
+/// Returns the labels and the value of each series with this name in Prometheus' text format.
+fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+    metrics.lines().filter_map(move |line| {
+        let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
+        Some((labels, value.parse().ok()?)).filter(|_| labels.is_empty() || labels.starts_with('{'))
+    })
+}
+
+/// Returns the sum of the series with this name. With data parallelism, each rank has one.
+fn total(metrics: &str, name: &str) -> Option<f64> {
+    series(metrics, name).map(|(_, value)| value).reduce(|sum, value| sum + value)
+}
+
+/// Returns the mean of the series with this name.
+fn mean(metrics: &str, name: &str) -> Option<f64> {
+    Some(total(metrics, name)? / series(metrics, name).count() as f64)
 }
 
 #[cfg(test)]
@@ -248,8 +271,26 @@ mod tests {
         let metrics = "# HELP vllm:kv_cache_usage_perc KV-cache usage\nvllm:kv_cache_usage_perc{engine=\"0\"} 0\n\
                        vllm:kv_cache_usage_perc{engine=\"1\"} 0.5\nsglang:token_usage 0.5\n";
         let usage = [Dialect::Vllm, Dialect::Sglang, Dialect::LlamaServer]
-            .map(|dialect| dialect.api().kv_usage(metrics));
+            .map(|dialect| dialect.api().read_load(metrics).kv_usage);
         assert_eq!(usage, [Some(0.25), Some(0.5), None]);
+    }
+
+    #[test]
+    fn the_size_of_the_cache_and_the_queue_are_read() {
+        let expected =
+            EngineLoad { kv_usage: None, kv_tokens: Some(3200.0), running: Some(2.0), waiting: Some(7.0) };
+        let queue = "vllm:num_requests_running{engine=\"0\"} 2.0\nvllm:num_requests_waiting{engine=\"0\"} 7.0\n\
+                     vllm:num_requests_waiting_by_reason{reason=\"capacity\"} 7.0\n";
+        for labels in [
+            r#"block_size="16",kv_cache_size_tokens="3200",num_gpu_blocks="900""#,
+            r#"hash_block_size="4",block_size="16",kv_cache_size_tokens="None",num_gpu_blocks="200""#,
+        ] {
+            let metrics = format!("{queue}vllm:cache_config_info{{{labels}}} 1.0\n");
+            assert_eq!(Dialect::Vllm.api().read_load(&metrics), expected, "{labels}");
+        }
+        let metrics = "sglang:num_running_reqs 2\nsglang:num_queue_reqs 7\nsglang:max_total_num_tokens{tp_rank=\"0\"} 3200\n\
+                       sglang:max_total_num_tokens{tp_rank=\"1\"} 3200\nsglang:max_total_num_tokens_swa 5\n";
+        assert_eq!(Dialect::Sglang.api().read_load(metrics), expected);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, Parsers, gauge, openai};
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
 
@@ -22,8 +22,14 @@ impl EngineApi for Sglang {
         }
     }
 
-    fn kv_usage(&self, metrics: &str) -> Option<f64> {
-        gauge(metrics, "sglang:token_usage")
+    /// Each tensor-parallel rank may repeat the same figures.
+    fn read_load(&self, metrics: &str) -> EngineLoad {
+        EngineLoad {
+            kv_usage: mean(metrics, "sglang:token_usage"),
+            kv_tokens: mean(metrics, "sglang:max_total_num_tokens"),
+            running: mean(metrics, "sglang:num_running_reqs"),
+            waiting: mean(metrics, "sglang:num_queue_reqs"),
+        }
     }
 
     fn parser_arguments(&self, parsers: Parsers<'_>) -> Vec<String> {

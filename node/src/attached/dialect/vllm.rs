@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, Parsers, gauge, openai};
+use super::{
+    ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai, series, total,
+};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
 
@@ -20,8 +22,14 @@ impl EngineApi for Vllm {
         EngineInfo { version: info["version"].as_str().map(str::to_owned), ..EngineInfo::default() }
     }
 
-    fn kv_usage(&self, metrics: &str) -> Option<f64> {
-        gauge(metrics, "vllm:kv_cache_usage_perc")
+    fn read_load(&self, metrics: &str) -> EngineLoad {
+        let sizes = series(metrics, "vllm:cache_config_info").filter_map(|(labels, _)| cache_tokens(labels));
+        EngineLoad {
+            kv_usage: mean(metrics, "vllm:kv_cache_usage_perc"),
+            kv_tokens: sizes.reduce(|sum, tokens| sum + tokens),
+            running: total(metrics, "vllm:num_requests_running"),
+            waiting: total(metrics, "vllm:num_requests_waiting"),
+        }
     }
 
     fn returns_chat_token_ids(&self) -> bool {
@@ -64,4 +72,14 @@ impl EngineApi for Vllm {
     ) -> Result<EngineEvent, EngineError> {
         openai::read_event(event, alternatives, names)
     }
+}
+
+/// Reads the size of the KV cache from the labels that describe it. Older releases state only its blocks.
+fn cache_tokens(labels: &str) -> Option<f64> {
+    let number = |name: &str| {
+        let value =
+            labels.split(['{', ',', '}']).find_map(|label| label.strip_prefix(name)?.strip_prefix('='))?;
+        value.trim_matches('"').parse::<f64>().ok()
+    };
+    number("kv_cache_size_tokens").or_else(|| Some(number("num_gpu_blocks")? * number("block_size")?))
 }

@@ -58,6 +58,8 @@ pub(super) struct Config {
     pub(super) class: String,
     /// The keys of the language model.
     text: Value,
+    /// The keys of the whole model.
+    root: Value,
 }
 
 impl Config {
@@ -91,7 +93,7 @@ impl Config {
         let outermost = |path| [root, text].into_iter().find_map(|keys| keys.pointer(path)?.as_str());
         let [architecture, class] =
             ["/model_type", "/architectures/0"].map(|path| outermost(path).unwrap_or_default().to_owned());
-        Self { file, architecture, class, text: text.clone() }
+        Self { file, architecture, class, text: text.clone(), root: root.clone() }
     }
 
     fn with_defaults(mut self) -> Self {
@@ -118,6 +120,11 @@ impl Config {
     /// Returns a value unless it is null. The parts of a nested key are separated by `/`.
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
         key.split('/').try_fold(&self.text, |value, part| value.get(part)).filter(|value| !value.is_null())
+    }
+
+    /// Returns a value of the language model, or else of the whole model.
+    pub(super) fn anywhere(&self, key: &str) -> Option<&Value> {
+        self.get(key).or_else(|| self.root.get(key).filter(|value| !value.is_null()))
     }
 
     pub(super) fn has_any(&self, keys: &[&str]) -> bool {

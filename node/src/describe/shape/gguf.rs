@@ -56,7 +56,7 @@ impl ModelShape {
         } else {
             Decoder::read(keys).profile(layers, &mut notes)?
         };
-        Ok(Self { architecture: valid_name(architecture), layers, context, task, kv, notes })
+        Ok(Self { architecture: valid_name(architecture), layers, context, task, kv, layout: None, notes })
     }
 }
 

@@ -1,6 +1,6 @@
-//! The KV cache that vLLM allocates for the layers of a configuration, with its default of 16 bits per value.
+//! The KV cache that vLLM allocates on each GPU for the layers of a configuration.
 //!
-//! Left out: the padding of pages, the layers for speculative decoding, and KV heads that tensor parallelism replicates.
+//! Left out: the padding of pages, and the layers for speculative decoding.
 
 use std::num::Saturating;
 
@@ -16,7 +16,7 @@ const TWO: Size = Saturating(2);
 /// The usual width of the convolution before a recurrent layer.
 const CONV_KERNEL: Size = Saturating(4);
 /// Names of the number of KV heads.
-const KV_HEADS: &[&str] = &[
+pub(super) const KV_HEADS: &[&str] = &[
     "num_key_value_heads",
     "n_kv_heads",
     "num_kv_heads",
@@ -26,10 +26,25 @@ const KV_HEADS: &[&str] = &[
     "attn_config/kv_n_heads",
 ];
 
-/// Returns the KV cache of a decoder.
+/// The way in which an engine stores the cache.
+#[derive(Clone, Copy)]
+pub(super) struct CacheFormat {
+    /// The tensor-parallel size.
+    pub(super) gpus: Size,
+    /// Bytes of a value.
+    pub(super) value: Size,
+}
+
+impl CacheFormat {
+    /// One GPU, and vLLM's default of 16 bits.
+    pub(super) const DEFAULT: Self = Self { gpus: ONE, value: HALF };
+}
+
+/// Returns the KV cache of a decoder on each of its GPUs.
 pub(super) fn profile(
     config: &Config,
     layers: u32,
+    format: CacheFormat,
     notes: &mut Vec<String>,
 ) -> Result<KvProfile, ShapeError> {
     // The last layers of some Gemma models read the cache of earlier ones.
@@ -51,9 +66,9 @@ pub(super) fn profile(
         let layer = Layer { config, index, attention: kind.attention };
         match kind.attention {
             Attention::None => {}
-            Attention::Window if window.is_some() => cache.per_window_token += layer.token_bytes()?,
+            Attention::Window if window.is_some() => cache.per_window_token += layer.token_bytes(format)?,
             Attention::Window | Attention::Full => {
-                cache.per_token += layer.token_bytes()? + layer.indexer_bytes();
+                cache.per_token += layer.token_bytes(format)? + layer.indexer_bytes();
             }
         }
         if kind.has_state {
@@ -63,7 +78,7 @@ pub(super) fn profile(
                         .to_owned(),
                 );
                 Size::default()
-            });
+            }) / format.gpus;
         }
     }
     Ok(cache.into_profile(window.unwrap_or_default()))
@@ -104,10 +119,17 @@ impl Layer<'_> {
     }
 
     /// Returns the bytes of the keys and values of one token.
-    fn token_bytes(&self) -> Result<Size, ShapeError> {
-        // MLA caches one latent vector for all heads, and the rotated part of the key.
+    fn token_bytes(&self, CacheFormat { gpus, value: bytes }: CacheFormat) -> Result<Size, ShapeError> {
+        // MLA caches one latent vector for all heads, and the rotated part of the key. Every GPU has the whole of both.
         if let Some(latent) = self.size(&["kv_lora_rank"]) {
-            return Ok((latent + self.size(&["qk_rope_head_dim"]).unwrap_or_default()) * HALF);
+            let rotated = self.size(&["qk_rope_head_dim"]).unwrap_or_default();
+            // The FP8 format of sparse attention has scales, and keeps 16 bits for the rotated part.
+            let is_scaled = bytes == ONE && fp8_index_key(self.config).is_some();
+            return Ok(if is_scaled {
+                with_scales(latent) + rotated * HALF
+            } else {
+                (latent + rotated) * bytes
+            });
         }
         let heads = || self.size(HEADS).ok_or_else(|| self.config.missing("num_attention_heads"));
         let key = match self.size(&["head_dim", "attention_head_dim", "kv_channels", "hidden_size_per_head"])
@@ -116,7 +138,9 @@ impl Layer<'_> {
             None => self.size(HIDDEN_SIZE).ok_or_else(|| self.config.missing("hidden_size"))? / heads()?,
         };
         let value = self.size(&["v_head_dim"]).unwrap_or(key);
-        Ok(self.kv_heads().map_or_else(heads, Ok)? * (key + value) * HALF)
+        // With more GPUs than KV heads, each GPU has a copy of one head.
+        let own_heads = (self.kv_heads().map_or_else(heads, Ok)? / gpus).max(ONE);
+        Ok(own_heads * (key + value) * bytes)
     }
 
     fn kv_heads(&self) -> Option<Size> {
@@ -143,9 +167,14 @@ impl Layer<'_> {
     }
 }
 
-/// Returns the bytes of a key of DeepSeek's indexer: FP8, with a 32-bit scale for every 128 values.
+/// Returns the bytes of a key of DeepSeek's indexer.
 fn fp8_index_key(config: &Config) -> Option<Size> {
-    config.size(&["index_head_dim"]).map(|key| key + key / Saturating(128) * FLOAT)
+    config.size(&["index_head_dim"]).map(with_scales)
+}
+
+/// Returns the bytes of values in FP8, with a 32-bit scale for every 128 of them.
+fn with_scales(values: Size) -> Size {
+    values + values / Saturating(128) * FLOAT
 }
 
 /// Adds a layer of DeepSeek V4's kind, if it is one: a sliding window, and one entry for every `ratio` tokens before it.

@@ -18,6 +18,7 @@ pub(super) fn shape(config: &Config) -> Result<ModelShape, ShapeError> {
         context: tokens(size(&["max_target_positions", "max_position_embeddings"])?.0),
         task: ModelTask::Transcribe,
         kv: CacheSize { per_token, per_sequence, ..CacheSize::default() }.into_profile(Size::default()),
+        layout: None,
         notes: Vec::new(),
     })
 }

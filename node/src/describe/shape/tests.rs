@@ -48,6 +48,7 @@ fn four_keys_are_enough() {
             context: 512,
             task: ModelTask::Generate,
             kv,
+            layout: shape.layout.clone(),
             notes: Vec::new()
         }
     );
@@ -179,6 +180,40 @@ fn recurrent_layers_have_a_state_instead_of_a_cache() {
         (json!({"linear_attn_config": delta}), 1, 3 * (48 * 3 * 2 + 2 * 8 * 8 * 4)),
     ] {
         assert_eq!(sizes(&read(&with(&changes))), [attending * LAYER, 0, 0, state], "{changes}");
+    }
+}
+
+#[test]
+fn kv_heads_are_divided_until_each_gpu_has_one_and_a_latent_cache_never_is() {
+    let per_gpu = |changes: Value| {
+        let splits = read(&with(&changes)).layout.expect("a layout").splits;
+        splits
+            .iter()
+            .map(|split| (split.gpus, split.kv.per_token.0, split.kv_8bit.per_token.0))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(per_gpu(json!({})), [(1, 4 * LAYER, 2 * LAYER), (2, 2 * LAYER, LAYER), (4, 2 * LAYER, LAYER)]);
+    let latent = json!({"kv_lora_rank": 512, "qk_rope_head_dim": 64});
+    assert_eq!(per_gpu(latent), [1, 2, 4].map(|gpus| (gpus, 4 * 1152, 4 * 576)));
+    let sparse = json!({"kv_lora_rank": 512, "qk_rope_head_dim": 64, "index_head_dim": 128});
+    assert_eq!(per_gpu(sparse)[2], (4, 4 * (1152 + 132), 4 * (656 + 132)));
+}
+
+#[test]
+fn only_sizes_that_divide_the_heads_and_the_blocks_of_a_dense_model_are_possible() {
+    let fp8 = json!({"weight_block_size": [128, 128]});
+    for (changes, expected) in [
+        (
+            json!({"num_attention_heads": 28, "num_key_value_heads": 4, "intermediate_size": 18_944}),
+            &[1, 2, 4][..],
+        ),
+        (json!({"num_attention_heads": 24, "num_key_value_heads": 8}), &[1, 2, 4, 8, 24]),
+        (json!({"intermediate_size": 768, "quantization_config": fp8}), &[1, 2]),
+        (json!({"intermediate_size": 768, "quantization_config": fp8, "num_experts": 8}), &[1, 2, 4]),
+        (json!({"linear_num_key_heads": 2}), &[1, 2]),
+    ] {
+        let splits = read(&with(&changes)).layout.expect("a layout").splits;
+        assert_eq!(splits.iter().map(|split| split.gpus).collect::<Vec<_>>(), expected, "{changes}");
     }
 }
 

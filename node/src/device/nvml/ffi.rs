@@ -1,4 +1,4 @@
-//! NVML calls that `nvml-wrapper` lacks: the temperature margin, remapped rows, and field values. The wrapper has a
+//! NVML calls that `nvml-wrapper` lacks: the temperature margin, remapped rows, the fabric state, and field values. The wrapper has a
 //! call for field values, but not for every type of value; limits relative to the margin are signed.
 #![expect(unsafe_code, reason = "calls into NVML, for which there is no safe wrapper")]
 
@@ -58,4 +58,14 @@ pub(super) fn remapped_rows(device: &Device<'static>) -> Result<RowRemapping, Nv
         call(device.handle(), &raw mut corrected, &raw mut uncorrected, &raw mut pending, &raw mut failed)
     })?;
     Ok(RowRemapping { corrected, uncorrected, pending: pending != 0, failed: failed != 0 })
+}
+
+/// Returns whether the GPU waits to be registered with its NVSwitches. CUDA does not start until the fabric manager has done that.
+pub(super) fn awaits_fabric(device: &Device<'static>) -> Result<bool, NvmlError> {
+    let call = nvml_sym(device.nvml().lib().nvmlDeviceGetGpuFabricInfo.as_ref())?;
+    // SAFETY: the struct contains only numbers, for which zero bits are valid.
+    let mut info: sys::nvmlGpuFabricInfo_t = unsafe { std::mem::zeroed() };
+    // SAFETY: symbol and handle are from the same library; the struct outlives the call.
+    nvml_try(unsafe { call(device.handle(), &raw mut info) })?;
+    Ok(u32::from(info.state) == sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS)
 }

@@ -31,16 +31,18 @@ pub(super) fn open(library: &Path) -> Result<Enumeration, String> {
     // thread.
     let count = nvml.device_count().map_err(|error| format!("cannot list its GPUs: {error}"))?;
     let nvml: &'static Nvml = Box::leak(Box::new(nvml));
-    let probe = |index| Probe {
-        name: format!("NVIDIA GPU {index}"),
-        open: Box::new(move || open_gpu(nvml, index).map_err(|error| format!("does not answer: {error}"))),
-    };
+    let probe =
+        |index| Probe { name: format!("NVIDIA GPU {index}"), open: Box::new(move || open_gpu(nvml, index)) };
     Ok(Enumeration { gpus: (0..count).map(probe).collect(), absent: None })
 }
 
 fn open_gpu(nvml: &'static Nvml, index: u32) -> Result<Box<dyn Driver>, String> {
-    let device = nvml.device_by_index(index).map_err(|error| error.to_string())?;
-    Ok(Box::new(NvidiaGpu::new(nvml, gpu_info(&device)?, contains_errors(&device))))
+    let failed = |error: String| format!("does not answer: {error}");
+    let device = nvml.device_by_index(index).map_err(|error| failed(error.to_string()))?;
+    if ffi::awaits_fabric(&device).unwrap_or(false) {
+        return Err("waits for the fabric manager: see `systemctl status nvidia-fabricmanager`".to_owned());
+    }
+    Ok(Box::new(NvidiaGpu::new(nvml, gpu_info(&device).map_err(failed)?, contains_errors(&device))))
 }
 
 /// Returns whether the GPU contains memory errors and avoids damaged rows: the chips GA100, GH100 and GB10x do, others of

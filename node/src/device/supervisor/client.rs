@@ -39,6 +39,11 @@ impl DriverClient {
         inventory.ok().and_then(|inventory| inventory.clone())
     }
 
+    /// Returns the inventory that was published last.
+    pub(in crate::device) fn inventory(&self) -> Option<Inventory> {
+        self.inventory.borrow().clone()
+    }
+
     /// Returns a receiver that changes when another process has opened the GPUs, or when a late GPU is open.
     pub(in crate::device) fn new_processes(&self) -> watch::Receiver<Option<Inventory>> {
         let mut inventory = self.inventory.clone();

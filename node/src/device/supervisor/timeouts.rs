@@ -7,8 +7,8 @@ use helixflow_control::Backoff;
 /// How long the drivers may take, and how many hung driver processes may remain.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// How long a node waits for its GPUs when it starts. After that it starts without them, and needs a restart to use
-    /// them. Eight GPUs without the persistence daemon take about 20 s.
+    /// How long a node waits for its GPUs when it starts. After that, one that does not require GPUs starts without them, and needs a
+    /// restart to use them. Eight GPUs without the persistence daemon take about 20 s.
     pub startup: Duration,
     /// How long a driver process may take to open its drivers: many seconds for several GPUs without the persistence
     /// daemon.

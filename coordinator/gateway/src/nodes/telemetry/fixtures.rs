@@ -49,6 +49,7 @@ pub fn gpu(band: Band, scheduling: SchedulingState) -> GpuReport {
         headroom: None,
         speed: Permille(1000),
         weight: Permille(1000),
+        is_occupied: false,
     };
     GpuReport { info, reading: GpuReading::default(), age: Duration::ZERO, assessment }
 }

@@ -71,7 +71,7 @@ freeze_structs! {
     ModelSpec {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32, requires: Requirements,
-    } newer { profile, files, quantization, aliases, gpus, launch };
+    } newer { profile, files, quantization, aliases, gpus, launch, sizing };
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,

@@ -1,0 +1,171 @@
+//! The command that runs an engine in a container. Pure.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use helixflow_model::DeviceKind;
+
+use super::runtime::{ContainerRuntime, LabelledContainers};
+use crate::attached::config::EngineConfig;
+use crate::attached::user::EngineUser;
+
+/// The options of every container. The engine listens on the machine's loopback address, its ranks talk through shared memory, and the
+/// node keeps its log.
+const OPTIONS: [&str; 8] = [
+    "run",
+    "--rm",
+    "--network=host",
+    "--shm-size=16g",
+    "--cap-drop=ALL",
+    "--security-opt=no-new-privileges",
+    "--log-driver=none",
+    "--stop-timeout=0",
+];
+/// Prefixes of the variables that would also change the runtime's own command. Their values are arguments; all others may be secrets,
+/// and are passed in that command's environment.
+const RUNTIME_VARIABLES: [&str; 8] =
+    ["CONTAINER", "DOCKER_", "HOME", "LD_", "PATH", "TMPDIR", "USER", "XDG_"];
+
+/// One start of an engine in a container.
+pub(in crate::attached) struct ContainerRun<'a> {
+    pub(in crate::attached) config: &'a EngineConfig,
+    pub(in crate::attached) runtime: ContainerRuntime,
+    /// A name that no other container has.
+    pub(in crate::attached) name: String,
+    pub(in crate::attached) node_label: String,
+    pub(in crate::attached) user: Option<&'a EngineUser>,
+    /// The folder for kernel caches.
+    pub(in crate::attached) home: PathBuf,
+    /// The read-only mounts, by their paths in the container.
+    pub(in crate::attached) mounts: BTreeMap<PathBuf, PathBuf>,
+    pub(in crate::attached) gpu_kind: Option<DeviceKind>,
+}
+
+impl ContainerRun<'_> {
+    /// Returns the container, for its removal.
+    pub(in crate::attached) fn container(&self) -> LabelledContainers {
+        self.runtime.clone().with_label(format!("helixflow.engine={}", self.name))
+    }
+
+    /// Wraps an engine's command, and takes the variables that become arguments out of its environment.
+    pub(in crate::attached) fn command(
+        &self,
+        engine: &[String],
+        environment: &mut BTreeMap<String, String>,
+    ) -> Vec<String> {
+        let mut command = self.runtime.0.clone();
+        command.extend(OPTIONS.map(str::to_owned));
+        command.extend([
+            format!("--name={}", self.name),
+            format!("--label={}", self.node_label),
+            format!("--label={}", self.container().label),
+        ]);
+        // Podman would pass the node's proxy on, with its password.
+        command.extend(self.runtime.is_podman().then(|| "--http-proxy=false".to_owned()));
+        command.extend(self.gpu_options(environment));
+        if let Some(user) = self.user {
+            let (uid, gid, groups) = user.ids();
+            command.push(format!("--user={uid}:{gid}"));
+            command.extend(groups.iter().map(|group| format!("--group-add={group}")));
+            // The image's own list of users does not have it.
+            environment.entry("USER".to_owned()).or_insert_with(|| user.name().to_owned());
+        }
+        command.push(mount(&self.home, &self.home));
+        command
+            .extend(self.mounts.iter().map(|(target, source)| format!("{},readonly", mount(source, target))));
+        environment.entry("HOME".to_owned()).or_insert_with(|| self.home.to_string_lossy().into_owned());
+        environment.retain(|name, value| {
+            let is_argument = RUNTIME_VARIABLES.iter().any(|prefix| name.starts_with(prefix));
+            command.push(if is_argument { format!("--env={name}={value}") } else { format!("--env={name}") });
+            !is_argument
+        });
+        command.extend(engine.first().map(|program| format!("--entrypoint={program}")));
+        command.extend(
+            self.config
+                .container_arguments
+                .iter()
+                .chain(&self.config.image)
+                .chain(engine.iter().skip(1))
+                .cloned(),
+        );
+        command
+    }
+
+    /// Returns the options that pass the GPUs in the engine's environment, and no others.
+    fn gpu_options(&self, environment: &BTreeMap<String, String>) -> Vec<String> {
+        match (self.gpu_kind, environment.get("CUDA_VISIBLE_DEVICES")) {
+            (Some(DeviceKind::Nvidia), Some(gpus)) if self.runtime.is_podman() => {
+                let devices = gpus.split(',').map(|gpu| format!("--device=nvidia.com/gpu={gpu}"));
+                // The engines' images ask NVIDIA's hook for all GPUs.
+                devices.chain(["--env=NVIDIA_VISIBLE_DEVICES=void".to_owned()]).collect()
+            }
+            (Some(DeviceKind::Nvidia), Some(gpus)) => vec![format!("--gpus=\"device={gpus}\"")],
+            // All GPUs share the device of ROCm, which its variable limits.
+            (Some(DeviceKind::Amd), _) => {
+                vec!["--device=/dev/kfd".to_owned(), "--device=/dev/dri".to_owned()]
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The value of `--mount` is a line of CSV.
+fn mount(source: &Path, target: &Path) -> String {
+    let [source, target] = [("source", source), ("target", target)].map(|(key, path)| {
+        let field = format!("{key}={}", path.display());
+        if field.contains([',', '"', '\n']) { format!("\"{}\"", field.replace('"', "\"\"")) } else { field }
+    });
+    format!("--mount=type=bind,{source},{target}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(runtime: &str) -> (String, Vec<String>) {
+        let config = EngineConfig {
+            image: Some("vllm:1".to_owned()),
+            container_arguments: vec!["--shm-size=1g".to_owned()],
+            ..EngineConfig::known("vllm").unwrap().remove(0)
+        };
+        let run = ContainerRun {
+            config: &config,
+            runtime: ContainerRuntime(vec![runtime.to_owned()]),
+            name: "one".to_owned(),
+            node_label: "node=a".to_owned(),
+            user: None,
+            home: "/home".into(),
+            mounts: [("/a,b".into(), "/c:d".into())].into(),
+            gpu_kind: Some(DeviceKind::Nvidia),
+        };
+        let variables =
+            [("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b"), ("VLLM_API_KEY", "secret"), ("LD_PRELOAD", "x.so")];
+        let mut environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        (
+            run.command(&["vllm", "serve"].map(str::to_owned), &mut environment).join(" "),
+            environment.into_keys().collect(),
+        )
+    }
+
+    #[test]
+    fn a_container_gets_exactly_its_gpus_and_its_weights_read_only() {
+        for (runtime, gpus) in [
+            ("docker", r#"--gpus="device=GPU-a,GPU-b" "#),
+            ("/usr/bin/podman", "--device=nvidia.com/gpu=GPU-a --device=nvidia.com/gpu=GPU-b "),
+        ] {
+            let (command, _) = command(runtime);
+            assert!(
+                command.contains(gpus) && command.contains(r#"source=/c:d,"target=/a,b",readonly "#),
+                "{command}"
+            );
+            assert!(command.ends_with("--entrypoint=vllm --shm-size=1g vllm:1 serve"), "{command}");
+        }
+    }
+
+    #[test]
+    fn secrets_are_no_arguments_and_the_runtime_keeps_its_own_variables() {
+        let (command, environment) = command("docker");
+        assert!(command.contains("--env=HOME=/home --env=LD_PRELOAD=x.so --env=VLLM_API_KEY "), "{command}");
+        assert_eq!(environment, ["CUDA_VISIBLE_DEVICES", "VLLM_API_KEY"]);
+    }
+}

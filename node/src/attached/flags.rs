@@ -1,0 +1,42 @@
+//! The flags with which an engine starts for a model: those of its command, then those of the deployment. Pure.
+
+use std::str::FromStr;
+
+use helixflow_model::ModelSpec;
+
+use super::config::{EngineConfig, MAX_SEQUENCES};
+
+/// The flags of vLLM and SGLang for their fraction of a GPU's memory.
+pub(super) const MEMORY_FRACTION: [&str; 2] = ["--gpu-memory-utilization", "--mem-fraction-static"];
+/// Their flags for the number of concurrent sequences.
+const SEQUENCES: [&str; 2] = ["--max-num-seqs", "--max-running-requests"];
+
+/// The arguments of an engine. Placeholders are not filled in.
+pub(super) struct EngineFlags<'a>(Vec<&'a str>);
+
+impl<'a> EngineFlags<'a> {
+    pub(super) fn of(config: &'a EngineConfig, spec: &'a ModelSpec) -> Self {
+        Self(config.command.iter().chain(&spec.launch.engine_args).map(String::as_str).collect())
+    }
+
+    /// Returns the value of the last flag with one of these names, which is the one that the engine obeys.
+    pub(super) fn value(&self, names: &[&str]) -> Option<&'a str> {
+        self.0.iter().enumerate().rev().find_map(|(index, argument)| {
+            let (flag, value) =
+                argument.split_once('=').map_or((*argument, None), |(flag, value)| (flag, Some(value)));
+            value
+                .or(self.0.get(index + 1).copied())
+                .filter(|_| names.contains(&flag.replace('_', "-").as_str()))
+        })
+    }
+
+    pub(super) fn number<T: FromStr>(&self, names: &[&str]) -> Option<T> {
+        self.value(names)?.parse().ok()
+    }
+}
+
+/// Returns the number of concurrent sequences, which a deployment may override.
+pub(super) fn sequences(config: &EngineConfig, spec: &ModelSpec) -> u32 {
+    let own = EngineFlags(spec.launch.engine_args.iter().map(String::as_str).collect());
+    own.number(&SEQUENCES).filter(|count| (1..=MAX_SEQUENCES).contains(count)).unwrap_or(config.sequences)
+}

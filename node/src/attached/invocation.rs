@@ -1,0 +1,98 @@
+//! The invocation of an engine through its guard: as a program of the machine, or in a container.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use helixflow_model::DeviceKind;
+use rustix::process::geteuid;
+
+use super::config::EngineConfig;
+use super::container::{ContainerRun, ContainerRuntime, LabelledContainers, model_mounts, node_label};
+use super::guard::guard_arguments;
+use super::search_path::search_path;
+use super::user::{EngineUser, create_home};
+
+/// The search path for programs if the node has no `PATH`.
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// An engine's own command.
+pub(super) struct EngineInvocation {
+    pub(super) arguments: Vec<String>,
+    pub(super) environment: BTreeMap<String, String>,
+    pub(super) user: Option<EngineUser>,
+    /// The home directory of that user.
+    pub(super) home: Option<PathBuf>,
+}
+
+/// The surroundings of a container.
+pub(super) struct ContainerPlace<'a> {
+    pub(super) runtime: ContainerRuntime,
+    pub(super) name: String,
+    pub(super) data_dir: &'a Path,
+    pub(super) model: &'a Path,
+    pub(super) gpu_kind: Option<DeviceKind>,
+}
+
+/// The command that a guard runs.
+pub(super) struct Invocation {
+    /// The guard's own arguments.
+    pub(super) guard: Vec<String>,
+    pub(super) arguments: Vec<String>,
+    pub(super) base_environment: Vec<(OsString, OsString)>,
+    pub(super) environment: Vec<(String, OsString)>,
+    pub(super) container: Option<LabelledContainers>,
+}
+
+impl EngineInvocation {
+    pub(super) fn on_machine(self) -> io::Result<Invocation> {
+        let Self { arguments, environment, user, home } = self;
+        let path = environment.get("PATH").map(OsString::from).or_else(|| std::env::var_os("PATH"));
+        let path = search_path(
+            arguments.first().map_or("", String::as_str),
+            &path.unwrap_or_else(|| DEFAULT_PATH.into()),
+        )?;
+        let variables = environment.into_iter().map(|(name, value)| (name, value.into()));
+        Ok(Invocation {
+            guard: guard_arguments(user.as_ref(), None),
+            arguments,
+            base_environment: user
+                .zip(home)
+                .map_or_else(|| std::env::vars_os().collect(), |(user, home)| user.environment(home)),
+            environment: variables.chain([("PATH".to_owned(), path)]).collect(),
+            container: None,
+        })
+    }
+
+    /// The runtime's command has the node's user and environment. The container gets the engine's user, and inherits no variable.
+    pub(super) fn in_container(
+        self,
+        config: &EngineConfig,
+        place: ContainerPlace<'_>,
+    ) -> io::Result<Invocation> {
+        let Self { arguments, mut environment, user, home } = self;
+        let ContainerPlace { runtime, name, data_dir, model, gpu_kind } = place;
+        let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
+        let mounts = model_mounts(model)?;
+        let run = ContainerRun {
+            config,
+            runtime,
+            name,
+            node_label: node_label(data_dir),
+            user: user.as_ref(),
+            home,
+            mounts,
+            gpu_kind,
+        };
+        let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
+        Ok(Invocation {
+            guard: guard_arguments(None, Some(&container)),
+            arguments,
+            // Podman would report to systemd in the node's name.
+            base_environment: std::env::vars_os().filter(|(name, _)| name != "NOTIFY_SOCKET").collect(),
+            environment: environment.into_iter().map(|(name, value)| (name, value.into())).collect(),
+            container: Some(container),
+        })
+    }
+}

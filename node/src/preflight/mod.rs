@@ -1,0 +1,138 @@
+//! Checks a machine against a node's configuration before the node starts. Each check has the credentials of the engines' user.
+
+mod storage;
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+
+use helixflow_env::Disk;
+use helixflow_model::{DeviceKind, GpuInfo};
+use rustix::fs::{Access, access};
+use rustix::process::geteuid;
+
+use crate::attached::EngineUser;
+use crate::config::NodeConfig;
+use crate::device::{DriverProgram, Timeouts, probe_drivers};
+use crate::weights::{FetchSettings, HubAccess, hub_access};
+
+/// The device files through which programs reach the drivers of NVIDIA and AMD.
+const DEVICE_FILES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/kfd"];
+
+/// The results of the checks, each a line for the user.
+#[derive(Debug, Default)]
+pub struct MachineReport {
+    /// The checks that have passed.
+    pub passed: Vec<String>,
+    /// The findings that affect only some models.
+    pub warnings: Vec<String>,
+    /// The findings that keep replicas from starting.
+    pub problems: Vec<String>,
+}
+
+/// The machine as its engines see it.
+pub(crate) struct EngineView<'a> {
+    /// The node's `PATH`.
+    pub(crate) path: &'a OsStr,
+    /// `None` if the engines have the credentials of this process, or it cannot take theirs.
+    user: Option<EngineUser>,
+    pub(crate) has_nvidia_gpus: bool,
+}
+
+impl EngineView<'_> {
+    pub(crate) fn who(&self) -> &str {
+        self.user.as_ref().map_or("the node", EngineUser::name)
+    }
+
+    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        match &self.user {
+            Some(user) => user.run(work),
+            None => work(),
+        }
+    }
+
+    pub(crate) fn access(&self, path: &Path, wanted: Access) -> io::Result<()> {
+        self.run(|| Ok(access(path, wanted)?))
+    }
+}
+
+/// Checks the machine, and changes nothing. `path` is the `PATH` that the node will have. A service has no token from this environment.
+pub async fn check_machine(
+    config: &NodeConfig,
+    disk: &dyn Disk,
+    path: &OsStr,
+    is_service: bool,
+    drivers: DriverProgram,
+) -> MachineReport {
+    let mut report = MachineReport::default();
+    let user = config.engine_user.as_deref().map(EngineUser::find).transpose();
+    let user = user.unwrap_or_else(|error| {
+        report.problems.push(error.to_string());
+        None
+    });
+    let (gpus, errors) = probe_drivers(drivers, Timeouts::DEFAULT, config.requires_gpus()).await;
+    let has_nvidia_gpus = gpus.iter().any(|gpu| gpu.kind == DeviceKind::Nvidia);
+    let view = EngineView { path, user: user.filter(|_| geteuid().is_root()), has_nvidia_gpus };
+    let started = || config.engines.iter().filter(|engine| engine.address.is_none());
+    let on_machine = started().any(|engine| engine.image.is_none());
+    if started().next().is_some() {
+        check_devices(&gpus, on_machine.then_some(&view), &mut report);
+    }
+    config.engines.iter().for_each(|engine| engine.check_installed(disk, &view, &mut report));
+    report.problems.extend(errors);
+    let mut settings = config.fetch_settings();
+    settings.token = settings.token.filter(|_| !is_service);
+    if on_machine {
+        storage::check_shared_memory(&view, &mut report);
+        storage::check_readable(config, &settings, &view, &mut report);
+    }
+    if started().next().is_some() {
+        storage::check_disk(config, &mut report);
+    }
+    if let Some(Err(error)) = config.hf_token_file.as_ref().map(|file| disk.read(file)) {
+        report.problems.push(format!("hub: the hf_token_file cannot be read: {error}"));
+    } else if started().next().is_some() || config.hf_token_file.is_some() {
+        check_hub(&settings, &mut report).await;
+    }
+    report
+}
+
+/// A container gets its devices from its runtime, so `view` is absent if no engine runs outside one.
+fn check_devices(gpus: &[GpuInfo], view: Option<&EngineView<'_>>, report: &mut MachineReport) {
+    let Some(first) = gpus.first() else { return };
+    let files = DEVICE_FILES.iter().map(Path::new).filter(|file| file.exists());
+    let closed = view.and_then(|view| {
+        files
+            .into_iter()
+            .find(|file| view.access(file, Access::READ_OK | Access::WRITE_OK).is_err())
+            .map(|file| (view, file))
+    });
+    match closed {
+        Some((view, file)) => report.problems.push(format!(
+            "driver: {} cannot open {}: add the user to that file's group",
+            view.who(),
+            file.display()
+        )),
+        None if gpus.iter().all(|gpu| gpu.name == first.name) => {
+            report.passed.push(format!("driver: {} × {}", gpus.len(), first.name));
+        }
+        None => report.passed.push(format!("driver: {} GPUs", gpus.len())),
+    }
+}
+
+async fn check_hub(settings: &FetchSettings, report: &mut MachineReport) {
+    match hub_access(settings).await {
+        Ok(HubAccess::Token) => report.passed.push("hub: it accepts the token".to_owned()),
+        Ok(HubAccess::Anonymous) => {
+            report.passed.push("hub: it answers; gated models need a token in hf_token_file".to_owned());
+        }
+        Ok(HubAccess::Unverified) => {
+            report.passed.push("hub: it answers, but does not verify tokens".to_owned());
+        }
+        Ok(HubAccess::Rejected) => report.problems.push(
+            "hub: it rejects the token: create one with read access, and put it into hf_token_file"
+                .to_owned(),
+        ),
+        Err(error) => report.warnings.push(format!("hub: {}", helixflow_actors::with_causes(&error))),
+    }
+}

@@ -1,0 +1,162 @@
+//! An engine in a real container of Podman serves requests, sees only its model, keeps its caches, and does not outlive its node.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use helixflow_tests::cluster::{TestCluster, write_tiny_model};
+use helixflow_tests::program::{run, stdout_of};
+use helixflow_tests::stand_in_hub::StandInHub;
+use helixflow_tests::tiny_repository::tiny_repository;
+use helixflow_tests::workspace_root;
+use serde_json::json;
+
+/// Prints what the engine sees, and starts it. The arguments are the port and the model.
+const ENGINE: &str = r#"
+    can() { if (eval "$2") >/dev/null 2>&1; then echo "can $1"; else echo "cannot $1"; fi; }
+    model=$1
+    echo "user $USER, GPUs $CUDA_VISIBLE_DEVICES, secret [$AWS_SECRET_ACCESS_KEY], key of ${#VLLM_API_KEY}"
+    can "read the model" 'cat $model || cat $model/*'
+    can "change the model" 'test -w $model'
+    can "see the node" 'test -e $HOME/../certificate.pem'
+    can "find its kernels" 'cat $HOME/kernels'
+    : > $HOME/kernels
+    exec /usr/bin/python3 /stand_in_engine.py $0 $HOME
+"#;
+/// Options with which Podman also works in a virtual machine without privileges to raise limits.
+const OPTIONS: [&str; 3] = ["--runtime=runc", "--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096"];
+
+fn podman(arguments: &[&str]) -> Result<String> {
+    stdout_of(Command::new("podman").args(arguments).output()?)
+}
+
+/// An image of this test. Its containers go with it.
+struct Image(String);
+
+impl Image {
+    fn containers(&self) -> Vec<String> {
+        let listed = podman(&["ps", "--all", "--quiet", "--filter", &format!("ancestor={}", self.0)]);
+        listed.map_or_else(|error| vec![error.to_string()], |ids| ids.lines().map(str::to_owned).collect())
+    }
+}
+
+impl Drop for Image {
+    fn drop(&mut self) {
+        let _ = podman(&["rmi", "--force", &self.0]);
+    }
+}
+
+fn start(image: &Image, hub: &StandInHub) -> Result<TestCluster> {
+    let folder = tempfile::tempdir()?;
+    let (model, file) = (write_tiny_model(folder.path())?, folder.path().join("engine.toml"));
+    fs::set_permissions(&model, Permissions::from_mode(0o666))?;
+    let engine = json!({
+        "name": "boxed", "dialect": "vllm", "command": ["/bin/sh", "-c", ENGINE, "{port}", "{model}"], "models": ["tiny"],
+        "image": image.0, "container_runtime": "podman", "container_arguments": OPTIONS,
+    });
+    fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
+    let options = [
+        "--coordinators=1",
+        "--nodes=1",
+        "--gpus=2",
+        "--model",
+        &model,
+        "--engine",
+        file.to_str().context("a path")?,
+    ];
+    let cache = folder.path().join("hub-cache").display().to_string();
+    let variables = [
+        ("HF_ENDPOINT", hub.endpoint.as_str()),
+        ("HF_HUB_CACHE", &cache),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+    ];
+    TestCluster::start_in(folder, &options, &variables)
+}
+
+fn wait_for_answer(cluster: &TestCluster) -> Result<()> {
+    let request = ["generate", "abc", "--model=tiny", "--max-tokens=8"];
+    cluster.wait_for("an answer", |cluster| {
+        cluster.run(&request).and_then(stdout_of).is_ok_and(|text| text.trim().len() >= 8)
+    })
+}
+
+/// Kills the guards among the children of the node, as systemd does together with the node.
+fn kill_guards(cluster: &TestCluster) -> Result<()> {
+    let node = cluster.process("node-1")?.pid;
+    let children = fs::read_dir(format!("/proc/{node}/task"))?
+        .flatten()
+        .filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
+    let is_guard = |pid: &&str| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("run-engine"))
+    };
+    stdout_of(
+        Command::new("kill")
+            .arg("-9")
+            .args(children.collect::<String>().split_whitespace().filter(is_guard))
+            .output()?,
+    )
+    .map(drop)
+}
+
+#[test]
+#[ignore = "needs root and Podman: make verify-containers"]
+fn a_container_serves_and_is_gone_after_its_node_or_its_guard_is_killed() -> Result<()> {
+    let (image, hub) =
+        (Image(format!("localhost/helixflow-test-{}", std::process::id())), StandInHub::start()?);
+    stdout_of(
+        Command::new(workspace_root().join("tests/scripts/stand_in_image.sh")).arg(&image.0).output()?,
+    )?;
+    hub.publish("owner/tiny", tiny_repository());
+    let cluster = start(&image, &hub)?;
+    let log = |model: &str| {
+        fs::read_to_string(cluster.data_dir().join(format!("node-1/boxed-{model}.log"))).unwrap_or_default()
+    };
+    wait_for_answer(&cluster)?;
+    assert!(
+        log("tiny").contains(
+            "can read the model\ncannot change the model\ncannot see the node\ncannot find its kernels"
+        ),
+        "{}",
+        log("tiny")
+    );
+
+    let first = image.containers();
+    kill_guards(&cluster)?;
+    cluster
+        .wait_for("another container", |_| image.containers().len() == 1 && image.containers() != first)?;
+    wait_for_answer(&cluster)?;
+    assert!(log("tiny").contains("can find its kernels"), "{}", log("tiny"));
+
+    cluster.configure("node-1", "engine_user = \"nobody\"")?;
+    cluster.wait_for("the node", |cluster| cluster.add_model(&["owner/tiny", "--engine=boxed"]).is_ok())?;
+    cluster.wait_for("the second engine", |_| log("owner-tiny").contains("its kernels"))?;
+    let seen = log("owner-tiny");
+    assert!(
+        seen.starts_with("user nobody, GPUs sim")
+            && seen.contains("secret [], key of 64\ncan read the model\ncannot change"),
+        "{seen}"
+    );
+    stdout_of(cluster.run(&["model", "remove", "owner/tiny"])?)?;
+    cluster.wait_for("the end of a removed replica's container", |_| image.containers().len() == 1)?;
+
+    wait_for_answer(&cluster)?;
+    cluster.hold_restarts(true)?;
+    cluster.kill("node-1")?;
+    cluster.wait_for("the end of the container", |_| image.containers().is_empty())?;
+
+    cluster.hold_restarts(false)?;
+    wait_for_answer(&cluster)?;
+    cluster.hold_restarts(true)?;
+    cluster.freeze("node-1", true)?;
+    kill_guards(&cluster)?;
+    cluster.kill("node-1")?;
+    let config = cluster.data_dir().join("node-1/config.toml").display().to_string();
+    assert_eq!(image.containers().len(), 1, "nothing is left that could remove it");
+    cluster.wait_for("the node's lock", |_| {
+        run(&["node", "remove-containers", "--config", &config]).and_then(stdout_of).is_ok()
+    })?;
+    assert_eq!(image.containers(), [""; 0]);
+    Ok(())
+}
