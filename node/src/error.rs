@@ -52,9 +52,7 @@ pub enum NodeError {
     #[error("cannot remove the node's containers; check that Docker or Podman runs")]
     Containers(#[source] io::Error),
     /// The node must have GPUs, and has none.
-    #[error(
-        "this node needs a GPU, but none is available: {0}. To run without one, set `require_gpus = false`"
-    )]
+    #[error("no GPU was found, and this node needs one: {0}. To run without one, set `require_gpus = false`")]
     NoGpu(String),
     /// The GPUs do not run the kernels.
     #[error("this node cannot compute on a GPU; fix the cause, or choose the processor `cpu`")]
