@@ -123,6 +123,7 @@ mod tests {
             layers: LayerRange { first: 0, end: 2 },
             peers: Vec::new(),
             peer_uuids: Vec::new(),
+            group: None,
             chunks: Vec::new(),
             holders: Vec::new(),
             regions: Vec::new(),
@@ -131,6 +132,7 @@ mod tests {
         };
         let assignment = DesiredShard { replica, spec: spec.try_into().expect("a model") };
         let slot = ShardSlot {
+            rank: None,
             failures: Default::default(),
             requests: Arc::default(),
             desired: Arc::new(assignment),

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy};
-use helixflow_model::{GpuId, LoadReport, NumericsClass};
+use helixflow_model::{GpuId, LoadReport, NodeId, NumericsClass};
 use tokio::sync::watch;
 
 use crate::gpu::GpuWatch;
@@ -61,28 +61,30 @@ pub trait RunningShard: Send + Sync + 'static {
 }
 
 /// Why a shard cannot start, or cannot go on.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ShardError {
     /// The error with its causes, because reports have no other field for them.
     message: String,
     retry: RetryPolicy,
+    /// The other node of its group that has caused it.
+    pub(crate) blamed: Option<NodeId>,
 }
 
 impl ShardError {
     /// Returns an error that a restart may cure.
     pub fn transient(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Retry }
+        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Retry, blamed: None }
     }
 
     /// Returns an error that a restart cures only after somebody has changed something. It is reported at once.
     pub fn lasting(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Later }
+        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Later, blamed: None }
     }
 
     /// Returns an error that a restart cannot cure, since this node does not support what the shard needs.
     pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Never }
+        Self { message: with_causes(&*cause.into()), retry: RetryPolicy::Never, blamed: None }
     }
 
     /// Returns whether a restart may help.

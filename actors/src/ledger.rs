@@ -210,6 +210,7 @@ mod tests {
                 layers: LayerRange { first: 0, end: 2 },
                 peers: Vec::new(),
                 peer_uuids: Vec::new(),
+                group: None,
                 chunks: Vec::new(),
                 holders: Vec::new(),
                 regions: Vec::new(),

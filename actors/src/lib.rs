@@ -12,6 +12,7 @@
 //! Links and membership are plain tasks, the others are ractor actors; all are restarted within a budget. State that
 //! others read is published as a latest value ([`tokio::sync::watch`]): readings, shards and reports are never queued.
 //! Inference passes through no mailbox. A [`ShardHost`] fetches and computes weights, a [`Gpu`] talks to a device.
+//! A [`GroupLink`] ties the ranks of a replica on several nodes together.
 //! The [`ActorTree`] shows at any time what each actor does.
 
 mod certificate;
@@ -20,6 +21,7 @@ mod coordinators;
 mod fence;
 mod gpu;
 mod gpu_leases;
+mod group;
 mod host;
 mod identity;
 mod ledger;
@@ -42,6 +44,7 @@ pub use certificate::{CertificateKeeper, store_first_certificate};
 pub use fence::find_shard;
 pub use gpu::{ClockError, Gpu, GpuAccessError, GpuWatch};
 pub use gpu_leases::{GpuLease, GpuLeases};
+pub use group::{EngineActivity, GroupGrpcService, GroupLink, GroupLinks};
 pub use host::{RunningShard, ShardError, ShardHost, ShardStatusText, with_causes};
 pub use identity::NodeIdentity;
 pub use ledger::LedgerError;

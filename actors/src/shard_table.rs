@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use helixflow_control::DesiredShard;
 use helixflow_model::{
-    FailedAttempts, Fence, Incarnation, LoadReport, NumericsClass, ReplicaId, RequestCounts, ShardPhase,
-    ShardReport,
+    FailedAttempts, Fence, Incarnation, LoadReport, NumericsClass, RankReport, ReplicaId, RequestCounts,
+    ShardPhase, ShardReport,
 };
 
 use crate::host::{RunningShard, ShardStatusText};
@@ -34,6 +34,8 @@ pub struct ShardSlot<R> {
     pub requests: Arc<RequestCounter>,
     /// The failures since the shard was last ready.
     pub failures: FailedAttempts,
+    /// Its place in its group.
+    pub rank: Option<RankReport>,
 }
 
 /// Outcome of a request; see [`RequestCounts`].
@@ -84,6 +86,7 @@ impl<R: RunningShard> ShardSlot<R> {
             numerics: running.map_or_else(|| NumericsClass(String::new()), RunningShard::numerics),
             requests: self.requests.counts(),
             failures: self.failures.clone(),
+            rank: self.rank,
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }

@@ -18,6 +18,7 @@ mod gpus;
 mod machine;
 mod node;
 mod panics;
+mod rank;
 mod schedule;
 mod states;
 #[cfg(test)]

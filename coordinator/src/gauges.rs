@@ -178,6 +178,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::OutsideRegions => "outside-regions",
         ShortfallReason::WrongLabels => "wrong-labels",
         ShortfallReason::NoFurtherNode => "no-further-node",
+        ShortfallReason::CannotRunRanks | ShortfallReason::TooFewNodes { .. } => "too-few-nodes",
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",
         ShortfallReason::NoSuchGpu { .. } => "no-such-board",

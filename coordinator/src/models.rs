@@ -70,7 +70,8 @@ impl ModelService for Service {
         };
         let offers = self.offers(&nodes, &model, &choices, &context).await?;
         let setup = set_up(&state, &model, &choices, &offers);
-        let ModelSetup { mut spec, notes } = setup.map_err(|refusal| status(Reason::Refused, refusal))?;
+        let ModelSetup { mut spec, notes } =
+            setup.map_err(|refusal| status(Reason::Refused, refusal.problem))?;
         keep_known_sizing(&state, &mut spec);
         let (model, details) = model_to_wire(spec);
         Ok(Response::new(DescribeModelResponse { model: Some(model), details, notes }))
@@ -223,6 +224,7 @@ fn choices(request: &DescribeModelRequest) -> Result<ModelChoices, Status> {
         engine: given(&request.engine),
         context: request.context,
         gpus: parse_gpu_request(request.gpu_thousandths)?,
+        parallelism: Default::default(),
         replicas: request.replicas.unwrap_or(1),
         regions: regions.map_err(|error| invalid_argument("regions", error.to_string()))?,
         node_selector: Default::default(),

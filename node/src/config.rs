@@ -117,6 +117,10 @@ pub struct NodeConfig {
     /// The unprivileged user that attached engines run as, without the node's credentials. The default is the node's own user.
     #[serde(default)]
     pub engine_user: Option<String>,
+    /// The network interface, such as `ib0`, on which the engines of a group talk to each other. The default is the one through which
+    /// this node reaches the other nodes of the group.
+    #[serde(default)]
+    pub network_interface: Option<String>,
     /// Whether the node waits for real GPUs at its start, and exits if it finds none. The default is true if it computes on GPUs or has
     /// vLLM or SGLang for them, unless `simulated` differs from its default.
     #[serde(default)]

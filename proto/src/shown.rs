@@ -90,6 +90,10 @@ pub struct ShownReplica {
     pub generation: u64,
     pub model: String,
     pub version: String,
+    /// Its rank, 0 for the head; null unless the replica is a group.
+    pub rank: Option<u32>,
+    /// The number of ranks in that group.
+    pub ranks: Option<u32>,
     pub phase: &'static str,
     pub detail: String,
     /// The attempts that have failed since it was last ready.
@@ -147,6 +151,11 @@ pub struct PlacedReplica {
 }
 
 impl ShownReplica {
+    /// Returns its model, and in a group its rank, such as `kimi (rank 1)`.
+    pub fn title(&self) -> String {
+        self.rank.map_or_else(|| self.model.clone(), |rank| format!("{} (rank {rank})", self.model))
+    }
+
     /// Describes the phase of a replica that is not ready, with its progress and its last error.
     pub fn progress(&self) -> String {
         let Self { phase, detail, failed_attempts, .. } = self;
@@ -252,6 +261,8 @@ impl From<v1::ReplicaReport> for ShownReplica {
             generation: fence.generation,
             model: wire.model,
             version: wire.version,
+            rank: wire.rank.map(|report| report.rank),
+            ranks: wire.rank.map(|report| report.ranks),
             phase,
             detail: wire.detail,
             failed_attempts: wire.failures.as_ref().map_or(0, |failures| failures.count),

@@ -216,6 +216,26 @@ def test_only_coordinators_reach_the_raft_port_and_an_empty_list_admits_nobody()
     assert callers == {7100: {"coordinator", "node"}, 7200: {"coordinator"}}
 
 
+def test_nodes_get_infiniband_and_reach_each_other_on_all_ports_only_on_request() -> None:
+    values = (
+        "nodes: {multiNode: true, setClocks: false, hostPath: '', "
+        "pools: {amd: {enabled: false}, nvidia: {gpus: 8, rdma: rdma/ib, networks: [ib-a, ib-b]}}}"
+    )
+    closed, opened = render(*CONFIGURATIONS["istio"]), render(*CONFIGURATIONS["istio"], values)
+    assert problems(opened) == []
+    for resources, expected in [(closed, []), (opened, ["node"])]:
+        rules = [rule for policy in of_kind(resources, "NetworkPolicy") for rule in policy["spec"]["ingress"]]
+        callers = [one["podSelector"]["matchLabels"] for rule in rules if "ports" not in rule for one in rule["from"]]
+        assert [labels["app.kubernetes.io/component"] for labels in callers] == expected
+    assert not re.search("IPC_LOCK|includeInboundPorts", json.dumps(closed))
+    pod = named(opened, "DaemonSet", "helixflow-node-nvidia")["spec"]["template"]
+    assert pod["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] == "ib-a,ib-b"
+    assert pod["metadata"]["annotations"]["traffic.sidecar.istio.io/includeInboundPorts"] == "7400"
+    container = pod["spec"]["containers"][0]
+    assert container["resources"]["limits"] == {"nvidia.com/gpu": "8", "rdma/ib": "1"}
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
+
+
 def test_regions_meet_at_private_load_balancers_and_join_by_any_form_of_address() -> None:
     (application,) = sync(generate(regions()[0]))
     exposed = [one for one in of_kind(sync(application), "Service") if one["spec"].get("type") == "LoadBalancer"]
@@ -298,8 +318,10 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         assert allowed <= callers, path
         if "Client" in callers:
             assert {"Client", "Operator"} <= allowed, path
-        # Nodes serve the first four, and the mesh takes the place of the last.
-        elif not re.search("(EngineLog|Inspection|Pipeline|Weight)Service|IdentityService/(?!.*AccessToken)", path):
+        # Nodes serve the first five, and the mesh takes the place of the last.
+        elif not re.search(
+            "(EngineLog|Group|Inspection|Pipeline|Weight)Service|IdentityService/(?!.*AccessToken)", path
+        ):
             assert allowed == callers, path
     for path, callers in [("/v1/chat/completions", {"Client", "Operator"}), ("/v1/status", {"Operator"})]:
         assert {caller for caller, one in principals.items() if is_allowed(policy, one, 8000, path)} == callers

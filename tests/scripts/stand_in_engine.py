@@ -363,7 +363,7 @@ def own_gpus() -> None:
     signal.signal(signal.SIGTERM, lambda *_: threading.Timer(2, os._exit, [0]).start())
 
 
-def main() -> None:
+def main(handler: type[Handler] = Handler) -> None:
     if (FOLDER / "own-gpus").exists():
         own_gpus()
     # A process that leaves the engine's group, as some workers do. Without a node's guard, nothing would end it.
@@ -383,7 +383,7 @@ def main() -> None:
         time.sleep(600)
     if has_fault("port-taken"):
         _taken = socket.create_server(("127.0.0.1", PORT))
-    ThreadingHTTPServer(("127.0.0.1", PORT), Handler).serve_forever()
+    ThreadingHTTPServer(("127.0.0.1", PORT), handler).serve_forever()
 
 
 if __name__ == "__main__":

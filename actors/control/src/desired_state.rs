@@ -118,6 +118,7 @@ impl AcceptedState {
                             replica.holders.clone(),
                             replica.regions.clone(),
                             replica.gpus.clone(),
+                            replica.group.clone(),
                         )
                     };
                     if nodes(running) != nodes(&shard) {

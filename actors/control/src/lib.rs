@@ -11,8 +11,10 @@ mod condition_timer;
 mod desired_state;
 mod faults;
 mod gpu;
+mod group;
 mod lifecycle;
 mod load;
+mod rank_picker;
 mod rejoin;
 mod restart;
 mod start_timeout;
@@ -25,8 +27,10 @@ pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
     ReadingOutcome, used_memory,
 };
-pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, Stage};
+pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMonitor, GroupStep, RankState, RankStatus};
+pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::LoadEstimate;
+pub use rank_picker::{PromptBlock, RankPicker};
 pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};
 pub use start_timeout::{StartLimit, StartTimeout};

@@ -30,8 +30,21 @@ pub enum Stage {
     Backoff,
     /// No actor runs: the shard failed too often, or in a way that a restart does not cure.
     Failed,
+    /// No actor runs: the shard is a rank that has ended. The coordinators start all ranks again under a new generation.
+    AwaitsGeneration,
     /// The shard has been removed.
     Removed,
+}
+
+/// The part that a shard has in its replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardRole {
+    /// It restarts by itself.
+    Independent,
+    /// Rank 0 of a group. Its restart budget counts the failures of all ranks.
+    Head,
+    /// Another rank of a group.
+    Follower,
 }
 
 /// Whether a failure is worth a restart.
@@ -90,6 +103,9 @@ pub struct Lifecycle {
     started_at: Duration,
     /// The number of starts since the shard was last ready that have failed, and their total duration.
     failed_starts: (u32, Duration),
+    role: ShardRole,
+    /// Whether it is a rank that has begun to load, which it does once in a generation.
+    is_spent: bool,
 }
 
 impl Lifecycle {
@@ -101,7 +117,15 @@ impl Lifecycle {
             budget: RestartBudget::new(policy),
             started_at: Duration::ZERO,
             failed_starts: (0, Duration::ZERO),
+            role: ShardRole::Independent,
+            is_spent: false,
         }
+    }
+
+    /// Returns the lifecycle for the next generation of a shard, with the restarts that this one has used.
+    #[must_use]
+    pub fn next_generation(self, role: ShardRole) -> Self {
+        Self { stage: Stage::Assigned, restart_scheduled: false, role, is_spent: false, ..self }
     }
 
     /// Returns the stage.
@@ -119,9 +143,16 @@ impl Lifecycle {
         match (self.stage, event) {
             (Stage::Assigned, LifecycleEvent::Assigned) => self.start(now),
             (Stage::Backoff | Stage::Failed, LifecycleEvent::BackoffElapsed) if self.restart_scheduled => {
-                self.start(now)
+                if self.is_spent {
+                    self.enter(Stage::AwaitsGeneration, None)
+                } else {
+                    self.start(now)
+                }
             }
-            (Stage::Fetching, LifecycleEvent::Fetched) => self.enter(Stage::Loading, None),
+            (Stage::Fetching, LifecycleEvent::Fetched) => {
+                self.is_spent = self.role != ShardRole::Independent;
+                self.enter(Stage::Loading, None)
+            }
             (Stage::Loading, LifecycleEvent::Loaded) => {
                 self.failed_starts = (0, Duration::ZERO);
                 self.enter(Stage::Ready, None)
@@ -139,7 +170,10 @@ impl Lifecycle {
             (Stage::Fetching | Stage::Loading, LifecycleEvent::Unassigned) => {
                 self.enter(Stage::Draining, Some(LifecycleAction::Kill))
             }
-            (Stage::Assigned | Stage::Backoff | Stage::Failed, LifecycleEvent::Unassigned)
+            (
+                Stage::Assigned | Stage::Backoff | Stage::Failed | Stage::AwaitsGeneration,
+                LifecycleEvent::Unassigned,
+            )
             | (Stage::Draining, LifecycleEvent::Ended | LifecycleEvent::Crashed(_)) => {
                 self.enter(Stage::Removed, Some(LifecycleAction::Remove))
             }
@@ -155,6 +189,9 @@ impl Lifecycle {
     fn crash(&mut self, retry: RetryPolicy, now: Duration) -> Option<LifecycleAction> {
         if retry == RetryPolicy::Never {
             return self.enter(Stage::Failed, None);
+        }
+        if self.is_spent && self.role == ShardRole::Follower && retry == RetryPolicy::Retry {
+            return self.enter(Stage::AwaitsGeneration, None);
         }
         self.restart_scheduled = true;
         let (count, time) = &mut self.failed_starts;

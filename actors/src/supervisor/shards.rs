@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use helixflow_control::{
     Backoff, DesiredShard, Lifecycle, LifecycleAction, LifecycleEvent, RestartPolicy, RetryPolicy,
-    ShardChange, Stage,
+    ShardChange, ShardRole, Stage,
 };
-use helixflow_model::{FailedAttempts, Fence, Incarnation, ReplicaId, ShardPhase};
+use helixflow_model::{FailedAttempts, Fence, Incarnation, NodeId, RankReport, ReplicaId, ShardPhase};
 use ractor::ActorId;
 use tokio::sync::watch;
 
@@ -89,7 +89,7 @@ impl<R> Shards<R> {
                     older.successor = Some(desired);
                     Some((older.desired.fence(), LifecycleEvent::Unassigned))
                 }
-                None => Some((self.add(desired, FailedAttempts::default()), LifecycleEvent::Assigned)),
+                None => Some((self.add(desired, FailedAttempts::default(), None), LifecycleEvent::Assigned)),
             },
             ShardChange::Stop(fence) => {
                 let shard = self.shards.get_mut(&fence.replica)?;
@@ -108,12 +108,24 @@ impl<R> Shards<R> {
         }
     }
 
-    fn add(&mut self, desired: DesiredShard, failures: FailedAttempts) -> Fence {
+    /// `earlier` is the lifecycle whose restart budget the shard inherits.
+    fn add(&mut self, desired: DesiredShard, failures: FailedAttempts, earlier: Option<Lifecycle>) -> Fence {
         let fence = desired.fence();
+        let group = desired.replica.group.as_ref();
+        let rank = group.map(|group| RankReport {
+            rank: group.rank,
+            ranks: group.members.len() as u32,
+            ..RankReport::default()
+        });
+        let role = match rank {
+            None => ShardRole::Independent,
+            Some(RankReport { rank: 0, .. }) => ShardRole::Head,
+            Some(_) => ShardRole::Follower,
+        };
         let (replica, generation, model) = (fence.replica, fence.generation, &desired.spec.id);
         tracing::info!(%replica, %generation, %model, "shard assigned");
         let shard = SupervisedShard {
-            lifecycle: Lifecycle::new(SHARD_RESTARTS),
+            lifecycle: earlier.unwrap_or(Lifecycle::new(SHARD_RESTARTS)).next_generation(role),
             desired: Arc::new(desired),
             status_text: ShardStatusText::default(),
             actor: None,
@@ -122,6 +134,7 @@ impl<R> Shards<R> {
         let slot = ShardSlot {
             requests: Arc::default(),
             failures,
+            rank,
             desired: Arc::clone(&shard.desired),
             incarnation: self.incarnation,
             phase: ShardPhase::Fetching,
@@ -155,6 +168,9 @@ impl<R> Shards<R> {
                 tracing::info!(replica = %fence.replica, generation = %fence.generation, ?phase, "shard phase changed");
             }
             slot.phase = phase;
+            if let Some(rank) = &mut slot.rank {
+                rank.awaits_generation = shard.lifecycle.stage() == Stage::AwaitsGeneration;
+            }
             if phase == ShardPhase::Ready {
                 slot.failures = FailedAttempts::default();
             }
@@ -180,7 +196,7 @@ impl<R> Shards<R> {
                 LifecycleEvent::Loaded
             }
             ShardEvent::Failed(error) => {
-                self.record_failure(fence, &error.to_string());
+                self.record_failure(fence, &error.to_string(), error.blamed);
                 let shard =
                     self.shards.get_mut(&fence.replica).filter(|shard| shard.desired.fence() == fence);
                 // Taken, so that the end of the killed actor does not count as another failure.
@@ -217,16 +233,17 @@ impl<R> Shards<R> {
         shard.actor = None;
         let fence = shard.desired.fence();
         let Some(panic) = panic else { return Some((fence, LifecycleEvent::Ended)) };
-        self.record_failure(fence, panic);
+        self.record_failure(fence, panic, None);
         Some((fence, LifecycleEvent::Crashed(RetryPolicy::Retry)))
     }
 
-    fn record_failure(&self, fence: Fence, error: &str) {
+    fn record_failure(&self, fence: Fence, error: &str, blamed: Option<NodeId>) {
         tracing::error!(replica = %fence.replica, generation = %fence.generation, error, "shard failed");
         if let Some(shard) = self.find(fence) {
             shard.status_text.set(error);
             self.table.send_modify(|table| {
-                let Some(ShardSlot { failures, .. }) = table.get_mut(&fence.replica) else { return };
+                let Some(ShardSlot { failures, rank, .. }) = table.get_mut(&fence.replica) else { return };
+                *rank = rank.map(|rank| RankReport { blamed, ..rank });
                 failures.count = failures.count.saturating_add(1);
                 failures.last_error = error.chars().take(MAX_ERROR_CHARACTERS).collect();
             });
@@ -260,7 +277,14 @@ impl<R> Shards<R> {
         self.table.send_modify(|table| removed = table.remove(&fence.replica));
         // A replica that is moved to other GPUs of this node is not cured by that.
         let failures = removed.map(|slot| slot.failures).unwrap_or_default();
-        shard.successor.map(|desired| (self.add(desired, failures), LifecycleEvent::Assigned))
+        let desired = shard.successor?;
+        // Each restart of a group is a new generation, so the budget lasts as long as its nodes stay.
+        let nodes = |one: &DesiredShard| {
+            Some(one.replica.group.as_ref()?.members.iter().map(|member| member.node).collect::<Vec<_>>())
+        };
+        let earlier = (desired.replica.group.is_some() && nodes(&desired) == nodes(&shard.desired))
+            .then_some(shard.lifecycle);
+        Some((self.add(desired, failures, earlier), LifecycleEvent::Assigned))
     }
 }
 
@@ -268,7 +292,9 @@ impl<R> Shards<R> {
 const fn phase(stage: Stage) -> Option<ShardPhase> {
     match stage {
         // During a backoff the status text has the error.
-        Stage::Assigned | Stage::Fetching | Stage::Backoff => Some(ShardPhase::Fetching),
+        Stage::Assigned | Stage::Fetching | Stage::Backoff | Stage::AwaitsGeneration => {
+            Some(ShardPhase::Fetching)
+        }
         Stage::Loading => Some(ShardPhase::Loading),
         Stage::Ready => Some(ShardPhase::Ready),
         Stage::Draining => Some(ShardPhase::Draining),
@@ -291,6 +317,7 @@ const fn actor_state(stage: Stage) -> (ActorState, &'static str) {
         Stage::Ready => (ActorState::Running, "serving"),
         Stage::Draining => (ActorState::Draining, "finishing its streams"),
         Stage::Backoff => (ActorState::Pausing, "restarting after a short pause"),
+        Stage::AwaitsGeneration => (ActorState::Pausing, "waiting for the next generation of its group"),
         Stage::Failed => (ActorState::Failed, "failed"),
         Stage::Removed => (ActorState::Draining, "removed"),
     }

@@ -126,6 +126,7 @@ fn assignment(replica: u64, generation: u64) -> v1::Assignment {
         end_layer: 2,
         peers: Vec::new(),
         peer_uuids: Vec::new(),
+        group: None,
         chunks: Vec::new(),
         holders: Vec::new(),
         regions: Vec::new(),

@@ -40,6 +40,7 @@ const FILES: &[(&str, &str)] = files![
     "ecc-storm",
     "clock-locked-low",
     "engine-wedged",
+    "ranks-lost",
     "region-lost",
     "region-partitioned",
     "leader-and-node-killed",

@@ -115,7 +115,8 @@ fn overdue_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
 fn stopped_replicas(recording: &Recording) -> BTreeMap<Fence, Duration> {
     let (mut running, mut fenced) = (BTreeMap::new(), BTreeMap::<Fence, Duration>::new());
     for sample in &recording.samples {
-        for shard in &sample.shards {
+        // Only the first shard of a replica takes requests.
+        for shard in sample.shards.chunk_by(|one, next| one.fence == next.fence).filter_map(<[_]>::first) {
             if sample.nodes.get(&shard.node).is_some_and(|node| node.ready.contains(&shard.fence)) {
                 running.insert(shard.fence, (shard.node, sample));
             }

@@ -53,6 +53,8 @@ pub struct ClusterDefinition {
     pub nodes: u16,
     /// The replicas of the model.
     pub replicas: u16,
+    /// The nodes of each replica. With more than one, the replicas are groups, which need an attached engine.
+    pub nodes_per_replica: u16,
     /// The simulated GPUs of each node; one by default.
     pub gpus: Option<u16>,
     /// The regions, which get coordinators and nodes in turn; one if empty.
@@ -69,6 +71,7 @@ impl Default for ClusterDefinition {
             coordinators: 3,
             nodes: 3,
             replicas: 2,
+            nodes_per_replica: 1,
             gpus: None,
             regions: Vec::new(),
             memory_mib: None,
@@ -172,7 +175,12 @@ impl Experiment {
         within("cluster.nodes", cluster.nodes, 1..=64)?;
         let gpus = cluster.gpus.unwrap_or(1);
         within("cluster.gpus", gpus, 1..=16)?;
-        within("cluster.replicas", cluster.replicas, 1..=(cluster.nodes * gpus).min(64))?;
+        within("cluster.nodes_per_replica", cluster.nodes_per_replica, 1..=cluster.nodes.min(16))?;
+        within(
+            "cluster.replicas",
+            cluster.replicas,
+            1..=(cluster.nodes * gpus / cluster.nodes_per_replica).min(64),
+        )?;
         within("load.clients", load.clients, 1..=256)?;
         within("load.tokens", load.tokens, 2..=4096)?;
         within("load.pause_s", load.pause_s, 0.0..=60.0)?;

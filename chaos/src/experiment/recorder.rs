@@ -33,6 +33,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// Time limit for the steady state before the faults.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for groups, whose engines start only when the experiment does.
+const GROUP_START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Removes the tenants of an experiment, and with them their keys.
 pub(crate) async fn remove_tenant(operator: &Client) -> Result<(), ClientError> {
@@ -79,7 +81,9 @@ impl<'a> Recorder<'a> {
             origin: Instant::now(),
             recording: Mutex::default(),
         };
-        while recorder.origin.elapsed() < START_TIMEOUT {
+        let limit =
+            if experiment.cluster.nodes_per_replica > 1 { GROUP_START_TIMEOUT } else { START_TIMEOUT };
+        while recorder.origin.elapsed() < limit {
             if let Some(sample) = recorder.sample().await.filter(|sample| sample.steady_since.is_some()) {
                 recorder.recording.lock().samples.push(Sample {
                     at: Duration::ZERO,

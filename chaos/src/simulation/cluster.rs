@@ -16,7 +16,7 @@ use super::machine::{Machine, World};
 use super::schedule::MEMORY_MIB;
 use super::states::StateChecker;
 use crate::ChaosError;
-use crate::experiment::{ActiveFault, Experiment, FaultKind, Member, TENANT, Testbed, injected};
+use crate::experiment::{ActiveFault, Experiment, FaultKind, Member, TENANT, Testbed, form_groups, injected};
 
 /// The network between two regions without a fault.
 const DISTANCE: FaultKind = FaultKind::Delay { ms: 15, jitter_ms: 5 };
@@ -95,7 +95,9 @@ impl SimulatedCluster {
         sleep(START).await;
         let mut model = model(experiment.cluster.replicas);
         model.memory_bytes <<= u8::from(bug == Some(PlantedBug::OverstatedMemory));
+        model.memory_bytes *= u64::from(experiment.cluster.nodes_per_replica);
         cluster.world.operator.add_model(model).await?;
+        form_groups(&cluster, &experiment.cluster, None).await?;
         Ok(cluster)
     }
 

@@ -34,7 +34,7 @@ pub(super) fn inventory(memory: Bytes) -> Result<NodeInventory, InvalidName> {
         models: Vec::new(),
         format: WeightFormat::Gguf,
         accepts_safetensors: false,
-        gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::Fixed, can_share: false }),
+        gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::Fixed, can_share: false, runs_ranks: true }),
     };
     Ok(NodeInventory {
         gpus: (0..GPUS).map(gpu).collect::<Result<_, _>>()?,

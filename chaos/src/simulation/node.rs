@@ -1,19 +1,21 @@
 //! A simulated node: the product's actors, ledger and fencing around an engine whose tokens are a hash of the seed and the token before.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
 use helixflow_actors::{
-    GpuWatch, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError, ShardHost, ShardStatusText,
-    ShardTable, find_shard,
+    GpuWatch, GroupGrpcService, GroupLinks, NodeActors, NodeIdentity, NodePlan, RunningShard, ShardError,
+    ShardHost, ShardStatusText, ShardTable, find_shard,
 };
 use helixflow_control::DesiredShard;
 use helixflow_env::net::grpc;
 use helixflow_env::{Env, Randomness, SeededRandom};
 use helixflow_model::{Bytes, ClusterId, GpuId, LoadReport, NumericsClass, Region, ShardAssignment};
+use helixflow_proto::error::{Reason, status};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::generate_response::Event;
+use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::shard_service_server::{ShardService, ShardServiceServer};
 use helixflow_proto::v1::{
     ChoiceEnd, GenerateResponse, ShardEmbedRequest, ShardEmbedResponse, ShardGenerateRequest,
@@ -29,6 +31,7 @@ use tonic::{Request, Response, Status};
 use super::PlantedBug;
 use super::gpus::{self, Engine, Engines};
 use super::machine::{CLUSTER, Machine, ProcessError, World};
+use super::rank::SimulatedRank;
 use super::schedule::MEMORY_MIB;
 
 const LOAD_TIME: Duration = Duration::from_secs(2);
@@ -55,9 +58,14 @@ pub(super) async fn run(
         gpus: [].into(),
         inventory: gpus::inventory(Bytes(u64::from(MEMORY_MIB) << 20))?,
     };
+    let links = GroupLinks::new(env.clone(), cluster.clone(), identity.region.clone());
     let (coordinators, host) = (
         machine.world.endpoints.clone(),
-        Arc::new(Host { world: Arc::clone(&machine.world), engines: Engines::default() }),
+        Arc::new(Host {
+            world: Arc::clone(&machine.world),
+            engines: Engines::default(),
+            links: links.clone(),
+        }),
     );
     let drain_timeout = Duration::from_secs(helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S.into());
     let plan = NodePlan {
@@ -72,9 +80,10 @@ pub(super) async fn run(
     let mut actors = NodeActors::start(plan).await?;
     let service =
         ShardServiceServer::new(Service { shards: actors.shards(), world: Arc::clone(&machine.world) });
-    let server = grpc::server().layer(HelloLayer::new(Hello::new(cluster)));
-    let _server =
-        AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(service, grpc::incoming(port))));
+    let groups = GroupServiceServer::new(GroupGrpcService { links, shards: actors.shards() });
+    let server =
+        grpc::server().layer(HelloLayer::new(Hello::new(cluster))).add_service(service).add_service(groups);
+    let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(grpc::incoming(port))));
     stop.run_until_cancelled(actors.wait_until_ended()).await;
     actors.shut_down();
     actors.wait_until_ended().await;
@@ -84,6 +93,7 @@ pub(super) async fn run(
 struct Host {
     world: Arc<World>,
     engines: Engines,
+    links: GroupLinks,
 }
 
 impl ShardHost for Host {
@@ -106,11 +116,17 @@ impl ShardHost for Host {
         if engine.has_conflict {
             self.world.gpu_conflicts.lock().push(desired.fence());
         }
-        sleep(LOAD_TIME).await;
+        let streams = watch::Sender::new(());
+        let rank =
+            SimulatedRank::start(&self.links, &desired.replica, LOAD_TIME, streams.clone(), notes).await?;
+        if rank.is_none() {
+            sleep(LOAD_TIME).await;
+        }
         Ok(Shard {
             assignment: desired.replica.clone(),
             _engine: engine,
-            streams: watch::Sender::new(()),
+            streams,
+            rank,
             requests: watch::Sender::new(()),
         })
     }
@@ -119,6 +135,7 @@ impl ShardHost for Host {
 struct Shard {
     assignment: ShardAssignment,
     _engine: Engine,
+    rank: Option<SimulatedRank>,
     /// Each stream holds a receiver.
     streams: watch::Sender<()>,
     requests: watch::Sender<()>,
@@ -147,11 +164,14 @@ impl RunningShard for Shard {
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        Ok(())
+        self.rank.as_ref().and_then(|rank| rank.link.failure()).map_or(Ok(()), Err)
     }
 
     async fn wait_until_idle(&self) {
-        self.streams.closed().await;
+        match self.rank.as_ref().filter(|rank| rank.link.rank() > 0) {
+            Some(follower) => follower.link.wait_until_idle().await,
+            None => self.streams.closed().await,
+        }
     }
 }
 
@@ -219,14 +239,24 @@ impl ShardService for Service {
         let mut events: Vec<_> = shard.answer(request, self.world.bug).into_iter().map(Some).collect();
         // One heartbeat tells the gateway that silence means a loss.
         events.insert(1, None);
+        let link = shard.rank.as_ref().map(|rank| Arc::downgrade(&rank.link));
         let send = async |(mut events, running): (std::vec::IntoIter<Option<Event>>, watch::Receiver<()>)| {
             let event = events.next()?;
             if matches!(event, Some(Event::Chunk(_))) {
                 sleep(TOKEN_TIME).await;
             }
-            Some((Ok(GenerateResponse { event }), (events, running)))
+            Some((GenerateResponse { event }, (events, running)))
         };
-        Ok(Response::new(stream::unfold((events.into_iter(), shard.streams.subscribe()), send).boxed()))
+        // A group computes nothing without all its ranks.
+        let unless_lost = move |response| match link.as_ref().map(Weak::upgrade) {
+            Some(link) if link.as_ref().is_none_or(|link| link.is_suspect() || link.failure().is_some()) => {
+                Err(status(Reason::NoReplica, "a rank of the replica does not answer"))
+            }
+            _ => Ok(response),
+        };
+        Ok(Response::new(
+            stream::unfold((events.into_iter(), shard.streams.subscribe()), send).map(unless_lost).boxed(),
+        ))
     }
 
     async fn tokenize(&self, _: Request<ShardTokenizeRequest>) -> Result<Response<TokenizeResponse>, Status> {

@@ -11,7 +11,9 @@ use crate::experiment::{
 
 const REGIONS: [&str; 3] = ["a", "b", "c"];
 const NODES: u16 = 6;
-/// The memory of a node, and of a replica.
+/// One of so many seeds has groups in place of replicas on one node.
+const GROUPS_EVERY: u64 = 4;
+/// The memory of a node, and of a shard.
 pub(super) const MEMORY_MIB: u32 = 1024;
 /// The limit for the recovery from an episode. A lost region takes replicas again half a minute after its return.
 const RECOVERY_S: f64 = 90.0;
@@ -26,11 +28,14 @@ pub(super) fn draw(seed: u64, seconds: f64) -> Experiment {
     // The third region has room for two of the three replicas, so one is always in the others.
     let permitted = regions[..pick(&random, &[0, 2])].to_vec();
     let coordinators = pick(&random, &[3, 3, 3, 3, 3, 3, 3, 5]);
+    // Each region then has room for one group and a spare node.
+    let has_groups = seed % GROUPS_EVERY == GROUPS_EVERY - 1;
     let mut experiment = Experiment {
         cluster: ClusterDefinition {
             coordinators,
-            nodes: NODES,
-            replicas: 3,
+            nodes: if has_groups { NODES + 3 } else { NODES },
+            replicas: if has_groups { 2 } else { 3 },
+            nodes_per_replica: if has_groups { 2 } else { 1 },
             gpus: None,
             regions,
             memory_mib: Some(MEMORY_MIB),

@@ -76,6 +76,23 @@ fn each_planted_bug_is_found() {
     }
 }
 
+/// Whichever nodes the groups are on, their ranks lose power, are cut off and crash again and again.
+#[test]
+fn groups_start_again_after_each_fault_and_use_no_gpu_twice() {
+    let fault = |at_s, for_s, kind| Fault { at_s, for_s, kind, target: FaultTarget::Node };
+    let faults = vec![
+        fault(1.0, 30.0, FaultKind::PowerLoss),
+        fault(2.0, 15.0, FaultKind::Partition { direction: Direction::Both }),
+        fault(40.0, 8.0, FaultKind::CrashLoop { every_s: 3.0 }),
+    ];
+    let experiment = Experiment { faults, ..schedule::draw(3, 0.0) };
+    assert_eq!(experiment.cluster.nodes_per_replica, 2);
+    for seed in 1..=if full_counts() { 20 } else { 1 } {
+        let (result, _) = simulate_one(&experiment, seed, None);
+        assert!(result.failures.is_empty(), "seed {seed}: {:?}", result.failures);
+    }
+}
+
 #[test]
 fn a_panic_of_the_runner_fails_its_seed() {
     let mut experiment = crashes();

@@ -119,6 +119,14 @@ impl LocalTestbed {
         })
     }
 
+    /// Lets the replicas run in groups on this engine, if the experiment asks for that. Only for a cluster that was started for it.
+    ///
+    /// # Errors
+    /// When the cluster refuses that.
+    pub async fn form_groups(&self, experiment: &Experiment, engine: Option<&str>) -> Result<(), ChaosError> {
+        crate::experiment::form_groups(self, &experiment.cluster, engine).await
+    }
+
     /// Lets nftables cut links and lose packets, in a namespace that [`firewall::prepare_namespace`] has made ready.
     #[must_use]
     pub fn with_nftables(self, uses_nftables: bool) -> Self {

@@ -63,6 +63,9 @@ nodes:
   maxUnavailable: 1
   # How long the streams of a stopping replica may finish on its engine, before they continue on another one.
   drainTimeoutSeconds: 600
+  # Whether nodes may reach each other on all ports, which a replica on several machines needs (docs/multi-node.md). That traffic is
+  # neither encrypted nor authenticated.
+  multiNode: false
   priorityClassName: ""
   # Added to nodes only. Their pods are privileged, and engines inherit the variables.
   env: []
@@ -76,6 +79,8 @@ nodes:
   #   tolerations   besides that of the vendor's GPUs
   #   gpus          how many GPUs a pod reserves: all of its machine
   #   groups        numbers of the groups that own the devices, for pods without privileges
+  #   rdma          the resource of an RDMA device plugin, such as rdma/rdma_shared_device_a; pods may then lock memory too
+  #   networks      further networks of the pods, as Multus names them
   #   runtimeClassName, image, resources
   #   config        further keys of cluster-configs/node.toml, as TOML
   pools:

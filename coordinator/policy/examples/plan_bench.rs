@@ -81,7 +81,12 @@ fn inventory(node: u64) -> Outcome<NodeInventory> {
         models: Vec::new(),
         format: WeightFormat::Gguf,
         accepts_safetensors: true,
-        gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::PowerOfTwo, can_share: true }),
+        gpus: Some(EngineGpus {
+            count: 1,
+            scaling: GpuScaling::PowerOfTwo,
+            can_share: true,
+            runs_ranks: false,
+        }),
     };
     let gpus = (0..GPUS as u32).map(gpu).collect::<Result<_, _>>()?;
     Ok(NodeInventory {

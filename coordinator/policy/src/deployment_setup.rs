@@ -76,6 +76,7 @@ pub fn choices(name: &ModelId, own_id: &ModelId, template: &ReplicaTemplate, rep
         engine: template.engine.clone(),
         context: template.context,
         gpus: template.gpus,
+        parallelism: template.parallelism,
         replicas,
         regions: template.regions.clone(),
         node_selector: template.node_selector.clone(),

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Bytes, DeviceKind, GpuRequest, GpuSizing, InspectedModel, ModelId, ModelSource, ModelSpec, ModelTask,
-    NodeLabels, Region,
+    Bytes, DeviceKind, GpuRequest, GpuSizing, InspectedModel, InvalidSetting, ModelId, ModelSource,
+    ModelSpec, ModelTask, NodeLabels, Parallelism, ParallelismRequest, Region,
 };
 
 use crate::placement::{
-    LONG_CONVERSATION, MemoryEstimate, PlacementInputs, ShortfallReason, gpu_memory_limit, longest_context,
-    longest_context_within, memory_estimates, placeable_replicas,
+    LONG_CONVERSATION, MemoryEstimate, PlacementInputs, ShortfallReason, choose_parallelism,
+    gpu_memory_limit, longest_context, longest_context_within, memory_estimates, placeable_replicas,
 };
 use crate::state::{ClusterState, ModelKey, NodeHealth, VersionSettings};
 
@@ -29,6 +29,8 @@ pub struct ModelChoices {
     pub context: Option<u32>,
     /// The GPUs of each replica.
     pub gpus: Option<GpuRequest>,
+    /// The parallel sizes of each replica.
+    pub parallelism: ParallelismRequest,
     /// The number of replicas.
     pub replicas: u32,
     /// The regions in which it may run; any if empty.
@@ -80,7 +82,7 @@ pub fn set_up(
     model: &InspectedModel,
     choices: &ModelChoices,
     offers: &[EngineOffer],
-) -> Result<ModelSetup, String> {
+) -> Result<ModelSetup, InvalidSetting> {
     let mut model = model.clone();
     if let Some(id) = choices.id.clone() {
         (model.spec.id, model.spec.aliases) = (id, BTreeSet::new());
@@ -89,15 +91,35 @@ pub fn set_up(
     model.spec.aliases.retain(|alias| state.resolve_model(alias).is_none_or(|owner| *owner == id));
     model.spec.replicas = choices.replicas;
     let mut notes = std::mem::take(&mut model.notes);
-    let (mut spec, engine) = choose_engine(&model, choices.engine.as_deref(), offers, &mut notes)?;
-    check_gpus(choices, offers)?;
-    let pinned = |spec: ModelSpec| {
+    let key = if choices.engine.is_some() { "engine" } else { "model" };
+    let (mut spec, engine) =
+        choose_engine(&model, choices.engine.as_deref(), offers, &mut notes).map_err(|problem| {
+            let has_arguments =
+                choices.engine.is_some() && offers.first().is_some_and(|offer| offer.refuses_arguments);
+            InvalidSetting::new(if has_arguments { "engine_args" } else { key }, problem)
+        })?;
+    check_gpus(choices, offers).map_err(|problem| InvalidSetting::new("gpus", problem))?;
+    let on_engine = |spec: ModelSpec| {
         let spec = choices.gpus.into_iter().fold(spec, ModelSpec::with_gpus);
-        engine.into_iter().try_fold(spec, ModelSpec::with_engine).map_err(|error| error.to_string())
+        engine
+            .into_iter()
+            .try_fold(spec, ModelSpec::with_engine)
+            .map_err(|error| InvalidSetting::new(key, error.to_string()))
     };
     let offer = offers.iter().find(|offer| Some(offer.name.as_str()) == engine && offer.sizing.is_some());
     if let Some(sizing) = offer.and_then(|offer| offer.sizing.clone()).filter(|_| state.stores_gpu_sizing()) {
         apply_sizing(&mut spec, sizing);
+    }
+    let sizes = choose_parallelism(
+        state,
+        &on_engine(spec.clone())?,
+        &choices.placement(),
+        choices.parallelism,
+        choices.context,
+    )?;
+    notes.extend(sizes.and_then(group_note));
+    let pinned = |spec: ModelSpec| on_engine(sizes.into_iter().fold(spec, ModelSpec::with_parallelism));
+    if spec.sizing.is_some() {
         spec.sizing = choose_room(state, &pinned(spec.clone())?, choices);
     }
     let context = match choices.context {
@@ -122,8 +144,19 @@ pub fn set_up(
     Ok(ModelSetup { spec, notes })
 }
 
+fn group_note(sizes: Parallelism) -> Option<String> {
+    let Parallelism { nodes, tensor, pipeline, data } = sizes;
+    (nodes > 1).then(|| {
+        format!(
+            "each replica runs on {nodes} nodes with {} GPUs each: tensor-parallel size {tensor}, pipeline-parallel size {pipeline}, \
+             data-parallel size {data}",
+            sizes.gpus_per_node()
+        )
+    })
+}
+
 /// Refuses a number of GPUs that the engine would refuse, after the download.
-pub fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), String> {
+fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), String> {
     let offer = offers.iter().find(|offer| offer.refusal.is_none());
     let Some((EngineOffer { name, sizing: Some(sizing), .. }, gpus)) = offer.zip(choices.gpus) else {
         return Ok(());
@@ -254,8 +287,12 @@ fn fit_context(
             let unless =
                 if why.reason.is_scarcity() { ", unless other replicas move or give way" } else { "" };
             notes.push(format!("no replica can be placed now{unless}: {why}"));
-            let waits_for_gpus =
-                matches!(why.reason, ShortfallReason::NoFreeGpus { .. } | ShortfallReason::GpusUnknown);
+            let waits_for_gpus = matches!(
+                why.reason,
+                ShortfallReason::NoFreeGpus { .. }
+                    | ShortfallReason::GpusUnknown
+                    | ShortfallReason::TooFewNodes { .. }
+            );
             longest_context_within(spec, limit.filter(|_| waits_for_gpus)?)?
         }
     };

@@ -146,10 +146,13 @@ impl Service {
         if !gpus.is_empty() && known.as_ref().is_none_or(|known| known.gpus != gpus) {
             self.write_if_supported(Command::DescribeGpus { node, gpus }, context.clone()).await?;
         }
-        if *known.map(|known| known.inventory).unwrap_or_default() == inventory {
-            return Ok(false);
+        let storable = self.state.borrow().storable_inventory(inventory.clone());
+        let is_partial = storable != inventory;
+        if *known.map(|known| known.inventory).unwrap_or_default() == storable {
+            return Ok(is_partial);
         }
-        Ok(!self.write_if_supported(Command::RegisterInventory { node, inventory }, context).await?)
+        let command = Command::RegisterInventory { node, inventory: storable };
+        Ok(!self.write_if_supported(command, context).await? || is_partial)
     }
 
     /// Writes a command about a node, or returns false if a coordinator could not read it. That is no reason to refuse the node: models

@@ -103,6 +103,7 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         regions,
         gpus,
         gpu_share,
+        group,
     } = assignment;
     let (model, details) = model_to_wire(state.models().get(&ModelKey { id: model, version })?.clone());
     Some(Assignment {
@@ -119,5 +120,6 @@ fn to_wire(state: &ClusterState, assignment: ShardAssignment) -> Option<Assignme
         regions: regions.iter().map(ToString::to_string).collect(),
         gpus: gpus.iter().map(ToString::to_string).collect(),
         gpu_share_permille: gpu_share.0.into(),
+        group: group.map(Into::into),
     })
 }

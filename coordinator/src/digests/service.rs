@@ -173,6 +173,7 @@ mod tests {
             requests: Default::default(),
             load,
             gpus: (0..8).map(id).collect(),
+            rank: None,
             failures: Default::default(),
         }
     }

@@ -130,6 +130,11 @@ impl NodeMonitor {
             failures: self.failures.recent(now.saturating_duration_since(self.started)),
             backing_off: self.failures.backing_off(now.saturating_duration_since(self.started)),
             ready: ready_shards(reports),
+            awaiting_generation: reports
+                .iter()
+                .flat_map(|(_, received)| &received.report.replicas)
+                .filter_map(ShardReport::restart_request)
+                .collect(),
             speeds: reports
                 .iter()
                 .filter_map(|(id, received)| Some((id, speed(&received.report)?)))

@@ -17,13 +17,14 @@ use super::error::{EngineError, error_text};
 use super::served_model::ModelCheck;
 
 const JSON: &str = "application/json";
+const RANK_HEADER: &str = "x-data-parallel-rank";
 /// Limit for a connection, which an engine on this machine accepts at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for a question about the engine itself.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes of an answer that is not a stream.
 const MAX_ANSWER: usize = 1 << 20;
-/// The longest line of a stream, or answer with embeddings: the first line of some engines repeats the prompt, which may have a million
+/// The longest line of a stream, or answer with embeddings or metrics: the first line of some engines repeats the prompt, which may have a million
 /// tokens.
 const MAX_LINE: usize = 16 << 20;
 /// The statuses of a route that an engine lacks. llama-server answers 501 if it was started for the other kind of model.
@@ -38,11 +39,23 @@ pub(super) struct EngineClient {
     address: String,
     key: Option<EngineKey>,
     model_check: Option<Arc<ModelCheck>>,
+    /// The data-parallel rank that is to compute; the engine chooses without one.
+    rank: Option<u32>,
 }
 
 impl EngineClient {
     pub(super) fn new(address: String, key: Option<EngineKey>) -> io::Result<Self> {
-        Ok(Self { http: HttpClient::plaintext(CONNECT_TIMEOUT)?, address, key, model_check: None })
+        Ok(Self {
+            http: HttpClient::plaintext(CONNECT_TIMEOUT)?,
+            address,
+            key,
+            model_check: None,
+            rank: None,
+        })
+    }
+
+    pub(super) fn of_rank(&self, rank: u32) -> Self {
+        Self { rank: Some(rank), ..self.clone() }
     }
 
     pub(super) fn set_key(&mut self, key: EngineKey) {
@@ -83,7 +96,7 @@ impl EngineClient {
         let answer = async {
             let response = self.send(path, None).await.ok()?;
             let is_ok = response.status().is_success();
-            let body = read_body(response.into_body(), MAX_ANSWER).await.ok()?;
+            let body = read_body(response.into_body(), MAX_LINE).await.ok()?;
             is_ok.then_some(body)
         };
         tokio::time::timeout(QUESTION_TIMEOUT, answer).await.ok().flatten()
@@ -133,6 +146,9 @@ impl EngineClient {
         }
         if let Some(key) = &self.key {
             request = request.header(AUTHORIZATION, format!("Bearer {}", key.as_str()));
+        }
+        if let Some(rank) = self.rank {
+            request = request.header(RANK_HEADER, rank);
         }
         let request = request.body(body.unwrap_or_default());
         let request =

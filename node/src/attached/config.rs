@@ -7,11 +7,12 @@ use std::time::Duration;
 use helixflow_env::Disk;
 use helixflow_env::config::{self, ConfigError};
 use helixflow_env::net::check_address;
-use helixflow_model::{ModelId, ModelTask, Permille};
+use helixflow_model::{ModelId, ModelTask, Parallelism, Permille};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::dialect::Dialect;
+use super::placeholders::{self, Placeholders};
 
 /// The most sequences that an engine may compute at a time.
 pub(super) const MAX_SEQUENCES: u32 = 4096;
@@ -25,10 +26,6 @@ const DEFAULT_START_STALL_LIMIT_S: u32 = 900;
 const DEFAULT_STALL_LIMIT_S: u32 = 120;
 /// The most GPUs of a machine.
 const MAX_GPUS: usize = 64;
-/// The KV cache in tokens that placement counts for a replica, unless the context is longer.
-const MIN_SHARED_KV_TOKENS: u64 = 16_384;
-/// The fraction of its share of a GPU that an engine may fill. The rest is for the driver's context and for activations.
-pub(super) const SHARE_FRACTION: f64 = 0.9;
 /// The longest limit: a day.
 const MAX_LIMIT_S: u32 = 86_400;
 
@@ -61,6 +58,18 @@ pub struct EngineConfig {
     /// Arguments that are appended to the command for a model that has only a share of a GPU.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub share_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a pipeline-parallel size above 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pipeline_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a data-parallel size above 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_parallel_arguments: Vec<String>,
+    /// Arguments that are appended to the command on each node of a group. Without them, the engine gets no model with parallel sizes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub group_arguments: Vec<String>,
+    /// Arguments that are also appended on each of these nodes but the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub follower_arguments: Vec<String>,
     /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,
@@ -189,80 +198,6 @@ const fn default_stall_limit() -> u32 {
     DEFAULT_STALL_LIMIT_S
 }
 
-/// The values of the placeholders in a command.
-#[derive(Default)]
-pub(super) struct Placeholders {
-    /// The model's GGUF file or folder.
-    pub(super) model: String,
-    /// The model's name at the engine.
-    pub(super) name: String,
-    pub(super) api_key: String,
-    pub(super) port: u16,
-    pub(super) context: u32,
-    pub(super) sequences: u32,
-    pub(super) threads: usize,
-    pub(super) gpus: usize,
-    /// The replica's share of its GPU; `None` for whole GPUs.
-    pub(super) share: Option<Permille>,
-    /// The free part of the GPU's memory, for an engine whose fraction refers to that.
-    pub(super) free: Option<Permille>,
-}
-
-/// Returns the name under which an engine that the node starts serves a model. SGLang reserves `:` for LoRA adapters, and an
-/// argument that begins with `-` would be an option.
-pub(super) fn served_name(id: &ModelId) -> String {
-    let name = id.as_str().replace(':', "-");
-    if name.starts_with('-') { format!("model{name}") } else { name }
-}
-
-impl Placeholders {
-    fn kv_tokens(&self) -> u64 {
-        u64::from(self.context) * u64::from(self.sequences)
-    }
-
-    /// Replaces each placeholder in an argument, or returns the name of one that does not exist. Other braces stay, as in JSON.
-    fn fill(&self, argument: &str) -> Result<String, String> {
-        let (mut filled, mut rest) = (String::with_capacity(argument.len()), argument);
-        while let Some(start) = rest.find('{') {
-            let (before, after) = rest.split_at(start);
-            filled.push_str(before);
-            let name = after[1..].split_once('}').map(|(name, _)| name);
-            let name = name.filter(|name| {
-                !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-            });
-            let Some(name) = name else {
-                filled.push('{');
-                rest = &after[1..];
-                continue;
-            };
-            match name {
-                "model" => filled.push_str(&self.model),
-                "name" => filled.push_str(&self.name),
-                "api_key" => filled.push_str(&self.api_key),
-                "port" => filled.push_str(&self.port.to_string()),
-                "context" => filled.push_str(&self.context.to_string()),
-                "sequences" => filled.push_str(&self.sequences.to_string()),
-                "kv_tokens" => filled.push_str(&self.kv_tokens().to_string()),
-                "shared_kv_tokens" => {
-                    let tokens = self.kv_tokens().min(MIN_SHARED_KV_TOKENS.max(self.context.into()));
-                    filled.push_str(&tokens.to_string());
-                }
-                "threads" => filled.push_str(&self.threads.to_string()),
-                "gpus" | "boards" => filled.push_str(&self.gpus.to_string()),
-                "memory_fraction" => {
-                    let [share, free] = [self.share, self.free]
-                        .map(|part| f64::from(part.unwrap_or(Permille::WHOLE).0.max(1)));
-                    let fraction = (share / free).min(1.0) * SHARE_FRACTION;
-                    filled.push_str(&((fraction * 1e4).round() / 1e4).to_string());
-                }
-                unknown => return Err(unknown.to_owned()),
-            }
-            rest = &after[name.len() + 2..];
-        }
-        Ok(filled + rest)
-    }
-}
-
 /// A file that has engines only.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -325,8 +260,18 @@ impl EngineConfig {
             ModelTask::Rerank => &self.rerank_arguments,
             ModelTask::Generate | ModelTask::Transcribe => &[],
         };
-        let for_share = values.share.iter().flat_map(|_| &self.share_arguments);
-        self.command.iter().chain(appended).chain(for_share).map(|argument| values.fill(argument)).collect()
+        let is_above_1 =
+            |read: fn(Parallelism) -> u32| values.parallelism.is_some_and(|sizes| read(sizes) > 1);
+        let optional = [
+            (values.share.is_some(), &self.share_arguments),
+            (is_above_1(|sizes| sizes.pipeline), &self.pipeline_arguments),
+            (is_above_1(|sizes| sizes.data), &self.data_parallel_arguments),
+            (is_above_1(|sizes| sizes.nodes), &self.group_arguments),
+            (values.rank > 0, &self.follower_arguments),
+        ];
+        let optional =
+            optional.into_iter().filter(|(applies, _)| *applies).flat_map(|(_, arguments)| arguments);
+        self.command.iter().chain(appended).chain(optional).map(|argument| values.fill(argument)).collect()
     }
 
     /// Returns the flags that a deployment may set.
@@ -394,13 +339,15 @@ impl EngineConfig {
         if self.served_model_name.is_some() && models.len() != 1 {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
         }
-        let values = Placeholders { share: Some(Permille::WHOLE), ..Placeholders::default() };
+        let parallelism = Some(Parallelism { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
+        let values =
+            Placeholders { share: Some(Permille::WHOLE), parallelism, rank: 1, ..Placeholders::default() };
         if let Err(unknown) =
             self.command(ModelTask::Embed, &values).and(self.command(ModelTask::Rerank, &values))
         {
             return Some(format!(
-                "{name}.command: unknown placeholder {{{unknown}}}: use one of {{model}}, {{name}}, {{port}}, {{context}}, \
-                 {{sequences}}, {{kv_tokens}}, {{shared_kv_tokens}}, {{threads}}, {{gpus}}, {{memory_fraction}} and {{api_key}}"
+                "{name}.command: unknown placeholder {{{unknown}}}: use one of {}",
+                placeholders::NAMES
             ));
         }
         if !command.is_empty() && !self.has_placeholder("{port}") {
@@ -441,6 +388,7 @@ pub(crate) fn check_engines(engines: &[EngineConfig]) -> Result<(), ConfigError>
 
 #[cfg(test)]
 mod tests {
+    use super::super::placeholders::served_name;
     use super::*;
 
     const ENGINE: &str = r#"
@@ -466,8 +414,7 @@ mod tests {
             sequences: 4,
             threads: 2,
             gpus: 1,
-            share: None,
-            free: None,
+            ..Placeholders::default()
         }
     }
 

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::client::EngineClient;
-use super::dialect::{EngineApi, embeddings};
+use super::dialect::{EngineApi, embeddings, series_of_rank};
 use super::error::EngineError;
 use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
@@ -35,11 +35,12 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const PARAMETERS: [&str; 7] =
     ["temperature", "repetition_penalty", "top_p", "top_k", "min_p", "min_tokens", "max_tokens"];
 
-/// An engine that has generated.
+/// An engine that has generated, or one of its data-parallel ranks.
+#[derive(Clone)]
 pub(crate) struct AttachedEngine {
     pub(super) calls: Calls,
     /// `None` for an engine that somebody else runs.
-    pub(super) process: Option<EngineProcess>,
+    pub(super) process: Option<Arc<EngineProcess>>,
     pub(super) context: usize,
     /// Its numerics class, without the part that names the model.
     pub(super) numerics: String,
@@ -47,8 +48,8 @@ pub(crate) struct AttachedEngine {
     /// The task of its model.
     pub(super) task: ModelTask,
     pub(super) chat_route: ChatRoute,
-    /// Reads the engine's metrics.
-    pub(super) _metrics: AbortOnDropHandle<()>,
+    /// Reads the engine's metrics, for all its data-parallel ranks.
+    pub(super) _metrics: Arc<AbortOnDropHandle<()>>,
 }
 
 /// The connection to the engine, with the state that its requests share.
@@ -219,6 +220,7 @@ async fn serve(
     let outcome = tokio::select! {
         biased;
         error = pending.stopped() => Err(error),
+        error = calls.traffic.interrupted(), if request.tenant.is_some() => Err(error),
         outcome = run => outcome,
     };
     match outcome {
@@ -237,21 +239,25 @@ async fn serve(
     }
 }
 
-impl Calls {
-    /// Starts to read the engine's KV cache usage and queue.
-    pub(super) fn read_metrics(&self) -> AbortOnDropHandle<()> {
-        let calls = self.clone();
-        let task = tokio::spawn(async move {
-            let mut ticks = tokio::time::interval(METRICS_INTERVAL);
-            loop {
-                ticks.tick().await;
-                let metrics = calls.client.get("/metrics").await.unwrap_or_default();
-                calls.traffic.set_engine_load(calls.api.read_load(&String::from_utf8_lossy(&metrics)));
+/// Starts to read the KV cache usage and the queue of each data-parallel rank.
+pub(super) fn read_metrics(ranks: Vec<Calls>) -> AbortOnDropHandle<()> {
+    let task = tokio::spawn(async move {
+        let Some(first) = ranks.first() else { return };
+        let mut ticks = tokio::time::interval(METRICS_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let metrics = first.client.get("/metrics").await.unwrap_or_default();
+            let metrics = String::from_utf8_lossy(&metrics);
+            for (rank, calls) in ranks.iter().enumerate() {
+                let own = (ranks.len() > 1).then(|| series_of_rank(&metrics, rank));
+                calls.traffic.set_engine_load(calls.api.read_load(own.as_deref().unwrap_or(&metrics)));
             }
-        });
-        AbortOnDropHandle::new(task)
-    }
+        }
+    });
+    AbortOnDropHandle::new(task)
+}
 
+impl Calls {
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
     async fn embed(&self, texts: &[Vec<TokenId>], sender: &EmbeddingSender) {
         for texts in calls(texts) {

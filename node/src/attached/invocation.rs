@@ -9,7 +9,9 @@ use helixflow_model::DeviceKind;
 use rustix::process::geteuid;
 
 use super::config::EngineConfig;
-use super::container::{ContainerRun, ContainerRuntime, LabelledContainers, model_mounts, node_label};
+use super::container::{
+    ContainerRun, ContainerRuntime, INFINIBAND, LabelledContainers, model_mounts, node_label,
+};
 use super::guard::guard_arguments;
 use super::search_path::search_path;
 use super::user::{EngineUser, create_home};
@@ -33,6 +35,8 @@ pub(super) struct ContainerPlace<'a> {
     pub(super) data_dir: &'a Path,
     pub(super) model: &'a Path,
     pub(super) gpu_kind: Option<DeviceKind>,
+    /// Whether the engine is a rank of a group.
+    pub(super) is_rank: bool,
 }
 
 /// The command that a guard runs.
@@ -72,7 +76,7 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace { runtime, name, data_dir, model, gpu_kind } = place;
+        let ContainerPlace { runtime, name, data_dir, model, gpu_kind, is_rank } = place;
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
         let mounts = model_mounts(model)?;
         let run = ContainerRun {
@@ -84,6 +88,7 @@ impl EngineInvocation {
             home,
             mounts,
             gpu_kind,
+            uses_infiniband: is_rank && Path::new(INFINIBAND).exists(),
         };
         let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
         Ok(Invocation {

@@ -5,26 +5,33 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, ShardError, ShardStatusText};
+use helixflow_actors::{GpuWatch, GroupLink, GroupLinks, ShardError, ShardStatusText};
 use helixflow_control::DesiredShard;
 use helixflow_env::Env;
-use helixflow_model::{GpuSizing, LayerRange, ModelLayout, ModelSpec, ModelTask};
+use helixflow_model::{
+    Fence, GpuSizing, GroupAssignment, LayerRange, ModelId, ModelLayout, ModelSpec, ModelTask,
+    ShardAssignment,
+};
 use helixflow_proto::v1::ReadLogsRequest;
+use parking_lot::Mutex;
 
 use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::EngineConfig;
 use super::container::ContainerRuntime;
+use super::data_parallel::DataParallelEngine;
 use super::dialect::{Dialect, EngineInfo};
-use super::engine::{AttachedEngine, Calls};
+use super::engine::{AttachedEngine, Calls, read_metrics};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
+use super::interface::Interface;
 use super::invocation::{ContainerPlace, EngineInvocation, Invocation};
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
 use super::partial_tokens::PartialTokens;
-use super::plan::{LaunchPlan, LaunchRequest, ReadinessCheck, Resources, plan};
+use super::plan::{LaunchPlan, LaunchRequest, RankPlace, ReadinessCheck, Resources, plan};
 use super::process::{EngineCommand, EngineProcess, Held, Stopping};
+use super::rank::EngineRank;
 use super::readiness::StartupProbe;
 use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
@@ -52,6 +59,28 @@ pub(crate) struct AttachedEngines {
     stopping: Stopping,
     turns: StartTurns,
     log_names: LogNames,
+    pub(crate) groups: GroupLinks,
+    /// The name of the interface for groups.
+    interface: Option<String>,
+    /// The latest version whose group had memory for fewer sequences than configured, and that number. The next generation starts with it.
+    sequence_limit: Mutex<Option<(ModelId, String, u32)>>,
+}
+
+/// An engine that has generated, or a follower of one.
+pub(crate) enum Launched {
+    /// It takes requests; with its rank if it is the head of a group.
+    Engine(Arc<dyn Backend>, Option<EngineRank>),
+    Follower(EngineRank),
+}
+
+/// One start of an engine.
+struct Start<'a> {
+    config: EngineConfig,
+    shard: LaunchRequest<'a>,
+    gpus: &'a GpuWatch,
+    notes: &'a ShardStatusText,
+    place: Option<RankPlace>,
+    link: Option<Arc<GroupLink>>,
 }
 
 impl AttachedEngines {
@@ -59,6 +88,9 @@ impl AttachedEngines {
         let (engines, data_dir) = (config.engines.clone(), config.data_dir.clone());
         Self {
             engines,
+            groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
+            interface: config.network_interface.clone(),
+            sequence_limit: Mutex::default(),
             env,
             data_dir,
             weights_dir: config.weights_dir(),
@@ -93,14 +125,15 @@ impl AttachedEngines {
         selection::select(&self.engines, &shard.spec).map_err(ShardError::permanent)
     }
 
-    /// Starts the engine and waits until it has generated a token.
+    /// Starts the engine and waits until it, or the head of its group, has generated a token.
     pub(crate) async fn launch(
         &self,
         config: &EngineConfig,
         shard: LaunchRequest<'_>,
+        assignment: &ShardAssignment,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
-    ) -> Result<Arc<dyn Backend>, ShardError> {
+    ) -> Result<Launched, ShardError> {
         let mut config = EngineConfig { sequences: flags::sequences(config, shard.spec), ..config.clone() };
         if let Some(assigned) = shard.gpu.filter(|gpus| gpus.assigned_share().is_some()) {
             config.gpus = assigned.gpus().len();
@@ -110,80 +143,172 @@ impl AttachedEngines {
             Some((gpu, _)) => Some(self.turns.wait(gpu, notes).await),
             None => None,
         };
-        // The loop ends, since each further start has fewer sequences.
-        loop {
-            let error = match self.attach(&config, &shard, gpus, notes).await {
-                Ok(engine) => return Ok(Arc::new(engine)),
-                Err(error) => error,
-            };
-            let limit = sequence_limit(&error.to_string());
-            let limit =
-                limit.filter(|limit| *limit < config.sequences && config.has_placeholder("{sequences}"));
-            let Some(sequences) = limit else { return Err(error.into()) };
-            tracing::warn!(
-                engine = config.name.as_str(),
-                sequences,
-                "the engine has memory for fewer sequences than configured; restarting it with these"
-            );
-            config.sequences = sequences;
+        let start = Start { config, shard, gpus, notes, place: None, link: None };
+        match &assignment.group {
+            Some(group) => self.launch_rank(start, assignment.fence, group).await,
+            None => self.launch_alone(start).await,
         }
     }
 
-    async fn attach(
-        &self,
-        config: &EngineConfig,
-        shard: &LaunchRequest<'_>,
-        gpus: &GpuWatch,
-        notes: &ShardStatusText,
-    ) -> Result<AttachedEngine, LaunchError> {
-        notes.set(format!("starting the engine {}", config.name));
-        let start = |error| LaunchError::Start(config.name.clone(), error);
-        let key = self.configured_key(config)?;
-        let (client, process, check) = match &config.address {
-            Some(address) => (EngineClient::new(address.clone(), key), None, ReadinessCheck::of(shard)),
-            None => {
-                self.stopping.wait().await;
-                // SGLang applies its fraction to the memory that is free when it starts.
-                let free = match shard.shared_gpu().filter(|_| config.is_sglang()) {
-                    Some((gpu, _)) => gpus.free_memory(&gpu).await,
-                    None => None,
-                };
-                let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
-                let port = self.free_port().await.map_err(start)?;
-                let plan = plan(config, shard, &Resources { port, key: &key, threads: self.threads, free });
-                let plan = plan.map_err(|unknown| {
-                    start(io::Error::other(format!("unknown placeholder {{{unknown}}}")))
-                })?;
-                let (check, process) =
-                    (plan.readiness, self.start(config, plan, shard, &key).map_err(start)?);
-                (
-                    EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)),
-                    Some(process),
-                    check,
-                )
+    async fn launch_alone(&self, mut start: Start<'_>) -> Result<Launched, ShardError> {
+        // The loop ends, since each further start has fewer sequences.
+        loop {
+            if start.shard.spec.parallelism.is_some() {
+                let rendezvous =
+                    self.groups.rendezvous(Ipv4Addr::LOCALHOST.into(), start.config.sequences).await;
+                start.place = Some(RankPlace {
+                    rank: 0,
+                    rendezvous: rendezvous.map_err(ShardError::transient)?,
+                    interface: None,
+                });
             }
+            match self.attach(&start).await {
+                Ok(launched) => return Ok(launched),
+                Err(error) => start.config.sequences = fewer_sequences(&start.config, &error).ok_or(error)?,
+            }
+        }
+    }
+
+    async fn launch_rank(
+        &self,
+        mut start: Start<'_>,
+        fence: Fence,
+        group: &GroupAssignment,
+    ) -> Result<Launched, ShardError> {
+        let (name, ModelSpec { id, version, .. }) = (self.interface.clone(), start.shard.spec);
+        let peer = group
+            .members
+            .get(usize::from(group.rank == 0))
+            .map(|member| member.address.clone())
+            .unwrap_or_default();
+        let found = background::run(move || {
+            name.map_or_else(|| Interface::towards(&peer), |name| Interface::named(&name))
+        })
+        .await;
+        let interface =
+            found.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into())).map_err(ShardError::transient)?;
+        let known =
+            self.sequence_limit.lock().clone().filter(|(model, known, _)| (model, known) == (id, version));
+        let sequences = known.map_or(start.config.sequences, |(.., limit)| limit);
+        // An earlier engine must be gone before the others begin to wait for this one.
+        self.stopping.wait().await;
+        let link =
+            Arc::new(self.groups.assemble(fence, group, interface.address, sequences, start.notes).await?);
+        start.config.sequences = link.rendezvous().sequences;
+        start.place = Some(RankPlace {
+            rank: group.rank,
+            rendezvous: link.rendezvous().clone(),
+            interface: Some(interface),
+        });
+        start.link = Some(Arc::clone(&link));
+        let outcome = tokio::select! {
+            biased;
+            error = link.failed() => Err(error),
+            outcome = self.attach(&start) => outcome,
         };
-        let mut calls =
-            new_calls(config, shard, client.map_err(start)?, self.queue_length).await.map_err(start)?;
+        outcome.inspect_err(|error| {
+            link.fail(error.to_string());
+            if let Some(limit) = fewer_sequences(&start.config, error) {
+                *self.sequence_limit.lock() = Some((id.clone(), version.clone(), limit));
+            }
+        })
+    }
+
+    async fn attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
+        let Start { config, shard, notes, link, .. } = start;
+        notes.set(format!("starting the engine {}", config.name));
+        let (client, process) = self.connect(start).await?;
+        let mut rank =
+            link.clone().zip(process.clone()).map(|(link, process)| EngineRank::new(config, link, process));
+        if let Some(follower) = rank.take_if(|rank| rank.link.rank() > 0) {
+            // The head passes on the requests of clients, which the log may then quote.
+            follower.link.wait_until_serving().await?;
+            process.iter().for_each(|process| process.note_request());
+            return Ok(Launched::Follower(follower));
+        }
+        let mut calls = new_calls(config, shard, client, self.queue_length)
+            .await
+            .map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         let task =
-            self.wait_until_ready(config, shard.spec, check, &mut calls, process.as_ref(), notes).await?;
+            self.wait_until_ready(start, &mut calls, process.as_deref()).await.map_err(|error| {
+                match (link, error) {
+                    (Some(link), error @ LaunchError::Stalled { .. }) => link.blame_stall(error.into()),
+                    (_, error) => error.into(),
+                }
+            })?;
         let info = identify(config.dialect, &mut calls).await;
+        let ranks = self.data_parallel_calls(start, &calls);
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
-        Ok(AttachedEngine {
+        let sizes = shard.spec.parallelism.map(|sizes| sizes.to_string());
+        let arguments: Vec<String> = shard.spec.launch.engine_args.iter().cloned().chain(sizes).collect();
+        let engine = AttachedEngine {
             chat_route: parsers::chat_route(config, calls.api, shard.spec, takes_images),
-            _metrics: calls.read_metrics(),
+            _metrics: Arc::new(read_metrics(ranks.clone())),
             calls,
             process,
             context: usable_context(shard.spec.context, &info),
             numerics: numerics::class(
                 config,
-                &shard.spec.launch.engine_args,
+                &arguments,
                 info.version.as_deref(),
                 shard.gpu.map(DeviceAllocation::traits),
             ),
             stall_limit: config.stall_limit(),
             task,
-        })
+        };
+        if let Some(head) = &mut rank {
+            head.serve(ranks.iter().map(|calls| Arc::clone(&calls.traffic)).collect());
+        }
+        if ranks.len() == 1 {
+            return Ok(Launched::Engine(Arc::new(engine), rank));
+        }
+        let ranks = ranks.into_iter().map(|calls| AttachedEngine { calls, ..engine.clone() }).collect();
+        Ok(Launched::Engine(Arc::new(DataParallelEngine::new(engine, ranks)), rank))
+    }
+
+    /// Returns the calls to each data-parallel rank. Each has a batch and a queue of its own.
+    fn data_parallel_calls(&self, start: &Start<'_>, calls: &Calls) -> Vec<Calls> {
+        let of_rank = |rank| Calls {
+            client: calls.client.of_rank(rank),
+            traffic: Arc::new(Traffic::new(start.config.sequences, self.queue_length)),
+            ..calls.clone()
+        };
+        match start.shard.spec.parallelism.map(|sizes| sizes.data) {
+            Some(size @ 2..) => (0..size).map(of_rank).collect(),
+            _ => vec![calls.clone()],
+        }
+    }
+
+    /// Returns a client for the engine, and its process unless it is externally managed.
+    async fn connect(
+        &self,
+        start: &Start<'_>,
+    ) -> Result<(EngineClient, Option<Arc<EngineProcess>>), LaunchError> {
+        let Start { config, shard, gpus, place, .. } = start;
+        let failed = |error| LaunchError::Start(config.name.clone(), error);
+        let key = self.configured_key(config)?;
+        if let Some(address) = &config.address {
+            return Ok((EngineClient::new(address.clone(), key).map_err(failed)?, None));
+        }
+        self.stopping.wait().await;
+        // SGLang applies its fraction to the memory that is free when it starts.
+        let free = match shard.shared_gpu().filter(|_| config.is_sglang()) {
+            Some((gpu, _)) => gpus.free_memory(&gpu).await,
+            None => None,
+        };
+        let key = key.unwrap_or_else(|| EngineKey::generate(self.env.random.as_ref()));
+        let port = self.free_port().await.map_err(failed)?;
+        let plan = plan(
+            config,
+            shard,
+            &Resources { port, key: &key, threads: self.threads, free, place: place.as_ref() },
+        );
+        let plan =
+            plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
+        let process = self.start(config, plan, shard, &key).map_err(failed)?;
+        let client =
+            EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
+        Ok((client, Some(Arc::new(process))))
     }
 
     fn configured_key(&self, config: &EngineConfig) -> Result<Option<EngineKey>, LaunchError> {
@@ -196,19 +321,20 @@ impl AttachedEngines {
     /// Waits for the engine, and pins the model of an externally managed one. Returns what the model computes.
     async fn wait_until_ready(
         &self,
-        config: &EngineConfig,
-        spec: &ModelSpec,
-        ReadinessCheck { task, prompt }: ReadinessCheck,
+        start: &Start<'_>,
         calls: &mut Calls,
         process: Option<&EngineProcess>,
-        notes: &ShardStatusText,
     ) -> Result<ModelTask, LaunchError> {
+        let Start { config, shard, notes, link, .. } = start;
+        let (spec, ReadinessCheck { task, prompt }) = (shard.spec, ReadinessCheck::of(shard));
         let disk = self.env.disk.as_ref();
         let unusable = |error| LaunchError::Start(config.name.clone(), error);
         let file = config.address.as_ref().map(|address| NameFile::new(&self.data_dir, address, spec));
         let pinned = file.as_ref().map_or(Ok(None), |file| file.read(disk)).map_err(unusable)?;
         let model = ExpectedModel { config, id: &spec.id, pinned };
-        let ready = StartupProbe { model: &model, task, prompt, process, disk }.wait(calls, notes).await?;
+        let ready = StartupProbe { model: &model, task, prompt, process, group: link.as_deref(), disk }
+            .wait(calls, notes)
+            .await?;
         let Some(file) = file else { return Ok(ready.task) };
         if ready.lists_models && model.pinned.as_ref() != Some(&calls.model) {
             file.write(disk, &calls.model).map_err(unusable)?;
@@ -251,6 +377,7 @@ impl AttachedEngines {
                             data_dir: &self.data_dir,
                             model: &readable,
                             gpu_kind,
+                            is_rank: shard.spec.group_size().is_some(),
                         },
                     )?
                 }
@@ -272,6 +399,19 @@ impl AttachedEngines {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Ok(self.env.network.bind(any).await?.local_addr().port())
     }
+}
+
+/// Returns the sequences for which an engine has said that it has memory, if another start could use that.
+fn fewer_sequences(config: &EngineConfig, error: &ShardError) -> Option<u32> {
+    let limit = sequence_limit(&error.to_string());
+    let sequences =
+        limit.filter(|limit| *limit < config.sequences && config.has_placeholder("{sequences}"))?;
+    tracing::warn!(
+        engine = config.name.as_str(),
+        sequences,
+        "the engine has memory for fewer sequences than configured; restarting it with these"
+    );
+    Some(sequences)
 }
 
 /// Checks that the engine can compute on the GPUs of its replica.

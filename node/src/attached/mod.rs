@@ -28,8 +28,12 @@
 //! routes     rerank, transcriptions and tokenize
 //! traffic    counts sequences and tokens
 //! engine     the backend of a replica
-//! plan       the command, environment, files and readiness check of an engine for a shard; pure
+//! plan       the command, environment and files of an engine for a shard; pure
 //! launch     carries out that plan
+//! placeholders  the values in an engine's command; pure
+//! rank       an engine as a rank of a group
+//! interface  the network interface for a group
+//! data_parallel  the backend of a replica with several data-parallel ranks
 //! numerics   the numerics class of an engine; pure
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
@@ -49,6 +53,7 @@ mod choice;
 mod client;
 mod config;
 mod container;
+mod data_parallel;
 mod dialect;
 mod engine;
 mod engine_log;
@@ -56,6 +61,7 @@ mod error;
 mod flags;
 mod generation;
 mod guard;
+mod interface;
 mod invocation;
 mod launch;
 mod log_names;
@@ -64,10 +70,12 @@ mod numerics;
 mod parsed_choice;
 mod parsers;
 mod partial_tokens;
+mod placeholders;
 mod plan;
 mod preflight;
 mod process;
 mod process_table;
+mod rank;
 mod readiness;
 mod routes;
 mod schema_check;
@@ -85,11 +93,13 @@ mod user;
 pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};
 pub use container::LabelledContainers;
-pub(crate) use container::remove_containers;
+pub(crate) use container::{INFINIBAND, remove_containers};
 pub use dialect::Dialect;
 pub use guard::run_engine_guard;
-pub(crate) use launch::AttachedEngines;
+pub(crate) use interface::Interface;
+pub(crate) use launch::{AttachedEngines, Launched};
 pub(crate) use log_reader::LogReader;
 pub(crate) use plan::{InputTraits, LaunchRequest};
+pub(crate) use rank::EngineRank;
 pub(crate) use selection::EngineChoice;
 pub use user::{DEFAULT_ENGINE_USER, EngineUser};

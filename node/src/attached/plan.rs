@@ -5,11 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_proto::v1::Rendezvous;
 use helixflow_text::{TemplateSupport, Tokenizer};
 
 use super::api_key::EngineKey;
-use super::config::{EngineConfig, Placeholders, served_name};
+use super::config::EngineConfig;
+use super::interface::Interface;
 use super::parsers;
+use super::placeholders::{Placeholders, served_name};
 use crate::device::DeviceAllocation;
 
 /// The replica for which an engine starts.
@@ -47,6 +50,16 @@ pub(super) struct Resources<'a> {
     pub(super) threads: usize,
     /// The free part of a shared GPU's memory, if the engine needs to know it.
     pub(super) free: Option<Permille>,
+    /// Present for a model with parallel sizes.
+    pub(super) place: Option<&'a RankPlace>,
+}
+
+/// The place of this node's engine among those of its replica.
+pub(super) struct RankPlace {
+    pub(super) rank: u32,
+    pub(super) rendezvous: Rendezvous,
+    /// `None` for a replica on one node.
+    pub(super) interface: Option<Interface>,
 }
 
 /// The process of an engine. It contains the engine's key, and so has no `Debug`.
@@ -61,7 +74,6 @@ pub(super) struct LaunchPlan {
     pub(super) readable: PathBuf,
     /// The name of its log, without a number and an extension.
     pub(super) log_stem: String,
-    pub(super) readiness: ReadinessCheck,
 }
 
 /// The request that shows that an engine has started.
@@ -93,7 +105,10 @@ pub(super) fn plan(
         context: spec.context,
         sequences: config.sequences,
         threads: resources.threads,
-        gpus: config.gpus,
+        gpus: spec.parallelism.map_or(config.gpus, |sizes| sizes.tensor as usize),
+        parallelism: spec.parallelism,
+        rank: resources.place.map_or(0, |place| place.rank),
+        rendezvous: resources.place.map(|place| place.rendezvous.clone()).unwrap_or_default(),
         share: shard.shared_gpu().map(|(_, share)| share),
         free: resources.free,
     };
@@ -101,20 +116,22 @@ pub(super) fn plan(
     arguments.extend(parsers::arguments(config, spec, &shard.input));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
+    let interface = resources.place.and_then(|place| place.interface.as_ref());
+    let network = interface.into_iter().flat_map(Interface::variables);
+    let rank = interface.map(|_| format!("-rank{}", values.rank)).unwrap_or_default();
     Ok(LaunchPlan {
         arguments,
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
-        environment: config.environment.clone().into_iter().chain(resources.key.variables()).collect(),
+        environment: network.chain(config.environment.clone()).chain(resources.key.variables()).collect(),
         readable: shard.model.clone(),
-        log_stem: format!("{}-{}", config.name, served_name(&spec.id).replace('/', "-")),
-        readiness: ReadinessCheck::of(shard),
+        log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use helixflow_env::Env;
-    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Requirements};
+    use helixflow_model::{Bytes, DeviceKind, GpuTraits, ModelProfile, Parallelism, Requirements};
 
     use super::*;
     use crate::device::DeviceAllocator;
@@ -130,6 +147,15 @@ mod tests {
 
     /// Returns the plan of a shipped engine on two NVIDIA GPUs.
     fn shipped(engine: &str, spec: &ModelSpec, support: TemplateSupport) -> LaunchPlan {
+        shipped_at(engine, spec, support, None)
+    }
+
+    fn shipped_at(
+        engine: &str,
+        spec: &ModelSpec,
+        support: TemplateSupport,
+        place: Option<&RankPlace>,
+    ) -> LaunchPlan {
         let config = EngineConfig { gpus: 2, ..EngineConfig::known(engine).unwrap().remove(0) };
         let traits = GpuTraits { kind: DeviceKind::Nvidia, features: [].into() };
         let allocator =
@@ -138,7 +164,8 @@ mod tests {
         let input =
             InputTraits { tokenizer: None, support, takes_images: false, has_response_template: false };
         let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
-        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3, free: None }).unwrap()
+        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3, free: None, place })
+            .unwrap()
     }
 
     fn value<'a>(plan: &'a LaunchPlan, flag: &str) -> Option<&'a str> {
@@ -165,6 +192,48 @@ mod tests {
     }
 
     #[test]
+    fn each_rank_gets_the_sizes_the_head_and_its_interface() {
+        let plan = |engine, data, rank, host: &str| {
+            let spec = kimi().with_parallelism(Parallelism { nodes: 2, tensor: 8, pipeline: 3 - data, data });
+            let rendezvous =
+                Rendezvous { host: host.to_owned(), port: 29_500, rpc_port: 29_501, sequences: 4 };
+            let interface = Some(Interface { name: "ib0".to_owned(), address: [10, 0, 0, 2].into() });
+            shipped_at(engine, &spec, TemplateSupport::Full, Some(&RankPlace { rank, rendezvous, interface }))
+        };
+        let vllm = "--nnodes 2 --node-rank R --master-addr 10.0.0.1 --master-port 29500";
+        let data = "--data-parallel-size 2 --data-parallel-address 10.0.0.1 --data-parallel-rpc-port 29501";
+        for (plan, size, end) in [
+            (
+                plan("vllm", 1, 0, "10.0.0.1"),
+                "--tensor-parallel-size",
+                format!("--pipeline-parallel-size 2 {}", vllm.replace('R', "0")),
+            ),
+            (
+                plan("vllm", 2, 1, "10.0.0.1"),
+                "--tensor-parallel-size",
+                format!("details {data} {} --headless", vllm.replace('R', "1")),
+            ),
+            (
+                plan("sglang", 1, 1, "fd00::1"),
+                "--tp-size",
+                "--pp-size 2 --nnodes 2 --node-rank 1 --dist-init-addr [fd00::1]:29500".to_owned(),
+            ),
+        ] {
+            assert!(
+                plan.arguments.join(" ").ends_with(&end) && value(&plan, size) == Some("8"),
+                "{:?}",
+                plan.arguments
+            );
+            assert_eq!(
+                ["NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "VLLM_HOST_IP"]
+                    .map(|name| &plan.environment[name]),
+                ["=ib0", "ib0", "10.0.0.2"]
+            );
+            assert!(plan.log_stem.contains("-rank"), "{}", plan.log_stem);
+        }
+    }
+
+    #[test]
     fn vllm_gets_the_size_and_the_task_of_the_model_and_parsers_only_if_the_node_cannot_parse() {
         let plan = shipped("vllm", &kimi(), TemplateSupport::Full);
         let flags = [
@@ -185,7 +254,7 @@ mod tests {
 
         let profile = Some(ModelProfile { task: ModelTask::Embed, ..ModelProfile::default() });
         let plan = shipped("vllm", &ModelSpec { profile, ..kimi() }, TemplateSupport::None);
-        assert_eq!((value(&plan, "--runner"), plan.readiness.task), (Some("pooling"), ModelTask::Embed));
+        assert_eq!(value(&plan, "--runner"), Some("pooling"));
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub(super) struct EngineProcess {
     /// How it has ended.
     ended: watch::Receiver<Option<String>>,
     has_served: Arc<AtomicBool>,
-    guard: Option<i32>,
+    pub(super) guard: Option<i32>,
     log: PathBuf,
     stop: CancellationToken,
     stopping: Stopping,

@@ -14,11 +14,26 @@ pub(super) fn parents() -> Vec<(i32, i32)> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(parent).collect()
 }
 
+/// Returns a process and its descendants.
+pub(super) fn tree(root: i32) -> Vec<i32> {
+    let (mut all, mut open, mut found) = (parents(), vec![root], Vec::new());
+    while let Some(pid) = open.pop() {
+        open.extend(all.extract_if(.., |(_, parent)| *parent == pid).map(|(child, _)| child));
+        found.push(pid);
+    }
+    found
+}
+
+/// Returns whether a process is stopped by a signal. One that a profiler or a debugger holds is not.
+pub(super) fn is_stopped(pid: i32) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
+}
+
 /// Returns the bytes that a process and its descendants have read, plus their resident memory, which shows mapped files.
 pub(super) fn loaded_bytes(root: i32) -> u64 {
-    let (mut all, mut tree, mut sum) = (parents(), vec![root], 0_u64);
-    while let Some(pid) = tree.pop() {
-        tree.extend(all.extract_if(.., |(_, parent)| *parent == pid).map(|(child, _)| child));
+    let mut sum = 0_u64;
+    for pid in tree(root) {
         let [io, status] = ["io", "status"]
             .map(|file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default());
         let counts = [field(&io, "rchar:"), field(&io, "read_bytes:"), field(&status, "VmRSS:") << 10];

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helixflow_actors::ShardStatusText;
+use helixflow_actors::{GroupLink, ShardStatusText};
 use helixflow_control::{StartLimit, StartTimeout};
 use helixflow_env::Disk;
 use helixflow_model::{ModelTask, TokenId};
@@ -30,6 +30,8 @@ pub(super) struct StartupProbe<'a> {
     pub(super) prompt: TokenId,
     /// `None` for an externally managed engine.
     pub(super) process: Option<&'a EngineProcess>,
+    /// The group of which the engine is the head.
+    pub(super) group: Option<&'a GroupLink>,
     pub(super) disk: &'a dyn Disk,
 }
 
@@ -62,11 +64,17 @@ impl StartupProbe<'_> {
     async fn wait_for_timeout(&self) -> StartLimit {
         let (config, began) = (self.model.config, Instant::now());
         let mut timeout = StartTimeout::new(config.start_limit(), config.start_stall_limit());
-        let mut progress = self.process.map(EngineProcess::start_progress);
+        let mut progress = self.process.filter(|_| self.group.is_none()).map(EngineProcess::start_progress);
+        let mut group_progress = None;
         loop {
             let (deadline, limit) = timeout.deadline();
             let Some(left) = deadline.checked_sub(began.elapsed()) else { return limit };
             sleep(left.min(config.start_stall_limit() / PROGRESS_SAMPLES)).await;
+            // The head is silent while it waits for a rank that loads more slowly.
+            let latest = self.group.map(GroupLink::progress);
+            if std::mem::replace(&mut group_progress, latest) != latest {
+                timeout.record_progress(began.elapsed());
+            }
             let Some(mut sampled) = progress.take() else { continue };
             if let Some((has_progress, sampled)) = background::run(move || (sampled.sample(), sampled)).await
             {

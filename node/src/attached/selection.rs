@@ -1,6 +1,6 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, WeightFormat};
+use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, Parallelism, WeightFormat};
 
 use super::allowed_arguments::{self, ArgumentRefusal};
 use super::config::EngineConfig;
@@ -36,6 +36,10 @@ pub(super) enum EngineRefusal {
     Quantization(String),
     #[error("the engine {0} {1}")]
     Argument(String, ArgumentRefusal),
+    #[error("the engine {0} has no `{1}`: add them to its configuration, or leave that size at 1")]
+    LacksArguments(String, &'static str),
+    #[error("SGLang runs data-parallel ranks only within one node: use more replicas in their place")]
+    DataAcrossNodes,
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -80,6 +84,7 @@ impl EngineConfig {
                 count: self.gpus as u32,
                 scaling,
                 can_share,
+                runs_ranks: scaling == GpuScaling::PowerOfTwo && !self.group_arguments.is_empty(),
             }),
         }
     }
@@ -110,7 +115,23 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
     } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else {
+        spec.parallelism.map_or(Ok(()), |sizes| check_sizes(engine, sizes))?;
         check_arguments(engine, spec)
+    }
+}
+
+fn check_sizes(engine: &EngineConfig, sizes: Parallelism) -> Result<(), EngineRefusal> {
+    let needed = [
+        (sizes.nodes, "group_arguments", &engine.group_arguments),
+        (sizes.pipeline, "pipeline_arguments", &engine.pipeline_arguments),
+        (sizes.data, "data_parallel_arguments", &engine.data_parallel_arguments),
+    ];
+    match needed.into_iter().find(|(size, _, arguments)| *size > 1 && arguments.is_empty()) {
+        Some((_, key, _)) => Err(EngineRefusal::LacksArguments(engine.name.clone(), key)),
+        None if engine.is_sglang() && sizes.data > 1 && sizes.nodes > 1 => {
+            Err(EngineRefusal::DataAcrossNodes)
+        }
+        None => Ok(()),
     }
 }
 

@@ -10,8 +10,9 @@ use helixflow_env::Disk;
 use helixflow_model::{ModelId, ModelSpec};
 use sha2::{Digest, Sha256};
 
-use super::config::{EngineConfig, served_name};
+use super::config::EngineConfig;
 use super::error::EngineError;
+use super::placeholders::served_name;
 
 /// Bytes of the hash in the name of a [`NameFile`].
 const HASH_BYTES: usize = 8;

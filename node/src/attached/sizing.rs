@@ -5,9 +5,10 @@ use helixflow_model::{
     TensorSplit,
 };
 
-use super::config::{EngineConfig, SHARE_FRACTION};
+use super::config::EngineConfig;
 use super::dialect::Dialect;
 use super::flags::{self, EngineFlags, MEMORY_FRACTION};
+use super::placeholders::SHARE_FRACTION;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -21,7 +22,7 @@ const VLLM_BATCHES: [(u64, u32); 2] = [(0, 2048), (70, 8192)];
 const SGLANG_TIERS: [(u64, u64); 4] = [(0, 4112), (20, 7488), (60, 14_336), (160, 26_624)];
 /// SGLang's further reserve for each GPU of a replica.
 const SGLANG_RESERVE: u64 = 128 * MIB;
-/// Flags that divide a model in other ways than this module knows.
+/// Flags by which an engine's own command divides a model in ways that placement does not know of.
 const OTHER_PARALLELISM: [&str; 6] =
     ["--pipeline-parallel-size", "--data-parallel-size", "-pp", "-dp", "--pp-size", "--dp-size"];
 

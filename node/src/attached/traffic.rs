@@ -9,6 +9,7 @@ use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
 use helixflow_model::{FairLimit, FairPermit, LoadReport};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,7 @@ pub(super) struct Traffic {
     places: FairLimit<CacheSalt>,
     state: Mutex<State>,
     stopped: CancellationToken,
+    interrupted: Notify,
 }
 
 struct State {
@@ -102,6 +104,7 @@ impl Traffic {
             places: FairLimit::new(limit as usize),
             state: Mutex::new(state),
             stopped: CancellationToken::new(),
+            interrupted: Notify::new(),
         }
     }
 
@@ -171,6 +174,19 @@ impl Traffic {
     /// Ends all requests. An externally managed engine would otherwise keep them.
     pub(super) fn stop(&self) {
         self.stopped.cancel();
+    }
+
+    /// Ends the clients' requests if the engine has generated nothing for a moment. It takes further ones.
+    pub(super) fn interrupt_if_silent(&self) {
+        if self.state.lock().last.elapsed() >= STALL_ONSET {
+            self.interrupted.notify_waiters();
+        }
+    }
+
+    /// Waits for that, and returns the error of a request.
+    pub(super) async fn interrupted(&self) -> EngineError {
+        self.interrupted.notified().await;
+        EngineError::Failed("a rank of the replica does not answer; send the request again".to_owned())
     }
 
     /// Lets no more requests in.

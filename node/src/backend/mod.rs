@@ -61,6 +61,11 @@ pub(crate) trait Backend: Send + Sync {
         false
     }
 
+    /// Returns its data-parallel ranks, each of which can hang while the others answer; none if it has only one.
+    fn ranks(&self) -> Vec<&dyn Backend> {
+        Vec::new()
+    }
+
     /// Starts a request, whose events are sent to `sink`.
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status>;
 

@@ -178,5 +178,6 @@ fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> Mod
         gpus: None,
         launch: Default::default(),
         sizing: None,
+        parallelism: None,
     }
 }

@@ -1,4 +1,4 @@
-//! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and read
+//! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers, to lead groups and to read
 //! model files; coordinators call it to inspect models and to read engine logs.
 
 mod counted;
@@ -11,7 +11,7 @@ mod weights;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, ShardTable};
+use helixflow_actors::{GpuWatch, GroupGrpcService, ShardTable};
 use helixflow_env::Env;
 use helixflow_env::net::Listener;
 use helixflow_env::net::grpc::{incoming, server};
@@ -19,6 +19,7 @@ use helixflow_model::{ClusterId, RequestId};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
+use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
@@ -61,6 +62,7 @@ pub(crate) async fn serve(
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
+    let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
     let service = ShardServiceServer::new(ShardGrpcService::new(roster, gpus))
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
@@ -71,6 +73,7 @@ pub(crate) async fn serve(
         .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())))
         .add_service(service)
         .add_service(pipeline)
+        .add_service(GroupServiceServer::new(groups))
         .add_service(WeightServiceServer::new(weights))
         .add_service(InspectionServiceServer::new(inspection))
         .add_service(EngineLogServiceServer::new(logs))

@@ -10,8 +10,10 @@ use helixflow_env::Disk;
 use helixflow_model::{DeviceKind, GpuInfo};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
+use rustix::process::{Resource, getrlimit};
 
 use crate::attached::EngineUser;
+use crate::attached::{INFINIBAND, Interface};
 use crate::config::NodeConfig;
 use crate::device::{DriverProgram, Timeouts, probe_drivers};
 use crate::weights::{FetchSettings, HubAccess, hub_access};
@@ -80,6 +82,7 @@ pub async fn check_machine(
     }
     config.engines.iter().for_each(|engine| engine.check_installed(disk, &view, &mut report));
     report.problems.extend(errors);
+    check_network(config, is_service, &mut report);
     let mut settings = config.fetch_settings();
     settings.token = settings.token.filter(|_| !is_service);
     if on_machine {
@@ -95,6 +98,28 @@ pub async fn check_machine(
         check_hub(&settings, &mut report).await;
     }
     report
+}
+
+/// Checks what groups need. The service has its own limit of locked memory.
+fn check_network(config: &NodeConfig, is_service: bool, report: &mut MachineReport) {
+    match config.network_interface.as_deref().map(Interface::named) {
+        Some(Ok(Interface { name, address })) => {
+            report.passed.push(format!("network: groups use {name}, at {address}"));
+        }
+        Some(Err(error)) => report.problems.push(error.to_string()),
+        None => {}
+    }
+    let runs_ranks =
+        config.engines.iter().any(|engine| engine.image.is_none() && !engine.group_arguments.is_empty());
+    if runs_ranks
+        && !is_service
+        && Path::new(INFINIBAND).exists()
+        && getrlimit(Resource::Memlock).current.is_some()
+    {
+        report.warnings.push(
+            "network: InfiniBand needs unlimited locked memory: run `ulimit -l unlimited` first".to_owned(),
+        );
+    }
 }
 
 /// A container gets its devices from its runtime, so `view` is absent if no engine runs outside one.

@@ -32,6 +32,7 @@ use super::sink::ChunkSink;
 use super::stream::ResponseStream;
 use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
+use crate::attached::EngineRank;
 use crate::backend::{Backend, BackendRequest, Continuation, EngineChat, wrong_task};
 use crate::device::DeviceAllocation;
 
@@ -53,6 +54,8 @@ pub(crate) struct EngineShard {
     gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
     request_notifier: watch::Sender<()>,
+    /// Present on the head of a group.
+    rank: Option<EngineRank>,
 }
 
 /// A validated generate request.
@@ -98,7 +101,14 @@ impl EngineShard {
             metrics,
             gpu,
             request_notifier: watch::Sender::default(),
+            rank: None,
         })
+    }
+
+    /// Makes it the head of a group, if there is one.
+    pub(super) fn in_group(mut self, rank: Option<EngineRank>) -> Self {
+        self.rank = rank;
+        self
     }
 
     /// Returns the model's tokenizer and chat template, unless only its engine has them.
@@ -366,7 +376,13 @@ impl RunningShard for EngineShard {
     }
 
     async fn check(&self) -> Result<(), ShardError> {
-        self.health_check.check(self.engine.as_ref()).await
+        let check = self.health_check.check(self.engine.as_ref());
+        let Some(EngineRank { link, .. }) = &self.rank else { return check.await };
+        tokio::select! {
+            biased;
+            error = link.failed() => Err(error),
+            outcome = check => outcome.inspect_err(|error| link.fail(error.to_string())),
+        }
     }
 
     async fn wait_until_idle(&self) {

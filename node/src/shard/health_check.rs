@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::future::try_join_all;
+use futures::{FutureExt, TryFutureExt};
 use helixflow_actors::ShardError;
 use helixflow_engine::schedule::{RequestEvent, SinkResponse};
 use helixflow_engine::{EngineProgress, Sink};
@@ -38,30 +39,57 @@ enum ProbeError {
     Dropped,
 }
 
-impl From<ProbeError> for ShardError {
-    fn from(error: ProbeError) -> Self {
-        Self::transient(error)
-    }
-}
+/// Checks the health of one engine, on each of its data-parallel ranks.
+pub(super) struct HealthCheck(Vec<RankCheck>);
 
-/// Checks the health of one engine.
-pub(super) struct HealthCheck {
+struct RankCheck {
     /// The prompt of a probe.
     prompt: Vec<TokenId>,
     last_progress: Mutex<(EngineProgress, Instant)>,
 }
 
+fn ranks(engine: &dyn Backend) -> Vec<&dyn Backend> {
+    Some(engine.ranks()).filter(|ranks| !ranks.is_empty()).unwrap_or_else(|| vec![engine])
+}
+
+/// Waits for the outcome of each rank, and names the first one of several that fails.
+async fn on_all<T>(checks: Vec<impl Future<Output = Result<T, ProbeError>>>) -> Result<Vec<T>, ShardError> {
+    let is_single = checks.len() == 1;
+    let named = checks.into_iter().enumerate().map(|(rank, check)| {
+        check.map_err(move |error| match error {
+            ProbeError::Stopped(_) => ShardError::transient(error),
+            _ if is_single => ShardError::transient(error),
+            _ => ShardError::transient(format!("data-parallel rank {rank}: {error}")),
+        })
+    });
+    try_join_all(named).await
+}
+
 impl HealthCheck {
     /// Probes an engine that was just started.
     pub(super) async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ShardError> {
+        on_all(ranks(engine).into_iter().map(|rank| RankCheck::start(rank, prompt.clone())).collect())
+            .await
+            .map(Self)
+    }
+
+    /// Fails when the engine has stopped, or a rank makes no progress and does not answer a probe.
+    pub(super) async fn check(&self, engine: &dyn Backend) -> Result<(), ShardError> {
+        on_all(self.0.iter().zip(ranks(engine)).map(|(check, rank)| check.check(rank)).collect())
+            .await
+            .map(drop)
+    }
+}
+
+impl RankCheck {
+    async fn start(engine: &dyn Backend, prompt: Vec<TokenId>) -> Result<Self, ProbeError> {
         probe(engine, &prompt, STARTUP_PROBE_TOKENS).await?;
         Ok(Self { prompt, last_progress: Mutex::new((engine.progress(), Instant::now())) })
     }
 
-    /// Fails when the engine has stopped, or makes no progress and does not answer a probe.
-    pub(super) async fn check(&self, engine: &dyn Backend) -> Result<(), ShardError> {
+    async fn check(&self, engine: &dyn Backend) -> Result<(), ProbeError> {
         if let Some(failure) = engine.failure() {
-            return Err(ProbeError::Stopped(failure).into());
+            return Err(ProbeError::Stopped(failure));
         }
         if self.idle_time(engine.progress()) < PROBE_INTERVAL {
             return Ok(());

@@ -13,13 +13,14 @@ use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, Model
 use tokio::sync::watch;
 
 use super::engine_shard::EngineShard;
+use super::follower_shard::FollowerShard;
 use super::gpu::ShardDevices;
 use super::layer_shard::LayerShard;
 use super::load_error::ModelLoadError;
 use super::model_input::ModelInput;
 use super::node_shard::NodeShard;
 use super::text::ModelText;
-use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest};
+use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
@@ -123,7 +124,7 @@ impl ShardLoader {
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<Option<DeviceAllocation>, ShardError> {
-        let memory = shard.spec.memory.0 / u64::from(shard.spec.layers.max(1))
+        let memory = shard.spec.node_memory().0 / u64::from(shard.spec.layers.max(1))
             * u64::from(shard.replica.layers.count());
         if !shard.replica.gpus.is_empty() {
             return self.gpus.acquire(&shard.replica, Bytes(memory), notes).await;
@@ -162,8 +163,15 @@ impl ShardLoader {
         }
         let request =
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
-        let engine = self.engines.launch(config, request, gpus, notes).await?;
-        Ok(NodeShard::Engine(Box::new(EngineShard::start(assignment.clone(), engine, input, gpu).await?)))
+        match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
+            Launched::Follower(rank) => Ok(NodeShard::Follower(Box::new(FollowerShard::new(rank, gpu)))),
+            Launched::Engine(engine, rank) => {
+                let shard = EngineShard::start(assignment.clone(), engine, input, gpu).await;
+                let shard = shard
+                    .map_err(|error| rank.as_ref().and_then(|rank| rank.link.failure()).unwrap_or(error))?;
+                Ok(NodeShard::Engine(Box::new(shard.in_group(rank))))
+            }
+        }
     }
 
     /// Reads a model that computes embeddings or scores into memory, and its tokenizer.

@@ -22,6 +22,7 @@
 //! sink               runs on the engine's thread: turns tokens into chunks and queues them in a bounded channel
 //! pipeline_parallel  pipeline parallelism: connects the first stage to the stages on other nodes
 //! layer_shard        a later pipeline stage
+//! follower_shard     a rank of a group that takes no requests
 //! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 
@@ -35,6 +36,7 @@ mod embedding;
 mod embedding_input;
 mod engine_chat;
 mod engine_shard;
+mod follower_shard;
 mod gpu;
 mod guided_constraint;
 mod health_check;

@@ -1,4 +1,4 @@
-//! A shard on this node: either one that accepts requests, or a later stage of a pipeline parallel replica.
+//! A shard on this node: either one that accepts requests, a later stage of a pipeline parallel replica, or a follower in a group.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::engine_shard::EngineShard;
+use super::follower_shard::FollowerShard;
 use super::layer_shard::LayerShard;
 
 /// A loaded shard.
@@ -18,6 +19,8 @@ pub(crate) enum NodeShard {
     Engine(Box<EngineShard>),
     /// Has later layers and computes batches for the node with the first ones.
     Layers(Arc<LayerShard>),
+    /// Runs a rank of an attached engine for the head of its group.
+    Follower(Box<FollowerShard>),
 }
 
 impl NodeShard {
@@ -25,7 +28,7 @@ impl NodeShard {
     pub(crate) fn engine(&self) -> Result<&EngineShard, Status> {
         match self {
             Self::Engine(shard) => Ok(shard),
-            Self::Layers(_) => {
+            Self::Layers(_) | Self::Follower(_) => {
                 let problem =
                     "this node does not run the first layers of the replica; refresh the routing table";
                 Err(status(Reason::StaleGeneration, problem))
@@ -37,7 +40,7 @@ impl NodeShard {
     pub(crate) fn layers(&self) -> Result<&Arc<LayerShard>, Status> {
         match self {
             Self::Layers(shard) => Ok(shard),
-            Self::Engine(_) => {
+            Self::Engine(_) | Self::Follower(_) => {
                 Err(status(Reason::StaleGeneration, "this node runs the first layers of the replica"))
             }
         }
@@ -48,6 +51,7 @@ impl RunningShard for NodeShard {
     fn numerics(&self) -> NumericsClass {
         match self {
             Self::Engine(shard) => shard.numerics(),
+            Self::Follower(shard) => shard.numerics(),
             Self::Layers(_) => NumericsClass(NUMERICS_CLASS.to_owned()),
         }
     }
@@ -56,6 +60,7 @@ impl RunningShard for NodeShard {
     fn load(&self) -> LoadReport {
         match self {
             Self::Engine(shard) => shard.load(),
+            Self::Follower(shard) => shard.load(),
             Self::Layers(_) => LoadReport::default(),
         }
     }
@@ -63,6 +68,7 @@ impl RunningShard for NodeShard {
     fn gpus(&self) -> Vec<GpuId> {
         match self {
             Self::Engine(shard) => shard.gpus(),
+            Self::Follower(shard) => shard.gpus(),
             Self::Layers(shard) => shard.gpus(),
         }
     }
@@ -70,6 +76,7 @@ impl RunningShard for NodeShard {
     fn requests(&self) -> watch::Receiver<()> {
         match self {
             Self::Engine(shard) => shard.requests(),
+            Self::Follower(shard) => shard.requests(),
             Self::Layers(shard) => shard.requests(),
         }
     }
@@ -77,6 +84,7 @@ impl RunningShard for NodeShard {
     fn progress(&self) -> u64 {
         match self {
             Self::Engine(shard) => shard.progress(),
+            Self::Follower(shard) => shard.progress(),
             Self::Layers(shard) => shard.batches(),
         }
     }
@@ -84,6 +92,7 @@ impl RunningShard for NodeShard {
     async fn check(&self) -> Result<(), ShardError> {
         match self {
             Self::Engine(shard) => shard.check().await,
+            Self::Follower(shard) => shard.check().await,
             Self::Layers(shard) => shard.check(),
         }
     }
@@ -91,6 +100,7 @@ impl RunningShard for NodeShard {
     async fn wait_until_idle(&self) {
         match self {
             Self::Engine(shard) => shard.wait_until_idle().await,
+            Self::Follower(shard) => shard.wait_until_idle().await,
             Self::Layers(shard) => shard.wait_until_idle().await,
         }
     }

@@ -83,6 +83,8 @@ struct EntryFields {
     requires: Requirements,
     #[serde(default)]
     profile: Option<ModelProfile>,
+    #[serde(skip)]
+    parallelism: Option<helixflow_model::Parallelism>,
     #[serde(default)]
     files: Vec<FolderFile>,
     #[serde(skip)]

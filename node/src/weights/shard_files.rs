@@ -302,6 +302,7 @@ mod tests {
             layers: LayerRange { first: 1, end: 2 },
             peers: Vec::new(),
             peer_uuids: Vec::new(),
+            group: None,
             chunks,
             holders: Vec::new(),
             regions: Vec::new(),

@@ -124,6 +124,7 @@ fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
         engine_user: None,
         require_gpus: None,
+        network_interface: None,
         hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,
@@ -179,6 +180,7 @@ fn desired_state(
         end_layer: model::LAYERS,
         peers: Vec::new(),
         peer_uuids: Vec::new(),
+        group: None,
         chunks: Vec::new(),
         holders: Vec::new(),
         regions: Vec::new(),

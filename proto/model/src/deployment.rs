@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GpuRequest, LaunchOptions, ModelSpec, NodeLabels, Quantization, Region, TenantId, check_labels};
+use crate::{
+    GpuRequest, LaunchOptions, ModelSpec, NodeLabels, ParallelismRequest, Quantization, Region, TenantId,
+    check_labels,
+};
 
 const MAX_MODEL_BYTES: usize = 4096;
 const MAX_ENGINE_ARGS: usize = 64;
@@ -49,6 +52,9 @@ pub struct ReplicaTemplate {
     pub engine: Option<String>,
     /// The GPUs of each replica.
     pub gpus: Option<GpuRequest>,
+    /// The parallel sizes and the nodes of each replica, in place of `gpus`.
+    #[serde(default, skip_serializing_if = "ParallelismRequest::is_empty")]
+    pub parallelism: ParallelismRequest,
     /// The maximum context length.
     pub context: Option<u32>,
     /// The format of safetensors weights on the built-in engine.
@@ -142,13 +148,19 @@ impl DeploymentSpec {
     /// Checks every setting that can be checked without a cluster.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         self.check_limits()?;
-        let ReplicaTemplate { engine, quantize, launch, .. } = &self.template;
+        let ReplicaTemplate { engine, quantize, launch, gpus, parallelism, .. } = &self.template;
         let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
         require(engine.as_deref() != Some("built-in"), "engine", problem)?;
         let problem = "only the built-in engine quantizes while it loads: remove either this key or `engine`";
         require(engine.is_none() || quantize.is_none(), "quantize", problem)?;
         let problem = "the arguments are for an attached engine: name it in `engine`";
         require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
+        if let Some(key) = parallelism.first_key() {
+            let problem =
+                format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");
+            require(gpus.is_none(), "gpus", problem)?;
+            require(engine.is_some(), key, "the size is for vLLM or SGLang: name the engine in `engine`")?;
+        }
         check_engine_args(launch)?;
         check_parser(
             "tool_call_parser",
@@ -169,6 +181,7 @@ impl DeploymentSpec {
         let problem = "name a model in one line, such as Qwen/Qwen3-8B";
         require(is_text(model, MAX_MODEL_BYTES), "model", problem)?;
         require(*replicas <= MAX_REPLICAS, "replicas", format!("use at most {MAX_REPLICAS}"))?;
+        template.parallelism.check_limits()?;
         require(*context != Some(0), "context", "use at least 1")?;
         let names = [
             ("engine", engine),

@@ -32,6 +32,7 @@ impl ModelSpec {
             gpus: None,
             launch: LaunchOptions::default(),
             sizing: None,
+            parallelism: None,
         }
     }
 }
@@ -51,6 +52,7 @@ impl ShardReport {
             gpus: Vec::new(),
             requests: RequestCounts::default(),
             failures: FailedAttempts::default(),
+            rank: None,
         }
     }
 }

@@ -13,6 +13,7 @@ mod inventory;
 mod launch_options;
 mod model_profile;
 mod model_spec;
+mod parallelism;
 mod placement;
 mod priority;
 mod region_status;
@@ -36,10 +37,12 @@ pub use inventory::{
 pub use launch_options::LaunchOptions;
 pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};
-pub use placement::{Fence, ShardAssignment, ShardPhase};
+pub use parallelism::{Parallelism, ParallelismRequest};
+pub use placement::{Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
 pub use priority::{InvalidPriority, Priority};
 pub use region_status::RegionStatus;
 pub use report::{
-    FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RequestCounts, ShardReport,
+    FailedAttempts, GpuAssessment, GpuReport, NodeReport, ProcessReport, RankReport, RequestCounts,
+    ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};

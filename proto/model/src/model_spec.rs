@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ArchitectureName, Bytes, GpuRequest, GpuSizing, InvalidName, KvProfile, LaunchOptions, ModelId,
-    ModelProfile, ModelTask, Quantization, Requirements, engine_feature,
+    ModelProfile, ModelTask, Parallelism, Quantization, Requirements, engine_feature,
 };
 
 /// The positions of a KV cache page. A shortened context keeps whole pages.
@@ -147,6 +147,9 @@ pub struct ModelSpec {
     /// Its memory on each GPU of the engine that it requires. Without it, placement compares `memory` with the sum of the GPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sizing: Option<GpuSizing>,
+    /// The parallel sizes, unless tensor parallelism on one node is all. `gpus` is then the number on each node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parallelism: Option<Parallelism>,
 }
 
 impl ModelSpec {
@@ -197,6 +200,30 @@ impl ModelSpec {
     #[must_use]
     pub fn with_gpus(self, gpus: GpuRequest) -> Self {
         Self { version: format!("{}-gpus-{gpus}", self.version), gpus: Some(gpus), ..self }
+    }
+
+    /// Returns another version of the model, whose replicas are divided like this.
+    #[must_use]
+    pub fn with_parallelism(self, sizes: Parallelism) -> Self {
+        let gpus = GpuRequest::from_thousandths(sizes.gpus_per_node().saturating_mul(1000)).ok();
+        match gpus {
+            Some(gpus) if sizes.gpus() == sizes.tensor && sizes.nodes == 1 => self.with_gpus(gpus),
+            _ => {
+                Self { version: format!("{}-{sizes}", self.version), gpus, parallelism: Some(sizes), ..self }
+            }
+        }
+    }
+
+    /// Returns the number of nodes of a group; `None` if a replica is not one.
+    pub fn group_size(&self) -> Option<u32> {
+        self.parallelism.map(|sizes| sizes.nodes).filter(|nodes| *nodes > 1)
+    }
+
+    /// Returns the memory on each node of a replica that an attached engine runs. Each data-parallel rank has a copy of the model.
+    pub fn node_memory(&self) -> Bytes {
+        self.parallelism.map_or(self.memory, |Parallelism { nodes, data, .. }| {
+            Bytes(self.memory.0.saturating_mul(data.into()).div_ceil(nodes.max(1).into()))
+        })
     }
 
     /// Returns the model with a context of at most this length.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, Generation, GpuId, LayerRange, ModelId, Permille, ReplicaId, WeightChunk};
+use crate::{Epoch, Generation, GpuId, LayerRange, ModelId, NodeId, Permille, ReplicaId, WeightChunk};
 
 /// A replica at one generation. Nodes refuse requests for another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -47,6 +47,29 @@ pub struct ShardAssignment {
     /// The share of each of these GPUs that is reserved for the shard.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gpu_share: Permille,
+    /// The group of which the shard is a rank.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupAssignment>,
+}
+
+/// A shard's place in a group: a replica whose attached engine runs on several nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupAssignment {
+    /// The shard's index in `members`. Rank 0 is the head, which receives the requests.
+    pub rank: u32,
+    /// The nodes in the order of their ranks.
+    pub members: Vec<RankNode>,
+}
+
+/// A node of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankNode {
+    /// Its id.
+    pub node: NodeId,
+    /// Its gRPC address, `host:port`.
+    pub address: String,
+    /// Its uuid, which its certificate names.
+    pub uuid: String,
 }
 
 fn is_zero(share: &Permille) -> bool {

@@ -121,6 +121,34 @@ pub struct ShardReport {
     /// Its failures, which `detail` no longer shows once the next attempt has begun.
     #[serde(default)]
     pub failures: FailedAttempts,
+    /// Its place in its group.
+    #[serde(default)]
+    pub rank: Option<RankReport>,
+}
+
+/// The state of a shard that is a rank of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankReport {
+    /// The rank; 0 for the head.
+    pub rank: u32,
+    /// The number of ranks.
+    pub ranks: u32,
+    /// Whether it has ended, and starts again only in the next generation.
+    pub awaits_generation: bool,
+    /// The other node that has caused its last failure.
+    pub blamed: Option<NodeId>,
+}
+
+impl ShardReport {
+    /// Returns whether it is a rank other than the head, and so takes no requests.
+    pub fn is_follower(&self) -> bool {
+        self.rank.is_some_and(|report| report.rank > 0)
+    }
+
+    /// Returns its fence if it is the head of a group that is to start again.
+    pub fn restart_request(&self) -> Option<Fence> {
+        self.rank.filter(|report| report.rank == 0 && report.awaits_generation).map(|_| self.fence)
+    }
 }
 
 /// The process of a node.

@@ -5,10 +5,10 @@ use std::str::FromStr;
 
 use helixflow_model::{
     Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, ModelId,
-    Quantization, ReplicaTemplate, RolloutStrategy,
+    Parallelism, ParallelismRequest, Quantization, ReplicaTemplate, RolloutStrategy,
 };
 
-use super::{parse_gpu_request, parse_quantization};
+use super::{InvalidMessage, parse_gpu_request, parse_quantization};
 use crate::v1;
 
 convert_structs! {
@@ -29,13 +29,24 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         any_numerics,
         rollout,
     } = spec;
-    let ReplicaTemplate { model, engine, gpus, context, quantize, launch, regions, node_selector } = template;
+    let ReplicaTemplate {
+        model,
+        engine,
+        gpus,
+        parallelism,
+        context,
+        quantize,
+        launch,
+        regions,
+        node_selector,
+    } = template;
     v1::Deployment {
         name: name.to_string(),
         model,
         replicas: Some(replicas),
         autoscaling: autoscaling.map(Into::into),
         gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
+        parallelism: (!parallelism.is_empty()).then(|| parallelism.into()),
         engine: engine.unwrap_or_default(),
         context,
         quantization: quantize.map_or("", Quantization::as_str).to_owned(),
@@ -59,6 +70,7 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         engine: given(wire.engine),
         gpus: parse_gpu_request(wire.gpu_thousandths)
             .map_err(|error| InvalidSetting::new("gpus", error.problem))?,
+        parallelism: wire.parallelism.unwrap_or_default().into(),
         context: wire.context,
         quantize: parse_quantization(&wire.quantization)
             .map_err(|error| InvalidSetting::new("quantize", error.problem))?,
@@ -92,6 +104,48 @@ fn names<T: FromStr<Err = InvalidName> + Ord>(
         .iter()
         .map(|text| T::from_str(text).map_err(|error| InvalidSetting::new(key, error.to_string())))
         .collect()
+}
+
+impl From<ParallelismRequest> for v1::Parallelism {
+    fn from(ParallelismRequest { nodes, tensor, pipeline, data }: ParallelismRequest) -> Self {
+        Self {
+            nodes,
+            tensor_parallel_size: tensor,
+            pipeline_parallel_size: pipeline,
+            data_parallel_size: data,
+        }
+    }
+}
+
+impl From<v1::Parallelism> for ParallelismRequest {
+    fn from(wire: v1::Parallelism) -> Self {
+        Self {
+            nodes: wire.nodes,
+            tensor: wire.tensor_parallel_size,
+            pipeline: wire.pipeline_parallel_size,
+            data: wire.data_parallel_size,
+        }
+    }
+}
+
+impl TryFrom<v1::Parallelism> for Parallelism {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::Parallelism) -> Result<Self, InvalidMessage> {
+        let sizes = Self {
+            nodes: wire.nodes(),
+            tensor: wire.tensor_parallel_size(),
+            pipeline: wire.pipeline_parallel_size(),
+            data: wire.data_parallel_size(),
+        };
+        let invalid = || {
+            InvalidMessage::new(
+                "parallelism",
+                "set all four sizes so that each node gets the same number of GPUs",
+            )
+        };
+        sizes.is_valid().then_some(sizes).ok_or_else(invalid)
+    }
 }
 
 impl From<LaunchOptions> for v1::LaunchOptions {

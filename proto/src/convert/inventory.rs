@@ -69,10 +69,11 @@ impl TryFrom<v1::InventoryGpu> for InventoryGpu {
 
 impl From<EngineProfile> for v1::EngineProfile {
     fn from(EngineProfile { name, models, format, accepts_safetensors, gpus }: EngineProfile) -> Self {
-        let gpus = gpus.map(|EngineGpus { count, scaling, can_share }| v1::EngineGpus {
+        let gpus = gpus.map(|EngineGpus { count, scaling, can_share, runs_ranks }| v1::EngineGpus {
             count,
             scaling: v1::GpuScaling::from(scaling).into(),
             can_share,
+            runs_ranks,
         });
         let models = models.iter().map(ToString::to_string).collect();
         Self { name, models, prefers_gguf: format == WeightFormat::Gguf, accepts_safetensors, gpus }
@@ -89,6 +90,7 @@ impl TryFrom<v1::EngineProfile> for EngineProfile {
                 count: wire.count,
                 scaling,
                 can_share: wire.can_share,
+                runs_ranks: wire.runs_ranks,
             })
         };
         Ok(Self {

@@ -2,7 +2,7 @@
 
 use helixflow_model::{
     ArchitectureName, Bytes, FolderFile, GpuRequest, InspectedModel, KvProfile, ModelId, ModelProfile,
-    ModelSource, ModelSpec, ModelTask, Quantization, Requirements, WeightChunk,
+    ModelSource, ModelSpec, ModelTask, ParallelismRequest, Quantization, Requirements, WeightChunk,
 };
 
 use super::InvalidMessage;
@@ -19,6 +19,7 @@ pub fn model_to_wire(spec: ModelSpec) -> (v1::ModelSpec, Option<v1::ModelDetails
         gpu_thousandths: spec.gpus.map_or(0, GpuRequest::thousandths),
         launch: (!spec.launch.is_empty()).then(|| spec.launch.clone().into()),
         sizing: spec.sizing.clone().map(Into::into),
+        parallelism: spec.parallelism.map(|sizes| ParallelismRequest::from(sizes).into()),
     };
     (spec.into(), (details != v1::ModelDetails::default()).then_some(details))
 }
@@ -29,8 +30,16 @@ pub fn model_from_wire(
     details: Option<v1::ModelDetails>,
 ) -> Result<ModelSpec, InvalidMessage> {
     let spec = ModelSpec::try_from(model.ok_or_else(|| InvalidMessage::missing("model"))?)?;
-    let v1::ModelDetails { profile, files, quantization, aliases, gpu_thousandths, launch, sizing } =
-        details.unwrap_or_default();
+    let v1::ModelDetails {
+        profile,
+        files,
+        quantization,
+        aliases,
+        gpu_thousandths,
+        launch,
+        sizing,
+        parallelism,
+    } = details.unwrap_or_default();
     Ok(ModelSpec {
         profile: profile.map(Into::into),
         files: files.into_iter().map(FolderFile::try_from).collect::<Result<_, _>>()?,
@@ -39,6 +48,7 @@ pub fn model_from_wire(
         gpus: parse_gpu_request(gpu_thousandths)?,
         launch: launch.unwrap_or_default().into(),
         sizing: sizing.map(TryInto::try_into).transpose()?,
+        parallelism: parallelism.map(TryInto::try_into).transpose()?,
         ..spec
     })
 }
@@ -92,6 +102,7 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
             gpus: None,
             launch: Default::default(),
             sizing: None,
+            parallelism: None,
         })
     }
 }
@@ -296,6 +307,7 @@ mod tests {
             gpus: None,
             launch: Default::default(),
             sizing: None,
+            parallelism: None,
         }
     }
 

@@ -1,7 +1,8 @@
 //! Fences, shards, and the status of regions.
 
 use helixflow_model::{
-    Epoch, Fence, Generation, GpuId, LayerRange, Permille, RegionStatus, ReplicaId, ShardAssignment,
+    Epoch, Fence, Generation, GpuId, GroupAssignment, LayerRange, NodeId, Permille, RankNode, RegionStatus,
+    ReplicaId, ShardAssignment,
 };
 
 use super::InvalidMessage;
@@ -50,6 +51,26 @@ impl TryFrom<&v1::Assignment> for ShardAssignment {
             regions: regions.map_err(|e| InvalidMessage::new("regions", e))?,
             gpus: gpus.map_err(|e| InvalidMessage::new("gpus", e))?,
             gpu_share: Permille::clamped(wire.gpu_share_permille),
+            group: wire.group.clone().map(TryInto::try_into).transpose()?,
         })
+    }
+}
+
+impl From<GroupAssignment> for v1::GroupAssignment {
+    fn from(GroupAssignment { rank, members }: GroupAssignment) -> Self {
+        let member = |RankNode { node, address, uuid }| v1::RankNode { node: node.0, address, uuid };
+        Self { rank, members: members.into_iter().map(member).collect() }
+    }
+}
+
+impl TryFrom<v1::GroupAssignment> for GroupAssignment {
+    type Error = InvalidMessage;
+
+    fn try_from(v1::GroupAssignment { rank, members }: v1::GroupAssignment) -> Result<Self, InvalidMessage> {
+        if rank as usize >= members.len() {
+            return Err(InvalidMessage::new("rank", format!("rank {rank} of {} members", members.len())));
+        }
+        let member = |v1::RankNode { node, address, uuid }| RankNode { node: NodeId(node), address, uuid };
+        Ok(Self { rank, members: members.into_iter().map(member).collect() })
     }
 }

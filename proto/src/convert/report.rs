@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use helixflow_model::{
     Bytes, Epoch, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass,
-    ProcessReport, Region, RequestCounts, ShardPhase, ShardReport, Zone,
+    ProcessReport, RankReport, Region, RequestCounts, ShardPhase, ShardReport, Zone,
 };
 
 use super::InvalidMessage;
@@ -59,6 +59,12 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: true,
+            rank: report.rank.map(|RankReport { rank, ranks, awaits_generation, blamed }| v1::RankReport {
+                rank,
+                ranks,
+                awaits_generation,
+                blamed: blamed.map(|node| node.0),
+            }),
             requests: Some(report.requests.into()),
             failures: (report.failures.count > 0).then(|| report.failures.into()),
             boards: report.gpus.into_iter().map(Into::into).collect(),
@@ -82,6 +88,12 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             load: wire.load.unwrap_or_default().into(),
             requests: wire.requests.unwrap_or_default().into(),
             failures: wire.failures.unwrap_or_default().into(),
+            rank: wire.rank.map(|v1::RankReport { rank, ranks, awaits_generation, blamed }| RankReport {
+                rank,
+                ranks,
+                awaits_generation,
+                blamed: blamed.map(NodeId),
+            }),
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
     }
@@ -130,6 +142,12 @@ mod tests {
                 failures: FailedAttempts { count: 2, last_error: "out of memory".to_owned() },
                 load: LoadReport { queued: 1, active: 2, busy_milli: 2500, ..Default::default() },
                 gpus: vec![GpuId::new("simulated-0").expect("a valid name")],
+                rank: Some(RankReport {
+                    rank: 1,
+                    ranks: 2,
+                    awaits_generation: true,
+                    blamed: Some(NodeId(3)),
+                }),
             }],
         }
     }

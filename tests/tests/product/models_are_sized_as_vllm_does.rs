@@ -33,15 +33,17 @@ fn family(repo: &str) -> Result<Family> {
     families().into_iter().find(|family| family.repo == repo).with_context(|| format!("no family has {repo}"))
 }
 
-/// Starts a machine with eight GPUs and the shipped vLLM configuration, whose program never starts.
-fn machine(hub: &StandInHub, gpu_mib: u64) -> Result<TestCluster> {
+/// Starts machines with eight GPUs each and the shipped vLLM configuration, whose program never starts.
+fn machines(hub: &StandInHub, count: u32, gpu_mib: u64) -> Result<TestCluster> {
     let folder = tempfile::tempdir()?;
     let shipped = fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm.toml"))?;
     let file = folder.path().join("vllm.toml");
     fs::write(&file, shipped.replace(r#""vllm", "serve""#, r#""false""#))?;
     let (engine, memory) = (format!("--engine={}", file.display()), format!("--memory={}", 8 * gpu_mib));
-    let cluster =
-        start(hub, &["--coordinators=1", "--nodes=1", "--threads=1", "--gpus=8", &memory, &engine])?;
+    let cluster = start(
+        hub,
+        &["--coordinators=1", &format!("--nodes={count}"), "--threads=1", "--gpus=8", &memory, &engine],
+    )?;
     stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
     Ok(cluster)
 }
@@ -60,7 +62,8 @@ fn estimates(cluster: &TestCluster) -> Result<Vec<Value>> {
     let estimate = |repo: &str| {
         fs::write(&file, json!({ "deployments": { repo: { "model": repo } } }).to_string())?;
         let applied = cluster.json(&["apply", "--dry-run", "--json", "-f", &file.to_string_lossy()])?;
-        Ok(applied["deployments"][0]["estimates"][0].clone())
+        let estimate = &applied["deployments"][0]["estimates"][0];
+        Ok(if estimate["gpus"].as_u64() > Some(8) { Value::Null } else { estimate.clone() })
     };
     MODELS.into_iter().map(estimate).collect()
 }
@@ -84,10 +87,38 @@ fn documented_estimates(cluster: &TestCluster, column: usize) -> Result<Vec<Valu
 #[test]
 fn ten_models_get_the_documented_gpus_and_a_count_that_vllm_refuses_is_refused() -> Result<()> {
     let hub = hub()?;
-    let cluster = machine(&hub, GPU_MIB[1])?;
+    let cluster = machines(&hub, 1, GPU_MIB[1])?;
     documented_estimates(&cluster, 1)?;
     check_refusal(&cluster.run(&["model", "add", MODELS[0], "--gpus=8"])?, 1, &["use one of 1, 2, 4"])?;
     assert!(hub.state().downloads.iter().all(|(_, range)| range.end <= 256), "more than headers was read");
+    Ok(())
+}
+
+#[test]
+fn the_documented_file_and_the_bare_name_put_a_model_on_two_machines() -> Result<()> {
+    let hub = hub()?;
+    let cluster = machines(&hub, 2, GPU_MIB[0])?;
+    let page = fs::read_to_string(workspace_root().join("docs/multi-node.md"))?;
+    let documented = page.split("```").find_map(|block| block.strip_prefix("yaml")).context("a file")?;
+    let file = cluster.data_dir().join("models.yaml");
+    for (name, text) in
+        [("deepseek", documented), ("bare", "deployments: {bare: {model: deepseek-ai/DeepSeek-V3}}")]
+    {
+        fs::write(&file, text)?;
+        let planned = cluster.json(&["apply", "--dry-run", "--json", "-f", &file.to_string_lossy()])?;
+        assert_eq!(planned["deployments"][0]["estimates"][0]["gpus"], 16, "{planned}");
+        stdout_of(cluster.run(&["apply", "-f", &file.to_string_lossy()])?)?;
+        // The weights fit no disk here, so only the event of the placement lasts.
+        let is_placed = |line: &str| {
+            line.contains(&format!("place {name} "))
+                && line.contains("-tp8-pp2-")
+                && line.matches("(GPUs 0,1,2,3,4,5,6,7)").count() == 2
+        };
+        cluster.wait_for("a rank on eight GPUs of each node", |cluster| {
+            cluster.run(&["events"]).and_then(stdout_of).is_ok_and(|events| events.lines().any(is_placed))
+        })?;
+        stdout_of(cluster.run(&["model", "remove", name])?)?;
+    }
     Ok(())
 }
 
@@ -98,7 +129,7 @@ fn the_estimates_agree_with_the_formulas_of_vllm_within_a_tenth() -> Result<()> 
     for (column, gpu_mib) in GPU_MIB.into_iter().enumerate() {
         let fitting = MODELS
             .into_iter()
-            .zip(documented_estimates(&machine(&hub, gpu_mib)?, column)?)
+            .zip(documented_estimates(&machines(&hub, 1, gpu_mib)?, column)?)
             .filter(|(_, one)| !one.is_null());
         for (repo, estimate) in fitting {
             let Family { small_files, weight_bytes, .. } = family(repo)?;

@@ -101,6 +101,7 @@ fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
         engine_user: None,
         require_gpus: None,
+        network_interface: None,
         hf_token_file: None,
         queue_length: None,
         drain_timeout_s: 10,

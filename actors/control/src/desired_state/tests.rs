@@ -16,6 +16,7 @@ fn shard(replica: u64, generation: u64) -> DesiredShard {
             layers: LayerRange { first: 0, end: 2 },
             peers: Vec::new(),
             peer_uuids: Vec::new(),
+            group: None,
             chunks: Vec::new(),
             holders: Vec::new(),
             regions: Vec::new(),

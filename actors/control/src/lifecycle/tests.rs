@@ -163,3 +163,30 @@ proptest! {
         prop_assert_eq!(lifecycle.stage(), Stage::Removed);
     }
 }
+
+#[test]
+fn a_rank_starts_once_and_the_head_counts_failures_across_generations() {
+    let crash = LifecycleEvent::Crashed(RetryPolicy::Retry);
+    let generation = |lifecycle: &mut Lifecycle, role| {
+        *lifecycle = lifecycle.clone().next_generation(role);
+        for event in [LifecycleEvent::Assigned, LifecycleEvent::Fetched, crash] {
+            lifecycle.step(event, NOW);
+        }
+        let stage = lifecycle.stage();
+        assert_eq!(
+            (lifecycle.step(LifecycleEvent::BackoffElapsed, NOW), lifecycle.stage()),
+            (None, Stage::AwaitsGeneration)
+        );
+        assert_eq!(lifecycle.step(LifecycleEvent::Unassigned, NOW), Some(LifecycleAction::Remove));
+        stage
+    };
+    let (mut head, mut follower) = (Lifecycle::new(POLICY), Lifecycle::new(POLICY));
+    assert_eq!(
+        [(); 3].map(|()| generation(&mut head, ShardRole::Head)),
+        [Stage::Backoff, Stage::Backoff, Stage::Failed]
+    );
+    assert_eq!(
+        [(); 3].map(|()| generation(&mut follower, ShardRole::Follower)),
+        [Stage::AwaitsGeneration; 3]
+    );
+}

@@ -54,7 +54,7 @@ pub(crate) struct RunArgs {
     /// Model of the started clusters [default: the catalogue's default]
     #[arg(long, value_name = "ID|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
     model: Option<String>,
-    /// Attached engine for experiments that make an engine hang, as for `helixflow up`; without it they are skipped
+    /// Attached engine for experiments that make an engine hang or have groups, as for `helixflow up`; without it they are skipped
     #[arg(long, value_name = "NAME|FILE", conflicts_with = "data_dir", value_hint = ValueHint::FilePath)]
     engine: Option<PathBuf>,
     /// Inject partitions and packet loss in the kernel, in a separate network namespace; needs root, iproute2 and nftables
@@ -140,7 +140,8 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn needs_engine(experiment: &Experiment) -> bool {
-    experiment.faults.iter().any(|fault| matches!(fault.kind, FaultKind::WedgedEngine {}))
+    experiment.cluster.nodes_per_replica > 1
+        || experiment.faults.iter().any(|fault| matches!(fault.kind, FaultKind::WedgedEngine {}))
 }
 
 impl RunArgs {
@@ -265,10 +266,13 @@ impl RunArgs {
         report::create_folder(env, &shared.models())?;
         std::os::unix::fs::symlink(shared.models(), dir.models()).context("sharing the model's file")?;
         let cluster = OwnCluster::start(env, dir.path(), self.up_options(experiment)).await?;
-        let result = LocalTestbed::new(LocalCluster::open(env, dir.path())?)?
-            .with_nftables(self.nftables)
-            .run(experiment, seed)
+        let testbed = LocalTestbed::new(LocalCluster::open(env, dir.path())?)?.with_nftables(self.nftables);
+        let engines =
+            self.engine.as_ref().map(|file| EngineConfig::load(env.disk.as_ref(), file)).transpose()?;
+        testbed
+            .form_groups(experiment, engines.iter().flatten().next().map(|engine| engine.name.as_str()))
             .await?;
+        let result = testbed.run(experiment, seed).await?;
         cluster.kill().await;
         if result.failures.is_empty() {
             // What a dying process still writes may stay.
@@ -282,6 +286,7 @@ impl RunArgs {
             coordinators,
             nodes,
             replicas,
+            nodes_per_replica: _,
             gpus,
             regions,
             memory_mib,

@@ -5,7 +5,7 @@ use std::fmt;
 
 use helixflow_coordinator::NOBODY;
 use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
-use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, RolloutStrategy};
+use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, Parallelism, RolloutStrategy};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -23,6 +23,14 @@ pub(super) struct Entry {
     autoscaling: Option<AutoscalingKeys>,
     #[serde(skip_serializing_if = "is_default")]
     gpus: Option<Gpus>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    nodes: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    tensor_parallel_size: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    pipeline_parallel_size: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    data_parallel_size: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
     engine: Option<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
@@ -126,6 +134,12 @@ impl Entry {
             replicas: self.replicas.or(Some(1)),
             autoscaling: self.autoscaling.map(Into::into),
             gpu_thousandths: self.gpus.map_or(0, |gpus| gpus.0.thousandths()),
+            parallelism: unless_default(Parallelism {
+                nodes: self.nodes,
+                tensor_parallel_size: self.tensor_parallel_size,
+                pipeline_parallel_size: self.pipeline_parallel_size,
+                data_parallel_size: self.data_parallel_size,
+            }),
             engine: self.engine.unwrap_or_default(),
             context: self.context,
             quantization: self.quantize.unwrap_or_default(),
@@ -169,7 +183,13 @@ impl From<Deployment> for Entry {
             deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
             deployment.rollout.unwrap_or_default();
+        let Parallelism { nodes, tensor_parallel_size, pipeline_parallel_size, data_parallel_size } =
+            deployment.parallelism.unwrap_or_default();
         Self {
+            nodes,
+            tensor_parallel_size,
+            pipeline_parallel_size,
+            data_parallel_size,
             model: unless_default(deployment.model),
             replicas: deployment.replicas.filter(|_| deployment.autoscaling.is_none()),
             autoscaling: deployment.autoscaling.map(Into::into),

@@ -114,6 +114,7 @@ impl Source {
                 .to_owned();
         deployment.context = self.context.or(deployment.context);
         deployment.gpu_thousandths = self.gpus.map_or(deployment.gpu_thousandths, GpuRequest::thousandths);
+        deployment.parallelism.take_if(|_| self.gpus.is_some() || self.quantize.is_some());
         let engine = self.quantize.map(|_| String::new()).or_else(|| self.engine.clone());
         if let Some(engine) = engine.filter(|engine| *engine != deployment.engine) {
             // Arguments belong to their engine.

@@ -61,7 +61,7 @@ fn unready(status: &ShownStatus) -> String {
         status.nodes.iter().flat_map(|node| node.replicas.iter().map(move |replica| (node, replica)));
     let starting = replicas
         .filter(|(node, replica)| node.health != "lost" && replica.phase != "ready")
-        .map(|(node, replica)| format!("\n{} on node-{}: {}", replica.model, node.id, replica.progress()));
+        .map(|(node, replica)| format!("\n{} on node-{}: {}", replica.title(), node.id, replica.progress()));
     starting.chain(status.shortfalls.iter().map(|shortfall| format!("\nnot placed: {shortfall}"))).collect()
 }
 

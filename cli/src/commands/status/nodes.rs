@@ -71,7 +71,7 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     let gpus = node.gpus.iter().enumerate().filter(move |(_, gpu)| is_unusual(gpu));
     let gpus = gpus.map(|(index, gpu)| format!(" GPU {index}: {}", gpu_state(gpu)));
     let replicas = node.replicas.iter().filter(|replica| replica.phase != "ready");
-    let replicas = replicas.map(|replica| format!(": {} {}", replica.model, replica.progress()));
+    let replicas = replicas.map(|replica| format!(": {} {}", replica.title(), replica.progress()));
     report.into_iter().chain(gpus).chain(replicas).map(|note| format!("node-{}{note}", node.id))
 }
 

@@ -124,7 +124,11 @@ fn place(model: &ShownModel, node: &ShownNode) -> Option<String> {
     } else {
         format!(" GPU {}", ranges.iter().map(range).collect::<Vec<_>>().join(","))
     };
-    (!placed.is_empty()).then(|| format!("node-{}{gpus}", node.id))
+    let own = node.replicas.iter().filter(|replica| placed.contains(&replica.id));
+    let ranks: Vec<String> =
+        own.filter_map(|replica| Some(format!("replica-{} rank {}", replica.id, replica.rank?))).collect();
+    let ranks = if ranks.is_empty() { String::new() } else { format!(" ({})", ranks.join(", ")) };
+    (!placed.is_empty()).then(|| format!("node-{}{gpus}{ranks}", node.id))
 }
 
 pub(super) fn ago(milliseconds: u64) -> String {

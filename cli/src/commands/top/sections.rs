@@ -96,7 +96,12 @@ pub(super) fn replicas<'a>() -> [Column<ReplicaRow<'a>>; 11] {
         column("REPLICA", 7, 9, 0, Left, |row, _| {
             Span::raw(format!("{} g{}", row.replica.id, row.replica.generation))
         }),
-        column("MODEL", 22, 40, 0, Left, |row, _| Span::raw(row.replica.model.clone())),
+        column("MODEL", 22, 40, 0, Left, |row, _| {
+            // The rank comes first, since a long name is cut off.
+            Span::raw(
+                row.replica.rank.map(|rank| format!("rank {rank} ")).unwrap_or_default() + &row.replica.model,
+            )
+        }),
         column("PHASE", 8, 8, 0, Left, |row, _| phase(row)),
         column("NODE", 7, 10, 0, Left, |row, _| node(row.node)),
         column("GPUS", 11, 30, 2, Left, |row, _| Span::raw(row.replica.gpus.join(" "))),

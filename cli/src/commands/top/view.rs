@@ -161,7 +161,7 @@ fn compare_gpus(one: &GpuRow<'_>, other: &GpuRow<'_>, sort: Sort) -> Ordering {
 }
 
 fn compare_replicas(one: &ReplicaRow<'_>, other: &ReplicaRow<'_>, sort: Sort) -> Ordering {
-    let name = |row: &ReplicaRow<'_>| (row.replica.id, row.node.id);
+    let name = |row: &ReplicaRow<'_>| (row.replica.id, row.replica.rank, row.node.id);
     let by_name = || name(one).cmp(&name(other));
     let load = |row: &ReplicaRow<'_>| Load::of([row.replica]).requests();
     match sort {

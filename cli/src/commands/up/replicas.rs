@@ -75,7 +75,9 @@ fn of_version(status: &StatusResponse, model: &ModelStatus) -> ModelState {
     let Some(spec) = &model.model else { return ModelState::Waiting };
     let is = |replica: &&PlacedReplica, phase| phases(status, replica).all(|found| found == phase);
     let ready = model.replicas.iter().filter(|replica| is(replica, ReplicaPhase::Ready)).count();
-    let failed = model.replicas.iter().filter(|replica| is(replica, ReplicaPhase::Failed)).count();
+    let has_failed =
+        |replica: &&PlacedReplica| phases(status, replica).any(|phase| phase == ReplicaPhase::Failed);
+    let failed = model.replicas.iter().filter(has_failed).count();
     let name = format!("{} version {} ", spec.id, spec.version);
     let shortfall = status.shortfalls.iter().find(|shortfall| shortfall.starts_with(&name));
     if ready + failed < model.replicas.len() || (ready < spec.replicas as usize && shortfall.is_none()) {

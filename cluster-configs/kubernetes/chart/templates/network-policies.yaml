@@ -32,5 +32,9 @@ spec:
         {{- toYaml $from | nindent 8 }}
     {{- end }}
     {{- end }}
+    {{- if and (eq $component "node") $.Values.nodes.multiNode }}
+    - from:
+        {{- toYaml (list (dict "podSelector" $pods.node)) | nindent 8 }}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -25,6 +25,18 @@
 {{- with $pool.gpus }}
 {{- $resources = merge $resources (dict "limits" (dict $gpu (toString .))) }}
 {{- end }}
+{{- with $pool.rdma }}
+{{- $resources = merge $resources (dict "limits" (dict . "1")) }}
+{{- end }}
+{{- $metadata := include "helixflow.podMetadata" (list $ "node" 7500 $config) | fromYaml }}
+{{- $_ := set $metadata.labels "helixflow/pool" $poolName }}
+{{- with $pool.networks }}
+{{- $_ := set $metadata.annotations "k8s.v1.cni.cncf.io/networks" (join "," .) }}
+{{- end }}
+{{- if and $.Values.nodes.multiNode (not $hasCertificates) }}
+{{- /* Engines pick their ports at random, and the mesh admits only known ones. */}}
+{{- $_ := set $metadata.annotations "traffic.sidecar.istio.io/includeInboundPorts" "7400" }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -49,8 +61,7 @@ spec:
       helixflow/pool: {{ quote $poolName }}
   template:
     metadata:
-      {{- include "helixflow.podMetadata" (list $ "node" 7500 $config) | nindent 6 }}
-        helixflow/pool: {{ quote $poolName }}
+      {{- toYaml $metadata | nindent 6 }}
     spec:
       {{- include "helixflow.podSpec" (list $ "node") | nindent 6 }}
       # After the drain, a node stops its engines and releases its clock limits.
@@ -97,7 +108,11 @@ spec:
             privileged: true
             runAsUser: 0
             {{- else }}
-            {{- include "helixflow.unprivileged" $ | nindent 12 }}
+            {{- $context := include "helixflow.unprivileged" $ | fromYaml }}
+            {{- if $pool.rdma }}
+            {{- $_ := set $context.capabilities "add" (list "IPC_LOCK") }}
+            {{- end }}
+            {{- toYaml $context | nindent 12 }}
             {{- end }}
           ports:
             - {name: grpc, containerPort: 7400}

@@ -1,4 +1,4 @@
-//! Invariants of replicas: every layer once, each node once, existing models and nodes, supported GPUs that are not
+//! Invariants of replicas: every layer once (in a group, once on each node), each node once, existing models and nodes, supported GPUs that are not
 //! overcommitted, allocated ids.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,9 +92,11 @@ fn layers(state: &ClusterState, replica: &Replica) -> Option<String> {
     if let Some(Shard { node, .. }) = replica.shards.iter().find(|shard| is_invalid(&shard.layers)) {
         return Some(format!("the shard on {node} has no layers, or layers that the model does not have"));
     }
+    let copies = spec.parallelism.map_or(1, |sizes| sizes.nodes as usize);
     (0..spec.layers.min(MAX_LAYERS)).find_map(|layer| {
         let contains = |range: &LayerRange| range.first <= layer && layer < range.end;
         let shards = replica.shards.iter().filter(|shard| contains(&shard.layers)).count();
-        (shards != 1).then(|| format!("layer {layer} is in {shards} shards instead of one"))
+        let expected = || if copies == 1 { "one".to_owned() } else { copies.to_string() };
+        (shards != copies).then(|| format!("layer {layer} is in {shards} shards instead of {}", expected()))
     })
 }

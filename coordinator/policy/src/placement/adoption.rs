@@ -79,7 +79,7 @@ impl<'a> Planner<'a> {
     fn needs(&self, replica: &'a Replica, shard: &Shard) -> GpuNeeds {
         let (state, key) = (self.capacity.state, &replica.model);
         match state.models().get(key).zip(state.nodes().get(&shard.node)) {
-            Some((spec, node)) if replica.shards.len() == 1 => {
+            Some((spec, node)) if replica.shards.len() == 1 || replica.is_group() => {
                 GpuNeeds::of_replica(&node.inventory, spec, state.version_settings(key))
             }
             Some((spec, node)) => {

@@ -20,9 +20,9 @@ use crate::state::{ClusterState, ModelKey, VersionSettings};
 /// A shortened context is a multiple of this many tokens.
 const STEP: u32 = 1024;
 /// A context is not shortened below this: less holds no conversation.
-const SHORTEST: u32 = 2048;
+pub(super) const SHORTEST: u32 = 2048;
 /// From this context on, a replica on one node is worth more than a longer context on several, which is slower.
-const AMPLE: u32 = 32_768;
+pub(super) const AMPLE: u32 = 32_768;
 /// Maximum number of nodes that a message names.
 const MAX_NAMED_NODES: usize = 8;
 

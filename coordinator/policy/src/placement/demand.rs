@@ -151,7 +151,10 @@ impl<'a> Demand<'a> {
         (
             Reverse((self.priority, self.inherits_gpus)),
             claim,
-            Reverse((self.spec.gpus.map_or(1, GpuRequest::count), self.spec.memory.0)),
+            Reverse((
+                self.spec.gpus.map_or(1, GpuRequest::count) * self.spec.group_size().unwrap_or(1),
+                self.spec.memory.0,
+            )),
             self.key,
         )
     }

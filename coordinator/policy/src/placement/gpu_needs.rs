@@ -8,7 +8,7 @@ use super::{Obstacle, sizing::SizedReplica};
 use crate::state::{GpuClaim, GpuSet, VersionSettings};
 
 /// The part of a GPU's memory that the weights and the KV cache of a model without a sizing may fill, in thousandths.
-const USABLE: u128 = 900;
+pub(super) const USABLE: u128 = 900;
 const WHOLE: u128 = Permille::WHOLE.0 as u128;
 
 /// One way to run a shard on a node's GPUs.
@@ -46,14 +46,14 @@ struct Product {
 }
 
 impl GpuNeeds {
-    /// Returns the needs of a whole replica.
+    /// Returns the needs of a whole replica, or of each rank of a group.
     pub(super) fn of_replica(
         inventory: &NodeInventory,
         spec: &ModelSpec,
         settings: &VersionSettings,
     ) -> Self {
         let engine = inventory.engine(spec, weight_format(spec, settings));
-        Self::of(inventory, spec, inventory.gpu_use(spec, engine), spec.memory)
+        Self::of(inventory, spec, inventory.gpu_use(spec, engine), spec.node_memory())
     }
 
     /// Returns the needs of one shard of a split replica, which the built-in engine computes.
@@ -62,6 +62,9 @@ impl GpuNeeds {
     }
 
     fn of(inventory: &NodeInventory, spec: &ModelSpec, gpu_use: GpuUse, memory: Bytes) -> Self {
+        if spec.parallelism.is_some() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
+            return Self::Unmet(Obstacle::CannotRunRanks);
+        }
         if gpu_use == GpuUse::Unassigned {
             return if spec.gpus.is_some() {
                 Self::Unmet(Obstacle::CannotAssignGpus)
@@ -90,7 +93,7 @@ impl GpuNeeds {
             }
         };
         match self {
-            Self::Unassigned => false,
+            Self::Unassigned | Self::Unmet(Obstacle::CannotRunRanks) => false,
             Self::OneOf(needs) => needs.iter().any(accepts),
             Self::Unmet(_) => true,
         }
@@ -194,7 +197,8 @@ pub(super) fn owned_memory(inventory: &NodeInventory, spec: &ModelSpec) -> Optio
     let of_product = |product: Product| match (spec.gpus, gpu_use) {
         (_, GpuUse::Unassigned | GpuUse::Paced) | (None, GpuUse::ByMemory) => None,
         (Some(gpus), _) => {
-            Some(scaled(product.memory, gpus.count(), u128::from(gpus.share().0) * USABLE / WHOLE))
+            let count = spec.parallelism.map_or(gpus.count(), |sizes| sizes.tensor * sizes.pipeline);
+            Some(scaled(product.memory, count, u128::from(gpus.share().0) * USABLE / WHOLE))
         }
         (None, GpuUse::Owned(engine)) => {
             Some(scaled(product.memory, product.derive_count(engine, spec.memory), USABLE))
@@ -215,6 +219,19 @@ pub(super) fn sized_replicas<'a>(
         Some((inventory.gpus.get(product.gpus.indices().next()?)?.name.as_str(), sized))
     };
     products(inventory, spec).into_iter().filter_map(on).collect()
+}
+
+/// Returns the name, the number and the memory of each product on which a node can run ranks of a model.
+pub(super) fn rank_products<'a>(
+    inventory: &'a NodeInventory,
+    spec: &ModelSpec,
+) -> Vec<(&'a str, u32, Bytes)> {
+    let engine = inventory.engine(spec, weight_format(spec, &VersionSettings::default()));
+    let runs_ranks = engine.and_then(|engine| engine.gpus).is_some_and(|gpus| gpus.runs_ranks);
+    let describe = |Product { gpus, memory }| {
+        Some((inventory.gpus.get(gpus.indices().next()?)?.name.as_str(), gpus.count(), memory))
+    };
+    products(inventory, spec).into_iter().filter(|_| runs_ranks).filter_map(describe).collect()
 }
 
 /// Returns the memory of `count` GPUs times a share in thousandths.

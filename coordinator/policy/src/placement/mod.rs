@@ -3,7 +3,8 @@
 //!
 //! Each model gets its desired number of replicas (0 for none) on live nodes with enough memory and free GPUs; `Rank` in `search`
 //! orders the nodes. A replica that no node has memory for is split over several, which are in one zone if possible, since
-//! their activations travel from one to the next. A healthy one moves only to make room for a larger one, but a rollout, a
+//! their activations travel from one to the next. A group gets all its nodes in one zone, or none.
+//! A healthy one moves only to make room for a larger one, but a rollout, a
 //! higher priority or, with autoscaling, a greater need can displace it. A model with too few replicas is reported as a
 //! [`Shortfall`]. A model's requirements limit the kinds of its GPUs, hot GPUs receive no shards, and shards are moved away from
 //! draining GPUs.
@@ -16,8 +17,10 @@ mod drain;
 mod failures;
 mod gpu_needs;
 mod gpu_pool;
+mod group;
 mod losses;
 mod obstacle;
+mod parallel_sizes;
 mod pipeline;
 mod plan;
 mod planner;
@@ -33,6 +36,7 @@ pub use drain::MAX_REPLACEMENTS;
 pub use failures::{FailureLog, ShardFailure};
 pub use losses::LossLog;
 pub use obstacle::Obstacle;
+pub(crate) use parallel_sizes::choose_parallelism;
 pub use plan::{BlockedModel, PlacementInputs, PlacementPlan, Shortfall, ShortfallReason};
 pub use planner::{explain, plan};
 pub use sharing::ElasticDemand;

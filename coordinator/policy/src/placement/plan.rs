@@ -27,6 +27,8 @@ pub struct PlacementInputs {
     pub backing_off: BTreeSet<ModelKey>,
     /// The shards that are ready according to their nodes.
     pub ready: BTreeSet<(Fence, NodeId)>,
+    /// The groups whose heads ask for the next generation.
+    pub awaiting_generation: BTreeSet<Fence>,
     /// The weights that nodes multiply in a second at the clocks that their GPUs can sustain, in bytes.
     pub speeds: BTreeMap<NodeId, u64>,
     /// The zones of the nodes that have told theirs.
@@ -163,6 +165,24 @@ pub enum ShortfallReason {
         "every other suitable live node is hot, cordoned or draining: wait until one has cooled, or start more nodes"
     )]
     TooHot,
+    /// The model has parallel sizes, with which the remaining nodes cannot start its engine.
+    #[error("no node can run ranks of its engine: upgrade the nodes, and give the engine `group_arguments`")]
+    CannotRunRanks,
+    /// No zone has enough nodes for all ranks of a group.
+    #[error(
+        "it needs {needed} nodes in one zone, each with {gpus} free GPUs of the same kind, but finds only {found}: {}",
+        if *is_crowded { "scale another model down, or add a node" } else { "add a node, or bring one back" }
+    )]
+    TooFewNodes {
+        /// The nodes of one replica.
+        needed: u32,
+        /// The GPUs on each.
+        gpus: u32,
+        /// The most nodes of one zone that could take a rank.
+        found: u32,
+        /// Whether other replicas own the GPUs that are missing.
+        is_crowded: bool,
+    },
     /// The model requests GPUs, but the remaining nodes cannot give it any.
     #[error(
         "it requests GPUs, but no node can assign any, because the node is of an earlier release or its engine runs on the CPU or \
@@ -239,6 +259,7 @@ impl ShortfallReason {
     /// Whether other replicas take the room.
     pub fn is_scarcity(&self) -> bool {
         matches!(self, Self::NoFurtherNode | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. })
+            || matches!(self, Self::TooFewNodes { is_crowded: true, .. })
             || self.is_temporary()
     }
 }

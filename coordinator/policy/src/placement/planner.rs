@@ -56,9 +56,13 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
     loop {
         if let Freed::Nothing = planner.replace_draining(&mut demands) {
             let moves = planner.moves.len();
-            demands.iter_mut().for_each(|demand| planner.evict(demand));
+            for demand in &mut demands {
+                planner.exchange_draining(demand);
+                planner.evict(demand);
+            }
             if planner.moves.len() == moves {
                 planner.make_room(&mut demands);
+                demands.iter().for_each(|demand| planner.restart_groups(demand));
                 return (planner, demands);
             }
         }
@@ -113,7 +117,12 @@ impl<'a> Planner<'a> {
         for (id, replica) in self.state.replicas() {
             let Some(demand) = demands.get_mut(&replica.model) else { continue };
             let outdated = conflicts.outdated.get(id).map(|node| MoveReason::GpusChanged { node: *node });
-            if let Some(reason) = self.problem(*id, replica).or(outdated) {
+            // A group on a quarantined GPU gets no requests, so its other nodes need not wait for a replacement.
+            let quarantined = || {
+                let draining = self.draining(*id, replica).filter(|_| replica.is_group())?;
+                (draining.scheduling == SchedulingState::Quarantined).then_some(draining.reason)
+            };
+            if let Some(reason) = self.problem(*id, replica).or(outdated).or_else(quarantined) {
                 demand.unhealthy.insert(*id, (replica, reason));
                 continue;
             }
@@ -281,7 +290,7 @@ impl<'a> Planner<'a> {
         Ok(freed)
     }
 
-    fn relocate(
+    pub(super) fn relocate(
         &mut self,
         demand: &Demand<'a>,
         id: ReplicaId,
@@ -289,7 +298,7 @@ impl<'a> Planner<'a> {
         reason: MoveReason,
     ) -> Result<(), ShortfallReason> {
         self.capacity.release(id, replica);
-        let shards = Search::new(&self.capacity, demand.key, demand.spec).shards();
+        let shards = Search::new(&self.capacity, demand.key, demand.spec).shards_after(&replica.shards);
         let shards = shards.inspect_err(|_| self.capacity.restore(id, replica))?;
         self.capacity.reserve(demand.key, &shards);
         let fence = Fence { replica: id, generation: replica.generation };

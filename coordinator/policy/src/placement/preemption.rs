@@ -2,7 +2,7 @@
 //!
 //! A model displaces models of a lower priority, and shares with autoscaled ones of its own. For its extra replicas, a rollout
 //! displaces only its own old versions, and no more of their replicas than may be unavailable. A failed replica makes room for any
-//! model. No replica is removed unless the other one is placed in the same plan.
+//! model, and so does a group that has lost a node. No replica is removed unless the other one is placed in the same plan.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,8 @@ pub(super) enum Claim {
 impl<'a> Planner<'a> {
     /// Places one replica of the most urgent model that can displace others. Returns whether there was such a model.
     pub(super) fn preempt(&mut self, demands: &mut [Demand<'a>], hopeless: &mut BTreeSet<usize>) -> bool {
-        if (self.state.deployments().is_empty() && self.capacity.observed.failures.is_empty())
+        let has_groups = demands.iter().any(|demand| demand.spec.group_size().is_some());
+        if (self.state.deployments().is_empty() && self.capacity.observed.failures.is_empty() && !has_groups)
             || self.moves.len() + MAX_VICTIMS >= MAX_MOVES
             || self.replicas >= MAX_REPLICAS
         {
@@ -150,11 +151,11 @@ impl<'a> Planner<'a> {
 
     fn victims(&self, demands: &[Demand<'a>], index: usize) -> Victims<'a> {
         let (own, mut candidates) = (&demands[index], Vec::new());
-        for (demand, other) in demands.iter().enumerate().filter(|(other, _)| *other != index) {
-            let failed = other
-                .unhealthy
-                .iter()
-                .filter(|(_, (_, reason))| matches!(reason, MoveReason::ReplicaFailed { .. }));
+        for (demand, other) in demands.iter().enumerate() {
+            // The rests of two groups of one model may make a whole one.
+            let failed = other.unhealthy.iter().filter(|(_, (replica, reason))| {
+                replica.is_group() || (demand != index && matches!(reason, MoveReason::ReplicaFailed { .. }))
+            });
             let tier = (i32::MIN, ReplicaLoss::Draining);
             candidates.extend(failed.map(|(id, (replica, _))| Victim {
                 tier,

@@ -18,7 +18,7 @@ const MAX_FAILURES: u32 = 2;
 
 /// The order in which nodes get a new replica: the lowest one first, compared field by field.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
+pub(super) struct Rank {
     /// Whether the node was lost several times lately.
     is_unsteady: bool,
     /// Whether the model failed recently on other GPUs of the node.
@@ -53,9 +53,9 @@ struct Presence {
 
 /// The search for one replica of a model.
 pub(super) struct Search<'a> {
-    capacity: &'a FreeCapacity<'a>,
+    pub(super) capacity: &'a FreeCapacity<'a>,
     key: &'a ModelKey,
-    spec: &'a ModelSpec,
+    pub(super) spec: &'a ModelSpec,
     settings: &'a VersionSettings,
     shards: ShardsByPlace,
     /// The demand, if the replica follows it. Those of the minimum of autoscaling are spread like fixed ones.
@@ -89,7 +89,9 @@ impl<'a> Search<'a> {
         }
         let (settings, shards) = (capacity.state.version_settings(key), capacity.shards_by_place(key));
         let needs = vec![OnceCell::new(); capacity.inventories.len()];
-        let has_minimum = |limits: Autoscaling| capacity.holders(key).len() >= limits.min as usize;
+        let has_minimum = |limits: Autoscaling| {
+            capacity.holders(key).len() >= (limits.min * spec.group_size().unwrap_or(1)) as usize
+        };
         let demand = capacity
             .observed
             .demand
@@ -108,6 +110,7 @@ impl<'a> Search<'a> {
         let node = &self.capacity.nodes[index];
         let GpuNeeds::OneOf(needs) = self.needs(node) else { return None };
         let is_full = node.is_usable
+            && self.spec.group_size().is_none()
             && matches!(self.fit(index), Err(Obstacle::NoFreeGpus { .. } | Obstacle::NotEnoughMemory { .. }));
         needs.iter().map(|need| need.count * u32::from(need.share.0)).min().filter(|_| is_full)
     }
@@ -115,6 +118,14 @@ impl<'a> Search<'a> {
     /// The shards of a new replica: a single one on the best node, or several if no node has enough memory for all layers. The error
     /// contains the last condition that no node met.
     pub(super) fn shards(&self) -> Result<Vec<Shard>, ShortfallReason> {
+        self.shards_after(&[])
+    }
+
+    /// The same for a replica that has had these shards. A group keeps as many of their nodes as it can.
+    pub(super) fn shards_after(&self, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
+        if let Some(nodes) = self.spec.group_size() {
+            return self.ranks(nodes, former);
+        }
         if let Some(shard) = self.best() {
             return Ok(vec![shard]);
         }
@@ -132,7 +143,7 @@ impl<'a> Search<'a> {
         self.capacity.nodes.iter().enumerate().filter_map(obstacle).collect()
     }
 
-    fn usable(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn usable(&self) -> impl Iterator<Item = usize> {
         (0..self.capacity.nodes.len()).filter(|index| self.capacity.nodes[*index].is_usable)
     }
 
@@ -163,14 +174,18 @@ impl<'a> Search<'a> {
                 && let Ok(choice) = self.fit(index)
                 && is_better(self.rank(index, choice))
             {
-                let layers = LayerRange { first: 0, end: self.spec.layers };
-                best = Some((self.rank(index, choice), Shard { node: node.id, layers, gpus: choice.claim }));
+                best = Some((self.rank(index, choice), self.whole_shard(index, choice)));
             }
         }
         best.map(|(_, shard)| shard)
     }
 
-    fn rank(&self, index: usize, choice: GpuChoice) -> Rank {
+    pub(super) fn whole_shard(&self, index: usize, choice: GpuChoice) -> Shard {
+        let layers = LayerRange { first: 0, end: self.spec.layers };
+        Shard { node: self.capacity.nodes[index].id, layers, gpus: choice.claim }
+    }
+
+    pub(super) fn rank(&self, index: usize, choice: GpuChoice) -> Rank {
         let (node, presence, replicas) =
             (&self.capacity.nodes[index], &self.presence[index], self.shards.nodes[index]);
         Rank {
@@ -185,7 +200,7 @@ impl<'a> Search<'a> {
             replicas,
             left: choice.left,
             lacks_file: !presence.has_file,
-            load: node.load_with(self.spec.memory),
+            load: node.load_with(self.spec.node_memory()),
         }
     }
 
@@ -194,12 +209,12 @@ impl<'a> Search<'a> {
     }
 
     /// The GPUs that a live node would give a whole replica, or what keeps the node from taking one.
-    fn fit(&self, index: usize) -> Result<GpuChoice, Obstacle> {
+    pub(super) fn fit(&self, index: usize) -> Result<GpuChoice, Obstacle> {
         let node = &self.capacity.nodes[index];
         let needs = self.needs(node);
         self.check_node(index, *needs == GpuNeeds::Unassigned)?;
         let choice = self.choose_gpus(index, needs)?;
-        if self.spec.memory > node.free() {
+        if self.spec.node_memory() > node.free() {
             Err(Obstacle::NotEnoughMemory { free: node.free() })
         } else {
             Ok(choice)

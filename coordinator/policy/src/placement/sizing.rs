@@ -1,6 +1,8 @@
 //! Sizing by the memory on each GPU: the tensor-parallel size of a replica, its longest context and its expected concurrency.
 
-use helixflow_model::{Bytes, EngineGpus, GpuSizing, KvProfile, ModelSpec, Permille, TensorSplit};
+use helixflow_model::{
+    Bytes, EngineGpus, GpuSizing, KvProfile, ModelSpec, Parallelism, Permille, TensorSplit,
+};
 
 /// The length of a long conversation, such as that of a coding agent, in tokens.
 pub(crate) const LONG_CONVERSATION: u32 = 65_536;
@@ -56,7 +58,9 @@ impl MemoryEstimate {
 #[derive(Clone, Copy)]
 pub(super) struct SizedReplica<'a> {
     sizing: &'a GpuSizing,
-    pub(super) split: &'a TensorSplit,
+    /// The GPUs on each node, and the memory on each of them.
+    pub(super) split: TensorSplit,
+    parallelism: Option<Parallelism>,
     /// The memory for weights and KV cache on each GPU.
     budget: Bytes,
     kv: KvProfile,
@@ -67,12 +71,10 @@ impl<'a> SizedReplica<'a> {
     /// conversations, or else all that it can use of `available`. `None` for a model without a sizing, or if no split is possible.
     pub(super) fn of(spec: &'a ModelSpec, engine: EngineGpus, gpu: Bytes, available: u32) -> Option<Self> {
         let sizing = spec.sizing.as_ref()?;
-        let on = |split, share| Self {
-            sizing,
-            split,
-            budget: sizing.budget(split, gpu, share),
-            kv: sizing.kv(split, gpu),
-        };
+        let on = |split: &TensorSplit, share| Self::new(sizing, *split, gpu, share);
+        if let Some(sizes) = spec.parallelism {
+            return Self::in_parallel(spec, sizes, gpu);
+        }
         if let Some(request) = spec.gpus {
             return Some(on(sizing.split(request.count())?, request.share()));
         }
@@ -87,6 +89,40 @@ impl<'a> SizedReplica<'a> {
             one.split.gpus >= engine.count && one.holds(1, spec.context) && one.has_room(spec.context)
         };
         replicas.clone().find(is_enough).or_else(|| replicas.next_back())
+    }
+
+    fn new(sizing: &'a GpuSizing, split: TensorSplit, gpu: Bytes, share: Permille) -> Self {
+        Self {
+            sizing,
+            split,
+            parallelism: None,
+            budget: sizing.budget(&split, gpu, share),
+            kv: sizing.kv(&split, gpu),
+        }
+    }
+
+    /// Returns the replica with these sizes, as its fullest pipeline stage limits it. That has the most layers, and the embedding or the
+    /// output layer.
+    pub(super) fn in_parallel(spec: &'a ModelSpec, sizes: Parallelism, gpu: Bytes) -> Option<Self> {
+        let sizing = spec.sizing.as_ref()?;
+        let TensorSplit { weights, reserve, kv, .. } = *sizing.split(sizes.tensor)?;
+        let layers = u64::from(spec.layers.max(1));
+        let stage =
+            |all: Bytes| Bytes(all.0.saturating_mul(layers.div_ceil(sizes.pipeline.into())).div_ceil(layers));
+        let outside = (spec.effective_profile().outside_layers.0 / u64::from(sizes.tensor)).min(weights.0);
+        let split = TensorSplit {
+            gpus: sizes.gpus_per_node(),
+            weights: Bytes(stage(Bytes(weights.0 - outside)).0 + outside / u64::from(sizes.pipeline.min(2))),
+            // Stages communicate even where each has one GPU.
+            reserve: sizing.split(2).map_or(reserve, |pair| reserve.max(pair.reserve)),
+            kv: KvProfile {
+                per_token: stage(kv.per_token),
+                per_window_token: stage(kv.per_window_token),
+                per_sequence: stage(kv.per_sequence),
+                ..kv
+            },
+        };
+        Some(Self { parallelism: Some(sizes), ..Self::new(sizing, split, gpu, Permille::WHOLE) })
     }
 
     fn kv_cache(self) -> Bytes {
@@ -127,15 +163,17 @@ impl<'a> SizedReplica<'a> {
     }
 
     pub(super) fn estimate(self, gpu: &str, context: u32) -> MemoryEstimate {
-        let TensorSplit { gpus, weights, .. } = *self.split;
+        let (gpus, copies) =
+            self.parallelism.map_or((self.split.gpus, 1), |sizes| (sizes.gpus(), sizes.data));
         let each = MemoryEstimate::of_cache(self.kv, self.kv_cache(), context);
         let sum = |each: Bytes| Bytes(each.0.saturating_mul(gpus.into()));
         MemoryEstimate {
             gpu: gpu.to_owned(),
             gpus,
-            weights: sum(weights),
+            weights: sum(self.split.weights),
             kv_cache: sum(each.kv_cache),
-            conversations: each.conversations.min(self.sizing.sequences),
+            kv_tokens: each.kv_tokens.saturating_mul(copies.into()),
+            conversations: each.conversations.min(self.sizing.sequences).saturating_mul(copies),
             ..each
         }
     }

@@ -2,14 +2,14 @@
 //!
 //! A node that reports a later epoch than this state is right, so a gateway that lags behind the log or is cut off from it
 //! keeps working. Reports do not contain layers yet, so a replica that is known from a report alone is assumed to be whole.
-//! For a replica that is split over several nodes, load and GPUs of the first one count.
+//! For a replica on several nodes, the load of the first one counts, and the GPUs of all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use helixflow_model::{Epoch, Fence, NodeId, ReplicaId, ShardPhase, ShardReport};
+use helixflow_model::{Epoch, Fence, GpuReport, NodeId, ReplicaId, ShardPhase, ShardReport};
 
 use super::{
     TimedReport,
@@ -23,7 +23,6 @@ use crate::state::{ClusterState, Replica};
 const MAX_AGE_OF_LOST: Duration = Duration::from_secs(3);
 
 /// The availability of a replica.
-#[derive(Clone, Copy)]
 pub(super) enum ReplicaAvailability<'a> {
     Ready(Ready<'a>),
     Loading,
@@ -37,11 +36,18 @@ pub(super) enum ReplicaAvailability<'a> {
 }
 
 /// A replica that is ready according to its node.
-#[derive(Clone, Copy)]
 pub(super) struct Ready<'a> {
     pub(super) node: &'a TimedReport,
     pub(super) replica: &'a ShardReport,
     pub(super) tier: PriorityTier,
+    /// The GPUs on its other nodes.
+    further_gpus: Vec<&'a GpuReport>,
+}
+
+impl<'a> Ready<'a> {
+    pub(super) fn gpus(&self) -> impl Iterator<Item = &'a GpuReport> {
+        gpus(&self.node.report, self.replica).chain(self.further_gpus.iter().copied())
+    }
 }
 
 /// The availability of a replica in the state, according to the reports of its shards.
@@ -53,7 +59,7 @@ pub(super) fn availability<'a>(
 ) -> ReplicaAvailability<'a> {
     let mut draining = false;
     let mut loading = false;
-    let mut head = None;
+    let (mut head, mut further_gpus) = (None, Vec::new());
     for shard in &replica.shards {
         let node = reports.get(&shard.node);
         if state.is_node_lost(shard.node) && node.is_none_or(|node| node.age > MAX_AGE_OF_LOST) {
@@ -66,7 +72,8 @@ pub(super) fn availability<'a>(
             continue;
         };
         match shard.phase {
-            ShardPhase::Ready => head = head.or(Some((node, shard))),
+            ShardPhase::Ready if head.is_none() => head = Some((node, shard)),
+            ShardPhase::Ready => further_gpus.extend(gpus(&node.report, shard)),
             ShardPhase::Fetching | ShardPhase::Loading => loading = true,
             ShardPhase::Draining => draining = true,
             ShardPhase::Failed => return ReplicaAvailability::Failed(&shard.detail),
@@ -74,7 +81,7 @@ pub(super) fn availability<'a>(
     }
     match head {
         _ if draining => ReplicaAvailability::Draining,
-        Some((node, shard)) if !loading => reported_availability(node, shard),
+        Some((node, shard)) if !loading && !shard.is_follower() => ready(node, shard, further_gpus),
         _ => ReplicaAvailability::Loading,
     }
 }
@@ -95,10 +102,11 @@ pub(super) fn unknown_replicas<'a>(
     reports: &'a BTreeMap<NodeId, TimedReport>,
     known: &BTreeSet<ReplicaId>,
 ) -> impl Iterator<Item = (&'a TimedReport, &'a ShardReport)> {
-    reports
-        .values()
-        .flat_map(|node| node.report.replicas.iter().map(move |replica| (node, replica)))
-        .filter(|(_, replica)| replica.epoch > state.epoch() && !known.contains(&replica.fence.replica))
+    reports.values().flat_map(|node| node.report.replicas.iter().map(move |replica| (node, replica))).filter(
+        |(_, replica)| {
+            replica.epoch > state.epoch() && !replica.is_follower() && !known.contains(&replica.fence.replica)
+        },
+    )
 }
 
 /// The availability of a replica according to its node alone.
@@ -107,12 +115,19 @@ pub(super) fn reported_availability<'a>(
     replica: &'a ShardReport,
 ) -> ReplicaAvailability<'a> {
     match replica.phase {
-        ShardPhase::Ready => match tier(gpus(&node.report, replica)) {
-            Some(tier) => ReplicaAvailability::Ready(Ready { node, replica, tier }),
-            None => ReplicaAvailability::Quarantined,
-        },
+        ShardPhase::Ready => ready(node, replica, Vec::new()),
         ShardPhase::Fetching | ShardPhase::Loading => ReplicaAvailability::Loading,
         ShardPhase::Draining => ReplicaAvailability::Draining,
         ShardPhase::Failed => ReplicaAvailability::Failed(&replica.detail),
     }
+}
+
+fn ready<'a>(
+    node: &'a TimedReport,
+    replica: &'a ShardReport,
+    further_gpus: Vec<&'a GpuReport>,
+) -> ReplicaAvailability<'a> {
+    let ready = Ready { node, replica, tier: PriorityTier::Open, further_gpus };
+    tier(ready.gpus())
+        .map_or(ReplicaAvailability::Quarantined, |tier| ReplicaAvailability::Ready(Ready { tier, ..ready }))
 }

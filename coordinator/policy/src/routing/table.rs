@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{Epoch, Fence, GpuReport, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase};
+use helixflow_model::{Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase};
 
 use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
@@ -19,7 +19,7 @@ use super::{
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
-    heat::{gpus, penalty, speed, weighted_penalty},
+    heat::{penalty, speed, weighted_penalty},
     pool::TierPool,
 };
 use crate::state::{ClusterState, ModelKey, Traffic};
@@ -292,19 +292,19 @@ struct Fleet {
 
 impl Fleet {
     fn of(ready: &[Ready<'_>], others: &[u64]) -> Self {
-        let loads = ready.iter().map(|ready| (&ready.replica.load, speed(gpus_of(ready))));
+        let loads = ready.iter().map(|ready| (&ready.replica.load, speed(ready.gpus())));
         let curve = Curve::fit(loads);
         let newest = ready.iter().map(|ready| ready.node.total_age()).min().unwrap_or_default();
         let count = ready.len().max(1) as u64;
-        let mean_penalty = ready.iter().map(|ready| penalty(gpus_of(ready))).sum::<u64>() / count;
+        let mean_penalty = ready.iter().map(|ready| penalty(ready.gpus())).sum::<u64>() / count;
         let mean_others = others.iter().copied().fold(0, u64::saturating_add) / count;
         Self { curve, mean_others, mean_penalty, newest }
     }
 
     fn candidate(&self, ready: &Ready<'_>, others: u64) -> Candidate {
         let (age, load) = (ready.node.total_age(), &ready.replica.load);
-        let penalty = weighted_penalty(gpus_of(ready), self.mean_penalty, age);
-        let slowness = self.curve.slowness(load, speed(gpus_of(ready)));
+        let penalty = weighted_penalty(ready.gpus(), self.mean_penalty, age);
+        let slowness = self.curve.slowness(load, speed(ready.gpus()));
         let others = aged_count(others, self.mean_others, age);
         let estimate =
             Estimate::new(load, age, others, self.curve, slowness).with(penalty, overdue(age, self.newest));
@@ -326,10 +326,6 @@ fn requests_of_others(ready: &Ready<'_>, own: &dyn Fn(ReplicaId, Duration) -> u3
     let LoadReport { queued, active, .. } = ready.replica.load;
     let own = own(ready.replica.fence.replica, ready.node.total_age());
     (u64::from(queued) + u64::from(active)).saturating_sub(u64::from(own)) * PERMILLE
-}
-
-fn gpus_of<'a>(ready: &Ready<'a>) -> impl Iterator<Item = &'a GpuReport> {
-    gpus(&ready.node.report, ready.replica)
 }
 
 /// Orders versions from old to new: as they were added. Those of earlier releases come first, as numbers if both are numbers,

@@ -406,6 +406,11 @@ fn write_nodes(f: &mut fmt::Formatter<'_>, shards: &[Shard]) -> fmt::Result {
     if let [Shard { node, gpus, .. }] = shards {
         return if gpus.is_empty() { write!(f, "{node}") } else { write!(f, "{node} ({gpus})") };
     }
+    if shards.iter().all(|shard| shard.layers.first == 0) {
+        let ranks: Vec<String> =
+            shards.iter().map(|Shard { node, gpus, .. }| format!("{node} ({gpus})")).collect();
+        return f.write_str(&ranks.join(" and "));
+    }
     for Shard { node, layers, .. } in shards {
         write!(f, "{node} (layers {} to {}), ", layers.first, layers.end.saturating_sub(1))?;
     }
@@ -473,6 +478,8 @@ pub enum MoveReason {
         /// The model of the larger one.
         model: ModelId,
     },
+    /// A rank of a group has ended, so all start again on the same nodes.
+    GroupRestarted,
 }
 
 impl fmt::Display for MoveReason {
@@ -485,6 +492,7 @@ impl fmt::Display for MoveReason {
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
+            Self::GroupRestarted => f.write_str("a rank has ended, so all start again"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),
             Self::Evicted { node } => write!(f, "the drain of {node} is forced, and no other node has room"),

@@ -259,7 +259,8 @@ impl ClusterState {
         ReplicaTemplate {
             model,
             engine: spec.requires.engine().map(str::to_owned),
-            gpus: spec.gpus,
+            gpus: spec.gpus.filter(|_| spec.parallelism.is_none()),
+            parallelism: spec.parallelism.map(Into::into).unwrap_or_default(),
             context: spec.version.contains("-context-").then_some(spec.context),
             quantize: spec.quantization,
             launch: spec.launch.clone(),

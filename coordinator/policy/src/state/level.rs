@@ -3,7 +3,7 @@
 //! A member that cannot decode a log entry stops. During a rolling upgrade the leader therefore refuses every command above
 //! the level of the oldest member.
 
-use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec};
+use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec, NodeInventory};
 
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
@@ -40,6 +40,8 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = STREAM_FAILOVER;
 
 /// Versions have their memory on each GPU. The same release has this too.
 const GPU_SIZING: FeatureLevel = STREAM_FAILOVER;
+/// Versions have parallel sizes, and replicas can be groups. The same release has this too.
+const GROUPS: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -52,9 +54,19 @@ impl Command {
             }
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_sizing) => GPU_SIZING,
             Self::AddVersion { spec, .. } if spec.sizing.is_some() => GPU_SIZING,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_parallelism) => GROUPS,
+            Self::AddVersion { spec, .. } if spec.parallelism.is_some() => GROUPS,
+            Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
+            Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
+            _ => self.level_without_new_fields(),
+        }
+    }
+
+    fn level_without_new_fields(&self) -> FeatureLevel {
+        match self {
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
-            Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.autoscaling.is_some()) =>
@@ -118,6 +130,19 @@ fn has_sizing(change: &DeploymentChange) -> bool {
     matches!(&change.version, TargetVersion::Described { spec, .. } if spec.sizing.is_some())
 }
 
+fn has_parallelism(change: &DeploymentChange) -> bool {
+    !change.spec.template.parallelism.is_empty()
+        || matches!(&change.version, TargetVersion::Described { spec, .. } if spec.parallelism.is_some())
+}
+
+fn runs_ranks(inventory: &NodeInventory) -> bool {
+    inventory.engines.iter().filter_map(|engine| engine.gpus).any(|gpus| gpus.runs_ranks)
+}
+
+const fn restarts_group(step: &Move) -> bool {
+    matches!(step, Move::MoveReplica { reason: MoveReason::GroupRestarted, .. })
+}
+
 const fn makes_room(step: &Move) -> bool {
     matches!(
         step,
@@ -170,6 +195,14 @@ impl ClusterState {
     /// Whether every coordinator can store a version's memory on each GPU.
     pub(crate) fn stores_gpu_sizing(&self) -> bool {
         self.feature_level() >= GPU_SIZING
+    }
+
+    /// Returns the part of a node's inventory that every coordinator can store, so that an upgraded node keeps getting GPUs.
+    pub fn storable_inventory(&self, mut inventory: NodeInventory) -> NodeInventory {
+        for gpus in inventory.engines.iter_mut().filter_map(|engine| engine.gpus.as_mut()) {
+            gpus.runs_ranks &= self.feature_level() >= GROUPS;
+        }
+        inventory
     }
 
     /// The feature level of a coordinator; the lowest one until it is registered.

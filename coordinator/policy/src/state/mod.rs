@@ -37,8 +37,8 @@ use std::{
 };
 
 use helixflow_model::{
-    Bytes, CoordinatorId, Epoch, Fence, KeyId, LayerRange, ModelId, ModelSpec, NodeId, Region, ReplicaId,
-    SessionId, ShardAssignment, TenantId, UnixMillis,
+    Bytes, CoordinatorId, Epoch, Fence, GroupAssignment, KeyId, ModelId, ModelSpec, NodeId, RankNode, Region,
+    ReplicaId, SessionId, ShardAssignment, TenantId, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -333,17 +333,23 @@ impl ClusterState {
 
     /// The shards that a node should run, in the order of replica ids; [`Self::add_file`] completes each of them.
     pub fn assignments(&self, node: NodeId) -> Vec<ShardAssignment> {
-        let peer = |shard: &Shard| {
-            let node = self.nodes.get(&shard.node)?;
-            Some((node.advertise.clone(), node.uuid.to_string()))
-        };
-        let peers = |replica: &Replica, layers: LayerRange| match replica.shards.split_first() {
-            Some((first, others)) if first.layers == layers => others.iter().filter_map(peer).unzip(),
-            _ => Default::default(),
+        let member = |shard: &Shard| {
+            let known = self.nodes.get(&shard.node)?;
+            Some(RankNode {
+                node: shard.node,
+                address: known.advertise.clone(),
+                uuid: known.uuid.to_string(),
+            })
         };
         let Some(Node { inventory, .. }) = self.nodes.get(&node) else { return Vec::new() };
         let assignment = |(id, replica): (&ReplicaId, &Replica), &Shard { layers, gpus, .. }: &Shard| {
-            let (peers, peer_uuids) = peers(replica, layers);
+            let group = replica.is_group().then(|| GroupAssignment {
+                rank: replica.shards.iter().take_while(|shard| shard.node != node).count() as u32,
+                members: replica.shards.iter().filter_map(member).collect(),
+            });
+            let stages =
+                replica.shards.iter().skip(1).filter(|_| group.is_none() && replica.head() == Some(node));
+            let (peers, peer_uuids) = stages.filter_map(member).map(|peer| (peer.address, peer.uuid)).unzip();
             ShardAssignment {
                 fence: Fence { replica: *id, generation: replica.generation },
                 epoch: self.epoch,
@@ -357,6 +363,7 @@ impl ClusterState {
                 regions: self.version_settings(&replica.model).regions.iter().cloned().collect(),
                 gpus: gpus.set.ids(inventory).cloned().collect(),
                 gpu_share: gpus.share,
+                group,
             }
         };
         self.replicas

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use helixflow_model::{FolderFile, ModelId, ModelSource, ModelSpec};
+use helixflow_model::{FolderFile, ModelId, ModelSource, ModelSpec, Parallelism};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, MAX_FEATURES, MAX_LAYERS, MAX_MODEL_FILES, MAX_MODELS,
@@ -156,6 +156,7 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
         (is_sha256(&spec.sha256), Field::Sha256),
         (are_sources_valid, Field::Sources),
         (spec.requires.features.len() <= MAX_FEATURES, Field::Requirements),
+        (spec.parallelism.is_none_or(|sizes| has_gpus_of(spec, sizes)), Field::Gpus),
         (are_files_valid(&spec.files), Field::Files),
         (are_aliases_valid(&spec.aliases), Field::Aliases),
     ] {
@@ -164,6 +165,10 @@ fn check_spec(spec: &ModelSpec) -> Result<(), CommandRefusal> {
         }
     }
     Ok(())
+}
+
+fn has_gpus_of(spec: &ModelSpec, sizes: Parallelism) -> bool {
+    sizes.is_valid() && spec.gpus.is_some_and(|gpus| gpus.thousandths() == sizes.gpus_per_node() * 1000)
 }
 
 /// Nodes create these files, so no path may leave the model's folder.

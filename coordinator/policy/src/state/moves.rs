@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, Epoch, Fence, Generation, ModelSpec, NodeId, Permille, ReplicaId};
+use helixflow_model::{
+    Bytes, Epoch, Fence, Generation, LayerRange, ModelSpec, NodeId, Parallelism, Permille, ReplicaId,
+};
 
 use super::{
     ClusterState, CommandOutcome, CommandRefusal, GpuClaim, MAX_MOVES, MAX_REPLICAS, MAX_SHARDS, ModelKey,
@@ -200,10 +202,17 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Checks that the shards cover every layer in order, and that none is empty.
+/// Checks that the shards cover every layer in order, and that none is empty. Each rank of a group has them all.
 fn check_layers(spec: &ModelSpec, shards: &[Shard]) -> Result<(), CommandRefusal> {
     if shards.len() > MAX_SHARDS {
         return Err(CommandRefusal::TooMany { resource: Resource::Shards, limit: MAX_SHARDS as u64 });
+    }
+    if let Some(Parallelism { nodes, .. }) = spec.parallelism {
+        let is_whole = |shard: &Shard| shard.layers == LayerRange { first: 0, end: spec.layers };
+        let is_complete = shards.len() == nodes as usize && shards.iter().all(is_whole);
+        return is_complete
+            .then_some(())
+            .ok_or(CommandRefusal::LayersNotCovered { layers: spec.layers, expected: 0 });
     }
     let mut expected = 0;
     for shard in shards {

@@ -160,7 +160,7 @@ pub struct Replica {
     pub generation: Generation,
     /// The model.
     pub model: ModelKey,
-    /// The shards in the order of layers. The first one is the head, which receives the requests.
+    /// The shards in the order of their layers, or of their ranks. The first one is the head, which receives the requests.
     pub shards: Vec<Shard>,
     /// The log index that placed it.
     pub placed: Epoch,
@@ -172,6 +172,11 @@ impl Replica {
     /// The node that receives requests: the one with the first layers.
     pub fn head(&self) -> Option<NodeId> {
         self.shards.first().map(|shard| shard.node)
+    }
+
+    /// Whether it is a group: each of several nodes has all layers, which their attached engines divide.
+    pub fn is_group(&self) -> bool {
+        self.shards.get(1).is_some_and(|second| second.layers.first == 0)
     }
 
     /// Whether any of its shards runs on the node.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use helixflow_model::ReplicaTemplate;
 use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelId, ReplicaId};
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +63,9 @@ impl ClusterState {
         if !self.scales_rollouts() || (size == before && !is_elastic) {
             return;
         }
-        let has_other_gpus = previous.as_ref().is_some_and(|old| old.template.gpus != spec.template.gpus);
+        let size_of = |template: &ReplicaTemplate| (template.gpus, template.parallelism);
+        let has_other_gpus =
+            previous.as_ref().is_some_and(|old| size_of(&old.template) != size_of(&spec.template));
         let follow = |old: u32| match before {
             1.. if has_other_gpus && !is_elastic => {
                 old.saturating_mul(size).div_ceil(before).min(MAX_NODES as u32)

@@ -2,26 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{Autoscaling, DeploymentSpec, Epoch, ModelSpec, ReplicaTemplate};
+use helixflow_model::{
+    Autoscaling, DeploymentSpec, Epoch, ModelSpec, Parallelism, ParallelismRequest, ReplicaTemplate,
+};
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
 
 use crate::support::{apply, model, spec};
 
-/// Settings whose template names the version.
+/// Settings whose template names the version. One named `pair…` is a group with one GPU on each of two nodes.
 pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpec {
+    let is_pair = version.starts_with("pair");
     let template = ReplicaTemplate {
         model: version.to_owned(),
-        gpus: gpus.to_string().parse().ok(),
+        gpus: gpus.to_string().parse().ok().filter(|_| !is_pair),
+        parallelism: ParallelismRequest { nodes: is_pair.then_some(2), ..Default::default() },
         ..Default::default()
     };
     DeploymentSpec { template, replicas, ..Default::default() }
 }
 
 pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec) -> DeploymentChange {
+    let version = ModelSpec { gpus: settings.template.gpus, ..spec(name, 1, 0) };
+    let sizes = settings.template.parallelism.nodes.map(|nodes| Parallelism {
+        nodes,
+        tensor: 1,
+        pipeline: nodes,
+        data: 1,
+    });
     let version = ModelSpec {
         version: settings.template.model.clone(),
-        gpus: settings.template.gpus,
-        ..spec(name, 1, 0)
+        ..sizes.into_iter().fold(version, ModelSpec::with_parallelism)
     };
     DeploymentChange {
         expected: state.deployment(&model(name)).map_or(Epoch(0), |known| known.changed),

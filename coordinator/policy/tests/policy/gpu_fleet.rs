@@ -34,7 +34,12 @@ pub(crate) fn server(gpus: u32) -> NodeInventory {
         models: Vec::new(),
         format: WeightFormat::Gguf,
         accepts_safetensors: true,
-        gpus: Some(EngineGpus { count: 1, scaling: GpuScaling::PowerOfTwo, can_share: true }),
+        gpus: Some(EngineGpus {
+            count: 1,
+            scaling: GpuScaling::PowerOfTwo,
+            can_share: true,
+            runs_ranks: false,
+        }),
     };
     let gpus = (0..gpus).map(describe).collect();
     NodeInventory {
@@ -98,4 +103,11 @@ pub(crate) fn step(state: &mut ClusterState, observed: &PlacementInputs) -> Vec<
 pub(crate) fn settle(state: &mut ClusterState) -> Vec<String> {
     let observed = running(state);
     step(state, &observed)
+}
+
+/// The same server with an engine that runs ranks of groups.
+pub(crate) fn rank_server(gpus: u32) -> NodeInventory {
+    let mut inventory = server(gpus);
+    inventory.engines[0].gpus.iter_mut().for_each(|gpus| gpus.runs_ranks = true);
+    inventory
 }

@@ -1,22 +1,26 @@
 //! Tests of sizing by the memory on each GPU: the GPUs, the context and the notes that a new model gets.
 
 use helixflow_model::{
-    Bytes, GpuSizing, InspectedModel, KvProfile, ModelProfile, ModelSpec, Permille, TensorSplit,
-    engine_feature,
+    Bytes, GpuSizing, InspectedModel, KvProfile, ModelProfile, ModelSpec, NodeInventory, ParallelismRequest,
+    Permille, TensorSplit, engine_feature,
 };
 use helixflow_policy::model_setup::{EngineOffer, ModelChoices, ModelSetup, set_up};
 use helixflow_policy::placement::memory_estimates;
 use helixflow_policy::state::{ClusterState, Command, VersionSettings};
 use proptest::prelude::*;
 
-use crate::gpu_fleet::{register, server, settle};
+use crate::gpu_fleet::{rank_server, register, server, settle};
 use crate::support::{add_version, apply, cluster, spec};
 
 /// The memory of a GPU. A token takes one byte.
 const GPU: u64 = 1_000_000;
 
 fn fleet(nodes: usize) -> ClusterState {
-    let (mut state, mut inventory) = (cluster(&vec![("a", 8 * GPU); nodes]), server(8));
+    fleet_of(nodes, server(8))
+}
+
+fn fleet_of(nodes: usize, mut inventory: NodeInventory) -> ClusterState {
+    let mut state = cluster(&vec![("a", 8 * GPU); nodes]);
     crate::support::register(&mut state, 1, "a");
     for gpu in &mut inventory.gpus {
         gpu.memory = Bytes(GPU);
@@ -55,7 +59,7 @@ fn sized(
         ..GpuSizing::default()
     };
     let offer = EngineOffer { name: "engine".to_owned(), sizing: Some(sizing), ..EngineOffer::default() };
-    set_up(state, &model, choices, &[offer])
+    set_up(state, &model, choices, &[offer]).map_err(|error| error.problem)
 }
 
 fn replicas(replicas: u32) -> ModelChoices {
@@ -128,4 +132,56 @@ proptest! {
         prop_assert!(weights / u64::from(gpus[0]) + cache <= GPU * 9 / 10);
         prop_assert_eq!(warns(&setup), estimates[0].conversations < 4);
     }
+}
+
+#[test]
+fn a_model_that_fits_no_machine_gets_a_pipeline_and_unset_sizes_are_derived() {
+    let sizes = |machines, weights, [nodes, tensor, pipeline, data]: [u32; 4]| {
+        let [nodes, tensor, pipeline, data] =
+            [nodes, tensor, pipeline, data].map(|size| Some(size).filter(|size| *size > 0));
+        let choices =
+            ModelChoices { parallelism: ParallelismRequest { nodes, tensor, pipeline, data }, ..replicas(1) };
+        let mut state = fleet_of(machines, rank_server(8));
+        let spec = sized(&state, weights, 8, &choices)?.spec;
+        let name = spec.parallelism.map_or_else(
+            || format!("gpus {:?}", spec.gpus.map(|gpus| gpus.count())),
+            |sizes| sizes.to_string(),
+        );
+        apply(&mut state, add_version(spec));
+        Ok::<_, String>((name, settle(&mut state).len()))
+    };
+    for (machines, weights, request, expected, placed) in [
+        (2, 6 * GPU, [0; 4], "gpus None", 1),
+        (4, 10 * GPU, [0; 4], "tp8-pp2-nodes2", 1),
+        (4, 20 * GPU, [0; 4], "tp8-pp4-nodes4", 1),
+        (1, 10 * GPU, [0; 4], "tp8-pp2-nodes2", 0),
+        // A context of 19,000 tokens on the only machine is better than waiting for a second.
+        (1, 7_050_000, [0; 4], "gpus None", 1),
+        (2, 7_050_000, [0; 4], "tp8-pp2-nodes2", 1),
+        (2, GPU, [0, 4, 0, 0], "gpus Some(4)", 1),
+        (2, 10 * GPU, [0, 8, 0, 0], "tp8-pp2-nodes2", 1),
+        (2, GPU, [2, 0, 0, 0], "tp2-pp2-nodes2", 1),
+        (2, GPU, [2, 2, 0, 0], "tp2-pp2-nodes2", 1),
+        (2, GPU, [2, 2, 1, 0], "tp2-nodes2", 1),
+        (2, GPU, [0, 2, 0, 4], "tp2-dp4", 1),
+        (2, GPU, [0, 2, 0, 8], "tp2-dp8-nodes2", 1),
+    ] {
+        assert_eq!(
+            sizes(machines, weights, request),
+            Ok((expected.to_owned(), placed)),
+            "{machines} {weights} {request:?}"
+        );
+    }
+    for (request, problem) in
+        [([0, 3, 0, 0], "use one of 1, 2, 4, 8"), ([0, 0, 5, 0], "4 layers"), ([1, 8, 2, 0], "up to 8 GPUs")]
+    {
+        assert!(sizes(2, GPU, request).is_err_and(|error| error.contains(problem)), "{request:?}");
+    }
+    let choices = ModelChoices {
+        parallelism: ParallelismRequest { nodes: Some(2), ..Default::default() },
+        ..replicas(1)
+    };
+    assert!(
+        sized(&fleet(2), GPU, 8, &choices).is_err_and(|error| error.contains("no live node can run ranks"))
+    );
 }

@@ -25,6 +25,7 @@ mod plan;
 mod plan_text;
 mod preemption;
 mod quotas;
+mod ranks;
 mod regions;
 mod relief;
 mod replicas_agree;

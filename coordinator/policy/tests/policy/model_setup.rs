@@ -29,7 +29,7 @@ fn on_node(
     offers: &[EngineOffer],
 ) -> Result<ModelSetup, String> {
     let choices = ModelChoices { context, replicas: 1, ..ModelChoices::default() };
-    set_up(&cluster(&[("a", WEIGHTS + kv_bytes)]), model, &choices, offers)
+    set_up(&cluster(&[("a", WEIGHTS + kv_bytes)]), model, &choices, offers).map_err(|error| error.problem)
 }
 
 fn vllm(refusal: Option<&str>, memory: Option<u64>) -> EngineOffer {

@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, lost nodes and elections, and compares the fleet with a record of what the admin has asked for.
+//! versions, groups, lost ranks, lost nodes and elections, and compares the fleet with a record of what the admin has asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
 
 const MODELS: [&str; 3] = ["x", "y", "z"];
-const GOOD: [&str; 3] = ["a", "b", "wide"];
+const GOOD: [&str; 4] = ["a", "b", "wide", "pair"];
 const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
 /// The GPUs of the nodes. All but the first two are cordoned until the end.
 const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
@@ -43,6 +43,8 @@ enum Action {
     Remove,
     Load(usize),
     Elect,
+    /// Ends a rank of the model's oldest group.
+    LoseRank,
     Drain(u64, bool),
     SetHealth(u64, NodeHealth),
 }
@@ -79,6 +81,7 @@ fn ensure(holds: bool, invariant: &str, name: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(format!("{invariant}: {name}")) }
 }
 
+/// Returns the GPUs on each node.
 fn gpus_of(version: &str) -> u32 {
     if version == "wide" { 2 } else { 1 }
 }
@@ -91,7 +94,10 @@ impl Asked {
     /// Records the version that a command or the leader has chosen.
     fn follow_rollback(&mut self, now: &Deployment) {
         // Replicas of another size are converted.
-        self.size = self.size.filter(|_| self.spec.template.gpus == now.spec.template.gpus);
+        self.size = self.size.filter(|_| {
+            (self.spec.template.gpus, self.spec.template.parallelism)
+                == (now.spec.template.gpus, now.spec.template.parallelism)
+        });
         self.spec.template = now.spec.template.clone();
         self.spec.rollout.canary_percent = None;
         self.spec.replicas = self.size.unwrap_or(now.spec.replicas);
@@ -134,6 +140,15 @@ impl Trial {
                 self.asked.remove(name);
             }
             (Action::Load(concurrency), _) => return self.fleet.load(name, *concurrency),
+            (Action::LoseRank, _) => {
+                let is_group = |engine: &&mut Engine| engine.key.id == id && engine.key.version == "pair";
+                self.fleet
+                    .engines
+                    .values_mut()
+                    .find(is_group)
+                    .into_iter()
+                    .for_each(|group| group.awaits_generation = true);
+            }
             (Action::Elect, _) => return self.fleet.elect(),
             (Action::Drain(node, true), _) => return self.schedule(*node, SchedulingState::Draining),
             (Action::Drain(node, false), _) => return self.schedule(*node, SchedulingState::Active),
@@ -228,9 +243,9 @@ impl Trial {
                 .replicas()
                 .get(&fence.replica)
                 .filter(|_| !is_idle && engine.phase != ShardPhase::Failed);
-            replica.iter().for_each(|replica| {
-                usable[replica.shards[0].node.0 as usize - 1] -= gpus_of(&engine.key.version);
-            });
+            for shard in replica.iter().flat_map(|replica| &replica.shards) {
+                usable[shard.node.0 as usize - 1] -= gpus_of(&engine.key.version);
+            }
         }
         for (name, before) in MODELS.into_iter().zip(before) {
             let Some(asked) = self.asked.get(name).filter(|asked| is_busy(name) && may_run(&asked.spec))
@@ -238,9 +253,10 @@ impl Trial {
                 continue;
             };
             let versions = [asked.version(), &asked.stable];
-            let could_run = versions
-                .iter()
-                .all(|one| GOOD.contains(one) && usable.iter().any(|gpus| *gpus >= gpus_of(one)));
+            let has_room = |one: &str| {
+                usable.iter().filter(|gpus| **gpus >= gpus_of(one)).count() > usize::from(one == "pair")
+            };
+            let could_run = versions.iter().all(|one| GOOD.contains(one) && has_room(one));
             ensure(
                 !could_run || served(&self.fleet, name) > before,
                 "a model that can run is locked out",
@@ -273,7 +289,8 @@ impl Trial {
             ensure(is_paused == now.rollout.is_some(), "a rollout does not end as asked", name)?;
             let size = now.spec.replicas;
             if is_paused {
-                let is_comparable = gpus_of(version) == gpus_of(&asked.stable) && asked.size.is_some();
+                let size_of = |one: &str| (gpus_of(one), one == "pair");
+                let is_comparable = size_of(version) == size_of(&asked.stable) && asked.size.is_some();
                 ensure(!is_comparable || placed >= size, "a change of the size has no effect", name)?;
                 ensure(
                     self.fleet.shares(&id).len() >= 2,
@@ -403,6 +420,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => Just(Action::Remove),
         6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
         2 => Just(Action::Elect),
+        2 => Just(Action::LoseRank),
         1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
         1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),
     ];

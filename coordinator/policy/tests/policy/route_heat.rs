@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use helixflow_model::{
     Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuLimits, GpuReading, GpuReport,
-    LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, ReplicaId, SchedulingState,
-    SensorValue, ShardPhase,
+    LoadReport, MilliCelsius, MilliWatts, NodeId, NodeReport, Permille, RankReport, ReplicaId,
+    SchedulingState, SensorValue, ShardPhase,
 };
 use helixflow_policy::{
     routing::{InFlight, NoReplica, PickContext, PriorityTier, RoutingTable, TimedReport, pick},
@@ -399,4 +399,29 @@ proptest! {
         prop_assert_eq!(fleet[node - 1].0.band == Band::Critical, !another);
         prop_assert_eq!(pick(&table, &model("m"), None, &context, |_| InFlight::default()), Ok(picked));
     }
+}
+
+#[test]
+fn the_slowest_rank_of_a_group_sets_its_speed_and_only_its_head_gets_requests() {
+    let state = crate::ranks::with_groups(4, 2);
+    let routed = |follower: GpuAssessment, state: &ClusterState| {
+        let mut reports = on_gpus(&crate::ranks::with_groups(4, 2), &[COOL, follower, COOL, COOL]);
+        for node in 1..=4 {
+            let shard = &mut report_of(&mut reports, node).replicas[0];
+            shard.fence.replica = ReplicaId(node.div_ceil(2));
+            shard.rank = Some(RankReport { rank: (node as u32 + 1) % 2, ranks: 2, ..Default::default() });
+        }
+        let table = table(state, &reports);
+        table.candidates().map(|one| (one.node.0, one.expected)).collect::<Vec<_>>()
+    };
+    let [(1, slow), (3, fast)] = routed(GpuAssessment { speed: Permille(500), ..COOL }, &state)[..] else {
+        panic!("two heads")
+    };
+    assert!(slow > fast * 3 / 2, "{slow:?} and {fast:?}");
+    assert_eq!(routed(GpuAssessment { scheduling: SchedulingState::Quarantined, ..COOL }, &state).len(), 1);
+    assert_eq!(
+        routed(COOL, &ClusterState::default()).len(),
+        2,
+        "a gateway that knows the groups only from reports"
+    );
 }

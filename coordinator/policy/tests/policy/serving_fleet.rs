@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RequestCounts, ShardPhase,
-    ShardReport,
+    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RankReport, RequestCounts,
+    ShardPhase, ShardReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
@@ -18,7 +18,7 @@ use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Deployment, ModelKey};
 
 use crate::deploy::deploy;
-use crate::gpu_fleet::{fleet, server};
+use crate::gpu_fleet::{fleet, rank_server};
 use crate::support::{apply, model, region, register};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -33,6 +33,8 @@ pub(crate) struct Engine {
     /// The remaining ticks of each request; the first few are in the batch.
     pub(crate) requests: Vec<u32>,
     pub(crate) counts: RequestCounts,
+    /// Whether it is a group that has lost a rank.
+    pub(crate) awaits_generation: bool,
 }
 
 impl Engine {
@@ -44,7 +46,9 @@ impl Engine {
         self.age += 1;
         let fails = self.has_fault("crashes")
             || (self.has_fault("flaky") && fence.replica.0 == 1 && fence.generation.0 <= 2);
-        if self.age >= start_ticks {
+        if self.awaits_generation {
+            (self.phase, self.requests) = (ShardPhase::Fetching, Vec::new());
+        } else if self.age >= start_ticks {
             self.phase = if fails { ShardPhase::Failed } else { ShardPhase::Ready };
         }
         let (open, hangs) = (self.requests.len(), self.has_fault("hangs"));
@@ -124,7 +128,7 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new(gpus: &[u32]) -> Self {
-        let mut state = fleet(&gpus.iter().copied().map(server).collect::<Vec<_>>());
+        let mut state = fleet(&gpus.iter().copied().map(rank_server).collect::<Vec<_>>());
         register(&mut state, 1, "a");
         Self { state, start_ticks: 6, request_ticks: 4, fewest_ready: u32::MAX, ..Self::default() }
     }
@@ -213,7 +217,10 @@ impl Fleet {
                 age: 0,
                 requests: Vec::new(),
                 counts: RequestCounts::default(),
+                awaits_generation: false,
             });
+            engine.awaits_generation |=
+                replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
             engine.run(fence, self.start_ticks);
             self.engines.insert(fence, engine);
         }
@@ -277,13 +284,22 @@ impl Fleet {
         let empty = |node: &NodeId| (*node, NodeReport::fixture(*node, region("a")));
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
         for (fence, engine) in &self.engines {
-            let shard = self.state.replicas()[&fence.replica].shards[0];
-            let gpus = shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect();
-            reports
-                .get_mut(&shard.node)
-                .unwrap()
-                .replicas
-                .push(ShardReport { gpus, ..engine.report(*fence) });
+            let shards = &self.state.replicas()[&fence.replica].shards;
+            for (rank, shard) in (0..).zip(shards) {
+                let gpus = shard.gpus.set.ids(&self.state.nodes()[&shard.node].inventory).cloned().collect();
+                let place = RankReport {
+                    rank,
+                    ranks: shards.len() as u32,
+                    awaits_generation: engine.awaits_generation,
+                    blamed: None,
+                };
+                let mut report =
+                    ShardReport { gpus, rank: (shards.len() > 1).then_some(place), ..engine.report(*fence) };
+                if rank > 0 {
+                    (report.load, report.requests) = Default::default();
+                }
+                reports.get_mut(&shard.node).unwrap().replicas.push(report);
+            }
         }
         reports.retain(|node, _| !self.silent.contains(node) && !self.state.is_node_lost(*node));
         reports
@@ -298,10 +314,12 @@ impl Fleet {
         self.failures.forget_removed(&self.state);
         let shards =
             reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
+        let awaiting_generation = shards.clone().filter_map(|(shard, _)| shard.restart_request()).collect();
         let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
         let mut inputs = PlacementInputs {
             live: reports.keys().copied().collect(),
             ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
+            awaiting_generation,
             failures: self.failures.recent(self.now),
             backing_off: self.failures.backing_off(self.now),
             ..Default::default()

@@ -48,6 +48,7 @@ fn add_described_model() -> Command {
         gpus: None,
         launch: Default::default(),
         sizing: None,
+        parallelism: None,
         ..demanding()
     };
     Command::AddVersion { spec, settings: Some(Box::default()) }

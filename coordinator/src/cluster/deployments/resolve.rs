@@ -9,7 +9,7 @@ use helixflow_model::{
     WeightChunk,
 };
 use helixflow_policy::deployment_setup::{check_names, choices, name_version, pinned_commit, version_of};
-use helixflow_policy::model_setup::{ModelSetup, check_gpus, set_up};
+use helixflow_policy::model_setup::{ModelChoices, ModelSetup, set_up};
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
     ClusterState, Command, CommandRefusal, DeploymentChange, ModelKey, TargetVersion, replicas_after_change,
@@ -63,7 +63,11 @@ impl Resolver<'_> {
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         // Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
         wanted.sort_by_key(|Wanted { spec, .. }| {
-            Reverse((spec.priority, spec.template.gpus.map(GpuRequest::count)))
+            Reverse((
+                spec.priority,
+                spec.template.parallelism.nodes,
+                spec.template.gpus.map(GpuRequest::count),
+            ))
         });
         let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
         preview(&mut draft, BTreeMap::new(), remove.clone());
@@ -171,15 +175,27 @@ impl Resolver<'_> {
             .offers(&nodes, &model, &choices, self.context)
             .await
             .map_err(|error| in_model(name, &error))?;
-        set_up(state, &model, &choices, &offers).map_err(|refusal| {
-            let key = match &template.engine {
-                _ if check_gpus(&choices, &offers).is_err() => "gpus",
-                Some(_) if offers.first().is_some_and(|offer| offer.refuses_arguments) => "engine_args",
-                Some(_) => "engine",
-                None => "model",
-            };
-            invalid(name.as_str(), &InvalidSetting::new(key, refusal))
-        })
+        let setup =
+            set_up(state, &model, &choices, &offers).map_err(|error| invalid(name.as_str(), &error))?;
+        let Some(key) = template.parallelism.first_key().filter(|_| setup.spec.parallelism.is_some()) else {
+            return Ok(setup);
+        };
+        // Only the nodes know which combinations their engine has, and the sizes are complete only now.
+        let (choices, model) = (ModelChoices { gpus: setup.spec.gpus, ..choices }, setup.spec.clone().into());
+        let offers = self
+            .models
+            .offers(&nodes, &model, &choices, self.context)
+            .await
+            .map_err(|error| in_model(name, &error))?;
+        match offers
+            .into_iter()
+            .map(|offer| offer.refusal)
+            .collect::<Option<Vec<_>>>()
+            .and_then(|mut all| all.pop())
+        {
+            Some(refusal) => Err(invalid(name.as_str(), &InvalidSetting::new(key, refusal))),
+            None => Ok(setup),
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 use super::config::EngineConfig;
 pub(super) use mounts::model_mounts;
 pub(super) use run::ContainerRun;
+pub(crate) use run::INFINIBAND;
 pub(super) use runtime::ContainerRuntime;
 pub use runtime::LabelledContainers;
 

@@ -26,6 +26,9 @@ const OPTIONS: [&str; 8] = [
 const RUNTIME_VARIABLES: [&str; 8] =
     ["CONTAINER", "DOCKER_", "HOME", "LD_", "PATH", "TMPDIR", "USER", "XDG_"];
 
+/// The folder of the RDMA devices, for InfiniBand and for RoCE.
+pub(crate) const INFINIBAND: &str = "/dev/infiniband";
+
 /// One start of an engine in a container.
 pub(in crate::attached) struct ContainerRun<'a> {
     pub(in crate::attached) config: &'a EngineConfig,
@@ -39,6 +42,7 @@ pub(in crate::attached) struct ContainerRun<'a> {
     /// The read-only mounts, by their paths in the container.
     pub(in crate::attached) mounts: BTreeMap<PathBuf, PathBuf>,
     pub(in crate::attached) gpu_kind: Option<DeviceKind>,
+    pub(in crate::attached) uses_infiniband: bool,
 }
 
 impl ContainerRun<'_> {
@@ -63,6 +67,10 @@ impl ContainerRun<'_> {
         // Podman would pass the node's proxy on, with its password.
         command.extend(self.runtime.is_podman().then(|| "--http-proxy=false".to_owned()));
         command.extend(self.gpu_options(environment));
+        if self.uses_infiniband {
+            // RDMA pins its buffers. Without both options, NCCL silently falls back to TCP or fails to register them.
+            command.extend([format!("--device={INFINIBAND}"), "--ulimit=memlock=-1:-1".to_owned()]);
+        }
         if let Some(user) = self.user {
             let (uid, gid, groups) = user.ids();
             command.push(format!("--user={uid}:{gid}"));
@@ -137,6 +145,7 @@ mod tests {
             home: "/home".into(),
             mounts: [("/a,b".into(), "/c:d".into())].into(),
             gpu_kind: Some(DeviceKind::Nvidia),
+            uses_infiniband: true,
         };
         let variables =
             [("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b"), ("VLLM_API_KEY", "secret"), ("LD_PRELOAD", "x.so")];
@@ -158,6 +167,7 @@ mod tests {
                 command.contains(gpus) && command.contains(r#"source=/c:d,"target=/a,b",readonly "#),
                 "{command}"
             );
+            assert!(command.contains("--device=/dev/infiniband --ulimit=memlock=-1:-1"), "{command}");
             assert!(command.ends_with("--entrypoint=vllm --shm-size=1g vllm:1 serve"), "{command}");
         }
     }

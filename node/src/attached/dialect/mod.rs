@@ -245,6 +245,13 @@ fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str,
     })
 }
 
+/// Returns the series of one data-parallel rank. vLLM's label is `engine`, and SGLang's is `dp_rank`.
+pub(super) fn series_of_rank(metrics: &str, rank: usize) -> String {
+    let labels = ["engine", "dp_rank"].map(|name| format!("{name}=\"{rank}\""));
+    let is_own = |line: &&str| line.split(['{', ',', '}']).any(|label| labels.iter().any(|own| own == label));
+    metrics.lines().filter(is_own).collect::<Vec<_>>().join("\n")
+}
+
 /// Returns the sum of the series with this name. With data parallelism, each rank has one.
 fn total(metrics: &str, name: &str) -> Option<f64> {
     series(metrics, name).map(|(_, value)| value).reduce(|sum, value| sum + value)

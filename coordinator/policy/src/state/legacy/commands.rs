@@ -58,7 +58,7 @@ copy_of_struct! {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32,
     }
-    newer { requires, profile, files, quantization, aliases, gpus, launch, sizing }
+    newer { requires, profile, files, quantization, aliases, gpus, launch, sizing, parallelism }
 }
 
 freeze_enums! {

@@ -71,7 +71,7 @@ freeze_structs! {
     ModelSpec {
         id: ModelId, version: String, architecture: ArchitectureName, layers: u32, context: u32, memory: Bytes,
         sha256: String, size: Bytes, sources: Vec<ModelSource>, replicas: u32, requires: Requirements,
-    } newer { profile, files, quantization, aliases, gpus, launch, sizing };
+    } newer { profile, files, quantization, aliases, gpus, launch, sizing, parallelism };
     Requirements { vendors: BTreeSet<DeviceKind>, features: BTreeSet<DeviceFeature> };
     VersionSettings {
         regions: BTreeSet<Region>, traffic: Traffic, chunks: Vec<WeightChunk>, max_staleness_s: Option<u32>,
@@ -139,6 +139,6 @@ freeze_enums! {
         GpusDrain { node: NodeId },
     }
     to_old { Self::GpusShared { .. } | Self::GpusChanged { .. } | Self::Preempted | Self::Superseded | Self::Evicted { .. }
-        | Self::Yielded { .. } | Self::MakesRoom { .. } => None, };
+        | Self::Yielded { .. } | Self::MakesRoom { .. } | Self::GroupRestarted => None, };
     Consumer { Tenant(tenant: TenantId), User(tenant: TenantId, user: String), Key(tenant: TenantId, key: KeyId) };
 }

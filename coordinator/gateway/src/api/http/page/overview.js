@@ -219,7 +219,9 @@ function replica(status, placed) {
   const phase = reports.every((one) => one?.phase === "ready") ? "ready" : waiting?.phase ?? "placed";
   const used = first?.kv_pages_total > 0 ? `${round(100 - (100 * first.kv_pages_free) / first.kv_pages_total)} %` : "–";
   const detail = waiting?.last_error ? `${waiting.last_error} (failed attempts: ${waiting.failed_attempts})` : waiting?.detail;
-  const cells = [placed.nodes.map((id, shard) => place(status, id, reports[shard])).join("; "), [phase, detail].filter(Boolean).join(": ")];
+  const isGroup = reports.some((one) => one?.ranks > 1);
+  const places = placed.nodes.map((id, shard) => `${isGroup ? `rank ${shard}: ` : ""}${place(status, id, reports[shard])}`);
+  const cells = [places.join("; "), [phase, detail].filter(Boolean).join(": ")];
   const numbers = [first?.active ?? "–", first?.queued ?? "–"];
   const extra = [first ? round(load([first]).speed, 1) : "–", used];
   return element("tr", {},

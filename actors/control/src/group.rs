@@ -1,0 +1,177 @@
+//! The head's view of a group: when its ranks take the next step, and when the group has failed.
+//!
+//! An engine does not notice the loss of a rank: it stays healthy, and its requests hang. A restart takes up to half an hour, so there are
+//! two thresholds. After a short silence the group is suspect and its stalled streams move, and only a long one ends it.
+
+use std::time::Duration;
+
+/// The silence of a rank after which a started group ends.
+pub const GROUP_LOSS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The silence after which a group is suspect: four heartbeats.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// The limit for a silence before the engines start. The other node may not have received the generation yet.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for a rank that prepares and reports no change. A download reports each of its steps.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The steps of a group, in their order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GroupStep {
+    /// The ranks fetch their weights and wait for their GPUs.
+    #[default]
+    Gather,
+    /// Each rank connects to all others.
+    Check,
+    /// The engines start, and then serve.
+    Start,
+}
+
+/// The state of a rank, in the order of a start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RankState {
+    /// Its node does not answer, or does not know this generation.
+    #[default]
+    Absent,
+    /// It fetches its weights, or waits for its GPUs.
+    Preparing,
+    /// It has both.
+    Waiting,
+    /// It has reached all other ranks.
+    Checked,
+    /// Its engine has been started.
+    Running,
+    /// A process of its engine is stopped by a signal.
+    Frozen,
+    /// It does not start again in this generation.
+    Ended,
+}
+
+/// The answer of a rank to a heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RankStatus {
+    /// Its state.
+    pub state: RankState,
+    /// Its activity while it prepares, or the cause of its absence or its end.
+    pub detail: String,
+    /// A count that rises while its engine starts.
+    pub progress: u64,
+}
+
+/// The rank that has ended a group, and how.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupFailure {
+    /// It has reported its end, with this cause.
+    Ended(usize, String),
+    /// Its node has not answered for this long, with this last error.
+    Unreachable(usize, Duration, String),
+    /// Its engine has been stopped for this long.
+    Frozen(usize, Duration),
+    /// Its node has been restarted.
+    Restarted(usize),
+    /// It has prepared for this long, without a change of this activity.
+    Stuck(usize, Duration, String),
+}
+
+#[derive(Clone, Debug)]
+struct Member {
+    status: RankStatus,
+    /// The furthest state that it has reached.
+    furthest: RankState,
+    /// The time of its last answer that was neither absent nor frozen.
+    heard: Duration,
+    /// The time of the last change of its status.
+    changed: Duration,
+    /// The time of the last progress of its engine.
+    progressed: Duration,
+}
+
+/// Follows the ranks of one start, the head's own included. Times count from the creation of the monitor.
+#[derive(Clone, Debug)]
+pub struct GroupMonitor {
+    members: Vec<Member>,
+    step: GroupStep,
+}
+
+impl GroupMonitor {
+    /// Returns the monitor of a group with this many ranks.
+    pub fn new(ranks: usize) -> Self {
+        let (status, furthest, heard, changed, progressed) = Default::default();
+        Self {
+            members: vec![Member { status, furthest, heard, changed, progressed }; ranks],
+            step: GroupStep::Gather,
+        }
+    }
+
+    /// Records the answer of a rank, and takes the next step once all ranks are ready for it.
+    pub fn record(&mut self, rank: usize, status: RankStatus, now: Duration) {
+        let Some(member) = self.members.get_mut(rank) else { return };
+        if !matches!(status.state, RankState::Absent | RankState::Frozen) {
+            member.heard = now;
+        }
+        if status.progress > member.status.progress {
+            member.progressed = now;
+        }
+        let status = RankStatus { progress: status.progress.max(member.status.progress), ..status };
+        member.changed = if status == member.status { member.changed } else { now };
+        member.furthest = member.furthest.max(status.state.min(RankState::Running));
+        member.status = status;
+        let all_are = |state| self.members.iter().all(|member| member.status.state == state);
+        self.step = match self.step {
+            GroupStep::Gather if all_are(RankState::Waiting) => GroupStep::Check,
+            GroupStep::Check if all_are(RankState::Checked) => GroupStep::Start,
+            step => step,
+        };
+    }
+
+    /// Returns the step that the ranks are to take.
+    pub const fn step(&self) -> GroupStep {
+        self.step
+    }
+
+    /// Returns the first rank that the next step waits for, with its status.
+    pub fn awaited(&self) -> Option<(usize, &RankStatus)> {
+        let needed = if self.step == GroupStep::Gather { RankState::Waiting } else { RankState::Checked };
+        self.members.iter().map(|member| &member.status).enumerate().find(|(_, status)| status.state < needed)
+    }
+
+    /// Returns the sum of the progress of all engines.
+    pub fn progress(&self) -> u64 {
+        self.members.iter().map(|member| member.status.progress).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the rank whose engine fell silent first. If a start stalls, the others are probably waiting for it.
+    pub fn least_active(&self) -> usize {
+        (0..self.members.len()).min_by_key(|rank| self.members[*rank].progressed).unwrap_or(0)
+    }
+
+    /// Returns whether a rank may be lost.
+    pub fn is_suspect(&self, now: Duration) -> bool {
+        let is_silent = |member: &Member| now.saturating_sub(member.heard) >= SUSPECT_AFTER;
+        self.step == GroupStep::Start && self.members.iter().any(is_silent)
+    }
+
+    /// Returns why the group has failed. A follower is named before the head, whose engine often exits because of it.
+    pub fn failure(&self, now: Duration) -> Option<GroupFailure> {
+        let limit = if self.step == GroupStep::Start { GROUP_LOSS_TIMEOUT } else { JOIN_TIMEOUT };
+        self.members.iter().enumerate().rev().find_map(|(rank, member)| {
+            let (RankStatus { state, detail, .. }, is_silent) =
+                (&member.status, now.saturating_sub(member.heard) >= limit);
+            Some(match state {
+                RankState::Ended => GroupFailure::Ended(rank, detail.clone()),
+                RankState::Frozen if is_silent => GroupFailure::Frozen(rank, limit),
+                _ if is_silent => GroupFailure::Unreachable(rank, limit, detail.clone()),
+                RankState::Absent => return None,
+                _ if self.step > GroupStep::Gather && *state < member.furthest => {
+                    GroupFailure::Restarted(rank)
+                }
+                RankState::Preparing if now.saturating_sub(member.changed) >= PREPARE_TIMEOUT => {
+                    GroupFailure::Stuck(rank, PREPARE_TIMEOUT, detail.clone())
+                }
+                _ => return None,
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,92 @@
+//! Tests of the group monitor.
+
+use proptest::prelude::*;
+
+use super::RankState::{Absent, Checked, Ended, Frozen, Preparing, Running, Waiting};
+use super::*;
+
+const fn at(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn record(monitor: &mut GroupMonitor, states: [RankState; 2], seconds: u64) {
+    for (rank, state) in states.into_iter().enumerate() {
+        monitor.record(rank, RankStatus { state, ..RankStatus::default() }, at(seconds));
+    }
+}
+
+fn running() -> GroupMonitor {
+    let mut monitor = GroupMonitor::new(2);
+    [Waiting, Checked, Running].into_iter().for_each(|state| record(&mut monitor, [state; 2], 100));
+    monitor
+}
+
+#[test]
+fn a_download_may_take_hours_as_long_as_it_advances() {
+    let mut monitor = GroupMonitor::new(2);
+    for minute in 0..300 {
+        let detail = format!("downloading: {} GB", minute.min(240));
+        monitor.record(0, RankStatus { state: Waiting, ..RankStatus::default() }, at(minute * 60));
+        monitor.record(1, RankStatus { state: Preparing, detail, progress: 0 }, at(minute * 60));
+        assert_eq!((monitor.step(), monitor.failure(at(minute * 60))), (GroupStep::Gather, None));
+    }
+    assert_eq!(monitor.awaited().map(|(rank, _)| rank), Some(1));
+    assert_eq!(monitor.failure(at(299 * 60 + 59)), None);
+    (0..2).for_each(|rank| monitor.record(rank, monitor.members[rank].status.clone(), at(300 * 60)));
+    assert!(matches!(monitor.failure(at(300 * 60)), Some(GroupFailure::Stuck(1, ..))));
+}
+
+#[test]
+fn a_short_silence_makes_the_group_suspect_and_only_a_long_one_ends_it() {
+    for (silent, expected) in [
+        (Absent, GroupFailure::Unreachable(1, GROUP_LOSS_TIMEOUT, String::new())),
+        (Frozen, GroupFailure::Frozen(1, GROUP_LOSS_TIMEOUT)),
+    ] {
+        let mut monitor = running();
+        record(&mut monitor, [Running, silent], 101);
+        assert_eq!((monitor.is_suspect(at(101)), monitor.failure(at(101))), (true, None));
+        record(&mut monitor, [Running; 2], 109);
+        assert_eq!((monitor.is_suspect(at(109)), monitor.failure(at(109))), (false, None));
+        record(&mut monitor, [Running, silent], 119);
+        assert_eq!(monitor.failure(at(119)), Some(expected));
+    }
+}
+
+#[test]
+fn an_end_or_a_restarted_node_fails_the_group_at_once() {
+    for (states, expected) in [
+        ([Ended; 2], GroupFailure::Ended(1, String::new())),
+        ([Ended, Running], GroupFailure::Ended(0, String::new())),
+        ([Running, Preparing], GroupFailure::Restarted(1)),
+        ([Running, Waiting], GroupFailure::Restarted(1)),
+    ] {
+        let mut monitor = running();
+        record(&mut monitor, states, 100);
+        assert_eq!(monitor.failure(at(100)), Some(expected));
+    }
+}
+
+#[test]
+fn a_stalled_start_is_blamed_on_the_rank_that_fell_silent_first() {
+    let mut monitor = running();
+    for (rank, progress, seconds) in [(1, 1, 101), (0, 1, 101), (0, 2, 130), (1, 1, 140)] {
+        monitor.record(rank, RankStatus { state: Running, progress, ..RankStatus::default() }, at(seconds));
+    }
+    assert_eq!((monitor.least_active(), monitor.progress()), (1, 3));
+}
+
+proptest! {
+    #[test]
+    fn engines_start_only_after_every_rank_has_checked_the_network(
+        answers in prop::collection::vec((0..3_usize, prop::sample::select(&[Absent, Preparing, Waiting, Waiting, Checked, Checked][..])), 0..200),
+    ) {
+        let (mut monitor, mut latest) = (GroupMonitor::new(3), [Absent; 3]);
+        for (rank, state) in answers {
+            let before = monitor.step();
+            latest[rank] = state;
+            monitor.record(rank, RankStatus { state, ..RankStatus::default() }, at(0));
+            let needed = if before == GroupStep::Gather { Waiting } else { Checked };
+            prop_assert_eq!(monitor.step() > before, before < GroupStep::Start && latest == [needed; 3]);
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The link between the ranks of a group: they start together, and they fail together.
+//!
+//! ```text
+//! head          sends the heartbeats, and carries out the decisions of the group monitor
+//! rank          the state of one rank, and its part in each step; the head has one too
+//! reachability  the check that the ranks reach each other on the engines' network
+//! service       answers the heartbeats on a follower
+//! ```
+
+mod head;
+mod rank;
+mod reachability;
+mod service;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+
+use helixflow_control::RankState;
+use helixflow_env::Env;
+use helixflow_model::{ClusterId, Fence, GroupAssignment, Region};
+use helixflow_proto::v1::Rendezvous;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::rank::{Rank, RankView};
+pub use self::service::GroupGrpcService;
+use crate::host::{ShardError, ShardStatusText};
+
+/// The ports for the rendezvous. They lie below those of outgoing connections, since an engine may bind them minutes after they were chosen.
+const PORTS: Range<u16> = 29_500..31_500;
+/// The heartbeats without a request after which a draining follower ends. Gateways learn of the drain meanwhile.
+const IDLE_HEARTBEATS: u32 = 4;
+
+/// The groups of one node. Clones share them.
+#[derive(Clone, Debug)]
+pub struct GroupLinks {
+    env: Env,
+    cluster: ClusterId,
+    /// The region of this node, and so of its groups.
+    region: Region,
+    ranks: watch::Sender<BTreeMap<Fence, Weak<Rank>>>,
+    /// Ports are used in turn, so that a late rank of an earlier generation finds none that it knows.
+    next_port: Arc<AtomicU16>,
+}
+
+/// A rank's membership in its group. Dropping it ends the group.
+#[derive(Debug)]
+pub struct GroupLink {
+    rank: Arc<Rank>,
+    rendezvous: Rendezvous,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// A sample of a rank's engine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EngineActivity {
+    /// Whether one of its processes is stopped by a signal.
+    pub is_frozen: bool,
+    /// Whether its start has made progress since the last sample.
+    pub has_progress: bool,
+}
+
+impl GroupLinks {
+    /// Returns the groups of a node that has none yet.
+    pub fn new(env: Env, cluster: ClusterId, region: Region) -> Self {
+        let next_port = Arc::new(AtomicU16::new(env.random.next_u64() as u16));
+        Self { env, cluster, region, ranks: watch::Sender::default(), next_port }
+    }
+
+    /// Joins a group with a rank that has its weights and its GPUs, and waits until all engines may start. `host` is this node's address on
+    /// the engines' network. The head's `sequences` count for all ranks.
+    pub async fn assemble(
+        &self,
+        fence: Fence,
+        group: &GroupAssignment,
+        host: IpAddr,
+        sequences: u32,
+        notes: &ShardStatusText,
+    ) -> Result<GroupLink, ShardError> {
+        let listener = self.env.network.bind(SocketAddr::new(host, 0)).await;
+        let listener =
+            listener.map_err(|error| ShardError::transient(format!("cannot listen on {host}: {error}")))?;
+        let rank = Arc::new(Rank::new(group.clone(), listener.local_addr()));
+        self.ranks.send_modify(|ranks| {
+            ranks.retain(|_, rank| rank.strong_count() > 0);
+            ranks.insert(fence, Arc::downgrade(&rank));
+        });
+        notes.set(format!("waiting for {}", rank.name(0)));
+        let head = (group.rank == 0).then(|| {
+            head::Head::new(self.clone(), fence, Arc::clone(&rank), (host, sequences), notes.clone())
+        });
+        let (own, network) = (Arc::clone(&rank), Arc::clone(&self.env.network));
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let lead = async {
+                if let Some(head) = head {
+                    head.run().await;
+                }
+            };
+            tokio::join!(own.run(network.as_ref(), listener), lead);
+        }));
+        let rendezvous = rank.wait_for(|view| view.order.as_ref()?.rendezvous.clone()).await?;
+        Ok(GroupLink { rank, rendezvous, _task: task })
+    }
+
+    /// Returns a rendezvous on this machine, with ports that are free now.
+    pub async fn rendezvous(&self, host: IpAddr, sequences: u32) -> io::Result<Rendezvous> {
+        let (port, rpc_port) = (self.free_port(host).await?.into(), self.free_port(host).await?.into());
+        Ok(Rendezvous { host: host.to_string(), port, rpc_port, sequences })
+    }
+
+    async fn free_port(&self, host: IpAddr) -> io::Result<u16> {
+        // torch.distributed listens on all interfaces.
+        let any =
+            if host.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+        for _ in PORTS {
+            let port = PORTS.start + self.next_port.fetch_add(1, Relaxed) % (PORTS.end - PORTS.start);
+            if self.env.network.bind(SocketAddr::new(any, port)).await.is_ok() {
+                return Ok(port);
+            }
+        }
+        Err(io::Error::other(format!("no port from {} to {} is free", PORTS.start, PORTS.end - 1)))
+    }
+}
+
+impl GroupLink {
+    /// Returns the values that all engines of the group are started with.
+    pub const fn rendezvous(&self) -> &Rendezvous {
+        &self.rendezvous
+    }
+
+    /// Returns this node's rank.
+    pub fn rank(&self) -> u32 {
+        self.rank.group.rank
+    }
+
+    /// Records a sample of this rank's engine.
+    pub fn record(&self, EngineActivity { is_frozen, has_progress }: EngineActivity) {
+        self.rank.advance(if is_frozen { RankState::Frozen } else { RankState::Running });
+        self.rank.view.send_modify(|view| view.status.progress += u64::from(has_progress));
+    }
+
+    /// Ends the group because of this rank.
+    pub fn fail(&self, cause: String) {
+        self.rank.fail(cause, None);
+    }
+
+    /// Tells the followers that the group has generated, whether it has requests now, and how much it has computed. Only for the head.
+    pub fn serve(&self, is_busy: bool, steps: u64) {
+        self.rank.view.send_modify(|view| view.work = Some((is_busy, steps)));
+    }
+
+    /// Returns how much the group has computed, according to the head.
+    pub fn steps(&self) -> u64 {
+        self.rank.view.borrow().order.as_ref().map_or(0, |order| order.steps)
+    }
+
+    /// Returns a receiver that changes while the head has requests.
+    pub fn requests(&self) -> watch::Receiver<()> {
+        self.rank.requests.subscribe()
+    }
+
+    /// Returns why the group has ended; `None` while it runs.
+    pub fn failure(&self) -> Option<ShardError> {
+        self.rank.view.borrow().failure.clone()
+    }
+
+    /// Waits until the group has ended.
+    pub async fn failed(&self) -> ShardError {
+        let Err(error) = self.rank.wait_for(|_| None::<std::convert::Infallible>).await;
+        error
+    }
+
+    /// Returns whether a rank may be lost. Only the head knows.
+    pub fn is_suspect(&self) -> bool {
+        self.rank.view.borrow().is_suspect
+    }
+
+    /// Returns a count that rises while any engine of the group makes progress with its start. Only the head knows.
+    pub fn progress(&self) -> u64 {
+        self.rank.view.borrow().group_progress
+    }
+
+    /// Blames a start that has stalled on the rank that fell silent first.
+    pub fn blame_stall(&self, error: ShardError) -> ShardError {
+        let least_active = self.rank.view.borrow().least_active;
+        if least_active > 0 {
+            self.rank.fail(
+                format!("{} has not joined: {error}", self.rank.name(least_active)),
+                self.rank.node(least_active),
+            );
+        }
+        self.failure().unwrap_or(error)
+    }
+
+    /// Returns whether the head has generated a token.
+    pub fn is_serving(&self) -> bool {
+        self.rank.view.borrow().is_serving()
+    }
+
+    /// Waits until it has.
+    pub async fn wait_until_serving(&self) -> Result<(), ShardError> {
+        self.rank.wait_for(|view| view.is_serving().then_some(())).await
+    }
+
+    /// Waits until the head has finished its requests, or the group has ended.
+    pub async fn wait_until_idle(&self) {
+        self.rank.view.send_modify(|view| view.idle_heartbeats = 0);
+        let is_idle = |view: &RankView| (view.idle_heartbeats >= IDLE_HEARTBEATS).then_some(());
+        // A group that has ended has no requests.
+        let _ = self.rank.wait_for(is_idle).await;
+    }
+}

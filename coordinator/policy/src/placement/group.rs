@@ -1,0 +1,114 @@
+//! Groups: replicas whose attached engine has a rank on each of several nodes.
+//!
+//! A plan gives a group all its nodes or none, so two groups never wait for each other's GPUs. Its ranks start and end together, and so
+//! a restart is a move to the next generation. A node that is lost or has failed is exchanged, and the others keep their ranks and their weights.
+
+use std::collections::BTreeMap;
+
+use helixflow_model::{Fence, NodeId, ReplicaId};
+
+use super::demand::Demand;
+use super::planner::Planner;
+use super::search::Search;
+use super::{Obstacle, ShortfallReason};
+use crate::state::{MAX_MOVES, Move, MoveReason, Replica, Shard};
+
+impl Search<'_> {
+    /// Returns a shard for each rank: in one zone, on GPUs of one product, and on as many nodes of `former` as possible.
+    pub(super) fn ranks(&self, nodes: u32, former: &[Shard]) -> Result<Vec<Shard>, ShortfallReason> {
+        let (mut pools, mut obstacles) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for index in self.usable() {
+            let node = &self.capacity.nodes[index];
+            match self.fit(index) {
+                Ok(choice) => {
+                    let gpu =
+                        choice.claim.set.indices().next().and_then(|gpu| node.node.inventory.gpus.get(gpu));
+                    let is_new = former.iter().all(|shard| shard.node != node.id);
+                    let pool = pools.entry((node.region, node.zone, gpu.map(|gpu| &gpu.name))).or_default();
+                    pool.push((is_new, self.rank(index, choice), self.whole_shard(index, choice)));
+                }
+                Err(obstacle) => obstacles.push(obstacle),
+            }
+        }
+        let found = pools.values().map(Vec::len).max().unwrap_or(0) as u32;
+        let best_of = |mut pool: Vec<_>| {
+            pool.sort_unstable();
+            pool.truncate(nodes as usize);
+            pool
+        };
+        let complete = pools.into_values().map(best_of).filter(|pool| pool.len() == nodes as usize);
+        // The worst node of a pool decides, since it sets the pace.
+        let best = complete.min_by_key(|pool| {
+            (pool.iter().filter(|(is_new, ..)| *is_new).count(), pool.iter().map(|(_, rank, _)| *rank).max())
+        });
+        match best {
+            Some(pool) => Ok(in_former_order(pool.into_iter().map(|(.., shard)| shard).collect(), former)),
+            None => Err(self.too_few_nodes(nodes, found, &obstacles)),
+        }
+    }
+
+    fn too_few_nodes(&self, needed: u32, found: u32, obstacles: &[Obstacle]) -> ShortfallReason {
+        let is_taken =
+            |obstacle: &&Obstacle| matches!(obstacle, Obstacle::GpusUnknown | Obstacle::NoFreeGpus { .. });
+        match obstacles.iter().copied().max() {
+            nearest if found == 0 => nearest.unwrap_or(Obstacle::NotLive).into_reason(self.spec),
+            Some(Obstacle::Failed) => ShortfallReason::FailedEverywhere,
+            _ => ShortfallReason::TooFewNodes {
+                needed,
+                gpus: self.spec.gpus.map_or(1, |gpus| gpus.count()),
+                found,
+                is_crowded: found as usize + obstacles.iter().filter(is_taken).count() >= needed as usize,
+            },
+        }
+    }
+}
+
+/// Gives the nodes that stay their former ranks.
+fn in_former_order(mut shards: Vec<Shard>, former: &[Shard]) -> Vec<Shard> {
+    let rank_of = |node: NodeId| former.iter().position(|shard| shard.node == node);
+    let mut kept: Vec<_> = shards.extract_if(.., |shard| rank_of(shard.node).is_some()).collect();
+    kept.sort_by_key(|shard| rank_of(shard.node));
+    for shard in kept {
+        shards.insert(rank_of(shard.node).unwrap_or(0).min(shards.len()), shard);
+    }
+    shards
+}
+
+impl<'a> Planner<'a> {
+    /// Restarts the groups whose heads ask for it, unless this plan moves or removes them. The head paces its requests.
+    pub(super) fn restart_groups(&mut self, demand: &Demand<'a>) {
+        let observed = self.capacity.observed;
+        let is_startable = |reason: &MoveReason| {
+            !matches!(reason, MoveReason::NodeLost { .. } | MoveReason::GpusChanged { .. })
+        };
+        let unhealthy = demand.unhealthy.iter().filter(|(_, (_, reason))| is_startable(reason));
+        for (id, replica) in demand.replicas().chain(unhealthy.map(|(id, (replica, _))| (*id, *replica))) {
+            let fence = Fence { replica: id, generation: replica.generation };
+            let is_usable = |shard: &Shard| self.capacity.node(shard.node).is_some_and(|node| node.is_usable);
+            if observed.awaiting_generation.contains(&fence)
+                && replica.shards.iter().all(is_usable)
+                && self.moves.len() < MAX_MOVES
+            {
+                let (shards, reason) = (replica.shards.clone(), MoveReason::GroupRestarted);
+                self.moves.push(Move::MoveReplica { fence, shards, reason });
+            }
+        }
+    }
+
+    /// Exchanges the draining node of a group for which no whole replacement has room. The group stops meanwhile, so the model needs
+    /// other replicas, all of them ready.
+    pub(super) fn exchange_draining(&mut self, demand: &mut Demand<'a>) {
+        let is_ready = |(id, replica): (ReplicaId, &Replica)| self.capacity.observed.is_serving(id, replica);
+        let ready = demand.replicas().filter(|replica| is_ready(*replica)).count();
+        if demand.spec.group_size().is_none() || demand.replacements() > 0 || self.moves.len() >= MAX_MOVES {
+            return;
+        }
+        let mut draining = demand.by_urgency();
+        draining.sort_by_key(|(id, group)| is_ready((*id, group.replica)));
+        let Some((id, group)) = draining.into_iter().next() else { return };
+        let may_stop = !is_ready((id, group.replica)) || (ready > 1 && ready == demand.serving as usize);
+        if may_stop && self.relocate(demand, id, group.replica, group.reason).is_ok() {
+            demand.draining.remove(&id);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+"""The stand-in engine as a rank of a group, with vLLM's flags and its ways to fail.
+
+The head opens its port once every follower has connected. Each token then passes all followers, or with data
+parallelism the one of its rank. If a follower is gone, requests hang and `/health` stays 200. A follower outlives its
+head, and no rank ends on SIGTERM. In FOLDER, the files `never-joins-NODE` and `dies-loading-NODE` order these faults
+once, `broken-NODE` orders the second at every start, and `wedged-rank-N` hangs a data-parallel rank while it exists.
+While the file `hold-ranks` exists, each answer waits before its tenth event.
+Each rank notes its arguments and its interface in `rank-PID`, and each request its data-parallel rank in `requests`.
+Usage: as stand_in_engine.py
+"""
+
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from typing import Any
+
+import stand_in_engine as engine
+from stand_in_engine import FOLDER
+
+
+def flag(name: str, default: str) -> str:
+    return sys.argv[sys.argv.index(name) + 1] if name in sys.argv else default
+
+
+NODES, RANK, DATA = int(flag("--nnodes", "1")), int(flag("--node-rank", "0")), int(flag("--data-parallel-size", "1"))
+HEAD = flag("--master-addr", "127.0.0.1"), int(flag("--master-port", "0"))
+# Later than the last event of a health probe.
+HELD_EVENT = 10
+followers: dict[int, tuple[socket.socket, threading.Lock]] = {}
+
+
+def hang() -> None:
+    time.sleep(3600)
+
+
+class RankHandler(engine.Handler):
+    events_sent = 0
+
+    def is_held(self) -> bool:
+        return self.events_sent == HELD_EVENT and (FOLDER / "hold-ranks").exists()
+
+    def data_rank(self) -> int:
+        return int(self.headers.get("X-data-parallel-rank", "0"))
+
+    def stream(self, request: dict[str, Any]) -> None:
+        with open(FOLDER / "requests", "a") as notes:
+            print(self.data_rank(), len(request["prompt"]), file=notes)
+        self.events_sent = 0
+        super().stream(request)
+
+    def send(self, data: str) -> None:
+        self.events_sent += 1
+        while (FOLDER / f"wedged-rank-{self.data_rank()}").exists() or self.is_held():
+            time.sleep(0.02)
+        for rank, (connection, lock) in followers.items():
+            if DATA == 1 or self.data_rank() * NODES // DATA == rank:
+                with lock:
+                    try:
+                        connection.sendall(b".")
+                        is_alive = bool(connection.recv(1))
+                    except OSError:
+                        is_alive = False
+                    if not is_alive:
+                        hang()
+        super().send(data)
+
+
+def follow() -> None:
+    while (connection := socket.socket()).connect_ex(HEAD) != 0:
+        connection.close()
+        time.sleep(0.05)
+    try:
+        connection.sendall(bytes([RANK]))
+        while connection.recv(1):
+            connection.sendall(b".")
+    finally:
+        hang()
+
+
+def gather() -> None:
+    server = socket.create_server(("", HEAD[1]))
+    while len(followers) < NODES - 1:
+        connection = server.accept()[0]
+        followers[connection.recv(1)[0]] = connection, threading.Lock()
+
+
+def main() -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    node = engine.node_name()
+    note = {"node": node, "rank": RANK, "arguments": sys.argv[5:], "interface": os.environ.get("GLOO_SOCKET_IFNAME")}
+    (FOLDER / f"new-{os.getpid()}").write_text(json.dumps(note))
+    (FOLDER / f"new-{os.getpid()}").rename(FOLDER / f"rank-{os.getpid()}")
+    if engine.has_fault(f"never-joins-{node}"):
+        hang()
+    if engine.has_fault(f"dies-loading-{node}") or (FOLDER / f"broken-{node}").exists():
+        engine.die("torch.OutOfMemoryError: CUDA out of memory.")
+    if "--headless" in sys.argv:
+        follow()
+    if NODES > 1:
+        # A rank that waits for the others logs for a while, and then falls silent too.
+        threading.Timer(2, lambda: print("Waiting for the other ranks", flush=True)).start()
+        gather()
+    engine.main(RankHandler)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,335 @@
+//! One model runs on several nodes: its ranks start together and fail together, and streams go on at another group.
+//!
+//! The stand-in engine fails as vLLM does; `vllm_runs_on_several_nodes` has the real one.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::cluster::{TestCluster, is_alive, write_tiny_model};
+use helixflow_tests::program::{check_refusal, run, stderr_of, stdout_of};
+use helixflow_tests::sse::EventStream;
+use helixflow_tests::{python, workspace_root};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// A cluster whose engine has the shipped arguments of vLLM.
+pub(crate) struct Groups {
+    pub(crate) cluster: TestCluster,
+    folder: TempDir,
+}
+
+/// A replica's generation, and its nodes in the order of their ranks.
+type Group = (u64, Vec<u64>);
+/// A fault that hits the nodes of a group.
+type Fault<'a> = &'a dyn Fn(&[u64]) -> Result<()>;
+
+fn write_engine(folder: &Path, mut keys: Value) -> Result<PathBuf> {
+    keys["extends"] = json!("vllm");
+    let file = folder.join("engine.toml");
+    fs::write(&file, toml::to_string(&json!({ "engines": [keys] }))?)?;
+    Ok(file)
+}
+
+fn stand_in(folder: &Path, mut keys: Value) -> Result<PathBuf> {
+    fs::write(folder.join("deterministic"), "")?;
+    let script = workspace_root().join("tests/scripts/stand_in_rank.py");
+    keys["command"] =
+        json!([python()?, script, "{port}", folder, "8", "vllm", "--tensor-parallel-size", "{gpus}"]);
+    keys["environment"] = json!({ "VLLM_TARGET_DEVICE": "cpu", "PYTHONDONTWRITEBYTECODE": "1" });
+    write_engine(folder, keys)
+}
+
+impl Groups {
+    fn start(nodes: u32, keys: Value) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let engine = stand_in(folder.path(), keys)?;
+        Self::start_with(folder, nodes, &engine)
+    }
+
+    pub(crate) fn start_real(nodes: u32, keys: Value) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let engine = write_engine(folder.path(), keys)?;
+        Self::start_with(folder, nodes, &engine)
+    }
+
+    fn start_with(folder: TempDir, nodes: u32, engine: &Path) -> Result<Self> {
+        let options = [format!("--nodes={nodes}"), format!("--engine={}", engine.display())];
+        let cluster = TestCluster::start_tiny(&[
+            "--coordinators=1",
+            "--threads=1",
+            "--replicas=1",
+            "--gpus=2",
+            "--memory=16000",
+            &options[0],
+            &options[1],
+        ])?;
+        stdout_of(cluster.run(&["model", "remove", "tiny"])?)?;
+        Ok(Self { cluster, folder })
+    }
+
+    /// Applies the deployment `m`, of the tiny model unless the keys name another.
+    pub(crate) fn apply(&self, mut keys: Value) -> Result<std::process::Output> {
+        keys["engine"] = json!("vllm");
+        if keys["model"].is_null() {
+            keys["model"] = json!(write_tiny_model(self.folder.path())?);
+        }
+        let file = self.folder.path().join("models.json");
+        fs::write(&file, json!({ "deployments": { "m": keys } }).to_string())?;
+        self.cluster.run(&["apply", "-f", &file.to_string_lossy()])
+    }
+
+    fn order(&self, fault: &str) -> Result<()> {
+        Ok(fs::write(self.folder.path().join(fault), "")?)
+    }
+
+    /// Returns the groups whose ranks are all ready.
+    pub(crate) fn ready(&self) -> Vec<Group> {
+        let status = self.cluster.status().unwrap_or_default();
+        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        let ready = |placed: Value| {
+            let nodes: Vec<u64> = list(&placed["nodes"]).iter().filter_map(Value::as_u64).collect();
+            let is_own = |one: &Value| {
+                (&one["id"], &one["generation"]) == (&placed["id"], &placed["generation"])
+                    && one["phase"] == "ready"
+            };
+            let is_ready = nodes
+                .iter()
+                .all(|node| list(&status["nodes"][*node as usize - 1]["replicas"]).iter().any(is_own));
+            Some((placed["generation"].as_u64()?, nodes)).filter(|_| is_ready)
+        };
+        list(&status["models"]).iter().flat_map(|model| list(&model["replicas"])).filter_map(ready).collect()
+    }
+
+    fn wait_for(&self, what: &str, holds: impl Fn(&[Group]) -> bool) -> Result<Vec<Group>> {
+        let found = std::cell::RefCell::new(Vec::new());
+        let waited = self.cluster.wait_for(what, |_| {
+            found.replace(self.ready());
+            holds(&found.borrow())
+        });
+        waited.with_context(|| self.cluster.run(&["status"]).and_then(stdout_of).unwrap_or_default())?;
+        Ok(found.into_inner())
+    }
+
+    /// Returns the process id and the note of each rank that runs.
+    fn ranks(&self) -> Vec<(u32, Value)> {
+        let rank = |entry: fs::DirEntry| {
+            let pid = entry
+                .file_name()
+                .to_str()?
+                .strip_prefix("rank-")?
+                .parse()
+                .ok()
+                .filter(|pid| is_alive(*pid))?;
+            Some((pid, serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?))
+        };
+        fs::read_dir(self.folder.path()).into_iter().flatten().flatten().filter_map(rank).collect()
+    }
+
+    fn signal_engine(&self, node: u64, signal: &str) -> Result<()> {
+        let (pid, _) = self
+            .ranks()
+            .into_iter()
+            .find(|(_, note)| note["node"] == format!("node-{node}"))
+            .context("an engine")?;
+        ensure!(Command::new("kill").args([signal, &pid.to_string()]).status()?.success());
+        Ok(())
+    }
+
+    /// Returns the process of a node as `up` names it.
+    pub(crate) fn process_of(&self, node: u64) -> Result<String> {
+        let address = self.cluster.status()?["nodes"][node as usize - 1]["grpc"].clone();
+        Ok(self
+            .cluster
+            .record()?
+            .processes
+            .into_iter()
+            .find(|process| address == process.grpc)
+            .context("a node")?
+            .id)
+    }
+
+    fn log_of(&self, node: u64) -> Result<String> {
+        Ok(fs::read_to_string(self.cluster.data_dir().join(format!("logs/{}.log", self.process_of(node)?)))?)
+    }
+
+    fn stream(&self, prompt: &str, tokens: u32) -> Result<EventStream> {
+        let request = json!({ "model": "m", "prompt": prompt, "max_tokens": tokens, "ignore_eos": true, "seed": 1, "stream": true });
+        EventStream::open(&self.cluster, "/v1/completions", &request, &[])
+    }
+
+    /// Reads a stream, during which `fault` hits the nodes of its group. Returns the text, the group and the longest pause.
+    fn stream_through(&self, fault: impl Fn(&[u64]) -> Result<()>) -> Result<(String, Group, Duration)> {
+        let groups = self.wait_for("two groups", |ready| ready.len() == 2)?;
+        let busy = || {
+            let status = self.cluster.status().ok()?;
+            let is_busy = |(_, nodes): &&Group| {
+                status["nodes"][nodes[0] as usize - 1]["replicas"][0]["active"].as_u64() > Some(0)
+            };
+            let busy: Vec<&Group> = groups.iter().filter(is_busy).collect();
+            (busy.len() == 1).then(|| busy[0].clone())
+        };
+        self.order("hold-ranks")?;
+        let (mut stream, hit) = (self.stream("a", TOKENS)?, std::cell::RefCell::new(None));
+        self.cluster
+            .wait_for("one busy group", |_| hit.replace(busy()).is_some() && hit.borrow().is_some())?;
+        let hit = hit.into_inner().context("a busy group")?;
+        fault(&hit.1)?;
+        fs::remove_file(self.folder.path().join("hold-ranks"))?;
+        let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+        let (text, _) = stream.completion(|_| {
+            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+            Ok(())
+        })?;
+        Ok((text, hit, longest))
+    }
+}
+
+const TOKENS: u32 = 40;
+
+#[test]
+fn a_group_starts_again_after_a_rank_never_joins_or_dies_while_loading() -> Result<()> {
+    let groups = Groups::start(2, json!({ "start_stall_limit_s": 4 }))?;
+    check_refusal(&groups.apply(json!({ "nodes": 2, "gpus": 2 }))?, 1, &["tensor_parallel_size"])?;
+    check_refusal(&groups.apply(json!({ "nodes": 1, "tensor_parallel_size": 4 }))?, 1, &["up to 2 GPUs"])?;
+    let follower = groups.process_of(2)?;
+    groups.order(&format!("never-joins-{follower}"))?;
+    groups.order(&format!("dies-loading-{follower}"))?;
+    stdout_of(groups.apply(json!({ "tensor_parallel_size": 4, "pipeline_parallel_size": 1 }))?)?;
+    let ready = groups.wait_for("the group", |ready| ready.len() == 1)?;
+    assert!(ready[0].0 >= 3 && ready[0].1 == [1, 2], "{ready:?}");
+    let log = groups.log_of(1)?;
+    assert!(
+        log.contains("rank 1 on node-2 has not joined") && log.contains("rank 1 on node-2 has ended"),
+        "{log}"
+    );
+    assert!(log.contains("CUDA out of memory"), "{log}");
+
+    let ranks = groups.ranks();
+    assert_eq!(ranks.len(), 2, "{ranks:?}");
+    assert!(
+        ranks.iter().all(|(_, note)| note["arguments"][1] == "4" && note["interface"] == "lo"),
+        "{ranks:?}"
+    );
+    assert_eq!(groups.stream("a", 5)?.completion(|_| Ok(()))?.0.len(), 5);
+    let status = stdout_of(groups.cluster.run(&["status"])?)?;
+    assert!(status.contains("rank 0") && status.contains("rank 1"), "{status}");
+    assert!(stdout_of(groups.cluster.run(&["logs", "m"])?)?.contains("[node-2 vllm-m-rank1"));
+
+    // The follower keeps its engine until the head has finished its streams.
+    groups.order("hold-ranks")?;
+    let mut stream = groups.stream("a", TOKENS)?;
+    stream.next_event()?;
+    stdout_of(groups.cluster.run(&["model", "remove", "m"])?)?;
+    std::thread::sleep(Duration::from_secs(3));
+    fs::remove_file(groups.folder.path().join("hold-ranks"))?;
+    stream.completion(|_| Ok(()))?;
+    groups.cluster.wait_for("the end of all ranks", |_| groups.ranks().is_empty())
+}
+
+#[test]
+fn a_stream_goes_on_at_the_other_group_and_only_a_lost_node_is_exchanged() -> Result<()> {
+    let groups = Groups::start(5, json!({}))?;
+    stdout_of(
+        groups.apply(json!({ "replicas": 2, "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?,
+    )?;
+    let (expected, ..) = groups.stream_through(|_| Ok(()))?;
+    let engine = |node: u64, signal| {
+        groups.signal_engine(groups.process_of(node)?.trim_start_matches("node-").parse()?, signal)
+    };
+    let cut_off =
+        |node: u64| groups.cluster.freeze(&groups.process_of(node)?, true).and(engine(node, "-STOP"));
+    let faults: [(&str, Fault); 4] = [
+        ("a follower exits", &|nodes| engine(nodes[1], "-KILL")),
+        ("a follower freezes", &|nodes| engine(nodes[1], "-STOP")),
+        ("the head's node is killed", &|nodes| groups.cluster.kill(&groups.process_of(nodes[0])?).map(drop)),
+        ("a follower's machine vanishes", &|nodes| cut_off(nodes[1])),
+    ];
+    for (number, (name, fault)) in faults.into_iter().enumerate() {
+        let (text, (generation, nodes), pause) = groups.stream_through(fault)?;
+        println!("{name}: the stream paused for {pause:.1?}");
+        assert_eq!(text, expected, "{name}");
+        let is_next = |(next, now): &Group| *next > generation && now.iter().any(|node| nodes.contains(node));
+        let ready = groups.wait_for(name, |ready| ready.len() == 2 && ready.iter().any(is_next))?;
+        let (_, now) = ready.into_iter().find(is_next).context("the group")?;
+        match number {
+            0 | 1 => assert_eq!(now, nodes, "{name}"),
+            // The node may be back before its lease ends.
+            2 => assert_eq!(now[1], nodes[1], "{name}"),
+            _ => {
+                assert!(now[0] == nodes[0] && now[1] != nodes[1], "{nodes:?} became {now:?}");
+                groups.cluster.freeze(&groups.process_of(nodes[1])?, false)?;
+            }
+        }
+        groups.cluster.wait_for("the end of the old ranks", |_| groups.ranks().len() == 4)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits a minute for the restarts: make verify-vllm"]
+fn a_node_whose_rank_always_fails_is_exchanged() -> Result<()> {
+    let groups = Groups::start(3, json!({}))?;
+    stdout_of(groups.apply(json!({ "tensor_parallel_size": 2, "pipeline_parallel_size": 2 }))?)?;
+    let (_, before) = groups.wait_for("the group", |ready| ready.len() == 1)?.remove(0);
+    let broken = groups.process_of(before[1])?;
+    groups.order(&format!("broken-{broken}"))?;
+    groups.signal_engine(broken.trim_start_matches("node-").parse()?, "-KILL")?;
+    let is_exchanged = |ready: &[Group]| ready.first().is_some_and(|(_, now)| now[1] != before[1]);
+    assert_eq!(groups.wait_for("another follower", is_exchanged)?[0].1[0], before[0]);
+    Ok(())
+}
+
+#[test]
+fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<()> {
+    let groups = Groups::start(2, json!({ "stall_limit_s": 3 }))?;
+    stdout_of(groups.apply(json!({ "data_parallel_size": 4, "tensor_parallel_size": 1 }))?)?;
+    let before = groups.wait_for("the group", |ready| ready.len() == 1)?;
+    let conversations = ["a", "b", "c", "d"].map(|letter| letter.repeat(600));
+    for (turn, index) in [0, 1, 2, 3, 3, 1, 0, 2].into_iter().enumerate() {
+        groups.stream(&(conversations[index].clone() + &"x".repeat(turn)), 1)?.completion(|_| Ok(()))?;
+    }
+    let notes = fs::read_to_string(groups.folder.path().join("requests"))?;
+    let ranks: Vec<&str> = notes
+        .lines()
+        .filter_map(|line| line.split_once(' ').filter(|(_, tokens)| tokens.len() == 3))
+        .map(|(rank, _)| rank)
+        .collect();
+    assert_eq!(ranks, ["0", "1", "2", "3", "3", "1", "0", "2"]);
+
+    groups.order("wedged-rank-3")?;
+    groups
+        .cluster
+        .wait_for("the probe", |_| groups.log_of(1).is_ok_and(|log| log.contains("data-parallel rank 3")))?;
+    fs::remove_file(groups.folder.path().join("wedged-rank-3"))?;
+    groups
+        .wait_for("the next generation", |ready| ready.first().is_some_and(|now| now.0 > before[0].0))
+        .map(drop)
+}
+
+#[test]
+fn the_chaos_experiment_with_lost_ranks_passes() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (model, engine) = (write_tiny_model(folder.path())?, stand_in(folder.path(), json!({}))?);
+    let (engine, output) = (engine.to_string_lossy(), folder.path().to_string_lossy());
+    let ran = run(&[
+        "chaos",
+        "run",
+        "ranks-lost",
+        "--runs=1",
+        "--model",
+        &model,
+        "--engine",
+        &engine,
+        "--output",
+        &output,
+        "--json",
+    ])?;
+    let results: Value = serde_json::from_slice(&ran.stdout).with_context(|| stderr_of(&ran))?;
+    println!("{}", results[0]["runs"][0]["measures"]);
+    assert_eq!(results[0]["runs"][0]["failures"], json!({}), "{}", results[0]["skipped"]);
+    Ok(())
+}

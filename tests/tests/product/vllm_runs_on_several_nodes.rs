@@ -1,0 +1,121 @@
+//! Real vLLM on the CPU divides one model between two nodes, and its group survives the death of either.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::cluster::is_alive;
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::sse::EventStream;
+use helixflow_tests::workspace_root;
+use serde_json::{Value, json};
+
+use crate::groups_start_and_fail_together::Groups;
+
+/// Its heads divide between two ranks.
+const REPOSITORY: &str = "ibm-granite/granite-4.0-350m";
+/// The waits for a start, each with the usual time limit. Two ranks on two cores take minutes.
+const WAITS: usize = 4;
+
+fn start() -> Result<Groups> {
+    let python = std::env::var("HELIXFLOW_TEST_VLLM")
+        .context("HELIXFLOW_TEST_VLLM is not set: use make verify-vllm")?;
+    let command = json!([
+        python,
+        workspace_root().join("tests/scripts/vllm_command.py"),
+        "serve",
+        "{model}",
+        "--served-model-name",
+        "{name}",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        "{port}",
+        "--max-model-len",
+        "{context}",
+        "--max-num-seqs",
+        "{sequences}",
+        "--tensor-parallel-size",
+        "{gpus}",
+        "--dtype",
+        "float32",
+        "--kv-cache-memory-bytes",
+        "134217728",
+        // Without a compilation mode, the CPU worker skips the warm-up that gives a later stage its input buffer.
+        "--compilation-config",
+        r#"{"mode":2,"backend":"eager"}"#,
+    ]);
+    let environment = json!({ "VLLM_TARGET_DEVICE": "cpu", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1" });
+    Groups::start_real(2, json!({ "command": command, "environment": environment, "sequences": 4 }))
+}
+
+/// Waits for a generation after this one, and returns it.
+fn wait_until_ready(groups: &Groups, after: u64) -> Result<u64> {
+    let generation =
+        || groups.ready().pop().map(|(generation, _)| generation).filter(|generation| *generation > after);
+    let is_ready =
+        (0..WAITS).any(|_| groups.cluster.wait_for("the group", |_| generation().is_some()).is_ok());
+    ensure!(is_ready, "{}", stdout_of(groups.cluster.run(&["status"])?)?);
+    generation().context("the group has ended again")
+}
+
+fn greedy_text(groups: &Groups) -> Result<String> {
+    let request = json!({ "model": "m", "prompt": "The tide is low, and", "max_tokens": 32, "ignore_eos": true, "temperature": 0, "stream": true });
+    Ok(EventStream::open(&groups.cluster, "/v1/completions", &request, &[])?.completion(|_| Ok(()))?.0)
+}
+
+/// Returns the processes that log into the cluster's engine logs: the guards, the engines and their workers.
+fn engine_processes(groups: &Groups) -> BTreeSet<u32> {
+    let of_engine = |entry: fs::DirEntry| {
+        let log = fs::read_link(entry.path().join("fd/2")).ok()?;
+        let is_engine =
+            log.starts_with(groups.cluster.data_dir()) && log.file_name()?.to_str()?.starts_with("vllm-");
+        entry.file_name().to_str()?.parse().ok().filter(|_| is_engine)
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(of_engine).collect()
+}
+
+fn deploy(groups: &Groups, mut sizes: Value) -> Result<u64> {
+    (sizes["model"], sizes["context"]) = (json!(REPOSITORY), json!(512));
+    stdout_of(groups.apply(sizes)?)?;
+    wait_until_ready(groups, 0)
+}
+
+fn remove(groups: &Groups) -> Result<()> {
+    stdout_of(groups.cluster.run(&["model", "remove", "m"])?)?;
+    groups.cluster.wait_for("the end of all engines", |_| engine_processes(groups).is_empty())
+}
+
+#[test]
+#[ignore = "needs vLLM: make verify-vllm"]
+fn each_kind_of_parallelism_gives_the_tokens_of_one_engine_also_after_a_node_is_killed() -> Result<()> {
+    let groups = start()?;
+    deploy(&groups, json!({ "gpus": 1 }))?;
+    let expected = greedy_text(&groups)?;
+    println!("one engine: {expected:?}");
+    // The pipeline loses its follower, and the tensor-parallel group its head.
+    for ([tensor, pipeline, data], victim) in [([1, 2, 1], Some(2)), ([2, 1, 1], Some(1)), ([1, 1, 2], None)]
+    {
+        remove(&groups)?;
+        let sizes = json!({ "nodes": 2, "tensor_parallel_size": tensor, "pipeline_parallel_size": pipeline, "data_parallel_size": data });
+        let generation = deploy(&groups, sizes.clone())?;
+        // Idle data-parallel ranks take turns.
+        assert_eq!(
+            [greedy_text(&groups)?, greedy_text(&groups)?],
+            [expected.clone(), expected.clone()],
+            "{sizes}"
+        );
+        println!("{sizes}: the same text in generation {generation}");
+        let Some(victim) = victim else { continue };
+        let before = engine_processes(&groups);
+        groups.cluster.kill(&groups.process_of(victim)?)?;
+        let next = wait_until_ready(&groups, generation)?;
+        assert!(before.len() >= 4 && !before.iter().any(|pid| is_alive(*pid)), "{before:?}");
+        assert_eq!(greedy_text(&groups)?, expected, "{sizes}");
+        println!(
+            "after the death of node-{victim}: none of {} processes is left, and generation {next} gives the same text",
+            before.len()
+        );
+    }
+    remove(&groups)
+}
