@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::groups_start_and_fail_together::Groups;
 
 /// Its heads divide between two ranks.
-const REPOSITORY: &str = "ibm-granite/granite-4.0-350m";
+const REPOSITORY: &str = "openai-community/gpt2";
 /// The waits for a start, each with the usual time limit. Two ranks on two cores take minutes.
 const WAITS: usize = 4;
 
