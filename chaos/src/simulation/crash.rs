@@ -55,7 +55,9 @@ impl Network for ProcessNetwork {
             Some((accepted.map(|connection| Socket::open(connection, &crashed)), (port, crashed)))
         };
         Box::pin(async move {
-            let incoming = stream::unfold((self.inner.bind(address).await?, self.crashed.clone()), accept);
+            let port = self.inner.bind(address).await?;
+            let address = port.local_addr();
+            let incoming = stream::unfold((port, self.crashed.clone()), accept);
             Ok(Listener::new(address, incoming.chain(stream::pending())))
         })
     }

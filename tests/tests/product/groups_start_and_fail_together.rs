@@ -311,6 +311,16 @@ fn data_parallel_ranks_keep_their_conversations_and_each_is_probed() -> Result<(
 }
 
 #[test]
+fn the_chaos_experiment_is_skipped_with_an_engine_that_runs_no_ranks() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let output = folder.path().to_string_lossy();
+    let ran = run(&["chaos", "run", "ranks-lost", "--engine=llama-server", "--output", &output, "--json"])?;
+    let results: Value = serde_json::from_slice(&ran.stdout).with_context(|| stderr_of(&ran))?;
+    assert!(results[0]["skipped"].as_str().is_some_and(|why| why.contains("--engine vllm")), "{results}");
+    Ok(())
+}
+
+#[test]
 fn the_chaos_experiment_with_lost_ranks_passes() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let (model, engine) = (write_tiny_model(folder.path())?, stand_in(folder.path(), json!({}))?);

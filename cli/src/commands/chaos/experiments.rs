@@ -145,6 +145,12 @@ fn needs_engine(experiment: &Experiment) -> bool {
 }
 
 impl RunArgs {
+    fn engine_runs_ranks(&self, env: &Env) -> anyhow::Result<bool> {
+        let Some(file) = &self.engine else { return Ok(false) };
+        let engines = EngineConfig::load(env.disk.as_ref(), file)?;
+        Ok(engines.first().is_some_and(|engine| !engine.group_arguments.is_empty()))
+    }
+
     fn seeds(&self) -> impl Iterator<Item = u64> + use<> {
         (u64::from(self.seed)..)
             .take(self.runs.map_or(if self.data_dir.is_some() { 1 } else { 3 }, usize::from))
@@ -205,6 +211,9 @@ impl RunArgs {
             if needs_engine(experiment) && self.engine.is_none() {
                 results[index].skipped =
                     Some("it needs an attached engine: name one with --engine".to_owned());
+            } else if experiment.cluster.nodes_per_replica > 1 && !self.engine_runs_ranks(env)? {
+                results[index].skipped =
+                    Some("it needs an engine that runs on several nodes: use --engine vllm".to_owned());
             } else {
                 runs.extend(self.seeds().map(|seed| (index, seed)));
             }
