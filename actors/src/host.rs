@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy};
-use helixflow_model::{GpuId, LoadReport, NodeId, NumericsClass};
+use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass};
 use tokio::sync::watch;
 
 use crate::gpu::GpuWatch;
@@ -40,6 +40,11 @@ pub trait RunningShard: Send + Sync + 'static {
 
     /// Returns the present load.
     fn load(&self) -> LoadReport;
+
+    /// Returns the state of its prefix cache.
+    fn cache(&self) -> CacheReport {
+        CacheReport::default()
+    }
 
     /// Returns the GPUs that the shard computes on; an empty list means all of the node's.
     fn gpus(&self) -> Vec<GpuId> {

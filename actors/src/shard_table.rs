@@ -88,6 +88,7 @@ impl<R: RunningShard> ShardSlot<R> {
             failures: self.failures.clone(),
             rank: self.rank,
             load: running.map_or_else(LoadReport::default, RunningShard::load),
+            cache: running.map(RunningShard::cache).unwrap_or_default(),
             gpus: running.map_or_else(|| desired.gpus.clone(), RunningShard::gpus),
         }
     }

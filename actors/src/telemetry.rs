@@ -104,7 +104,7 @@ impl<R: RunningShard> TelemetryState<R> {
         let is_due = self.reports.borrow().as_ref().is_none_or(|TimedReport { report, at }| {
             now.saturating_duration_since(*at) >= REPORT_INTERVAL
                 || !are_same(&report.gpus, &gpus)
-                || report.replicas != replicas
+                || !are_same_shards(&report.replicas, &replicas)
         });
         if !(is_urgent || is_due) {
             return;
@@ -155,4 +155,11 @@ impl<R: RunningShard> TelemetryState<R> {
 fn are_same(last: &[GpuReport], new: &[GpuReport]) -> bool {
     let ageless = |report: &GpuReport| GpuReport { age: Duration::ZERO, ..report.clone() };
     last.len() == new.len() && last.iter().zip(new).all(|(last, new)| ageless(last) == ageless(new))
+}
+
+fn are_same_shards(last: &[ShardReport], new: &[ShardReport]) -> bool {
+    let is_same = |(last, new): (&ShardReport, &ShardReport)| {
+        last.cache.is_like(&new.cache) && *last == ShardReport { cache: last.cache.clone(), ..new.clone() }
+    };
+    last.len() == new.len() && last.iter().zip(new).all(is_same)
 }

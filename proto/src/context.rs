@@ -47,6 +47,8 @@ pub struct CallContext {
     pub no_cache: bool,
     /// The caller's choice of [`ANY_NUMERICS`], if it has made one.
     pub any_numerics: Option<bool>,
+    /// The id of the caller's session, as a hint for routing. It is not forwarded.
+    pub session: Option<String>,
     /// The W3C trace context of the caller, if it sent one.
     pub traceparent: Option<String>,
     /// Who has opened the connection.
@@ -69,6 +71,7 @@ impl CallContext {
             deadline: None,
             no_cache: false,
             any_numerics: None,
+            session: None,
             traceparent: None,
             peer: Peer::Unchecked,
             address: None,

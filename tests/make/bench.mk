@@ -1,7 +1,7 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
 .PHONY: bench-gpu heat route scale bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
-        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry bench-failover
+        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry bench-failover bench-agents
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 BENCH_WORK := $(BENCH)/work
@@ -67,6 +67,10 @@ bench-router: release model ## Compare the gateway's cost for each request and t
 	HELIXFLOW_TEST_BINARY=$(RELEASE) HELIXFLOW_TEST_MODEL=$(MODEL) \
 	    cargo bench --profile $(PROFILE) --locked --package helixflow-tests --bench router -- \
 	    --envoy $(BIN)/envoy --haproxy $(BIN)/haproxy --litellm $(LITELLM)/bin/litellm --output $(BENCH)/router.json $(ARGS)
+
+bench-agents: release $(SMG)/installed ## Compare cache hits, time to first token and CPU time under coding agents with the router SMG
+	mkdir -p $(BENCH_WORK)
+	python3 -B tests/scripts/bench_agents.py $(RELEASE) --smg $(SMG)/bin/smg --work $(BENCH_WORK) --output $(BENCH)/agents.json $(ARGS)
 
 bench-attached: release model $(VENV)/installed ## Compare llama.cpp behind HelixFlow with llama.cpp alone
 	mkdir -p $(BENCH)

@@ -14,6 +14,7 @@ VENV          := $(TOOLS)/venv
 PYTHON        := $(VENV)/bin/python
 DEPLOYMENT    := $(TOOLS)/deployment
 LITELLM       := $(TOOLS)/litellm
+SMG           := $(TOOLS)/smg
 BROWSER       := $(TOOLS)/browser
 AIPERF        := $(TOOLS)/aiperf
 SDK_GENERATOR := $(TOOLS)/sdk
@@ -56,10 +57,11 @@ $(GEMMA): | $(VENV)/installed
 $(VENV)/installed: tests/scripts/requirements.txt
 $(DEPLOYMENT)/installed: tests/deployment/requirements.txt
 $(LITELLM)/installed: tests/scripts/litellm_requirements.txt
+$(SMG)/installed: tests/scripts/smg_requirements.txt
 $(BROWSER)/installed: tests/scripts/page_requirements.txt
 $(AIPERF)/installed: tests/scripts/aiperf_requirements.txt
 $(SDK_GENERATOR)/installed: tests/sdk/requirements.txt
-$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(BROWSER) $(AIPERF) $(SDK_GENERATOR)):
+$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(BROWSER) $(AIPERF) $(SDK_GENERATOR)):
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: --require-hashes -r $<
 	touch $@

@@ -46,6 +46,7 @@ const ENGINE_LIBRARIES: &[&str] = &[
 /// The libraries that the text crate may use: for tokenizing, rendering templates and formatting dates.
 const TEXT_LIBRARIES: &[&str] = &[
     "ahash",
+    "fancy-regex",
     "jiff",
     "minijinja",
     "minijinja-contrib",

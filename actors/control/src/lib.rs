@@ -7,13 +7,16 @@
 //! process started, randomness as a number. The actors carry out what is decided here.
 
 mod backoff;
+mod block_index;
 mod condition_timer;
 mod desired_state;
+mod engine_queue;
 mod faults;
 mod gpu;
 mod group;
 mod lifecycle;
 mod load;
+mod prefix_log;
 mod rank_picker;
 mod rejoin;
 mod restart;
@@ -21,7 +24,9 @@ mod start_timeout;
 mod thermal;
 
 pub use backoff::Backoff;
+pub use block_index::{BlockIndex, KvEvent};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
+pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
 pub use faults::{Consequence, xid};
 pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
@@ -30,6 +35,7 @@ pub use gpu::{
 pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMonitor, GroupStep, RankState, RankStatus};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::LoadEstimate;
+pub use prefix_log::PrefixLog;
 pub use rank_picker::{PromptBlock, RankPicker};
 pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};

@@ -34,12 +34,14 @@ pub struct RankPicker {
 }
 
 impl RankPicker {
-    /// Returns the rank at which a prompt costs the least, given the load of each. `blocks` are in ascending length.
-    pub fn pick(&mut self, blocks: &[PromptBlock], loads: &[LoadReport]) -> usize {
+    /// Returns the rank at which a prompt costs the least, given the load of each. `blocks` are in ascending length. `cached`
+    /// has the prompt's cached tokens at each rank that reports its KV events.
+    pub fn pick(&mut self, blocks: &[PromptBlock], loads: &[LoadReport], cached: &[Option<u32>]) -> usize {
         let holders: Vec<u64> = blocks.iter().map(|block| self.holders(block.hash)).collect();
         let cost = |rank: &usize| {
             let known = blocks.iter().zip(&holders).take_while(|(_, holders)| *holders & bit(*rank) != 0);
-            let cached = known.last().map_or(0, |(block, _)| block.tokens);
+            let guess = || known.last().map_or(0, |(block, _)| block.tokens);
+            let cached = cached.get(*rank).copied().flatten().unwrap_or_else(guess);
             let LoadReport { queued, active, .. } = loads[*rank];
             (u64::from(active) + u64::from(queued) * QUEUED_WEIGHT) * TOKENS_PER_REQUEST
                 + u64::from(u32::MAX - cached)
@@ -83,23 +85,28 @@ mod tests {
         let (mut picker, mut loads) = (RankPicker::default(), [LoadReport::default(); 4]);
         let mut first = Vec::new();
         for conversation in 1..=32 {
-            first.push(picker.pick(&prompt(conversation, 30), &loads));
+            first.push(picker.pick(&prompt(conversation, 30), &loads, &[]));
             first.last().into_iter().for_each(|rank| loads[*rank].active += 1);
         }
         assert_eq!(loads.map(|load| load.active), [8; 4]);
         loads[0].active += 4;
         let second: Vec<usize> =
-            (1..=32).map(|conversation| picker.pick(&prompt(conversation, 40), &loads)).collect();
+            (1..=32).map(|conversation| picker.pick(&prompt(conversation, 40), &loads, &[])).collect();
         assert_eq!(second, first);
+        let evicted = [0, 1, 2, 3].map(|rank| Some(if rank == first[1] { 0 } else { 20_000 }));
+        assert_ne!(picker.pick(&prompt(2, 41), &loads, &evicted), first[1], "the rank has evicted it");
         loads[first[0]].queued = 2;
-        assert_ne!(picker.pick(&prompt(1, 41), &loads), first[0], "a queue outweighs the cache");
+        assert_ne!(picker.pick(&prompt(1, 41), &loads, &[]), first[0], "a queue outweighs the cache");
     }
 
     #[test]
     fn idle_ranks_take_turns_and_the_memory_is_bounded() {
         let (mut picker, loads) = (RankPicker::default(), [LoadReport::default(); 3]);
         for number in 0..3 * MAX_BLOCKS {
-            assert_eq!(picker.pick(&[PromptBlock { hash: number as u64, tokens: 256 }], &loads), number % 3);
+            assert_eq!(
+                picker.pick(&[PromptBlock { hash: number as u64, tokens: 256 }], &loads, &[]),
+                number % 3
+            );
         }
         assert!(picker.recent.len() + picker.earlier.len() <= 2 * MAX_BLOCKS);
     }

@@ -24,8 +24,8 @@ pub use histogram::Histogram;
 pub use outcome::{ClockLimitSeconds, FleetOutcome, QuarterHour};
 pub use policy::Policy;
 pub use route::{
-    AGENTS, Balancer, CHATS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS, TracedRequest,
-    ideal_hit_ratio, route, unrelated,
+    AGENTS, Balancer, CHATS, CODING_AGENTS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS,
+    TracedRequest, ideal_hit_ratio, route, shared_hit_ratio, unrelated,
 };
 pub use scale::{DemandPattern, ModelRequest, ScaleOutcome, Scaler, compare_scalers};
 pub use scenario::{

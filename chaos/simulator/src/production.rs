@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use helixflow_model::{
     Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, InvalidName,
-    LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, Region, ReplicaId, SchedulingState,
-    ShardReport,
+    ModelId, NodeId, NodeReport, NumericsClass, Permille, Region, ReplicaId, SchedulingState, ShardReport,
 };
 use helixflow_physics::Parameters;
-use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
+use helixflow_policy::routing::{
+    ExpectedHit, InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick,
+};
 use helixflow_policy::state::ClusterState;
 
 use crate::inlet_air::GPUS_PER_SERVER;
@@ -46,7 +47,7 @@ impl ProductionRouting {
         &mut self,
         age: Duration,
         own: impl Fn(usize) -> u32,
-        mut update: impl FnMut(usize, &mut GpuReport, &mut LoadReport),
+        mut update: impl FnMut(usize, &mut GpuReport, &mut ShardReport),
     ) {
         // The old table shares the reports: once it is dropped, they are updated in place instead of copied.
         self.table = RoutingTable::default();
@@ -56,22 +57,26 @@ impl ProductionRouting {
             report.sequence += 1;
             let first = report.node.0 as usize * GPUS_PER_SERVER;
             for (number, (gpu, replica)) in (first..).zip(report.gpus.iter_mut().zip(&mut report.replicas)) {
-                update(number, gpu, &mut replica.load);
+                update(number, gpu, replica);
             }
         }
         self.table = RoutingTable::build(&self.state, &self.reports, |replica, _| own(replica.0 as usize));
     }
 
+    pub(crate) fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.reports.values().map(|timed| &*timed.report)
+    }
+
     pub(crate) fn pick(
         &self,
-        prefix: KnownPrefix,
+        prefix: KnownPrefix<'_>,
         in_flight: impl Fn(usize) -> InFlight,
         random: u64,
-    ) -> Option<usize> {
+    ) -> Option<(usize, ExpectedHit)> {
         let context = PickContext { region: &self.region, permitted: None, exclude: &[], prefix, random };
         let in_flight = |replica: ReplicaId| in_flight(replica.0 as usize);
         let picked = pick(&self.table, &self.model, None, &context, in_flight).ok()?;
-        usize::try_from(picked.candidate.fence.replica.0).ok()
+        Some((usize::try_from(picked.candidate.fence.replica.0).ok()?, picked.hit))
     }
 }
 

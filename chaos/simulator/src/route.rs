@@ -17,6 +17,8 @@ mod prefix_cache;
 mod replica;
 mod workload;
 
+use std::time::Duration;
+
 use helixflow_model::InvalidName;
 
 use crate::random::{Stream, bits};
@@ -25,7 +27,8 @@ pub use balancer::Balancer;
 use balancer::Gateways;
 use replica::Replica;
 pub use workload::{
-    AGENTS, CHATS, Conversations, SHARED_INSTRUCTIONS, TracedRequest, ideal_hit_ratio, unrelated,
+    AGENTS, CHATS, CODING_AGENTS, Conversations, SHARED_INSTRUCTIONS, TracedRequest, ideal_hit_ratio,
+    shared_hit_ratio, unrelated,
 };
 
 /// The simulated steps, in seconds.
@@ -123,7 +126,14 @@ impl Simulation<'_> {
     fn submit(&mut self, number: usize) {
         let (Some(request), gateway) = (self.requests.get(number), self.gateway(number)) else { return };
         let is_measured = request.arrival >= self.start + self.fleet.warm_up;
-        let picked = self.gateways.pick(gateway, number, request, &self.replicas, &self.spec);
+        let picked = self.gateways.pick(
+            gateway,
+            number,
+            request,
+            &self.replicas,
+            &self.spec,
+            Duration::from_secs_f64(request.arrival - self.start),
+        );
         let Some((replica, state)) = picked.and_then(|n| Some((n, self.replicas.get_mut(n)?))) else {
             return;
         };
@@ -134,7 +144,7 @@ impl Simulation<'_> {
         }
         if cached.is_some() {
             self.open += 1;
-            self.gateways.request_started(gateway, replica, request);
+            self.gateways.request_started(gateway, replica, number);
         } else if is_measured {
             self.outcome.refused += 1;
             self.outcome.first_token.push(f64::INFINITY);
@@ -143,23 +153,23 @@ impl Simulation<'_> {
     }
 
     fn advance(&mut self, until: f64) {
+        let now = Duration::from_secs_f64(until - self.start);
         let mut completed: Vec<CompletedRequest> = Vec::new();
         for replica in 0..self.replicas.len() {
             let Some(state) = self.replicas.get_mut(replica).filter(|state| state.is_busy()) else {
                 continue;
             };
             state.advance(&self.spec, until, &mut completed);
-            while let Some(number) =
-                self.replicas.get_mut(replica).and_then(|one| one.next_answered(self.requests, &self.spec))
+            while let Some(number) = self
+                .replicas
+                .get_mut(replica)
+                .and_then(|one| one.next_answered(self.requests, &self.spec, now))
             {
-                let gateway = self.gateway(number);
-                if let Some(request) = self.requests.get(number) {
-                    self.gateways.request_answered(gateway, replica, request);
-                }
+                self.gateways.request_answered(self.gateway(number), replica, number);
             }
             for one in completed.drain(..) {
                 if let Some(state) = self.replicas.get_mut(replica) {
-                    state.release(&one);
+                    state.release(&one, self.requests, now);
                 }
                 self.open -= 1;
                 self.gateways.request_ended(self.gateway(one.request.number as usize), replica);

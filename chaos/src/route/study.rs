@@ -1,7 +1,7 @@
 //! Simulates each policy on the same requests and collects their times.
 
 use helixflow_model::InvalidName;
-use helixflow_simulator::{Balancer, RouteOutcome, RoutedFleet, ideal_hit_ratio, route};
+use helixflow_simulator::{Balancer, RouteOutcome, RoutedFleet, ideal_hit_ratio, route, shared_hit_ratio};
 use serde::Serialize;
 
 use super::WorkloadRequests;
@@ -51,6 +51,8 @@ pub struct WorkloadResults {
     pub requests: usize,
     /// The share of prompt tokens that one unbounded cache for all replicas would have.
     pub ideal_hit_ratio: f64,
+    /// The same for one cache of the size of all replicas' caches.
+    pub shared_hit_ratio: f64,
     /// The results of each policy.
     pub policies: Vec<PolicyTimes>,
 }
@@ -108,6 +110,7 @@ pub fn route_study(
             name: workload.name.clone(),
             requests: workload.requests.len(),
             ideal_hit_ratio: ideal_hit_ratio(&workload.requests, start + workload.warm_up),
+            shared_hit_ratio: shared_hit_ratio(&workload.requests, start + workload.warm_up, speeds.len()),
             policies: results.by_ref().take(policies.len()).collect::<Result<_, _>>()?,
         })
     });

@@ -1,9 +1,9 @@
-//! Synthetic workloads: unrelated requests with heavy-tailed lengths, and three workloads with shared prompt prefixes.
+//! Synthetic workloads: unrelated requests with heavy-tailed lengths, and four workloads with shared prompt prefixes.
 
 use helixflow_model::InvalidName;
 use helixflow_simulator::{
-    AGENTS, CHATS, Conversations, Lengths, ProductName, Requests, SHARED_INSTRUCTIONS, Serving,
-    TracedRequest, unrelated,
+    AGENTS, CHATS, CODING_AGENTS, Conversations, Lengths, ProductName, Requests, SHARED_INSTRUCTIONS,
+    Serving, TracedRequest, unrelated,
 };
 
 /// The lengths of unrelated requests: the mean is twice the median, and the longest are thirty times as long.
@@ -14,8 +14,12 @@ const HEAVY_TAILED: Requests = Requests {
 /// The medium and the high load, as shares of the fleet's capacity.
 const LOADS: [(&str, f64); 2] = [("unrelated, medium load", 0.6), ("unrelated, high load", 0.85)];
 /// Requests per second for each replica of full speed: the conversations that are under way fit into the caches.
-const CONVERSATIONS: [(&str, Conversations, f64); 3] =
-    [("shared instructions", SHARED_INSTRUCTIONS, 2.25), ("chats", CHATS, 0.75), ("agents", AGENTS, 0.4)];
+const CONVERSATIONS: [(&str, Conversations, f64); 4] = [
+    ("shared instructions", SHARED_INSTRUCTIONS, 2.25),
+    ("chats", CHATS, 0.75),
+    ("agents", AGENTS, 0.4),
+    ("coding agents", CODING_AGENTS, 0.5),
+];
 /// Seconds before the measured time, in which the fleet fills: longer than nearly every answer, and for conversations than
 /// most of them.
 const WARM_UP: f64 = 60.0;
@@ -32,7 +36,7 @@ pub struct WorkloadRequests {
     pub warm_up: f64,
 }
 
-/// The own workloads for a fleet, each with about `count` measured requests.
+/// The own workloads for a fleet, each with about `count` measured requests, and coding agents with a quarter of that.
 ///
 /// # Errors
 /// Never: the names in the simulated fleet are valid.
@@ -57,7 +61,9 @@ pub fn own_workloads(
     }
     for (name, conversations, rate) in CONVERSATIONS {
         let rate = capacity * rate;
-        let seconds = seconds(rate, WARM_UP_OF_CONVERSATIONS);
+        // Longer prompts take longer to simulate.
+        let seconds =
+            seconds(rate * (conversations.longest / AGENTS.longest).powi(2), WARM_UP_OF_CONVERSATIONS);
         workloads.push(workload(
             name,
             conversations.requests(rate, seconds, seed)?,

@@ -293,7 +293,7 @@ impl Gateway {
         let channels = Channels::new(env.network, hello, region);
         let own = || self.current.load().requests();
         let health = Mutex::new(Some(self.health));
-        let keep = table::keep_current(id, state, reports, own, |table, state| {
+        let keep = table::keep_current(id, state, reports, &self.dispatch.prefixes, own, |table, state| {
             let next = Snapshot::next(&self.current.load(), table, state, quorum_age(), &channels);
             let now = statuses(next.is_ready(), false);
             self.current.store(next);

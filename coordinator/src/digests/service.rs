@@ -174,6 +174,10 @@ mod tests {
             load,
             gpus: (0..8).map(id).collect(),
             rank: None,
+            cache: helixflow_model::CacheReport {
+                recent: vec![helixflow_model::UsedPrefix { hash: 1, idle: Duration::ZERO }; 256],
+                ..Default::default()
+            },
             failures: Default::default(),
         }
     }

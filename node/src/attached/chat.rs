@@ -97,7 +97,8 @@ impl Calls {
         let prefix = sent.prefix.as_ref().filter(|_| request.continuation.is_some());
         let mut parameters = ChoiceRequest {
             model: &self.model,
-            prompt: &[],
+            prompt_tokens: 0,
+            priority: request.priority,
             sampling,
             max_tokens: 1,
             seed: request.choice_seed(number),

@@ -192,7 +192,7 @@ mod tests {
             api: crate::Dialect::Vllm.api(),
             partial: Arc::new(PartialTokens::default()),
             names: Arc::default(),
-            traffic: Arc::new(Traffic::new(1, None)),
+            traffic: Arc::new(Traffic::fixture(1)),
             logprobs: None,
             ends: vec![END],
             first_index: 0,

@@ -4,12 +4,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use helixflow_actors::with_causes;
 use helixflow_env::net::{HttpBody, HttpClient, HttpError, read_body};
+use helixflow_model::TokenId;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use serde::Serialize;
 use serde_json::Value;
 
 use super::api_key::EngineKey;
@@ -103,9 +105,27 @@ impl EngineClient {
     }
 
     /// Sends a request and returns the events of the answer. Dropping them ends the request at the engine.
-    pub(super) async fn stream(&self, path: &str, body: &Value) -> Result<Events, EngineError> {
-        let body = self.post(path, JSON, body.to_string().into()).await?;
-        Ok(Events { body, buffer: Vec::new(), searched: 0 })
+    pub(super) async fn stream(&self, path: &str, body: &impl Serialize) -> Result<Events, EngineError> {
+        let unwritable = |error| EngineError::Failed(format!("the request cannot be written: {error}"));
+        let body = self.post(path, JSON, serde_json::to_vec(body).map_err(unwritable)?.into()).await?;
+        Ok(Events { body, buffer: BytesMut::new(), searched: 0 })
+    }
+
+    /// The same with a `prompt`, whose ids would take eighteen times their size as JSON values.
+    pub(super) async fn stream_prompt(
+        &self,
+        path: &str,
+        body: &Value,
+        prompt: &[TokenId],
+    ) -> Result<Events, EngineError> {
+        #[derive(Serialize)]
+        struct WithPrompt<'a> {
+            #[serde(flatten)]
+            body: &'a Value,
+            prompt: &'a [TokenId],
+        }
+
+        self.stream(path, &WithPrompt { body, prompt }).await
     }
 
     /// Sends a request and returns the JSON of the answer.
@@ -196,20 +216,20 @@ fn classify(status: StatusCode, message: &str) -> EngineError {
 /// The events of an answer.
 pub(super) struct Events {
     body: HttpBody,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     /// The bytes of the buffer that have no end of a line.
     searched: usize,
 }
 
 impl Events {
     /// Returns the data of the next event; `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, EngineError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
         loop {
             while let Some(line) = self.line() {
                 // Some releases of llama-server name errors so, instead of sending them as data.
                 let data = line.strip_prefix(b"data:").or_else(|| line.strip_prefix(b"error:"));
                 if let Some(data) = data {
-                    return Ok(Some(data.trim_ascii().to_vec()));
+                    return Ok(Some(line.slice_ref(data.trim_ascii())));
                 }
             }
             if self.buffer.len() > MAX_LINE {
@@ -228,12 +248,12 @@ impl Events {
     }
 
     /// Takes a whole line out of the buffer.
-    fn line(&mut self) -> Option<Vec<u8>> {
-        let Some(end) = self.buffer.iter().skip(self.searched).position(|byte| *byte == b'\n') else {
+    fn line(&mut self) -> Option<Bytes> {
+        let Some(end) = memchr::memchr(b'\n', &self.buffer[self.searched..]) else {
             self.searched = self.buffer.len();
             return None;
         };
-        let line = self.buffer.drain(..=self.searched + end).collect();
+        let line = self.buffer.split_to(self.searched + end + 1).freeze();
         self.searched = 0;
         Some(line)
     }

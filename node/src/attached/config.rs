@@ -24,6 +24,8 @@ const MAX_NAME_BYTES: usize = 64;
 const DEFAULT_START_STALL_LIMIT_S: u32 = 900;
 /// A full batch of long prompts is computed first.
 const DEFAULT_STALL_LIMIT_S: u32 = 120;
+/// Clients give up after a minute or more without a token.
+const DEFAULT_SESSION_HOLD_S: u32 = 30;
 /// The most GPUs of a machine.
 const MAX_GPUS: usize = 64;
 /// The longest limit: a day.
@@ -49,6 +51,9 @@ pub struct EngineConfig {
     /// Further options for its `run` command. They override those of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub container_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a model that generates.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub generate_arguments: Vec<String>,
     /// Arguments that are appended to the command for an embedding model.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub embedding_arguments: Vec<String>,
@@ -70,6 +75,10 @@ pub struct EngineConfig {
     /// Arguments that are also appended on each of these nodes but the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub follower_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a model that generates, so that the engine publishes vLLM's KV events to
+    /// `{kv_events_port}`. They are left out if the command has their first flag.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kv_events_arguments: Vec<String>,
     /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,
@@ -119,6 +128,9 @@ pub struct EngineConfig {
     /// The engine is restarted after this many seconds without a token or progress in a prefill, while requests are running.
     #[serde(default = "default_stall_limit")]
     pub stall_limit_s: u32,
+    /// A new session waits up to this many seconds while the engine evicts the prompts of running ones. 0 turns that off. It needs KV events.
+    #[serde(default = "default_session_hold")]
+    pub session_hold_s: u32,
 }
 
 /// The renderer of chats and parser of their answers.
@@ -198,6 +210,10 @@ const fn default_stall_limit() -> u32 {
     DEFAULT_STALL_LIMIT_S
 }
 
+const fn default_session_hold() -> u32 {
+    DEFAULT_SESSION_HOLD_S
+}
+
 /// A file that has engines only.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -245,6 +261,16 @@ impl EngineConfig {
         Duration::from_secs(self.stall_limit_s.into())
     }
 
+    pub(super) fn session_hold(&self) -> Duration {
+        Duration::from_secs(self.session_hold_s.into())
+    }
+
+    /// Returns whether the node starts the engine with the arguments for KV events. An operator may send those elsewhere.
+    pub(super) fn publishes_kv_events(&self) -> bool {
+        let is_set = |flag: &String| self.command.iter().any(|argument| argument.starts_with(flag));
+        self.address.is_none() && self.kv_events_arguments.first().is_some_and(|flag| !is_set(flag))
+    }
+
     pub(super) fn start_limit(&self) -> Option<Duration> {
         self.start_limit_s.map(|limit| Duration::from_secs(limit.into()))
     }
@@ -258,7 +284,8 @@ impl EngineConfig {
         let appended = match task {
             ModelTask::Embed => self.embedding_arguments.as_slice(),
             ModelTask::Rerank => &self.rerank_arguments,
-            ModelTask::Generate | ModelTask::Transcribe => &[],
+            ModelTask::Generate => &self.generate_arguments,
+            ModelTask::Transcribe => &[],
         };
         let is_above_1 =
             |read: fn(Parallelism) -> u32| values.parallelism.is_some_and(|sizes| read(sizes) > 1);
@@ -267,6 +294,7 @@ impl EngineConfig {
             (is_above_1(|sizes| sizes.pipeline), &self.pipeline_arguments),
             (is_above_1(|sizes| sizes.data), &self.data_parallel_arguments),
             (is_above_1(|sizes| sizes.nodes), &self.group_arguments),
+            (values.events_port.is_some(), &self.kv_events_arguments),
             (values.rank > 0, &self.follower_arguments),
         ];
         let optional =
@@ -299,6 +327,20 @@ impl EngineConfig {
             ),
             _ => None,
         }
+    }
+
+    fn unknown_placeholder(&self) -> Option<String> {
+        let parallelism = Some(Parallelism { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
+        let values = Placeholders {
+            share: Some(Permille::WHOLE),
+            parallelism,
+            rank: 1,
+            events_port: Some(1),
+            ..Placeholders::default()
+        };
+        [ModelTask::Generate, ModelTask::Embed, ModelTask::Rerank]
+            .into_iter()
+            .find_map(|task| self.command(task, &values).err())
     }
 
     fn problem(&self) -> Option<String> {
@@ -339,12 +381,7 @@ impl EngineConfig {
         if self.served_model_name.is_some() && models.len() != 1 {
             return Some(format!("{name}.served_model_name: name exactly one model in `models`"));
         }
-        let parallelism = Some(Parallelism { nodes: 2, tensor: 1, pipeline: 2, data: 2 });
-        let values =
-            Placeholders { share: Some(Permille::WHOLE), parallelism, rank: 1, ..Placeholders::default() };
-        if let Err(unknown) =
-            self.command(ModelTask::Embed, &values).and(self.command(ModelTask::Rerank, &values))
-        {
+        if let Some(unknown) = self.unknown_placeholder() {
             return Some(format!(
                 "{name}.command: unknown placeholder {{{unknown}}}: use one of {}",
                 placeholders::NAMES

@@ -6,7 +6,7 @@ use std::time::Duration;
 use helixflow_control::{PromptBlock, RankPicker};
 use helixflow_engine::EngineProgress;
 use helixflow_engine::kv::CacheSalt;
-use helixflow_model::{LoadReport, ModelTask, TokenId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use parking_lot::Mutex;
 use tonic::Status;
@@ -36,10 +36,14 @@ impl DataParallelEngine {
     }
 
     /// Starts a request on a rank. The next pick waits, so that it sees this request in the rank's load.
-    fn start<T>(&self, blocks: &[PromptBlock], start: impl FnOnce(&AttachedEngine) -> T) -> T {
-        let mut picker = self.picker.lock();
+    fn start<T>(
+        &self,
+        request: Option<(&[PromptBlock], &[Option<u32>])>,
+        start: impl FnOnce(&AttachedEngine) -> T,
+    ) -> T {
+        let ((blocks, cached), mut picker) = (request.unwrap_or_default(), self.picker.lock());
         let loads: Vec<LoadReport> = self.ranks.iter().map(Backend::load).collect();
-        start(self.ranks.get(picker.pick(blocks, &loads)).unwrap_or(&self.first))
+        start(self.ranks.get(picker.pick(blocks, &loads, cached)).unwrap_or(&self.first))
     }
 }
 
@@ -93,7 +97,8 @@ impl Backend for DataParallelEngine {
     }
 
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
-        self.start(&blocks(&request), |rank| rank.submit(request, sink))
+        let cached: Vec<_> = self.ranks.iter().map(|rank| rank.calls.cached_tokens(&request)).collect();
+        self.start(Some((&blocks(&request), &cached)), |rank| rank.submit(request, sink))
     }
 
     fn task(&self) -> ModelTask {
@@ -115,7 +120,7 @@ impl Backend for DataParallelEngine {
         sender: EmbeddingSender,
         tenant: CacheSalt,
     ) -> Result<RunningRequest, Status> {
-        self.start(&[], |rank| rank.rerank(texts, pairs, sender, tenant))
+        self.start(None, |rank| rank.rerank(texts, pairs, sender, tenant))
     }
 
     fn transcribe(
@@ -123,7 +128,7 @@ impl Backend for DataParallelEngine {
         request: ShardTranscribeRequest,
         tenant: CacheSalt,
     ) -> Result<BackendCall<'static, Transcription>, Status> {
-        self.start(&[], |rank| rank.transcribe(request, tenant))
+        self.start(None, |rank| rank.transcribe(request, tenant))
     }
 
     fn embed(
@@ -132,7 +137,7 @@ impl Backend for DataParallelEngine {
         sender: EmbeddingSender,
         tenant: Option<CacheSalt>,
     ) -> Result<RunningRequest, Status> {
-        self.start(&[], |rank| rank.embed(texts, sender, tenant))
+        self.start(None, |rank| rank.embed(texts, sender, tenant))
     }
 
     fn load(&self) -> LoadReport {
@@ -151,6 +156,12 @@ impl Backend for DataParallelEngine {
             millitokens_per_second: busy.reduce(u64::saturating_add).or_else(idle).unwrap_or(0),
             busy_milli: 0,
         }
+    }
+
+    /// Gateways do not know the rank of a prompt, so they learn only what every rank has lost.
+    fn cache_losses(&self) -> CacheLosses {
+        let losses = self.ranks.iter().map(Backend::cache_losses);
+        losses.max_by_key(|rank| rank.eviction.map_or(Duration::MAX, |last| last.idle)).unwrap_or_default()
     }
 
     fn progress(&self) -> EngineProgress {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helixflow_control::QueuedRequest;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{RequestEvent, RequestLimits};
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{LoadReport, ModelTask, TokenId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
@@ -144,7 +145,7 @@ impl Backend for AttachedEngine {
         check_texts(&texts, self.context, vocab_size).map_err(|refusal| text_status(&refusal))?;
         let (place, calls) = (self.enter(1, tenant)?, self.calls.clone());
         let task = tokio::spawn(async move {
-            let _place = place;
+            let _places = (place, calls.traffic.wait_for_slot(tenant).await);
             calls.embed(&texts, &sender).await;
         });
         Ok(Box::new(AbortOnDropHandle::new(task)))
@@ -152,6 +153,10 @@ impl Backend for AttachedEngine {
 
     fn load(&self) -> LoadReport {
         self.calls.traffic.load()
+    }
+
+    fn cache_losses(&self) -> CacheLosses {
+        self.calls.traffic.queue.cache.losses()
     }
 
     fn progress(&self) -> EngineProgress {
@@ -210,7 +215,10 @@ async fn serve(
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
-    let (request, pending) = (Arc::new(request), calls.traffic.begin_prefill());
+    let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
+    cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
+    let place = calls.traffic.wait_for_turn(request.tenant, queued(&request, cached)).await;
+    let pending = calls.traffic.begin_prefill(place);
     let run = async {
         match request.parsed_chat() {
             Some(chat) => calls.run_parsed(chat, context, &request, sink.as_mut(), &pending).await,
@@ -237,6 +245,22 @@ async fn serve(
             sink.fail(error_status(&error, field, is_continued));
         }
     }
+    calls.traffic.queue.cache.release(request.salt(), &request.prompt);
+}
+
+/// Describes a request for the queue. `cached` is known from the engine's events, and otherwise the gateway's estimate counts.
+fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
+    let (hint, length) = (request.cache_hint, u32::try_from(request.prompt.len()).unwrap_or(u32::MAX));
+    let tokens = request.chat.as_ref().map_or(length, |chat| chat.estimated_tokens);
+    QueuedRequest {
+        tenant: request.salt().0,
+        priority: request.priority,
+        sequences: request.open_choices().count() as u32,
+        uncached: tokens.saturating_sub(cached.unwrap_or(hint.cached_tokens)),
+        is_resumed: request.generated.iter().any(|tokens| !tokens.is_empty()),
+        continues_session: hint.continues_session
+            && cached.is_none_or(|cached| cached > hint.cached_tokens / 2),
+    }
 }
 
 /// Starts to read the KV cache usage and the queue of each data-parallel rank.
@@ -258,6 +282,14 @@ pub(super) fn read_metrics(ranks: Vec<Calls>) -> AbortOnDropHandle<()> {
 }
 
 impl Calls {
+    /// Returns the cached tokens of a prompt, if the engine reports them and the node has rendered it.
+    pub(super) fn cached_tokens(&self, request: &BackendRequest) -> Option<u32> {
+        request
+            .chat
+            .is_none()
+            .then(|| self.traffic.queue.cache.cached_tokens(request.salt(), &request.prompt))?
+    }
+
     /// Lets the engine embed texts, a few at a time, and passes the embeddings on.
     async fn embed(&self, texts: &[Vec<TokenId>], sender: &EmbeddingSender) {
         for texts in calls(texts) {

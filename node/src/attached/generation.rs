@@ -85,7 +85,8 @@ impl Calls {
     ) -> Result<Vec<SampledToken>, EngineError> {
         let body = self.api.body(&ChoiceRequest {
             model: &self.model,
-            prompt: &request.prompt,
+            prompt_tokens: request.prompt.len(),
+            priority: request.priority,
             sampling: &Sampling { logprobs: Some(alternatives), ..Sampling::default() },
             max_tokens: 1,
             seed: None,
@@ -94,7 +95,7 @@ impl Calls {
             schema: None,
             echo: true,
         });
-        let first = self.client.stream(self.api.path(), &body).await?.next().await?;
+        let first = self.client.stream_prompt(self.api.path(), &body, &request.prompt).await?.next().await?;
         self.traffic.count_token();
         read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
     }
@@ -186,7 +187,8 @@ impl Calls {
         let ends = sampling.end_tokens(eos);
         let parameters = ChoiceRequest {
             model: &self.model,
-            prompt: &[prompt, appended].concat(),
+            prompt_tokens: prompt.len() + appended.len(),
+            priority: request.priority,
             sampling: &segments.sampling(sampling),
             max_tokens,
             seed: request.choice_seed(number),
@@ -204,7 +206,10 @@ impl Calls {
                 self.open_chat(request, members.as_ref().unwrap_or(&chat.members), &parameters, context)
                     .await?
             }
-            None => self.client.stream(self.api.path(), &self.api.body(&parameters)).await?,
+            None => {
+                let (body, prompt) = (self.api.body(&parameters), [prompt, appended].concat());
+                self.client.stream_prompt(self.api.path(), &body, &prompt).await?
+            }
         };
         let options = ChoiceOptions {
             api: self.api,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, GroupLink, GroupLinks, ShardError, ShardStatusText};
-use helixflow_control::DesiredShard;
+use helixflow_control::{DesiredShard, QueueLimits};
 use helixflow_env::Env;
 use helixflow_model::{
     Fence, GpuSizing, GroupAssignment, LayerRange, ModelId, ModelLayout, ModelSpec, ModelTask,
@@ -26,11 +26,13 @@ use super::engine_log::sequence_limit;
 use super::error::LaunchError;
 use super::interface::Interface;
 use super::invocation::{ContainerPlace, EngineInvocation, Invocation};
+use super::kv_cache::KvCache;
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
 use super::partial_tokens::PartialTokens;
 use super::plan::{LaunchPlan, LaunchRequest, RankPlace, ReadinessCheck, Resources, plan};
 use super::process::{EngineCommand, EngineProcess, Held, Stopping};
+use super::queue::RequestQueue;
 use super::rank::EngineRank;
 use super::readiness::StartupProbe;
 use super::selection::{self, EngineChoice};
@@ -217,7 +219,10 @@ impl AttachedEngines {
     async fn attach(&self, start: &Start<'_>) -> Result<Launched, ShardError> {
         let Start { config, shard, notes, link, .. } = start;
         notes.set(format!("starting the engine {}", config.name));
-        let (client, process) = self.connect(start).await?;
+        let (events_port, caches) = self.listen_for_events(start).await?;
+        let mut traffic = caches.into_iter().map(|cache| self.traffic(start, cache)).collect::<Vec<_>>();
+        traffic.resize_with(data_parallel_size(start) as usize, || self.traffic(start, KvCache::default()));
+        let (client, process) = self.connect(start, events_port).await?;
         let mut rank =
             link.clone().zip(process.clone()).map(|(link, process)| EngineRank::new(config, link, process));
         if let Some(follower) = rank.take_if(|rank| rank.link.rank() > 0) {
@@ -226,7 +231,7 @@ impl AttachedEngines {
             process.iter().for_each(|process| process.note_request());
             return Ok(Launched::Follower(follower));
         }
-        let mut calls = new_calls(config, shard, client, self.queue_length)
+        let mut calls = new_calls(config, shard, client, self.traffic(start, KvCache::default()))
             .await
             .map_err(|error| LaunchError::Start(config.name.clone(), error))?;
         let task =
@@ -237,14 +242,14 @@ impl AttachedEngines {
                 }
             })?;
         let info = identify(config.dialect, &mut calls).await;
-        let ranks = self.data_parallel_calls(start, &calls);
+        let ranks = rank_calls(&calls, traffic);
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         let sizes = shard.spec.parallelism.map(|sizes| sizes.to_string());
         let arguments: Vec<String> = shard.spec.launch.engine_args.iter().cloned().chain(sizes).collect();
         let engine = AttachedEngine {
             chat_route: parsers::chat_route(config, calls.api, shard.spec, takes_images),
             _metrics: Arc::new(read_metrics(ranks.clone())),
-            calls,
+            calls: ranks.first().cloned().unwrap_or(calls),
             process,
             context: usable_context(shard.spec.context, &info),
             numerics: numerics::class(
@@ -266,23 +271,31 @@ impl AttachedEngines {
         Ok(Launched::Engine(Arc::new(DataParallelEngine::new(engine, ranks)), rank))
     }
 
-    /// Returns the calls to each data-parallel rank. Each has a batch and a queue of its own.
-    fn data_parallel_calls(&self, start: &Start<'_>, calls: &Calls) -> Vec<Calls> {
-        let of_rank = |rank| Calls {
-            client: calls.client.of_rank(rank),
-            traffic: Arc::new(Traffic::new(start.config.sequences, self.queue_length)),
-            ..calls.clone()
-        };
-        match start.shard.spec.parallelism.map(|sizes| sizes.data) {
-            Some(size @ 2..) => (0..size).map(of_rank).collect(),
-            _ => vec![calls.clone()],
+    /// Returns the port for the engine's KV events and the cache of each data-parallel rank, if it is to publish them.
+    async fn listen_for_events(&self, start: &Start<'_>) -> Result<(Option<u16>, Vec<KvCache>), LaunchError> {
+        let is_head = start.place.as_ref().is_none_or(|place| place.rank == 0);
+        if !(is_head && start.shard.spec.task() == ModelTask::Generate && start.config.publishes_kv_events())
+        {
+            return Ok((None, Vec::new()));
         }
+        let listening = KvCache::listen(self.env.network.as_ref(), data_parallel_size(start)).await;
+        let (port, caches) =
+            listening.map_err(|error| LaunchError::Start(start.config.name.clone(), error))?;
+        Ok((Some(port), caches))
+    }
+
+    fn traffic(&self, Start { config, .. }: &Start<'_>, cache: KvCache) -> Arc<Traffic> {
+        // An engine whose batch the node does not set may have a larger one than `sequences`.
+        let sequences = config.has_placeholder("{sequences}").then_some(config.sequences);
+        let queue = RequestQueue::new(QueueLimits { sequences, session_hold: config.session_hold() }, cache);
+        Arc::new(Traffic::new(config.sequences, self.queue_length, queue))
     }
 
     /// Returns a client for the engine, and its process unless it is externally managed.
     async fn connect(
         &self,
         start: &Start<'_>,
+        events_port: Option<u16>,
     ) -> Result<(EngineClient, Option<Arc<EngineProcess>>), LaunchError> {
         let Start { config, shard, gpus, place, .. } = start;
         let failed = |error| LaunchError::Start(config.name.clone(), error);
@@ -301,7 +314,7 @@ impl AttachedEngines {
         let plan = plan(
             config,
             shard,
-            &Resources { port, key: &key, threads: self.threads, free, place: place.as_ref() },
+            &Resources { port, events_port, key: &key, threads: self.threads, free, place: place.as_ref() },
         );
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
@@ -401,6 +414,20 @@ impl AttachedEngines {
     }
 }
 
+fn data_parallel_size(start: &Start<'_>) -> u32 {
+    start.shard.spec.parallelism.map_or(1, |sizes| sizes.data.max(1))
+}
+
+/// Returns the calls to each data-parallel rank, which has a batch and a queue of its own.
+fn rank_calls(calls: &Calls, traffic: Vec<Arc<Traffic>>) -> Vec<Calls> {
+    let is_single = traffic.len() == 1;
+    let client = |rank| if is_single { calls.client.clone() } else { calls.client.of_rank(rank) };
+    (0..)
+        .zip(traffic)
+        .map(|(rank, traffic)| Calls { client: client(rank), traffic, ..calls.clone() })
+        .collect()
+}
+
 /// Returns the sequences for which an engine has said that it has memory, if another start could use that.
 fn fewer_sequences(config: &EngineConfig, error: &ShardError) -> Option<u32> {
     let limit = sequence_limit(&error.to_string());
@@ -436,7 +463,7 @@ async fn new_calls(
     config: &EngineConfig,
     shard: &LaunchRequest<'_>,
     client: EngineClient,
-    queue_length: Option<u32>,
+    traffic: Arc<Traffic>,
 ) -> io::Result<Calls> {
     let tokenizer = shard.input.tokenizer.clone();
     let indexed = background::run(move || match tokenizer {
@@ -451,7 +478,7 @@ async fn new_calls(
         model: String::new(),
         partial: Arc::new(partial),
         names: Arc::new(names),
-        traffic: Arc::new(Traffic::new(config.sequences, queue_length)),
+        traffic,
     })
 }
 

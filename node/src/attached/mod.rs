@@ -27,6 +27,10 @@
 //! parsers    whether the engine parses a model's answers, and with which parsers; pure
 //! routes     rerank, transcriptions and tokenize
 //! traffic    counts sequences and tokens
+//! queue      holds requests until the engine needs them
+//! kv_cache   what the engine's prefix cache holds
+//! kv_events  vLLM's messages about that; pure
+//! zmq        receives those messages
 //! engine     the backend of a replica
 //! plan       the command, environment and files of an engine for a shard; pure
 //! launch     carries out that plan
@@ -63,6 +67,8 @@ mod generation;
 mod guard;
 mod interface;
 mod invocation;
+mod kv_cache;
+mod kv_events;
 mod launch;
 mod log_names;
 mod log_reader;
@@ -75,6 +81,7 @@ mod plan;
 mod preflight;
 mod process;
 mod process_table;
+mod queue;
 mod rank;
 mod readiness;
 mod routes;
@@ -89,6 +96,7 @@ mod start_turns;
 mod token_names;
 mod traffic;
 mod user;
+mod zmq;
 
 pub use config::{EngineConfig, RendererChoice};
 pub(crate) use config::{check_engines, read_engines};

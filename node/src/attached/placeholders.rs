@@ -10,7 +10,7 @@ pub(super) const SHARE_FRACTION: f64 = 0.9;
 /// All placeholders, for error messages.
 pub(super) const NAMES: &str = "{model}, {name}, {port}, {context}, {sequences}, {kv_tokens}, {shared_kv_tokens}, {threads}, {gpus}, \
     {memory_fraction}, {api_key}, {pipeline_parallel_size}, {data_parallel_size}, {nodes}, {node_rank}, {head_host}, {head_port}, \
-    {head_address} and {rpc_port}";
+    {head_address}, {rpc_port} and {kv_events_port}";
 
 /// The values of the placeholders in a command.
 #[derive(Default)]
@@ -21,6 +21,7 @@ pub(super) struct Placeholders {
     pub(super) name: String,
     pub(super) api_key: String,
     pub(super) port: u16,
+    pub(super) events_port: Option<u16>,
     pub(super) context: u32,
     pub(super) sequences: u32,
     pub(super) threads: usize,
@@ -86,6 +87,7 @@ impl Placeholders {
                 "name" => filled.push_str(&self.name),
                 "api_key" => filled.push_str(&self.api_key),
                 "port" => filled.push_str(&self.port.to_string()),
+                "kv_events_port" => filled.push_str(&self.events_port.unwrap_or(0).to_string()),
                 "context" => filled.push_str(&self.context.to_string()),
                 "sequences" => filled.push_str(&self.sequences.to_string()),
                 "kv_tokens" => filled.push_str(&self.kv_tokens().to_string()),

@@ -46,6 +46,8 @@ pub(crate) struct InputTraits {
 /// The values that the node chooses for one start.
 pub(super) struct Resources<'a> {
     pub(super) port: u16,
+    /// The node's port for KV events, if the engine is to publish them.
+    pub(super) events_port: Option<u16>,
     pub(super) key: &'a EngineKey,
     pub(super) threads: usize,
     /// The free part of a shared GPU's memory, if the engine needs to know it.
@@ -102,6 +104,7 @@ pub(super) fn plan(
         name: config.served_model_name.clone().unwrap_or_else(|| served_name(&spec.id)),
         api_key: resources.key.as_str().to_owned(),
         port: resources.port,
+        events_port: resources.events_port,
         context: spec.context,
         sequences: config.sequences,
         threads: resources.threads,
@@ -164,8 +167,12 @@ mod tests {
         let input =
             InputTraits { tokenizer: None, support, takes_images: false, has_response_template: false };
         let request = LaunchRequest { spec, model: "/models/my model".into(), input, gpu: gpu.as_ref() };
-        plan(&config, &request, &Resources { port: 9000, key: &key(), threads: 3, free: None, place })
-            .unwrap()
+        plan(
+            &config,
+            &request,
+            &Resources { port: 9000, events_port: None, key: &key(), threads: 3, free: None, place },
+        )
+        .unwrap()
     }
 
     fn value<'a>(plan: &'a LaunchPlan, flag: &str) -> Option<&'a str> {
@@ -211,7 +218,7 @@ mod tests {
             (
                 plan("vllm", 2, 1, "10.0.0.1"),
                 "--tensor-parallel-size",
-                format!("details {data} {} --headless", vllm.replace('R', "1")),
+                format!("--scheduling-policy priority {data} {} --headless", vllm.replace('R', "1")),
             ),
             (
                 plan("sglang", 1, 1, "fd00::1"),

@@ -34,7 +34,8 @@ impl AttachedEngine {
         }
         let (place, engine, context) = (self.enter(1, Some(tenant))?, self.calls.clone(), self.context);
         let task = tokio::spawn(async move {
-            let (_place, mut rest) = (place, texts.documents.as_slice());
+            let _places = (place, engine.traffic.wait_for_slot(Some(tenant)).await);
+            let mut rest = texts.documents.as_slice();
             for call in calls(&pairs) {
                 let documents = rest.split_off(..call.len()).unwrap_or_default();
                 if !engine.pass_on(engine.score(&texts, documents, context).await, &sender).await {
@@ -53,7 +54,7 @@ impl AttachedEngine {
     ) -> Result<BoxFuture<'static, Result<Transcription, Status>>, Status> {
         let (place, engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
         Ok(Box::pin(async move {
-            let _place = place;
+            let _places = (place, engine.traffic.wait_for_slot(Some(tenant)).await);
             let transcription = engine.transcribe(&Form::new(request)).await;
             transcription.map_err(|error| error_status(&error.on_optional_route(), "file", false))
         }))

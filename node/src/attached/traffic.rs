@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use helixflow_control::QueuedRequest;
 use helixflow_engine::compute::PAGE_POSITIONS;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
@@ -15,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::dialect::EngineLoad;
 use super::error::EngineError;
+use super::queue::{Place, RequestQueue};
 
 /// Sequences that may wait by default, for each one that can be computed at a time.
 const WAITING: u32 = 4;
@@ -34,6 +37,7 @@ pub(super) struct Traffic {
     /// How many may be computed or wait.
     limit: u32,
     places: FairLimit<CacheSalt>,
+    pub(super) queue: RequestQueue,
     state: Mutex<State>,
     stopped: CancellationToken,
     interrupted: Notify,
@@ -79,10 +83,13 @@ pub(super) struct OpenSequences {
 pub(super) struct PendingPrompt<'a> {
     traffic: &'a Traffic,
     serial: u64,
+    /// `None` for a health check.
+    place: Option<Place<'a>>,
+    has_ended: AtomicBool,
 }
 
 impl Traffic {
-    pub(super) fn new(sequences: u32, queue_length: Option<u32>) -> Self {
+    pub(super) fn new(sequences: u32, queue_length: Option<u32>, queue: RequestQueue) -> Self {
         let limit = sequences.saturating_add(queue_length.unwrap_or(sequences.saturating_mul(WAITING)));
         let state = State {
             open: 0,
@@ -102,6 +109,7 @@ impl Traffic {
             sequences,
             limit,
             places: FairLimit::new(limit as usize),
+            queue,
             state: Mutex::new(state),
             stopped: CancellationToken::new(),
             interrupted: Notify::new(),
@@ -129,13 +137,31 @@ impl Traffic {
         Ok(OpenSequences { traffic: Arc::clone(self), count, _places: places })
     }
 
-    /// Counts a request in the prefill backlog.
-    pub(super) fn begin_prefill(&self) -> PendingPrompt<'_> {
+    /// Waits until it is a request's turn, or the engine has stopped. A health check has no tenant, and never waits.
+    pub(super) async fn wait_for_turn(
+        &self,
+        tenant: Option<CacheSalt>,
+        request: QueuedRequest,
+    ) -> Option<Place<'_>> {
+        self.stopped
+            .run_until_cancelled(self.queue.wait(QueuedRequest { tenant: tenant?.0, ..request }))
+            .await
+    }
+
+    /// The same for a call that generates nothing, and so takes only a slot.
+    pub(super) async fn wait_for_slot(&self, tenant: Option<CacheSalt>) -> Option<Place<'_>> {
+        let place =
+            self.wait_for_turn(tenant, QueuedRequest { sequences: 1, ..QueuedRequest::default() }).await;
+        place.inspect(Place::end_prefill)
+    }
+
+    /// Counts a request that the engine gets in the prefill backlog.
+    pub(super) fn begin_prefill<'a>(&'a self, place: Option<Place<'a>>) -> PendingPrompt<'a> {
         let mut state = self.state.lock();
         let serial = state.requests;
         state.requests += 1;
         state.prefilling.insert(serial, Instant::now());
-        PendingPrompt { traffic: self, serial }
+        PendingPrompt { traffic: self, serial, place, has_ended: AtomicBool::new(false) }
     }
 
     /// Counts a sign that the engine has computed a further part of a prompt.
@@ -156,6 +182,8 @@ impl Traffic {
     /// Records the engine's metrics. The KV cache usage grows during a long prefill, which generates no token.
     pub(super) fn set_engine_load(&self, load: EngineLoad) {
         let before = std::mem::replace(&mut self.state.lock().engine, load);
+        let is_full = load.kv_usage.is_some_and(|share| share >= FULL_CACHE);
+        self.queue.set_full(is_full && load.waiting.is_some_and(|waiting| waiting > 0.0));
         if before.kv_usage.zip(load.kv_usage).is_some_and(|(before, now)| now > before) {
             self.count_prefill_step();
         }
@@ -200,21 +228,26 @@ impl Traffic {
     }
 
     pub(super) fn load(&self) -> LoadReport {
+        let ((held, backlog), has_events) = (self.queue.backlog(), self.queue.cache.losses().has_events);
         let state = self.state.lock();
         let EngineLoad { kv_usage, kv_tokens, running, waiting } = state.engine;
         // The metrics are seconds old, so they only bound the batch, and the node's own count gives the queue.
         let batch = running.filter(|_| waiting.is_some_and(|waiting| waiting > 0.0));
         let batch = batch.map_or(self.sequences, |running| (running as u32).max(1).min(self.sequences));
-        let active = state.open.min(batch);
+        let active = state.open.saturating_sub(held).min(batch);
         let pages = kv_tokens.map_or(KV_PARTS, |tokens| ((tokens / PAGE_POSITIONS as f64) as u32).max(1));
         let kv_free = kv_usage.map(|share| ((1.0 - share.clamp(0.0, 1.0)) * f64::from(pages)) as u32);
         LoadReport {
             queued: state.open - active,
             active,
             sequences: if kv_usage.is_some_and(|share| share >= FULL_CACHE) { batch } else { self.sequences },
-            // A lower bound of one token for each prompt. Engines do not report how much of a prompt is cached, and its whole
-            // length would steer requests away from the replica that has their prefix.
-            prefill_backlog: u32::try_from(state.prefilling.len()).unwrap_or(u32::MAX),
+            // Without events, a lower bound of one token for each prompt: its whole length would steer requests away from the replica
+            // that has their prefix.
+            prefill_backlog: if has_events {
+                backlog
+            } else {
+                held.saturating_add(state.prefilling.len() as u32)
+            },
             millitokens_per_second: state.rate.millitokens_per_second(),
             kv_pages_free: kv_free.unwrap_or_default(),
             kv_pages_total: kv_free.map_or(0, |_| pages),
@@ -232,7 +265,10 @@ impl Drop for OpenSequences {
 impl PendingPrompt<'_> {
     /// Leaves the backlog.
     pub(super) fn end(&self) {
-        self.traffic.state.lock().prefilling.remove(&self.serial);
+        if !self.has_ended.swap(true, Relaxed) {
+            self.traffic.state.lock().prefilling.remove(&self.serial);
+            self.place.iter().for_each(Place::end_prefill);
+        }
     }
 
     /// Waits until the engine's requests are ended, and returns the error of this one.
@@ -254,12 +290,40 @@ impl Drop for PendingPrompt<'_> {
 }
 
 #[cfg(test)]
+impl Traffic {
+    pub(super) fn fixture(sequences: u32) -> Self {
+        let limits = helixflow_control::QueueLimits { sequences: Some(sequences), ..Default::default() };
+        Self::new(sequences, None, RequestQueue::new(limits, Default::default()))
+    }
+}
+
+#[cfg(test)]
 mod tests {
+    use futures::poll;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_request_waits_for_a_slot_unless_it_is_a_health_check_or_the_engine_has_stopped() {
+        let (traffic, tenant) = (Traffic::fixture(1), Some(CacheSalt(1)));
+        let first = traffic.wait_for_slot(tenant).await;
+        let [mut gone, mut second, mut third] = [(); 3].map(|()| Box::pin(traffic.wait_for_slot(tenant)));
+        assert!(
+            poll!(&mut gone).is_pending()
+                && poll!(&mut second).is_pending()
+                && poll!(&mut third).is_pending()
+        );
+        assert!(traffic.wait_for_slot(None).await.is_none());
+        drop((gone, first));
+        let second = second.await;
+        assert!(second.is_some() && poll!(&mut third).is_pending());
+        traffic.stop();
+        assert!(third.await.is_none());
+    }
 
     #[test]
     fn only_a_growing_kv_cache_is_progress() {
-        let traffic = Traffic::new(1, None);
+        let traffic = Traffic::fixture(1);
         let steps = [Some(0.5), Some(0.5), Some(0.5001), None, Some(0.2), Some(0.1)].map(|usage| {
             traffic.set_engine_load(EngineLoad { kv_usage: usage, ..EngineLoad::default() });
             traffic.progress().steps
@@ -269,7 +333,7 @@ mod tests {
 
     #[test]
     fn requests_that_the_engine_holds_back_are_queued_and_a_full_cache_limits_the_batch() {
-        let traffic = Arc::new(Traffic::new(256, None));
+        let traffic = Arc::new(Traffic::fixture(256));
         let _open = traffic.enter(10, None).unwrap();
         let report = |kv_usage, waiting| {
             traffic.set_engine_load(EngineLoad {
@@ -291,12 +355,12 @@ mod tests {
         for (delay, error) in
             [(Duration::ZERO, EngineError::CausedStall), (STALL_ONSET * 2, EngineError::Stalled)]
         {
-            let traffic = Traffic::new(4, None);
-            let decoding = traffic.begin_prefill();
+            let traffic = Traffic::fixture(4);
+            let decoding = traffic.begin_prefill(None);
             decoding.end();
             traffic.count_token();
             tokio::time::sleep(delay).await;
-            let [oldest, queued] = [(); 2].map(|()| traffic.begin_prefill());
+            let [oldest, queued] = [(); 2].map(|()| traffic.begin_prefill(None));
             traffic.record_stall();
             let errors = [decoding.stopped().await, oldest.stopped().await, queued.stopped().await];
             assert_eq!(errors, [EngineError::Stalled, error, EngineError::Stalled]);
@@ -305,7 +369,7 @@ mod tests {
 
     #[test]
     fn sequences_are_counted_until_they_end_and_no_more_are_let_in_than_may_wait() {
-        let (traffic, tenant) = (Arc::new(Traffic::new(2, None)), Some(CacheSalt(1)));
+        let (traffic, tenant) = (Arc::new(Traffic::fixture(2)), Some(CacheSalt(1)));
         let all: Vec<OpenSequences> =
             (0..10).map(|_| traffic.enter(1, tenant).map_err(drop).expect("room")).collect();
         assert_eq!(traffic.enter(1, tenant).err(), Some(Rejection::Full { open: 10, limit: 10 }));

@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, ready};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::SinkResponse;
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{LoadReport, ModelTask, TokenId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId};
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
@@ -26,7 +26,7 @@ use tonic::Status;
 
 pub(crate) use chat::{ChatRoute, EngineChat};
 pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_task};
-pub(crate) use request::{BackendRequest, Continuation, RerankTexts};
+pub(crate) use request::{BackendRequest, CacheHint, Continuation, RerankTexts};
 
 /// Work that ends with one result.
 pub(crate) type BackendCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
@@ -41,6 +41,9 @@ pub(crate) type EmbeddingSender = mpsc::Sender<Result<Vec<f32>, Status>>;
 pub(crate) trait RequestSink: Sink {
     /// Ends the request with an error that the built-in engine does not have.
     fn fail(&mut self, status: Status);
+
+    /// Records the prompt tokens that the engine's KV events show as cached.
+    fn expect_cached(&mut self, _: u32) {}
 
     /// Sends a chunk or the end of a choice from an engine that parses the answer itself.
     fn forward(&mut self, _: Event) -> SinkResponse {
@@ -121,6 +124,11 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns the present load.
     fn load(&self) -> LoadReport;
+
+    /// Returns what its prefix cache has lost, as far as it knows.
+    fn cache_losses(&self) -> CacheLosses {
+        CacheLosses::default()
+    }
 
     /// Returns the progress since the start.
     fn progress(&self) -> EngineProgress;

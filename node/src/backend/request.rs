@@ -27,6 +27,7 @@ pub(crate) struct BackendRequest {
     /// The tenant's salt for the prefix cache. A health probe has no tenant, and is admitted while the engine is full.
     pub(crate) tenant: Option<CacheSalt>,
     pub(crate) priority: Priority,
+    pub(crate) cache_hint: CacheHint,
     /// The schema that the answers must match.
     pub(crate) json_schema: Option<Value>,
     /// The part of an answer to which the schema applies; all of it if there is none.
@@ -74,6 +75,15 @@ impl BackendRequest {
         // An odd constant spreads the numbers over all bits.
         self.is_seeded.then(|| self.seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
+}
+
+/// What the gateway expects of the replica's prefix cache.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CacheHint {
+    /// The estimated tokens of the prompt that are cached.
+    pub(crate) cached_tokens: u32,
+    /// Whether they are an earlier turn of the same conversation.
+    pub(crate) continues_session: bool,
 }
 
 /// The state of a request whose answer so far is prefilled.

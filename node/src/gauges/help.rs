@@ -56,4 +56,8 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_replica_generated_tokens_total", "Tokens generated."),
     ("helixflow_replica_prompt_tokens_total", "Prompt tokens."),
     ("helixflow_replica_cached_tokens_total", "Prompt tokens found in the prefix cache."),
+    (
+        "helixflow_replica_predicted_cached_tokens_total",
+        "Prompt tokens that the engine's KV events showed as cached.",
+    ),
 ];

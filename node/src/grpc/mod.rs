@@ -8,13 +8,16 @@ mod pipeline;
 mod service;
 mod weights;
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::future::try_join_all;
 use helixflow_actors::{GpuWatch, GroupGrpcService, ShardTable};
 use helixflow_env::Env;
 use helixflow_env::net::Listener;
-use helixflow_env::net::grpc::{incoming, server};
+use helixflow_env::net::grpc::{incoming_by_turns, server};
+use helixflow_env::runtime::DedicatedRuntime;
 use helixflow_model::{ClusterId, RequestId};
 use helixflow_proto::context::{ContextLayer, Trust};
 use helixflow_proto::hello::{Hello, HelloLayer};
@@ -24,8 +27,11 @@ use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
 use helixflow_proto::v1::weight_service_server::WeightServiceServer;
+use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::service::Routes;
 
 use crate::shard::{MAX_BATCH_BYTES, NodeShard};
 pub(crate) use inspection::InspectionGrpcService;
@@ -38,6 +44,8 @@ use weights::WeightGrpcService;
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// Maximum concurrent calls on one connection: all that one gateway serves.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
+/// One of them passes on tens of thousands of tokens a second.
+const MAX_THREADS: usize = 4;
 
 /// What a node's services answer from.
 pub(crate) struct NodeServices {
@@ -48,6 +56,16 @@ pub(crate) struct NodeServices {
     pub(crate) inspection: InspectionGrpcService,
 }
 
+/// Starts the threads that serve connections: one for every second core. Each handles all tokens that have arrived before it writes, so
+/// those of an engine's step leave together. A runtime that steals work would write each at once, and wake another thread for it.
+fn threads() -> io::Result<Vec<DedicatedRuntime>> {
+    if Runtime::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return Ok(vec![DedicatedRuntime::shared()]);
+    }
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (0..(cores / 2).clamp(1, MAX_THREADS)).map(|_| DedicatedRuntime::single_threaded("streams")).collect()
+}
+
 /// Serves until `stop` is cancelled and the last stream has ended.
 pub(crate) async fn serve(
     listener: Listener,
@@ -55,7 +73,7 @@ pub(crate) async fn serve(
     env: Env,
     services: NodeServices,
     stop: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
+) -> io::Result<()> {
     let NodeServices { weights_dir, region, roster, gpus, inspection } = services;
     let weights = WeightGrpcService::new(weights_dir, region, roster.clone());
     let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
@@ -67,16 +85,23 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
     let random = Arc::clone(&env.random);
-    server()
+    let mut server = server()
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .layer(HelloLayer::new(Hello::new(cluster)))
-        .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())))
-        .add_service(service)
+        .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())));
+    let routes = Routes::new(service)
         .add_service(pipeline)
         .add_service(GroupServiceServer::new(groups))
         .add_service(WeightServiceServer::new(weights))
         .add_service(InspectionServiceServer::new(inspection))
-        .add_service(EngineLogServiceServer::new(logs))
-        .serve_with_incoming_shutdown(incoming(listener), stop.cancelled_owned())
-        .await
+        .add_service(EngineLogServiceServer::new(logs));
+    let threads = threads()?;
+    let servers = threads.iter().zip(incoming_by_turns(listener, threads.len())).map(|(thread, incoming)| {
+        let serve = server
+            .add_routes(routes.clone())
+            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+        let task = AbortOnDropHandle::new(thread.handle().spawn(serve));
+        async { task.await?.map_err(io::Error::other) }
+    });
+    try_join_all(servers).await.map(drop)
 }

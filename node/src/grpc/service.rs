@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::counted::{Counted, OpenRequest};
+use crate::backend::CacheHint;
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
     ValidatedRequest, read_schema,
@@ -76,6 +77,11 @@ impl ShardService for ShardGrpcService {
             seed: request.seed,
             tenant: context.tenant,
             priority: context.priority,
+            prefixes: request.prefixes.into_iter().map(Into::into).collect(),
+            cache_hint: CacheHint {
+                cached_tokens: request.expected_cached_tokens,
+                continues_session: request.continues_session,
+            },
             deadline: context.deadline,
             stream_id: stream_id.into(),
             request_id: context.request_id.into(),

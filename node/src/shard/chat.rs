@@ -6,8 +6,8 @@ use helixflow_proto::convert::TOKENS_PER_IMAGE;
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
-    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Opening, RenderOptions,
-    RenderTime, SchemaScope,
+    AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
+    RenderOptions, RenderTime, SchemaScope,
 };
 use serde_json::Value;
 use tonic::Status;
@@ -63,7 +63,7 @@ struct TypedChat {
 impl TypedChat {
     fn render(self, template: &ChatTemplate, tokenize: Tokenize<'_>) -> Result<EncodedPrompt, Status> {
         let Conversation { messages, tools } =
-            template.adapt(self.conversation()?, self.schema == SchemaScope::Answer);
+            template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
         let prompt =
             template.render(&messages, &tools, self.options.clone()).map_err(|error| chat_status(&error))?;
         Ok(EncodedPrompt { answer: Some(self.answer(template, &prompt)?), ..tokenize(&prompt)?.into() })
@@ -84,7 +84,7 @@ impl TypedChat {
         }
         let image_tokens = self.input.images().count() * TOKENS_PER_IMAGE;
         let images = MarkedImages::take(&mut self.input);
-        let conversation = template.adapt(self.conversation()?, self.schema == SchemaScope::Answer);
+        let conversation = template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
         let rendered =
             template.render_like_engine(&conversation.messages, &conversation.tools, &self.options);
         let (prompt, variables) = rendered.map_err(|error| chat_status(&error))?;
@@ -104,14 +104,10 @@ impl TypedChat {
     fn for_engine(mut self) -> Result<EncodedPrompt, Status> {
         let estimate = self.input.estimated_tokens();
         let images = MarkedImages::take(&mut self.input);
-        let (conversation, variables) = (self.conversation()?, self.options.variables_for(""));
+        let (conversation, variables) = (conversation(&self.input)?, self.options.variables_for(""));
         let chat = MarkedChat { input: &self.input, conversation, images, variables };
         let chat = chat.into_request(ChatRenderer::Engine, self.schema, estimate)?;
         Ok(EncodedPrompt { engine_chat: Some(chat), ..Vec::new().into() })
-    }
-
-    fn conversation(&self) -> Result<Conversation, Status> {
-        serde_json::from_value(self.input.template_input()?).map_err(|error| unreadable(&error))
     }
 
     fn answer(&self, template: &ChatTemplate, prompt: &ChatPrompt) -> Result<Arc<AnswerOptions>, Status> {
@@ -124,6 +120,14 @@ impl TypedChat {
             schema: self.schema,
         }))
     }
+}
+
+pub(super) fn conversation(input: &v1::ChatInput) -> Result<Conversation, Status> {
+    let message = |turn: &v1::ChatTurn| Message { role: turn.role.clone(), members: turn.template_members() };
+    Ok(Conversation {
+        messages: input.messages.iter().map(message).collect(),
+        tools: input.template_tools()?,
+    })
 }
 
 /// Returns the text that follows the content of the last message in the prompt. There is none if the template may change that content.
@@ -171,8 +175,4 @@ fn chat_status(error: &ChatError) -> Status {
         ChatError::NoTools => invalid_argument("tools", error.to_string()),
         _ => invalid_argument("messages", error.to_string()),
     }
-}
-
-fn unreadable(error: &serde_json::Error) -> Status {
-    invalid_argument("messages", format!("the chat cannot be read: {error}"))
 }

@@ -175,7 +175,7 @@ mod tests {
             vec![turn("user", "a\nb", &[1]), calls, turn("tool", "", &[0]), turn("tool", "c", &[])];
         let mut input = ChatInput { messages, ..ChatInput::default() };
         let images = MarkedImages::take(&mut input);
-        let conversation = serde_json::from_value(input.template_input().unwrap()).unwrap();
+        let conversation = super::super::chat::conversation(&input).unwrap();
         let variables = Map::from_iter([("chat_template".to_owned(), json!("{{ 1 }}"))]);
         let chat = MarkedChat { input: &input, conversation, images, variables };
         let members = chat.into_request(ChatRenderer::Engine, SchemaScope::Nothing, 0).unwrap().members;

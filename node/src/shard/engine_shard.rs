@@ -8,13 +8,16 @@ use helixflow_actors::{RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
-use helixflow_model::{GpuId, LoadReport, ModelTask, NumericsClass, Sampling, TenantId, TokenId, Usage};
+use helixflow_model::{
+    CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, PromptPrefix, Sampling, TenantId, TokenId,
+    Usage,
+};
 use helixflow_proto::context::Priority;
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1;
 use helixflow_text::{SchemaGuide, SchemaScope};
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -32,8 +35,9 @@ use super::sink::ChunkSink;
 use super::stream::ResponseStream;
 use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
+use super::used_prefixes::UsedPrefixes;
 use crate::attached::EngineRank;
-use crate::backend::{Backend, BackendRequest, Continuation, EngineChat, wrong_task};
+use crate::backend::{Backend, BackendRequest, CacheHint, Continuation, EngineChat, wrong_task};
 use crate::device::DeviceAllocation;
 
 /// Digits of the model file's hash in a numerics class.
@@ -50,6 +54,7 @@ pub(crate) struct EngineShard {
     input: Arc<ModelInput>,
     health_check: HealthCheck,
     metrics: ReplicaMetrics,
+    prefixes: UsedPrefixes,
     /// The GPUs that the shard runs on; `None` on a machine without any.
     gpu: Option<DeviceAllocation>,
     /// Notifies subscribers of each new request.
@@ -76,6 +81,9 @@ pub(crate) struct ValidatedRequest {
     pub(crate) is_seeded: bool,
     pub(crate) tenant: TenantId,
     pub(crate) priority: Priority,
+    /// The gateway's hashes of the prompt.
+    pub(crate) prefixes: Vec<PromptPrefix>,
+    pub(crate) cache_hint: CacheHint,
     pub(crate) deadline: Option<Instant>,
     pub(crate) stream_id: String,
     pub(crate) request_id: String,
@@ -99,6 +107,7 @@ impl EngineShard {
             input: Arc::new(input),
             health_check,
             metrics,
+            prefixes: UsedPrefixes::new(),
             gpu,
             request_notifier: watch::Sender::default(),
             rank: None,
@@ -223,6 +232,7 @@ impl EngineShard {
             eos: self.text().iter().flat_map(|text| text.tokenizer.ends()).copied().collect(),
             tenant: Some(cache_salt(&request.tenant)),
             priority: request.priority,
+            cache_hint: request.cache_hint,
             json_schema,
             guide,
             constraints,
@@ -232,6 +242,7 @@ impl EngineShard {
             accepted: accepted.clone(),
         };
         let handle = self.engine.submit(backend_request, Box::new(sink))?;
+        let handle = Box::new((handle, self.prefixes.begin(request.prefixes)));
         self.request_notifier.send_replace(());
         let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);
         match verdict_timeout {
@@ -363,6 +374,10 @@ impl RunningShard for EngineShard {
         self.engine.load()
     }
 
+    fn cache(&self) -> CacheReport {
+        self.prefixes.report(self.engine.cache_losses())
+    }
+
     fn gpus(&self) -> Vec<GpuId> {
         self.gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default()
     }
@@ -418,15 +433,14 @@ fn probe_prompt(input: &ModelInput, task: ModelTask) -> Vec<TokenId> {
 
 /// Returns the SHA-256 of the token ids as little-endian integers.
 fn prompt_hash(prompt: &[TokenId]) -> Vec<u8> {
-    let mut hash = Sha256::new();
-    for token in prompt {
-        hash.update(token.0.to_le_bytes());
-    }
-    hash.finalize().to_vec()
+    let bytes: Vec<u8> = prompt.iter().flat_map(|token| token.0.to_le_bytes()).collect();
+    digest(&SHA256, &bytes).as_ref().to_vec()
 }
 
 /// Returns a salt that keeps tenants from sharing cached prefixes.
 fn cache_salt(tenant: &TenantId) -> CacheSalt {
-    let digest = Sha256::digest(tenant.as_str().as_bytes());
-    CacheSalt(digest.iter().take(size_of::<u128>()).fold(0, |salt, byte| (salt << 8) | u128::from(*byte)))
+    let digest = digest(&SHA256, tenant.as_str().as_bytes());
+    CacheSalt(
+        digest.as_ref().iter().take(size_of::<u128>()).fold(0, |salt, byte| (salt << 8) | u128::from(*byte)),
+    )
 }

@@ -23,6 +23,7 @@
 //! pipeline_parallel  pipeline parallelism: connects the first stage to the stages on other nodes
 //! layer_shard        a later pipeline stage
 //! follower_shard     a rank of a group that takes no requests
+//! used_prefixes      the prefixes of requests, which reports tell gateways
 //! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 
@@ -57,6 +58,7 @@ mod stream;
 mod template_process;
 mod text;
 mod transcription;
+mod used_prefixes;
 
 pub(crate) use embedding::EmbeddingStream;
 pub(crate) use embedding_input::EmbeddingInput;

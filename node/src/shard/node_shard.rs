@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_actors::{RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_model::{GpuId, LoadReport, NumericsClass};
+use helixflow_model::{CacheReport, GpuId, LoadReport, NumericsClass};
 use helixflow_proto::error::{Reason, status};
 use tokio::sync::watch;
 use tonic::Status;
@@ -62,6 +62,13 @@ impl RunningShard for NodeShard {
             Self::Engine(shard) => shard.load(),
             Self::Follower(shard) => shard.load(),
             Self::Layers(_) => LoadReport::default(),
+        }
+    }
+
+    fn cache(&self) -> CacheReport {
+        match self {
+            Self::Engine(shard) => shard.cache(),
+            Self::Follower(_) | Self::Layers(_) => CacheReport::default(),
         }
     }
 

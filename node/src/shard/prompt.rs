@@ -1,7 +1,7 @@
 //! Prompt tokenization: turns the prompt of a request into token ids.
 //!
-//! Long texts are tokenized on threads of their own, so that they do not delay other requests. Tokenization stops at
-//! the first token beyond the context length, or when the client disconnects.
+//! Long texts are tokenized on threads of their own, so that they do not delay other requests. Tokenization stops
+//! beyond the context length, or when the client disconnects.
 
 use std::sync::{Arc, LazyLock};
 
@@ -100,10 +100,12 @@ impl Prompt {
         let threads = match &self {
             _ if self.len() > SHORT_TEXT => &LONG_TEXTS,
             Self::Chat(_) if template_process::is_isolated() => &SHORT_CHATS,
-            _ => return self.encode(model, route, limit, &|| true),
+            _ => return self.encode(model, route, limit, tenant, &|| true),
         };
         let (bytes, model) = (self.len(), Arc::clone(model));
-        threads.run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, is_wanted)).await?
+        threads
+            .run(tenant, bytes, move |is_wanted| self.encode(&model, route, limit, tenant, is_wanted))
+            .await?
     }
 
     fn len(&self) -> usize {
@@ -119,6 +121,7 @@ impl Prompt {
         model: &ModelInput,
         route: Option<ChatRoute>,
         limit: usize,
+        tenant: CacheSalt,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<EncodedPrompt, Status> {
         let proceed = &|tokens| tokens < limit && is_wanted();
@@ -134,7 +137,10 @@ impl Prompt {
                 Ok(model.text()?.tokenizer.encode(&text, options, proceed).map_err(refusal)?.into())
             }
             Self::Chat(chat) => chat.encode(model, route, &|prompt| {
-                model.text()?.tokenizer.encode_chat(prompt, proceed).map_err(refusal)
+                let text = model.text()?;
+                text.tokenizer
+                    .encode_chat(prompt, Some(text.token_cache.of(tenant.0)), proceed)
+                    .map_err(refusal)
             }),
         }
     }

@@ -13,6 +13,7 @@ pub(super) struct ReplicaMetrics {
     generated: Counter,
     prompt: Counter,
     cached: Counter,
+    predicted: Counter,
 }
 
 impl ReplicaMetrics {
@@ -25,6 +26,7 @@ impl ReplicaMetrics {
             generated: counter("helixflow_replica_generated_tokens_total"),
             prompt: counter("helixflow_replica_prompt_tokens_total"),
             cached: counter("helixflow_replica_cached_tokens_total"),
+            predicted: counter("helixflow_replica_predicted_cached_tokens_total"),
         }
     }
 
@@ -44,6 +46,11 @@ impl ReplicaMetrics {
     pub(super) fn record_usage(&self, usage: &Usage) {
         self.prompt.increment(u64::from(usage.prompt));
         self.cached.increment(u64::from(usage.cached));
+    }
+
+    /// Records the tokens of a finished request that were cached at its arrival, according to the engine's KV events.
+    pub(super) fn record_prediction(&self, tokens: u32) {
+        self.predicted.increment(tokens.into());
     }
 }
 

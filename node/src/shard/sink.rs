@@ -37,6 +37,7 @@ pub(super) struct ChunkSink {
     started_at: Instant,
     /// When each choice got its latest token.
     last_token_at: Vec<Option<Instant>>,
+    expected_cached: u32,
 }
 
 impl ChunkSink {
@@ -47,7 +48,15 @@ impl ChunkSink {
         metrics: ReplicaMetrics,
     ) -> Self {
         let last_token_at = vec![None; choices.len()];
-        Self { choices, sender, overflowed, metrics, started_at: Instant::now(), last_token_at }
+        Self {
+            choices,
+            sender,
+            overflowed,
+            metrics,
+            started_at: Instant::now(),
+            last_token_at,
+            expected_cached: 0,
+        }
     }
 
     /// Returns the channel capacity that holds the whole answer, up to [`MAX_UNREAD_MESSAGES`].
@@ -116,6 +125,10 @@ impl RequestSink for ChunkSink {
         let _ = self.send(Err(status));
     }
 
+    fn expect_cached(&mut self, tokens: u32) {
+        self.expected_cached = tokens;
+    }
+
     fn forward(&mut self, event: Event) -> SinkResponse {
         if let Event::Chunk(chunk) = &event {
             self.last_token_at.resize(self.last_token_at.len().max(chunk.choice as usize + 1), None);
@@ -138,6 +151,7 @@ impl Sink for ChunkSink {
             RequestEvent::ChoiceEnd { choice, finish } => self.finish_choice(choice, finish),
             RequestEvent::End { usage } => {
                 self.metrics.record_usage(&usage);
+                self.metrics.record_prediction(self.expected_cached);
                 self.send(Ok(response(Event::End(v1::StreamEnd { usage: Some(usage.into()) }))))
             }
             RequestEvent::Failed(failure) => self.send(Err(failure_status(&failure))),

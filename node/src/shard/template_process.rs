@@ -1,10 +1,11 @@
 //! Runs chat templates in child processes, so that a template that exhausts its stack, memory or time ends only such a process.
 //!
-//! A process reads lines of JSON: first its template, and then jobs, each of which it answers with one line.
+//! A process reads its template and then jobs, and answers each job. Each message is its length and its MessagePack, which copies long
+//! texts as they are.
 
 use std::fs;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -26,7 +27,7 @@ const MAX_MEMORY_BYTES: u64 = 384 << 20;
 const MAX_CPU_SECONDS: u64 = 10;
 /// Longest wait for a process that uses no CPU time, such as a stopped one.
 const IO_TIMEOUT: Duration = Duration::from_secs(120);
-/// Size of the longest answer: the longest prompt, with an escape for each of its bytes.
+/// Size of the longest answer: the longest prompt, with a mark after each of its bytes.
 const MAX_ANSWER_BYTES: u64 = 7 * helixflow_text::MAX_TEXT_BYTES as u64;
 /// The allocator reserves a gigabyte at its start by default, which the limit would not cover.
 const SMALL_ARENAS: (&str, &str) = ("MIMALLOC_ARENA_RESERVE", "32MiB");
@@ -46,7 +47,7 @@ pub(super) fn is_isolated() -> bool {
 /// Returns the runner of a template.
 pub(super) fn runner(source: TemplateSource) -> Result<Box<dyn TemplateRunner>, ChatError> {
     let Some(program) = PROGRAM.get() else { return Ok(Box::new(TemplateInterpreter::new(source)?)) };
-    let source = line(&source).map_err(unavailable)?;
+    let source = frame(&source).map_err(unavailable)?;
     Ok(Box::new(ProcessPool { program, source, idle: Mutex::default() }))
 }
 
@@ -59,7 +60,7 @@ struct ProcessPool {
 
 impl TemplateRunner for ProcessPool {
     fn run(&self, job: &TemplateJob<'_>) -> Result<Rendering, ChatError> {
-        let (job, niceness) = (line(job).map_err(unavailable)?, getpriority_process(None).unwrap_or(0));
+        let (job, niceness) = (frame(job).map_err(unavailable)?, getpriority_process(None).unwrap_or(0));
         let mut process = match self.take_idle(niceness) {
             Some(process) => process,
             None => TemplateProcess::start(self.program, &self.source, niceness).map_err(unavailable)?,
@@ -84,7 +85,7 @@ impl ProcessPool {
 
 struct TemplateProcess {
     child: Child,
-    socket: BufReader<UnixStream>,
+    socket: UnixStream,
     /// Inherited from the thread that started it.
     niceness: i32,
 }
@@ -105,17 +106,15 @@ impl TemplateProcess {
             // Ctrl-C reaches only the node, which still finishes its requests.
             .process_group(0)
             .spawn()?;
-        let mut process = Self { child, socket: BufReader::new(socket), niceness };
-        process.socket.get_mut().write_all(source)?;
+        let mut process = Self { child, socket, niceness };
+        process.socket.write_all(source)?;
         Ok(process)
     }
 
     fn exchange(&mut self, job: &[u8]) -> io::Result<Result<Rendering, ChatError>> {
-        self.socket.get_mut().write_all(job)?;
-        let mut answer = Vec::new();
-        self.socket.by_ref().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer)?;
-        answer.pop_if(|last| *last == b'\n').ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok(serde_json::from_slice(&answer)?)
+        self.socket.write_all(job)?;
+        let answer = read_frame(&mut self.socket, MAX_ANSWER_BYTES)?;
+        rmp_serde::from_slice(&answer).map_err(io::Error::other)
     }
 }
 
@@ -126,10 +125,22 @@ impl Drop for TemplateProcess {
     }
 }
 
-fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
-    let mut line = serde_json::to_vec(value)?;
-    line.push(b'\n');
-    Ok(line)
+fn frame(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; size_of::<u64>()];
+    rmp_serde::encode::write_named(&mut frame, value).map_err(io::Error::other)?;
+    let length = (frame.len() - size_of::<u64>()) as u64;
+    frame[..size_of::<u64>()].copy_from_slice(&length.to_le_bytes());
+    Ok(frame)
+}
+
+fn read_frame(socket: &mut impl Read, limit: u64) -> io::Result<Vec<u8>> {
+    let mut length = [0; size_of::<u64>()];
+    socket.read_exact(&mut length)?;
+    let length = Some(u64::from_le_bytes(length)).filter(|length| *length <= limit);
+    let mut frame =
+        vec![0; length.and_then(|length| usize::try_from(length).ok()).ok_or(io::ErrorKind::InvalidData)?];
+    socket.read_exact(&mut frame)?;
+    Ok(frame)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
@@ -143,17 +154,22 @@ pub fn serve_template() -> io::Result<()> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     set_limit(Resource::As, address_space()? + MAX_MEMORY_BYTES)?;
     allow_cpu_time()?;
-    let (mut lines, mut output) = (io::stdin().lines(), io::stdout().lock());
-    let Some(source) = lines.next() else { return Ok(()) };
-    let template = TemplateInterpreter::new(serde_json::from_str(&source?)?);
-    for job in lines {
+    // Standard output itself would be flushed at each line of a prompt.
+    let mut socket = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let next = || match read_frame(&mut io::stdin(), MAX_MEMORY_BYTES) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        frame => frame.map(Some),
+    };
+    let Some(source) = next()? else { return Ok(()) };
+    let template = TemplateInterpreter::new(rmp_serde::from_slice(&source).map_err(io::Error::other)?);
+    while let Some(job) = next()? {
         allow_cpu_time()?;
-        let answer = match (&template, serde_json::from_str(&job?)) {
-            (Ok(template), Ok(job)) => line(&template.run(&job)),
-            (Ok(_), Err(error)) => line(&Err::<(), _>(ChatError::Failed(error.to_string()))),
-            (Err(error), _) => line(&Err::<(), _>(error)),
+        let answer = match (&template, rmp_serde::from_slice(&job)) {
+            (Ok(template), Ok(job)) => frame(&template.run(&job)),
+            (Ok(_), Err(error)) => frame(&Err::<(), _>(ChatError::Failed(error.to_string()))),
+            (Err(error), _) => frame(&Err::<(), _>(error)),
         };
-        output.write_all(&answer?)?;
+        socket.write_all(&answer?)?;
     }
     Ok(())
 }

@@ -6,13 +6,16 @@ use std::sync::Arc;
 use helixflow_engine::gguf::{GgufError, Metadata};
 use helixflow_model::{LaunchOptions, TokenId};
 use helixflow_text::{
-    ChatTemplate, HuggingFaceError, ParserOverrides, TokenType, Tokenizer, UnknownTokenType, Vocabulary,
-    VocabularyError, chat_template,
+    ChatTemplate, HuggingFaceError, ParserOverrides, TokenCache, TokenType, Tokenizer, UnknownTokenType,
+    Vocabulary, VocabularyError, chat_template,
 };
 
 use super::default_sampling::DefaultSampling;
 use super::schema::SchemaCompiler;
 use super::template_process;
+
+/// Half of it holds eight million tokens with their text: more than the KV cache of eight GPUs.
+const TOKEN_CACHE_BYTES: usize = 128 << 20;
 
 /// The tokenizer and the chat template of one model.
 pub(crate) struct ModelText {
@@ -22,6 +25,7 @@ pub(crate) struct ModelText {
     /// For the sampling parameters that a request leaves unset.
     pub(crate) sampling: DefaultSampling,
     pub(super) schemas: SchemaCompiler,
+    pub(super) token_cache: TokenCache,
 }
 
 /// The tokenizer of a model is invalid.
@@ -43,7 +47,7 @@ impl TextError {
     /// Returns whether the tokenizer has a format that only an engine may know, as opposed to being damaged.
     pub(super) const fn is_unknown_tokenizer(&self) -> bool {
         match self {
-            Self::HuggingFace(error) => error.is_missing_tokenizer(),
+            Self::HuggingFace(error) => error.is_unknown_tokenizer(),
             Self::Vocabulary(VocabularyError::UnsupportedModel(_) | VocabularyError::UnsupportedPre(_)) => {
                 true
             }
@@ -102,7 +106,13 @@ impl ModelText {
                 error.to_string()
             }),
         };
-        Self { template, tokenizer: Arc::new(tokenizer), sampling, schemas: SchemaCompiler::default() }
+        Self {
+            template,
+            tokenizer: Arc::new(tokenizer),
+            sampling,
+            schemas: SchemaCompiler::default(),
+            token_cache: TokenCache::new(TOKEN_CACHE_BYTES),
+        }
     }
 }
 

@@ -4,22 +4,21 @@
 //! than its tokens, and encoding can stop after any word. Special tokens are split off before.
 
 use ahash::{AHashMap, AHashSet};
-use helixflow_base::TokenId;
-use tokenizers::models::bpe::BPE;
-use tokenizers::utils::SysRegex;
-use tokenizers::{Model, Token};
+use fancy_regex::Regex;
+use tokenizers::models::bpe::BpeConfig;
 
 use crate::byte_alphabet::ByteAlphabet;
 use crate::encoding::{EncodeError, Output};
 use crate::neighbours::Neighbours;
+use crate::pipeline::Pipeline;
 use crate::pre_tokenizer::{PreTokenizer, split};
 use crate::sentence_piece::escape;
 use crate::vocabulary::{Vocabulary, VocabularyError};
 
 /// Encodes plain text. Like llama.cpp, it omits bytes without a token.
 pub(crate) struct ByteLevelBpe {
-    model: BPE,
-    patterns: Vec<SysRegex>,
+    model: Pipeline,
+    patterns: Vec<Regex>,
     alphabet: ByteAlphabet,
     /// The length of the longest token in bytes.
     longest: usize,
@@ -30,27 +29,25 @@ impl ByteLevelBpe {
         let ids = plain_tokens(vocabulary);
         // A character of the alphabet is a byte.
         let longest = ids.keys().map(|text| text.chars().count()).max().unwrap_or_default();
-        let merges = merges(vocabulary, &ids)?;
-        let model = BPE::builder()
-            .vocab_and_merges(ids, merges)
-            .ignore_merges(pre_tokenizer.ignore_merges)
-            .build()
-            .map_err(VocabularyError::Library)?;
-        let patterns = pre_tokenizer.patterns.iter().map(|pattern| SysRegex::new(pattern));
-        let patterns = patterns.collect::<Result<_, _>>().map_err(VocabularyError::Library)?;
+        let mut config = config(vocabulary, ids)?;
+        config.ignore_merges = pre_tokenizer.ignore_merges;
+        let model = Pipeline::bpe(config).map_err(VocabularyError::Library)?;
+        let patterns = pre_tokenizer.patterns.iter().copied().map(compile).collect::<Result<_, _>>()?;
         Ok(Self { model, patterns, alphabet: ByteAlphabet::new(), longest })
     }
 
     pub(crate) fn encode(&self, text: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
         output.expect(text, self.longest)?;
-        each_word(&self.patterns, text, &mut |word| merge(&self.model, &self.alphabet.encode(word), output))
+        each_word(&self.patterns, text, &mut |word| {
+            output.extend(self.model.encode(&self.alphabet.encode(word))?)
+        })
     }
 }
 
 /// Encodes plain text with escaped spaces, line by line. Characters without a token are encoded as byte tokens.
 pub(crate) struct CharacterBpe {
-    model: BPE,
-    lines: SysRegex,
+    model: Pipeline,
+    lines: Regex,
     neighbours: Neighbours,
     /// The length of the longest token in bytes.
     longest: usize,
@@ -60,38 +57,44 @@ impl CharacterBpe {
     pub(crate) fn new(vocabulary: &Vocabulary) -> Result<Self, VocabularyError> {
         let ids = plain_tokens(vocabulary);
         let longest = ids.keys().map(String::len).max().unwrap_or_default();
-        let (neighbours, merges) = (Neighbours::new(ids.keys()), merges(vocabulary, &ids)?);
-        let model = BPE::builder().vocab_and_merges(ids, merges).byte_fallback(true).build();
-        let lines = SysRegex::new(r"\n+").map_err(VocabularyError::Library)?;
-        Ok(Self { model: model.map_err(VocabularyError::Library)?, lines, neighbours, longest })
+        let (neighbours, mut config) = (Neighbours::new(ids.keys()), config(vocabulary, ids)?);
+        config.byte_fallback = true;
+        let model = Pipeline::bpe(config).map_err(VocabularyError::Library)?;
+        Ok(Self { model, lines: compile(r"\n+")?, neighbours, longest })
     }
 
     pub(crate) fn encode(&self, text: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
         output.expect(text, self.longest)?;
-        split(&self.lines, &escape(text), &mut |_, line, is_break| {
+        split(&self.lines, &escape(text), &mut |line, is_break| {
             // As in llama.cpp, a run of line breaks that is a token needs no merges.
-            match self.model.token_to_id(line).filter(|_| is_break) {
-                Some(id) => output.extend([TokenId(id)]),
+            match self.model.id(line).filter(|_| is_break) {
+                Some(id) => output.extend([id]),
                 None => self
                     .neighbours
-                    .pieces(line, |_| true)
-                    .try_for_each(|piece| merge(&self.model, piece, output)),
+                    .pieces(line)
+                    .try_for_each(|piece| output.extend(self.model.encode(piece)?)),
             }
         })
     }
 }
 
-fn merge(model: &BPE, word: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
-    let tokens = model.tokenize(word).map_err(EncodeError::Library)?;
-    output.extend(tokens.into_iter().map(|Token { id, .. }| TokenId(id)))
+fn compile(pattern: &str) -> Result<Regex, VocabularyError> {
+    Regex::new(pattern).map_err(|error| VocabularyError::Library(error.into()))
+}
+
+fn config(vocabulary: &Vocabulary, ids: AHashMap<String, u32>) -> Result<BpeConfig, VocabularyError> {
+    let mut config = BpeConfig::default();
+    config.merges = merges(vocabulary, &ids)?;
+    config.vocab = ids.into_iter().collect();
+    Ok(config)
 }
 
 type EachWord<'a> = &'a mut dyn FnMut(&str) -> Result<(), EncodeError>;
 
 /// Calls `each` with the words of a text in order: the matches of each pattern, and the text between them.
-fn each_word(patterns: &[SysRegex], text: &str, each: EachWord<'_>) -> Result<(), EncodeError> {
+fn each_word(patterns: &[Regex], text: &str, each: EachWord<'_>) -> Result<(), EncodeError> {
     let Some((pattern, others)) = patterns.split_first() else { return each(text) };
-    split(pattern, text, &mut |_, piece, _| each_word(others, piece, each))
+    split(pattern, text, &mut |piece, _| each_word(others, piece, each))
 }
 
 /// Returns the tokens that plain text may be encoded to. Control tokens are excluded, so that a user's text cannot

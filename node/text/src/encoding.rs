@@ -2,6 +2,8 @@
 
 use helixflow_base::TokenId;
 
+use crate::token_cache::{MIN_PIECE_BYTES, TenantTokenCache};
+
 /// Maximum length of a text in bytes: more than twice what the longest context of a supported model (131,072 tokens)
 /// holds in English, and short enough that the worst case takes a few seconds.
 pub const MAX_TEXT_BYTES: usize = 2 << 20;
@@ -26,8 +28,8 @@ pub enum EncodeError {
     Library(#[source] tokenizers::Error),
 }
 
-/// Decides after each word, by the number of tokens so far, whether encoding goes on. It is also asked before the first
-/// word, by the number of tokens that there will be at least.
+/// Decides by the number of tokens so far whether encoding goes on: after each word of a GGUF tokenizer, and otherwise after each
+/// piece between added tokens. It is also asked before a piece, by the number of tokens that there will be at least.
 pub type Proceed<'a> = &'a dyn Fn(usize) -> bool;
 
 /// The tokens of a text so far.
@@ -36,11 +38,28 @@ pub(crate) struct Output<'a> {
     pub(crate) proceed: Proceed<'a>,
     /// Encoding stops after the word that reaches this number of tokens, because the rest would be truncated.
     pub(crate) enough: usize,
+    pub(crate) cache: Option<TenantTokenCache<'a>>,
 }
 
 impl<'a> Output<'a> {
     pub(crate) fn new(proceed: Proceed<'a>) -> Self {
-        Self { ids: Vec::new(), proceed, enough: usize::MAX }
+        Self { ids: Vec::new(), proceed, enough: usize::MAX, cache: None }
+    }
+
+    /// Adds a piece of text from the cache, or else with `encode`, whose ids must depend on nothing but the text.
+    pub(crate) fn piece(
+        &mut self,
+        text: &str,
+        encode: impl FnOnce(&mut Self) -> Result<(), EncodeError>,
+    ) -> Result<(), EncodeError> {
+        let Some(cache) = self.cache.filter(|_| text.len() >= MIN_PIECE_BYTES) else { return encode(self) };
+        if let Some(entry) = cache.get(text) {
+            return self.extend(entry.ids.iter().copied());
+        }
+        let start = self.ids.len();
+        encode(self)?;
+        cache.insert(text, self.ids.get(start..).unwrap_or_default());
+        Ok(())
     }
 
     pub(crate) fn extend(&mut self, ids: impl IntoIterator<Item = TokenId>) -> Result<(), EncodeError> {

@@ -132,13 +132,19 @@ impl GgufEncoder {
     }
 
     fn encode_fragment(&self, fragment: Fragment<'_>, output: &mut Output<'_>) -> Result<(), EncodeError> {
-        match (fragment, &self.text) {
-            (Fragment::Token(id), _) => output.extend([id]),
-            (Fragment::Text(text), TextEncoder::ByteLevel(bpe)) => bpe.encode(text, output),
-            (Fragment::Text(text), TextEncoder::Characters(bpe)) => bpe.encode(text, output),
-            (Fragment::Text(text), TextEncoder::WordPiece(pieces)) => pieces.encode(text, output),
+        match fragment {
+            Fragment::Token(id) => output.extend([id]),
+            Fragment::Text(text) => output.piece(text, |output| self.encode_text(text, output)),
+        }
+    }
+
+    fn encode_text(&self, text: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
+        match &self.text {
+            TextEncoder::ByteLevel(bpe) => bpe.encode(text, output),
+            TextEncoder::Characters(bpe) => bpe.encode(text, output),
+            TextEncoder::WordPiece(pieces) => pieces.encode(text, output),
             // SentencePiece adds a space before each text at the start or after a special token.
-            (Fragment::Text(text), TextEncoder::SentencePiece { pieces, space_prefix }) => {
+            TextEncoder::SentencePiece { pieces, space_prefix } => {
                 let prefix = if *space_prefix { " " } else { "" };
                 pieces.encode(&sentence_piece::escape(&format!("{prefix}{text}")), output)
             }

@@ -14,18 +14,12 @@ impl Neighbours {
         Self(tokens.flat_map(|text| text.chars().zip(text.chars().skip(1))).collect())
     }
 
-    /// Returns the pieces of a text. It is cut only between characters for which `may_cut` holds.
-    pub(crate) fn pieces<'a>(
-        &self,
-        text: &'a str,
-        may_cut: impl Fn(char) -> bool,
-    ) -> impl Iterator<Item = &'a str> {
+    /// Returns the pieces of a text.
+    pub(crate) fn pieces<'a>(&self, text: &'a str) -> impl Iterator<Item = &'a str> {
         let mut rest = text;
         std::iter::from_fn(move || {
             let mut pairs = rest.chars().zip(rest.char_indices().skip(1));
-            let cut = pairs.find(|&(left, (_, right))| {
-                !self.0.contains(&(left, right)) && may_cut(left) && may_cut(right)
-            });
+            let cut = pairs.find(|&(left, (_, right))| !self.0.contains(&(left, right)));
             let (piece, after) = rest.split_at(cut.map_or(rest.len(), |(_, (index, _))| index));
             rest = after;
             Some(piece).filter(|piece| !piece.is_empty())

@@ -3,7 +3,7 @@
 //! Names and patterns mean what they mean in llama.cpp, also where that only approximates the published tokenizer. The
 //! cases of contractions are written out, because `(?i)` would also match the long s, U+017F.
 
-use tokenizers::utils::SysRegex;
+use fancy_regex::Regex;
 
 use crate::encoding::EncodeError;
 use crate::vocabulary::VocabularyError;
@@ -11,7 +11,7 @@ use crate::vocabulary::VocabularyError;
 /// Splits off each character that Unicode classifies as a number.
 const DIGIT: &str = r"\p{N}";
 /// GPT-2's pattern, from its published encoder.
-pub(crate) const GPT2: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
+const GPT2: &str = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+";
 /// Llama 3's pattern, from its published tokenizer.
 const LLAMA3: &str = r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 /// Qwen 2's pattern: as Llama 3's, but each digit is a word.
@@ -34,9 +34,6 @@ const KIMI_K2: [&str; 2] = [
     r"[\x{3400}-\x{4DBF}\x{4E00}-\x{9FFF}\x{F900}-\x{FAFF}\x{20000}-\x{2A6DF}\x{2A700}-\x{2EBEF}\x{2F800}-\x{2FA1F}]+",
     r"[^\r\n\p{L}\p{N}]?\p{L}+(?:'[sStTmMdD]|'[rRvV][eE]|'[lL][lL])?|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 ];
-
-/// The regex engine remembers each space of a run, and silently ends its search at about a million.
-const MAX_SPACES: usize = 999_000;
 
 /// Splits text into words before merging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,25 +74,23 @@ impl PreTokenizer {
 }
 
 /// Calls `each` with the matches of a pattern and the text between them, in order and one at a time. Its arguments
-/// are the piece's offset, the piece, and whether it is a match.
+/// are the piece, and whether it is a match.
 pub(crate) fn split(
-    pattern: &SysRegex,
+    pattern: &Regex,
     text: &str,
-    each: &mut dyn FnMut(usize, &str, bool) -> Result<(), EncodeError>,
+    each: &mut dyn FnMut(&str, bool) -> Result<(), EncodeError>,
 ) -> Result<(), EncodeError> {
     let mut emit = |start, end, is_match| match text.get(start..end) {
         None | Some("") => Ok(()),
-        Some(piece) => each(start, piece, is_match),
+        Some(piece) => each(piece, is_match),
     };
     let mut rest = 0;
-    for (start, end) in pattern.find_iter(text) {
-        emit(rest, start, false)?;
-        emit(start, end, true)?;
-        rest = end;
-    }
-    let unmatched = text.get(rest..).unwrap_or_default();
-    if unmatched.chars().take_while(|character| character.is_whitespace()).nth(MAX_SPACES).is_some() {
-        return Err(EncodeError::TooManySpaces);
+    for found in pattern.find_iter(text) {
+        // The regex engine remembers each space of a run, and gives up at about a million.
+        let found = found.map_err(|_| EncodeError::TooManySpaces)?;
+        emit(rest, found.start(), false)?;
+        emit(found.start(), found.end(), true)?;
+        rest = found.end();
     }
     emit(rest, text.len(), false)
 }

@@ -58,7 +58,7 @@ impl SentencePiece {
     /// Appends the tokens of a text whose spaces are escaped.
     pub(crate) fn encode(&self, escaped: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {
         output.expect(escaped, self.longest)?;
-        self.neighbours.pieces(escaped, |_| true).try_for_each(|piece| self.encode_piece(piece, output))
+        self.neighbours.pieces(escaped).try_for_each(|piece| self.encode_piece(piece, output))
     }
 
     fn encode_piece(&self, piece: &str, output: &mut Output<'_>) -> Result<(), EncodeError> {

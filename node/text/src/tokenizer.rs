@@ -11,6 +11,7 @@ use crate::gguf::GgufEncoder;
 use crate::hugging_face::{ControlTokens, HuggingFaceEncoder};
 use crate::specials::ParseMode;
 use crate::token_bytes::{TokenBytes, UnknownToken};
+use crate::token_cache::TenantTokenCache;
 
 /// Options of encoding text to ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl Tokenizer {
     /// Encodes the input of an embedding model, or with `second` the pair of a reranking model, with its special tokens.
     ///
     /// With `max_tokens`, the texts lose their ends, the longer one first, until the result fits; this is
-    /// `truncation=True` of transformers. The special tokens always stay, and words beyond the limit are not encoded.
+    /// `truncation=True` of transformers. The special tokens always stay.
     pub fn encode_input(
         &self,
         text: &str,
@@ -103,13 +104,16 @@ impl Tokenizer {
     ///
     /// Like transformers, a Hugging Face tokenizer adds no tokens. Like llama.cpp, that of a GGUF file adds `bos` at
     /// the start if the vocabulary requires it and the template has not done so.
+    ///
+    /// The ids are the same with and without a `cache`, which no other tokenizer may use.
     pub fn encode_chat(
         &self,
         prompt: &ChatPrompt,
+        cache: Option<TenantTokenCache<'_>>,
         proceed: Proceed<'_>,
     ) -> Result<Vec<TokenId>, EncodeError> {
         check_length(prompt.marked().len())?;
-        let mut output = Output::new(proceed);
+        let mut output = Output { cache, ..Output::new(proceed) };
         match &self.encoder {
             Encoder::Gguf(encoder) => encoder.encode_chat(prompt, &mut output)?,
             Encoder::HuggingFace(encoder) => {

@@ -53,6 +53,7 @@ impl ShardReport {
             requests: RequestCounts::default(),
             failures: FailedAttempts::default(),
             rank: None,
+            cache: crate::CacheReport::default(),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::CacheReport;
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
     ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
@@ -124,6 +125,9 @@ pub struct ShardReport {
     /// Its place in its group.
     #[serde(default)]
     pub rank: Option<RankReport>,
+    /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
+    #[serde(skip)]
+    pub cache: CacheReport,
 }
 
 /// The state of a shard that is a rank of a group.

@@ -81,11 +81,9 @@ impl v1::ChatInput {
         Ok(())
     }
 
-    /// Returns `tools` and `messages` as the chat templates of Hugging Face read them.
-    pub fn template_input(&self) -> Result<Value, InvalidMessage> {
-        let tools = self.tools.iter().map(v1::ToolDefinition::template_input).collect::<Result<_, _>>()?;
-        let messages = self.messages.iter().map(v1::ChatTurn::template_input).collect();
-        Ok(Value::from_iter([("tools", Value::Array(tools)), ("messages", messages)]))
+    /// Returns the tools as the chat templates of Hugging Face read them.
+    pub fn template_tools(&self) -> Result<Vec<Value>, InvalidMessage> {
+        self.tools.iter().map(v1::ToolDefinition::template_input).collect()
     }
 
     /// Returns the further variables of the template.
@@ -128,21 +126,21 @@ impl v1::ChatTurn {
         append_part(&mut self.content, &text[copied..]);
     }
 
-    fn template_input(&self) -> Value {
+    /// Returns its members beside the role, as the chat templates of Hugging Face read them.
+    pub fn template_members(&self) -> Map<String, Value> {
         let call = |v1::ToolCall { id, name, arguments }: &v1::ToolCall| {
             // A bad call in the history would block its conversation for good.
             let arguments = object("arguments", arguments).unwrap_or_default();
             json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } })
         };
         let members = [
-            ("role", Some(json!(self.role))),
             ("content", Some(json!(self.content))),
             ("reasoning_content", (!self.reasoning.is_empty()).then(|| json!(self.reasoning))),
             ("tool_calls", (!self.tool_calls.is_empty()).then(|| self.tool_calls.iter().map(call).collect())),
             ("tool_call_id", self.tool_call_id.as_deref().map(Value::from)),
             ("name", self.name.as_deref().map(Value::from)),
         ];
-        members.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+        members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 }
 

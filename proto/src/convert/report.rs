@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use helixflow_model::{
-    Bytes, Epoch, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId, NodeReport, NumericsClass,
-    ProcessReport, RankReport, Region, RequestCounts, ShardPhase, ShardReport, Zone,
+    Bytes, CacheLosses, CacheReport, Epoch, Eviction, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId,
+    NodeReport, NumericsClass, ProcessReport, PromptPrefix, RankReport, Region, RequestCounts, ShardPhase,
+    ShardReport, UsedPrefix, Zone,
 };
 
 use super::InvalidMessage;
@@ -59,6 +60,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: true,
+            cache: (report.cache != CacheReport::default()).then(|| report.cache.into()),
             rank: report.rank.map(|RankReport { rank, ranks, awaits_generation, blamed }| v1::RankReport {
                 rank,
                 ranks,
@@ -86,6 +88,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             detail: wire.detail,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
+            cache: wire.cache.unwrap_or_default().into(),
             requests: wire.requests.unwrap_or_default().into(),
             failures: wire.failures.unwrap_or_default().into(),
             rank: wire.rank.map(|v1::RankReport { rank, ranks, awaits_generation, blamed }| RankReport {
@@ -96,6 +99,58 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             }),
             gpus: wire.boards.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
         })
+    }
+}
+
+impl From<CacheReport> for v1::CacheReport {
+    fn from(CacheReport { recent, working_set, losses }: CacheReport) -> Self {
+        Self {
+            recent_hashes: recent.iter().map(|prefix| prefix.hash).collect(),
+            recent_idle_ms: recent
+                .iter()
+                .map(|prefix| millis(prefix.idle).try_into().unwrap_or(u32::MAX))
+                .collect(),
+            working_set_tokens: working_set,
+            age_ms: losses.age.map(millis),
+            has_events: losses.has_events,
+            evicted_idle_ms: losses.eviction.map(|eviction| millis(eviction.idle)),
+            evicted_remaining_tokens: losses.eviction.map_or(0, |eviction| eviction.remaining),
+        }
+    }
+}
+
+impl From<v1::CacheReport> for CacheReport {
+    fn from(wire: v1::CacheReport) -> Self {
+        let used = |(hash, idle): (u64, u32)| UsedPrefix { hash, idle: Duration::from_millis(idle.into()) };
+        let eviction =
+            |idle| Eviction { idle: Duration::from_millis(idle), remaining: wire.evicted_remaining_tokens };
+        Self {
+            working_set: wire.working_set_tokens,
+            losses: CacheLosses {
+                age: wire.age_ms.map(Duration::from_millis),
+                has_events: wire.has_events,
+                eviction: wire.evicted_idle_ms.map(eviction),
+            },
+            recent: wire
+                .recent_hashes
+                .into_iter()
+                .zip(wire.recent_idle_ms)
+                .take(Self::MAX_RECENT)
+                .map(used)
+                .collect(),
+        }
+    }
+}
+
+impl From<PromptPrefix> for v1::PromptPrefix {
+    fn from(PromptPrefix { hash, tokens }: PromptPrefix) -> Self {
+        Self { hash, tokens }
+    }
+}
+
+impl From<v1::PromptPrefix> for PromptPrefix {
+    fn from(v1::PromptPrefix { hash, tokens }: v1::PromptPrefix) -> Self {
+        Self { hash, tokens }
     }
 }
 
@@ -131,6 +186,15 @@ mod tests {
             age: Duration::from_millis(40),
             gpus: Vec::new(),
             replicas: vec![ShardReport {
+                cache: CacheReport {
+                    recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
+                    working_set: 21,
+                    losses: CacheLosses {
+                        age: Some(Duration::from_millis(22)),
+                        has_events: true,
+                        eviction: Some(Eviction { idle: Duration::from_millis(23), remaining: 24 }),
+                    },
+                },
                 fence: Fence { replica: ReplicaId(1), generation: Generation(1) },
                 epoch: Epoch(7),
                 model: ModelId::new("m").expect("a valid name"),

@@ -41,6 +41,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
+        cache: None,
         rank: None,
         takes_chat_input: true,
         requests: Default::default(),

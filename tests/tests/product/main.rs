@@ -76,6 +76,7 @@ mod requests_go_on_without_leader_or_quorum;
 mod sampling_parameters_take_effect;
 mod sdk_versions_follow_the_document;
 mod services_run_under_systemd;
+mod sessions_stay_with_their_caches;
 mod stored_responses_belong_to_their_tenant;
 mod streams_continue_on_attached_engines;
 mod streams_survive_lost_processes;

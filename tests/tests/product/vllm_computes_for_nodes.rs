@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 
 use crate::engines_serve_what_nodes_cannot::questions;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
+use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::stored_responses_belong_to_their_tenant::call;
 
 const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -46,11 +47,15 @@ fn path(variable: &str) -> Result<PathBuf> {
 
 /// Starts a cluster whose engine has these further keys.
 fn start(nodes: &str, models: &[&str], keys: &str) -> Result<TestCluster> {
+    start_with(nodes, models, |file| file + keys)
+}
+
+fn start_with(nodes: &str, models: &[&str], edit: impl FnOnce(String) -> String) -> Result<TestCluster> {
     let python = path("HELIXFLOW_TEST_VLLM")?;
     let data_dir = tempfile::tempdir()?;
     let file = data_dir.path().join("engine.toml");
     let example = std::fs::read_to_string(workspace_root().join("cluster-configs/engines/vllm-cpu.toml"))?;
-    std::fs::write(&file, example.replace("/opt/vllm/bin/python", &python.to_string_lossy()) + keys)?;
+    std::fs::write(&file, edit(example.replace("/opt/vllm/bin/python", &python.to_string_lossy())))?;
     let file = file.to_string_lossy().into_owned();
     let options = [
         "--coordinators=1",
@@ -282,6 +287,23 @@ fn vllm_sees_images_hears_speech_and_reranks() -> Result<()> {
         logs.filter(|file| file.file_name().to_string_lossy().starts_with("vllm-cpu-")).count(),
         3,
         "vLLM runs each model"
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
+fn vllm_has_the_cached_tokens_that_its_events_predict() -> Result<()> {
+    // vLLM reserves one block, which leaves 3,072 tokens.
+    let cluster = start_with("1", &[REPOSITORY], |file| {
+        file.replace(
+            r#""--enforce-eager","#,
+            r#""--enforce-eager", "--block-size", "128", "--num-gpu-blocks-override", "25","#,
+        )
+    })?;
+    println!(
+        "cached, by the gateway and by vLLM: {:?} %",
+        predictions_agree_with_the_engine(&cluster, REPOSITORY)?
     );
     Ok(())
 }

@@ -40,7 +40,7 @@ impl Routing {
                 let Some((outcome, load)) = gpus.report(serving, number, now) else { return };
                 gpu.reading.clone_from(&outcome.reading);
                 gpu.assessment = outcome.assessment;
-                *replica = load;
+                replica.load = load;
             });
         }
     }
@@ -61,7 +61,7 @@ impl Routing {
                     awaiting_first_token: gpus.without_first_token(gpu),
                     ..InFlight::default()
                 };
-                self.production.as_ref()?.pick(KnownPrefix::default(), in_flight, random)
+                self.production.as_ref()?.pick(KnownPrefix::default(), in_flight, random).map(|(gpu, _)| gpu)
             }
         }
     }

@@ -1,9 +1,9 @@
 //! The simulated load balancer: picks a replica for each request from one gateway's local view.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use helixflow_model::{InvalidName, LoadReport, ReplicaId};
+use helixflow_model::{CacheReport, InvalidName, LoadReport, ReplicaId};
 use helixflow_policy::routing::{InFlight, KnownPrefix, PrefixMemory};
 
 use super::replica::Replica;
@@ -66,8 +66,10 @@ impl Balancer {
 /// What one gateway knows of its own requests.
 struct Gateway {
     counts: InFlightCounts,
-    /// By replica: requests without a first token, and the tokens of their prompts.
+    /// By replica: requests without a first token, and the uncached tokens of their prompts.
     unanswered: Vec<(u32, u32)>,
+    /// By request: the tokens that it counts there.
+    uncached: BTreeMap<usize, u32>,
     production: Option<ProductionRouting>,
     prefixes: PrefixMemory,
     picks: u64,
@@ -76,7 +78,7 @@ struct Gateway {
 /// The reports of all replicas at one time.
 struct Reports {
     at: f64,
-    loads: Vec<LoadReport>,
+    loads: Vec<(LoadReport, CacheReport)>,
     /// By gateway: its requests at each replica at that time.
     own: Vec<Vec<u32>>,
 }
@@ -97,6 +99,7 @@ impl Gateways {
         let gateway = |number: usize| Gateway {
             counts: InFlightCounts::new(replicas),
             unanswered: vec![(0, 0); replicas],
+            uncached: BTreeMap::new(),
             production: None,
             prefixes: PrefixMemory::default(),
             // Round robin begins at different replicas.
@@ -134,9 +137,12 @@ impl Gateways {
             for (gateway, own) in self.gateways.iter_mut().zip(&own) {
                 let Some(production) = &mut gateway.production else { continue };
                 let own = |replica: usize| own.get(replica).copied().unwrap_or_default();
-                production.update_reports(age, own, |number, _, load| {
-                    *load = loads.get(number).copied().unwrap_or_default();
+                production.update_reports(age, own, |number, _, replica| {
+                    (replica.load, replica.cache) = loads.get(number).cloned().unwrap_or_default();
                 });
+                production
+                    .reports()
+                    .for_each(|report| gateway.prefixes.learn(report, Duration::from_secs_f64(at)));
             }
         }
     }
@@ -148,9 +154,9 @@ impl Gateways {
         request: &TracedRequest,
         replicas: &[Replica],
         spec: &EngineSpec,
+        now: Duration,
     ) -> Option<usize> {
         let random = bits(self.seed, Stream::Picks, number as u64);
-        let is_alone = self.gateways.len() == 1;
         let gateway = self.gateways.get_mut(gateway)?;
         gateway.picks += 1;
         let counts = gateway.counts.of_gpus();
@@ -164,11 +170,11 @@ impl Gateways {
                 };
                 let known = match self.balancer {
                     Balancer::WithoutAffinity => KnownPrefix::default(),
-                    _ if is_alone => gateway.prefixes.find(&request.prefix).without_others(),
-                    _ => gateway.prefixes.find(&request.prefix),
+                    _ => KnownPrefix::new(&gateway.prefixes, &request.prefix, now),
                 };
-                let replica = gateway.production.as_ref()?.pick(known, own, random)?;
-                gateway.prefixes.record(&request.prefix, ReplicaId(replica as u64));
+                let (replica, hit) = gateway.production.as_ref()?.pick(known, own, random)?;
+                gateway.prefixes.record(&request.prefix, ReplicaId(replica as u64), hit.cached, now);
+                gateway.uncached.insert(number, hit.uncached(request.prompt));
                 Some(replica)
             }
             Balancer::RoundRobin => usize::try_from(gateway.picks).ok()?.checked_rem(counts.len()),
@@ -185,19 +191,19 @@ impl Gateways {
         }
     }
 
-    pub(super) fn request_started(&mut self, gateway: usize, replica: usize, request: &TracedRequest) {
+    pub(super) fn request_started(&mut self, gateway: usize, replica: usize, number: usize) {
         let Some(gateway) = self.gateways.get_mut(gateway) else { return };
         gateway.counts.change(replica, 1);
         if let Some((requests, tokens)) = gateway.unanswered.get_mut(replica) {
-            (*requests, *tokens) = (*requests + 1, *tokens + request.prompt);
+            (*requests, *tokens) = (*requests + 1, *tokens + gateway.uncached.get(&number).unwrap_or(&0));
         }
     }
 
     /// A request has got its first token.
-    pub(super) fn request_answered(&mut self, gateway: usize, replica: usize, request: &TracedRequest) {
-        let unanswered = self.gateways.get_mut(gateway).and_then(|one| one.unanswered.get_mut(replica));
-        if let Some((requests, tokens)) = unanswered {
-            (*requests, *tokens) = (*requests - 1, *tokens - request.prompt);
+    pub(super) fn request_answered(&mut self, gateway: usize, replica: usize, number: usize) {
+        let Some(gateway) = self.gateways.get_mut(gateway) else { return };
+        if let Some((requests, tokens)) = gateway.unanswered.get_mut(replica) {
+            (*requests, *tokens) = (*requests - 1, *tokens - gateway.uncached.remove(&number).unwrap_or(0));
         }
     }
 

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use helixflow_control::LoadEstimate;
-use helixflow_model::LoadReport;
+use helixflow_control::{LoadEstimate, PrefixLog};
+use helixflow_model::{CacheReport, LoadReport};
 
 use super::TracedRequest;
 use super::prefix_cache::PrefixCache;
@@ -17,6 +17,7 @@ pub(super) struct Replica {
     engine: SimulatedEngine,
     speed: f64,
     cache: PrefixCache,
+    prefixes: PrefixLog,
     /// The requests without a first token, in order of arrival, as the engine computes them.
     unanswered: VecDeque<SimulatedRequest>,
     /// The prompt tokens that running requests have computed and share with the cache.
@@ -32,6 +33,7 @@ impl Replica {
             engine: SimulatedEngine::new(spec, now),
             speed,
             cache: PrefixCache::default(),
+            prefixes: PrefixLog::default(),
             unanswered: VecDeque::new(),
             shared: 0,
             token_rate: TokenRate::default(),
@@ -55,6 +57,7 @@ impl Replica {
             self.engine.advance(spec, arrival, self.speed, &mut |_| {});
         }
         self.engine.submit(spec, submitted).then(|| {
+            self.prefixes.begin(&Vec::from_iter(request.prefix.prefixes()));
             self.unanswered.push_back(submitted);
             cached
         })
@@ -69,7 +72,12 @@ impl Replica {
     }
 
     /// The next request that has got its first token. Its prompt is cached from now on.
-    pub(super) fn next_answered(&mut self, requests: &[TracedRequest], spec: &EngineSpec) -> Option<usize> {
+    pub(super) fn next_answered(
+        &mut self,
+        requests: &[TracedRequest],
+        spec: &EngineSpec,
+        now: Duration,
+    ) -> Option<usize> {
         if self.unanswered.len() <= self.engine.without_first_token() as usize {
             return None;
         }
@@ -79,24 +87,34 @@ impl Replica {
         let blocks = requests.get(number).map_or(&[][..], |request| &request.blocks);
         if !blocks.is_empty() {
             let free = self.engine.load(spec).kv_pages_free * spec.page_positions;
-            self.cache.insert(blocks, ((free + self.shared) / BLOCK_TOKENS) as usize);
+            self.cache.insert(blocks, ((free + self.shared) / BLOCK_TOKENS) as usize, now);
         }
         Some(number)
     }
 
     /// Counts the pages of a completed request as idle.
-    pub(super) fn release(&mut self, completed: &CompletedRequest) {
+    pub(super) fn release(
+        &mut self,
+        completed: &CompletedRequest,
+        requests: &[TracedRequest],
+        now: Duration,
+    ) {
+        if let Some(request) = requests.get(completed.request.number as usize) {
+            self.cache.touch(&request.blocks, now);
+            self.prefixes.end(&Vec::from_iter(request.prefix.prefixes()), now);
+        }
         self.shared -= completed.request.prompt - completed.request.cached;
     }
 
-    /// The load report at this time, in seconds since the start.
-    pub(super) fn report(&mut self, spec: &EngineSpec, now: f64) -> LoadReport {
+    /// The reports at this time, in seconds since the start.
+    pub(super) fn report(&mut self, spec: &EngineSpec, now: f64) -> (LoadReport, CacheReport) {
         let busy = self.engine.take_activity().busy * (now - self.reported);
         self.reported = now;
         self.token_rate.update(self.engine.tokens(), busy);
         let load =
             LoadReport { millitokens_per_second: self.token_rate.smoothed(), ..self.engine.load(spec) };
-        self.load.update(load, Duration::from_secs_f64(now))
+        let now = Duration::from_secs_f64(now);
+        (self.load.update(load, now), self.prefixes.report(self.cache.losses(now), now))
     }
 
     /// The time until a request would end, as far as the present state tells.

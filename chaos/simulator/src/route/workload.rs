@@ -1,12 +1,13 @@
 //! Workloads of the routing study: synthetic requests, and the format of requests from a trace.
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
 use helixflow_model::{InvalidName, ModelId};
 use helixflow_policy::routing::PrefixHashes;
 
+use super::prefix_cache::PrefixCache;
 use crate::random::{Stream, normal, unit};
-use crate::{Arrivals, Curve, Requests};
+use crate::{Arrivals, Curve, ProductName, Requests, Serving};
 
 /// Tokens in a block, as in the traces of Mooncake.
 pub(super) const BLOCK_TOKENS: u32 = 512;
@@ -29,13 +30,10 @@ pub struct TracedRequest {
 }
 
 impl TracedRequest {
-    /// A request with these blocks.
+    /// A request with these blocks. Like a plain prompt, it does not show where earlier turns ended.
     pub fn new(arrival: f64, prompt: u32, answer: u32, blocks: Vec<u64>) -> Result<Self, InvalidName> {
-        let text = |prefix: PrefixHashes, block: &u64| {
-            let words = [block.to_le_bytes(); BLOCK_WORDS];
-            prefix.with(words.as_flattened())
-        };
-        let prefix = blocks.iter().fold(PrefixHashes::new(&ModelId::new("simulated")?, ""), text);
+        let mut prefix = no_prefix()?;
+        push_blocks(&mut prefix, &blocks);
         Ok(Self { arrival, prompt: prompt.max(2), answer: answer.max(1), blocks, prefix })
     }
 
@@ -46,12 +44,30 @@ impl TracedRequest {
     }
 }
 
+fn no_prefix() -> Result<PrefixHashes, InvalidName> {
+    Ok(PrefixHashes::new(&ModelId::new("simulated")?, "", None))
+}
+
+fn push_blocks(prefix: &mut PrefixHashes, blocks: &[u64]) {
+    blocks.iter().for_each(|block| prefix.push([block.to_le_bytes(); BLOCK_WORDS].as_flattened()));
+}
+
 /// The share of prompt tokens that one unbounded cache for all replicas would have, if it had each prompt at once.
 pub fn ideal_hit_ratio(requests: &[TracedRequest], from: f64) -> f64 {
-    let (mut seen, mut cached, mut all) = (BTreeSet::<u64>::new(), 0, 0);
+    hit_ratio(requests, from, usize::MAX)
+}
+
+/// The same for one cache of the size of all these replicas' caches.
+pub fn shared_hit_ratio(requests: &[TracedRequest], from: f64, replicas: usize) -> f64 {
+    let spec = Serving::engine(ProductName::H100);
+    hit_ratio(requests, from, (spec.pages * spec.page_positions / BLOCK_TOKENS) as usize * replicas)
+}
+
+fn hit_ratio(requests: &[TracedRequest], from: f64, blocks: usize) -> f64 {
+    let (mut cache, mut cached, mut all) = (PrefixCache::default(), 0, 0);
     for request in requests {
-        let hits = request.reusable().iter().take_while(|block| seen.contains(*block)).count();
-        seen.extend(&request.blocks);
+        let hits = cache.cached(request.reusable());
+        cache.insert(&request.blocks, blocks, Duration::ZERO);
         if request.arrival >= from {
             cached += hits as u64 * u64::from(BLOCK_TOKENS);
             all += u64::from(request.prompt);
@@ -99,6 +115,8 @@ pub struct Conversations {
     pub answer: f64,
     /// The mean time between an answer and the next turn, in seconds.
     pub pause: f64,
+    /// The prompt tokens at which a conversation ends.
+    pub longest: f64,
 }
 
 /// Shared instructions, each with a question.
@@ -109,6 +127,7 @@ pub const SHARED_INSTRUCTIONS: Conversations = Conversations {
     question: 200.0,
     answer: 150.0,
     pause: 0.0,
+    longest: 60_000.0,
 };
 /// Chats with people.
 pub const CHATS: Conversations = Conversations {
@@ -118,6 +137,7 @@ pub const CHATS: Conversations = Conversations {
     question: 150.0,
     answer: 250.0,
     pause: 30.0,
+    longest: 60_000.0,
 };
 /// Agents that call tools.
 pub const AGENTS: Conversations = Conversations {
@@ -127,6 +147,17 @@ pub const AGENTS: Conversations = Conversations {
     question: 600.0,
     answer: 100.0,
     pause: 3.0,
+    longest: 60_000.0,
+};
+/// Coding agents, whose prompts grow to the whole context.
+pub const CODING_AGENTS: Conversations = Conversations {
+    beginnings: 3,
+    beginning: (10_000.0, 25_000.0),
+    turns: 80.0,
+    question: 1200.0,
+    answer: 200.0,
+    pause: 2.0,
+    longest: 120_000.0,
 };
 
 impl Conversations {
@@ -161,6 +192,7 @@ impl Conversations {
         let mut at = began;
         // Geometrically distributed.
         let mut turn = 0;
+        let (mut prefix, mut hashed) = (no_prefix()?, 0);
         loop {
             let draw = conversation << 8 | turn;
             prompt += self.question * libm::exp(0.8 * normal(seed, Stream::Prompts, draw));
@@ -174,14 +206,25 @@ impl Conversations {
                     (conversation + 1) << 40 | u64::from(index)
                 }
             };
-            let blocks = (0..prompt as u32 / BLOCK_TOKENS).map(block).collect();
-            requests.push(TracedRequest::new(at, prompt as u32, answer as u32, blocks)?);
+            let blocks: Vec<u64> = (0..prompt as u32 / BLOCK_TOKENS).map(block).collect();
+            push_blocks(
+                &mut prefix,
+                blocks.get(std::mem::replace(&mut hashed, blocks.len())..).unwrap_or_default(),
+            );
+            requests.push(TracedRequest {
+                arrival: at,
+                prompt: (prompt as u32).max(2),
+                answer: answer as u32,
+                blocks,
+                prefix,
+            });
+            prefix.end_turn();
             prompt += answer;
             at += answer * 0.02 - self.pause * libm::log(unit(seed, Stream::Pauses, draw));
             turn += 1;
             if at > seconds
                 || turn == 255
-                || prompt > 60_000.0
+                || prompt > self.longest
                 || unit(seed, Stream::Turns, draw) < 1.0 / self.turns
             {
                 return Ok(());

@@ -138,6 +138,7 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
         "p99",
         "cache hits",
         "of ideal",
+        "of one shared cache",
         "refused",
     ]);
     for study in studies {
@@ -157,10 +158,9 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
             } = times;
             let [first, first_p99, last, last_p99] =
                 [ttft_p50, ttft_p99, completion_p50, completion_p99].map(|time| seconds(*time));
-            let of_ideal = match workload.ideal_hit_ratio {
-                ideal if ideal > 0.0 => format!("{:.0} %", hit_ratio / ideal * 100.0),
-                _ => "-".to_owned(),
-            };
+            let [of_ideal, of_shared] = [workload.ideal_hit_ratio, workload.shared_hit_ratio].map(|best| {
+                if best > 0.0 { format!("{:.0} %", hit_ratio / best * 100.0) } else { "-".to_owned() }
+            });
             table.add_row([
                 fleet.clone(),
                 workload.name.clone(),
@@ -171,6 +171,7 @@ fn table(studies: &[RouteStudy]) -> comfy_table::Table {
                 last_p99,
                 format!("{:.0} %", hit_ratio * 100.0),
                 of_ideal,
+                of_shared,
                 refused.to_string(),
             ]);
         }

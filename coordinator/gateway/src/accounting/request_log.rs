@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{Fence, NodeId, RequestId, TenantId};
-use helixflow_policy::routing::{Candidate, Compared, Pick};
+use helixflow_policy::routing::{Candidate, Compared, ExpectedHit, Pick};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{ExplainResponse, RequestStep};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ pub(crate) struct RequestRecord {
 /// A decision, or what led to the next one.
 pub(crate) enum Step {
     /// A replica was picked among some that were compared.
-    Picked { fence: Fence, node: NodeId, version: String, compared: Box<Compared> },
+    Picked { fence: Fence, node: NodeId, version: String, compared: Box<Compared>, hit: ExpectedHit },
     /// Anything else.
     Told(String),
 }
@@ -47,6 +47,7 @@ impl Step {
             node: *node,
             version: pick.version.to_owned(),
             compared: Box::new(pick.compared),
+            hit: pick.hit,
         }
     }
 }
@@ -102,11 +103,14 @@ impl RequestRecord {
 }
 
 fn text(step: &Step) -> String {
-    let (fence, node, version, compared) = match step {
+    let (fence, node, version, compared, hit) = match step {
         Step::Told(text) => return text.clone(),
-        Step::Picked { fence, node, version, compared } => (fence, node, version, compared),
+        Step::Picked { fence, node, version, compared, hit } => (fence, node, version, compared, hit),
     };
     let mut text = format!("{} on {node} is picked, version {version}", fence.replica);
+    if hit.cached > 0 {
+        let _ = write!(text, "; {} % of the prompt is probably cached there", 100 - hit.uncached(100));
+    }
     for (index, one) in compared.iter().enumerate() {
         let separator = if index == 0 { "; expected times:" } else { "," };
         // Writing to a String cannot fail.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helixflow_model::{ModelId, TenantId};
+use helixflow_model::ModelId;
 use helixflow_policy::routing::{PrefixHashes, StreamFailover};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -10,6 +10,7 @@ use helixflow_proto::v1::{ChatInput, ShardGenerateRequest};
 
 use crate::accounting::footprint::Footprint;
 use crate::accounting::request_log::RequestRecord;
+use crate::request::chat::ASSISTANT;
 use crate::request::target::Target;
 
 /// The number of token ids that are hashed together.
@@ -22,7 +23,7 @@ pub(crate) struct ClientRequest {
     pub(crate) target: Target,
     /// The message that all replicas get.
     pub(crate) message: ShardGenerateRequest,
-    /// The beginnings of its prompt, which replicas may have in their caches.
+    /// The prefixes of its prompt, which replicas may have in their caches.
     pub(crate) prefix: PrefixHashes,
     pub(crate) context: CallContext,
     pub(crate) after_loss: AfterLoss,
@@ -43,31 +44,36 @@ pub(crate) struct AfterLoss {
     pub(crate) is_unseeded: bool,
 }
 
-/// Hashes the beginnings of a prompt. A chat that goes on keeps those of its earlier messages.
-pub(crate) fn prefix_hashes(model: &ModelId, tenant: &TenantId, prompt: &Prompt) -> PrefixHashes {
-    let empty = PrefixHashes::new(model, tenant.as_str());
+/// Hashes the prefixes of a prompt. A chat that goes on keeps those of its earlier messages.
+pub(crate) fn prefix_hashes(model: &ModelId, context: &CallContext, prompt: &Prompt) -> PrefixHashes {
+    let mut hashes = PrefixHashes::new(model, context.tenant.as_str(), context.session.as_deref());
     match prompt {
-        Prompt::Text(text) => empty.with(text.as_bytes()),
+        Prompt::Text(text) => hashes.push(text.as_bytes()),
         Prompt::ChatInput(chat) => {
             let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
-            let messages = chat.messages.iter().flat_map(|turn| {
+            tools.for_each(|text| hashes.push(text.as_bytes()));
+            for turn in &chat.messages {
+                if turn.role == ASSISTANT {
+                    hashes.end_turn();
+                }
                 let calls = turn.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
                 let images = turn
                     .images
                     .iter()
                     .map(|image| &image.data[image.data.len().saturating_sub(IMAGE_SAMPLE)..]);
-                [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes).chain(images)
-            });
-            tools.map(str::as_bytes).chain(messages).fold(empty, PrefixHashes::with)
+                let texts = [&turn.role, &turn.content].into_iter().chain(calls).map(String::as_bytes);
+                texts.chain(images).for_each(|part| hashes.push(part));
+            }
         }
-        Prompt::Tokens(tokens) => tokens.ids.chunks(IDS_AT_ONCE).fold(empty, |prefix, ids| {
+        Prompt::Tokens(tokens) => tokens.ids.chunks(IDS_AT_ONCE).for_each(|ids| {
             let mut bytes = [[0; size_of::<u32>()]; IDS_AT_ONCE];
             bytes.iter_mut().zip(ids).for_each(|(to, id)| *to = id.to_le_bytes());
-            prefix.with(bytes.get(..ids.len()).unwrap_or_default().as_flattened())
+            hashes.push(bytes.get(..ids.len()).unwrap_or_default().as_flattened());
         }),
         // The deprecated forms, which no gateway writes.
-        _ => empty,
+        _ => {}
     }
+    hashes
 }
 
 impl ClientRequest {

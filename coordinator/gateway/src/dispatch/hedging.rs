@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Either, select};
 use helixflow_model::ReplicaId;
 use helixflow_policy::routing::{
-    Candidate, GatewayPosition, KnownPrefix, NoReplica, PickContext, admit, pick,
+    Candidate, ExpectedHit, GatewayPosition, NoReplica, PickContext, admit, pick,
 };
 use helixflow_proto::context::{CallContext, Priority};
 use helixflow_proto::error::Reason;
@@ -50,6 +50,8 @@ pub(crate) struct Call<'a> {
     pub(crate) candidate: &'a Candidate,
     pub(crate) node: &'a Arc<NodeLink>,
     pub(crate) channel: NodeChannel,
+    /// The part of the prompt that the replica probably has in its cache.
+    pub(crate) hit: ExpectedHit,
 }
 
 /// A call with retries and hedging, and the replicas that it has tried.
@@ -175,8 +177,8 @@ where
         while self.attempts.load(Relaxed) < MAX_ATTEMPTS {
             let replaced = self.dispatch.current.replaced();
             let snapshot = self.dispatch.current.load_full();
-            let candidate = match self.pick(&snapshot) {
-                Ok(candidate) => candidate,
+            let (candidate, hit) = match self.pick(&snapshot) {
+                Ok(picked) => picked,
                 Err(why)
                     if self.tried.lock().is_empty()
                         && snapshot.may_be_incomplete(&why)
@@ -198,7 +200,7 @@ where
             }
             self.attempts.fetch_add(1, Relaxed);
             let outcome = match self.check_queue(&snapshot, candidate) {
-                Ok(()) => self.ask(&snapshot, candidate).await,
+                Ok(()) => self.ask(&snapshot, candidate, hit).await,
                 Err(refused) => Err(refused),
             };
             let error = match outcome {
@@ -215,7 +217,7 @@ where
     }
 
     /// Picks a replica if this gateway may serve the request. One snapshot decides both.
-    fn pick<'s>(&self, snapshot: &'s Snapshot) -> Result<&'s Candidate, NoReplica> {
+    fn pick<'s>(&self, snapshot: &'s Snapshot) -> Result<(&'s Candidate, ExpectedHit), NoReplica> {
         let dispatch = self.dispatch;
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
         admit(&snapshot.state, gateway, &self.context.tenant, &self.target.model)?;
@@ -223,7 +225,7 @@ where
             region: &dispatch.region,
             permitted: snapshot.permitted_regions(&self.context.tenant),
             exclude: &self.tried.lock(),
-            prefix: self.known_prefix(snapshot),
+            prefix: self.request.map(|request| dispatch.prefixes.find(&request.prefix)).unwrap_or_default(),
             random: dispatch.random.next_u64(),
         };
         let Target { model, version, .. } = self.target;
@@ -233,7 +235,7 @@ where
             picked = picked.or_earlier(earlier, &snapshot.table, model, &options, in_flight);
         }
         self.record(|| Step::picked(&picked));
-        Ok(picked.candidate)
+        Ok((picked.candidate, picked.hit))
     }
 
     /// Refuses a request whose deadline would pass in the queue, even if that were several times as fast as estimated.
@@ -251,13 +253,6 @@ where
         Err(RequestError::new(Reason::QueueFull, text))
     }
 
-    /// Returns what this gateway knows of the beginning of a prompt; nothing for a call without one.
-    fn known_prefix(&self, snapshot: &Snapshot) -> KnownPrefix {
-        let find = |request: &ClientRequest| self.dispatch.prefixes.find(&request.prefix);
-        let known = self.request.map(find).unwrap_or_default();
-        if snapshot.state.coordinators().len() <= 1 { known.without_others() } else { known }
-    }
-
     fn record(&self, step: impl FnOnce() -> Step) {
         if let Some(request) = self.request {
             request.record.add(step());
@@ -265,10 +260,15 @@ where
     }
 
     /// Asks one replica; others as well once its node is silent.
-    async fn ask(&self, snapshot: &Snapshot, candidate: &Candidate) -> Result<T, RequestError> {
+    async fn ask(
+        &self,
+        snapshot: &Snapshot,
+        candidate: &Candidate,
+        hit: ExpectedHit,
+    ) -> Result<T, RequestError> {
         let node = candidate.node;
         let Some(link) = snapshot.node(candidate) else { return Err(lost(node)) };
-        let answer = pin!(self.answer(snapshot, candidate, link));
+        let answer = pin!(self.answer(snapshot, candidate, link, hit));
         let before = snapshot.in_flight(candidate.fence.replica).prompt_tokens;
         let tokenizing = HEDGE_DELAY_PER_TOKEN * self.tokens.saturating_add(before);
         let is_slow = self
@@ -314,6 +314,7 @@ where
         snapshot: &Snapshot,
         candidate: &Candidate,
         node: &Arc<NodeLink>,
+        hit: ExpectedHit,
     ) -> Result<T, RequestError> {
         let id = candidate.node;
         let Some(channel) = snapshot.channel(candidate, node, self.dispatch.thread) else {
@@ -324,7 +325,7 @@ where
         let until = self.context.deadline.map_or(latest, |deadline| deadline.min(latest));
         let pending_call = node.breaker.begin_call();
         let on_replica = snapshot.replica_breaker(candidate).map(CircuitBreaker::begin_call);
-        let outcome = timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel })).await;
+        let outcome = timeout_at(until, (self.call)(Call { snapshot, candidate, node, channel, hit })).await;
         let took = started.elapsed();
         let is_answered = match &outcome {
             Ok(Ok(_)) => true,
@@ -344,7 +345,7 @@ where
         let error = match outcome {
             Ok(Ok(answer)) => {
                 if let Some(request) = self.request {
-                    self.dispatch.prefixes.record(&request.prefix, candidate.fence.replica);
+                    self.dispatch.prefixes.record(&request.prefix, candidate.fence.replica, hit);
                 }
                 return Ok(answer);
             }

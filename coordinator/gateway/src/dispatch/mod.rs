@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use helixflow_model::{FairLimit, Region, TenantId};
-use helixflow_policy::routing::PrefixMemory;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::convert::BYTES_PER_TOKEN;
 use helixflow_proto::v1::{ChatInput, ShardTokenizeRequest, TokenizeResponse};
@@ -48,6 +47,7 @@ use crate::admission::quotas::{Arrival, Quotas};
 use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
 use crate::admission::wake::WakeQueue;
 use crate::nodes::catch_up::CatchUp;
+use crate::nodes::prefixes::Prefixes;
 use crate::nodes::refusal::lost;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::nodes::upstream::MAX_STREAMS;
@@ -75,7 +75,7 @@ pub(crate) struct Dispatch {
     pub(crate) decompressor: Arc<Decompressor>,
     pub(crate) log: Arc<RequestLog>,
     /// Which replicas probably have the beginning of a prompt in their caches.
-    pub(crate) prefixes: Arc<PrefixMemory>,
+    pub(crate) prefixes: Arc<Prefixes>,
     quotas: Arc<Quotas>,
     pub(crate) recorder: Recorder,
     pub(crate) cache: Option<Arc<GatewayCache>>,

@@ -109,7 +109,7 @@ impl ClientPrompt {
     ) -> Result<ClientRequest, RequestError> {
         let after_loss = self.after_loss(&target, context, dispatch);
         let sampling = check_sampling(self.sampling.unwrap_or_default())?;
-        let prefix = prefix_hashes(&target.model, &context.tenant, &self.prompt);
+        let prefix = prefix_hashes(&target.model, context, &self.prompt);
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
             prompt: Some(self.prompt),

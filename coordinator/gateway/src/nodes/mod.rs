@@ -4,6 +4,7 @@
 //! telemetry           the latest report of each node
 //! table               builds the routing table from state and reports
 //! own_requests        how many requests were at each replica when it reported
+//! prefixes            where prompts are cached
 //! snapshot            the current table, channels to nodes, requests in flight
 //! catch_up            brings the snapshot up to date before a model is called unknown
 //! channels, upstream  calls to nodes, and the connections that they go over
@@ -18,6 +19,7 @@ pub(crate) mod catch_up;
 pub(crate) mod channels;
 pub(crate) mod circuit_breaker;
 mod own_requests;
+pub(crate) mod prefixes;
 pub(crate) mod refusal;
 pub(crate) mod replies;
 pub(crate) mod silence_timer;

@@ -143,7 +143,7 @@ struct Counts {
     in_flight: AtomicU32,
     /// Those of them without a first token yet.
     unanswered: AtomicU32,
-    /// The length of their prompts in tokens.
+    /// The tokens of their prompts that are not cached.
     prompt_tokens: AtomicU32,
     /// Until when others are asked first, because its engine has failed.
     breaker: CircuitBreaker,
@@ -331,7 +331,7 @@ impl Snapshot {
         Some(&self.connections.replicas.get(&candidate.fence.replica)?.counts.breaker)
     }
 
-    /// Counts a request with a prompt of this length at a candidate until the returned guard is dropped, which adds its energy to the footprint.
+    /// Counts a request with this many uncached prompt tokens at a candidate until the returned guard is dropped, which adds its energy to the footprint.
     pub(crate) fn count_request(
         &self,
         candidate: &Candidate,

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::own_requests::OwnRequests;
+use super::prefixes::Prefixes;
 use super::telemetry::NodeReports;
 
 /// Changes of the state within this time make one table, since most of them concern no request.
@@ -29,10 +30,12 @@ pub(crate) async fn keep_current(
     coordinator: CoordinatorId,
     mut state: watch::Receiver<Arc<ClusterState>>,
     mut reports: watch::Receiver<Arc<NodeReports>>,
+    prefixes: &Prefixes,
     requests: impl Fn() -> Vec<(ReplicaId, u32)>,
     mut publish: impl FnMut(RoutingTable, Arc<ClusterState>),
 ) {
     let (mut own, mut slow_start, origin) = (OwnRequests::default(), SlowStart::default(), Instant::now());
+    let mut learned: Arc<NodeReports> = Arc::default();
     loop {
         let started = Instant::now();
         own.record(started, requests());
@@ -40,6 +43,8 @@ pub(crate) async fn keep_current(
         let latest = Arc::clone(&reports.borrow_and_update());
         let (current, latest) =
             if current.has_added(coordinator) { (current, latest) } else { Default::default() };
+        prefixes.learn(&latest, &learned);
+        learned = Arc::clone(&latest);
         let mut table = build(&current, &latest, &own, started);
         slow_start.apply(&mut table, &current, started - origin);
         publish(table, current);

@@ -1,6 +1,7 @@
 //! The state from which a replica continues a stream, and the call that sends it with the request.
 
 use helixflow_model::{Fence, ReplicaId};
+use helixflow_policy::routing::ExpectedHit;
 use helixflow_proto::v1::{
     ChatRenderer, GenerateResponse, Sampling, SentText, ShardGenerateRequest, TokenIds,
 };
@@ -71,6 +72,7 @@ impl ClientRequest {
         fence: Fence,
         incarnation: u64,
         received: Received,
+        hit: ExpectedHit,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
         let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
@@ -87,6 +89,9 @@ impl ClientRequest {
             extends_prompt: any_numerics && is_plain && received.has_token_prompt,
             ended_choices,
             is_unseeded: is_unseeded && !received.is_planned,
+            prefixes: self.prefix.prefixes().map(Into::into).collect(),
+            expected_cached_tokens: hit.cached,
+            continues_session: hit.continues_session,
             heartbeats: true,
             incarnation,
             ..Default::default()

@@ -133,15 +133,15 @@ impl Dispatch {
     ) -> Result<ReplicaStream, RequestError> {
         let tokens = prompt_tokens(request.message.prompt.as_ref());
         let is_new = received.version.is_none();
-        let call = |Call { snapshot, candidate, node, channel }: Call<'_>| {
-            let in_flight = snapshot.count_request(candidate, tokens, &request.footprint);
+        let call = |Call { snapshot, candidate, node, channel, hit }: Call<'_>| {
+            let in_flight = snapshot.count_request(candidate, hit.uncached(tokens), &request.footprint);
             let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
             let (id, incarnation) = (candidate.node, snapshot.incarnation());
             async move {
-                let mut rest = request.send(channel, fence, incarnation, received).await?;
+                let mut rest = request.send(channel, fence, incarnation, received, hit).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
             }

@@ -92,7 +92,7 @@ mod tests {
         let record = RequestLog::default().begin(&context, "m");
         let request = ClientRequest {
             may_be_cached: false,
-            prefix: PrefixHashes::new(&target.model, ""),
+            prefix: PrefixHashes::new(&target.model, "", None),
             target,
             message: Default::default(),
             context,

@@ -59,7 +59,13 @@ pub(super) fn last_chat(gateway: &TestGateway) -> ChatInput {
 
 /// Returns that chat as its template gets it.
 pub(super) fn conversation(gateway: &TestGateway) -> Value {
-    last_chat(gateway).template_input().unwrap()
+    let chat = last_chat(gateway);
+    let messages = chat.messages.iter().map(|turn| {
+        let mut message = Value::Object(turn.template_members());
+        message["role"] = turn.role.as_str().into();
+        message
+    });
+    json!({ "tools": chat.template_tools().unwrap(), "messages": Vec::from_iter(messages) })
 }
 
 #[tokio::test(start_paused = true)]

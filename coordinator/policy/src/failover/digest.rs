@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use helixflow_model::{GpuLimits, GpuReading, GpuReport, NodeReport};
+use helixflow_model::{CacheReport, GpuLimits, GpuReading, GpuReport, NodeReport, ShardReport};
 
 /// Condenses a report that was received `held` ago. Its age grows by that time. The ages of its GPUs do not change,
 /// because they are relative to the time of the report.
@@ -14,8 +14,14 @@ pub fn condense(report: &NodeReport, held: Duration) -> NodeReport {
     NodeReport {
         age: report.age.saturating_add(held),
         gpus: report.gpus.iter().map(condensed_gpu).collect(),
+        replicas: report.replicas.iter().map(without_prefixes).collect(),
         ..report.clone()
     }
+}
+
+/// The hashes of prompts stay in their region.
+fn without_prefixes(shard: &ShardReport) -> ShardReport {
+    ShardReport { cache: CacheReport { recent: Vec::new(), ..shard.cache }, ..shard.clone() }
 }
 
 fn condensed_gpu(gpu: &GpuReport) -> GpuReport {

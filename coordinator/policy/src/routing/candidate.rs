@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region};
 
+use super::cache_state::CacheState;
 use super::estimate::{Estimate, InFlight};
 
 /// The priority of a replica: a tier gets requests only if no replica of a better tier can answer, in any region.
@@ -38,6 +39,7 @@ pub struct Candidate {
     pub expected: Duration,
     /// What that depends on.
     pub(super) estimate: Estimate,
+    pub(super) cache: CacheState,
     /// The node's report. It is shared, so that a table of ten thousand replicas copies no text.
     pub(super) report: Arc<NodeReport>,
 }
@@ -80,8 +82,18 @@ impl Candidate {
         self.load.active > 0 && self.estimate.others == 0
     }
 
-    /// The time that it saves if it has this many tokens of a prompt in its cache.
-    pub(super) fn time_saved(&self, tokens: u32) -> Duration {
-        self.estimate.saved(tokens)
+    /// The part of the expected time that is due to other prompts.
+    pub(super) fn backlog_time(&self, own: InFlight) -> Duration {
+        self.estimate.backlog_time(own)
+    }
+
+    /// Whether requests wait for a place in its batch.
+    pub(super) const fn is_overloaded(&self) -> bool {
+        self.load.queued > 0
+    }
+
+    /// The time that this many prompt tokens cost.
+    pub(super) fn prefill_time(&self, tokens: u32) -> Duration {
+        self.estimate.prefill(tokens)
     }
 }

@@ -42,7 +42,7 @@ pub struct InFlight {
     pub requests: u32,
     /// Those without a first token yet.
     pub awaiting_first_token: u32,
-    /// The length of their prompts in tokens, as far as the gateway can tell.
+    /// The tokens of their prompts that are not cached, as far as the gateway can tell.
     pub prompt_tokens: u32,
     /// Whether the node did not answer lately.
     pub is_silent: bool,
@@ -101,9 +101,7 @@ impl Estimate {
     /// batch, so a small addition of time would move most requests away from a GPU and overload all others.
     pub(super) fn completion(&self, own: InFlight) -> Duration {
         let time_per_token = self.time_per_token(own);
-        let own_backlog = own.prompt_tokens.max(own.awaiting_first_token.saturating_mul(PROMPT_TOKENS));
-        let backlog = self.backlog.max(u64::from(own_backlog));
-        let prefilling = prefill_time(backlog, time_per_token);
+        let prefilling = prefill_time(self.backlog(own), time_per_token);
         let generating = answer_time(time_per_token);
         let waiting = match self.queued(own) {
             Some(queued) => generating + generating * u128::from(queued) / u128::from(self.slots),
@@ -122,6 +120,20 @@ impl Estimate {
         Duration::from_micros(micros(waiting, self.slowness))
     }
 
+    /// The prompt tokens that are left to compute: by the report, or by the gateway's own requests if those have more.
+    fn backlog(&self, own: InFlight) -> u64 {
+        let own = own.prompt_tokens.max(own.awaiting_first_token.saturating_mul(PROMPT_TOKENS));
+        self.backlog.max(own.into())
+    }
+
+    /// The part of the completion time that is due to other prompts.
+    pub(super) fn backlog_time(&self, own: InFlight) -> Duration {
+        Duration::from_micros(micros(
+            prefill_time(self.backlog(own), self.time_per_token(own)),
+            self.slowness,
+        ))
+    }
+
     fn requests(&self, own: InFlight) -> u64 {
         self.others + (u64::from(own.requests) * PERMILLE).min(MAX_REQUESTS)
     }
@@ -135,8 +147,8 @@ impl Estimate {
         self.requests(own).checked_sub(self.slots)
     }
 
-    /// The time that a cached prefix of this length saves.
-    pub(super) fn saved(&self, tokens: u32) -> Duration {
+    /// The weighted time that this many prompt tokens take.
+    pub(super) fn prefill(&self, tokens: u32) -> Duration {
         let computing = prefill_time(tokens.into(), self.curve.time_per_token(PERMILLE));
         Duration::from_micros(micros(computing, self.slowness))
     }
@@ -232,7 +244,10 @@ mod tests {
         assert!(next(&load(0, 2)) < next(&load(1, 2)));
         let slow = estimate(&load(0, 2), 2 * PERMILLE);
         assert_eq!(slow.completion(InFlight::default()).as_micros(), next(&load(0, 2)).as_micros() * 2);
-        assert_eq!(slow.saved(1024).as_micros(), estimate(&load(0, 2), PERMILLE).saved(1024).as_micros() * 2);
+        assert_eq!(
+            slow.prefill(1024).as_micros(),
+            estimate(&load(0, 2), PERMILLE).prefill(1024).as_micros() * 2
+        );
     }
 
     #[test]
@@ -325,7 +340,7 @@ mod tests {
             prompt_tokens: u32::MAX,
             is_silent: false,
         };
-        assert!(estimate.completion(own) >= MAX_AGE && estimate.saved(u32::MAX) <= MAX_AGE);
+        assert!(estimate.completion(own) >= MAX_AGE && estimate.prefill(u32::MAX) <= MAX_AGE);
         assert!(blend(u64::MAX, u64::MAX, PERMILLE, Duration::MAX) == u64::MAX);
     }
 }

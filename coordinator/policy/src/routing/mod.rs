@@ -9,8 +9,10 @@
 //! estimate      the expected completion time of a request, from all of these and the age of the reports
 //! pick          draws a few candidates of the best tier and picks the fastest
 //! pool          draws candidates in constant time
-//! prefix        hashes the beginning of a prompt
-//! prefix_memory which replicas got the latest prompts with a beginning
+//! prefix        hashes the prefixes of a prompt
+//! prefix_memory which replicas have used a prefix, and when
+//! cache_state   which of these prefixes a replica still has, and how much room its cache has
+//! affinity      the cost of a prompt at each replica
 //! energy        what a replica draws, and the share of each request
 //! slow_start    lets requests return gradually to a region that was lost
 //! ```
@@ -21,9 +23,9 @@
 //! report misleads a gateway only about the others.
 //!
 //! # Prefix caches
-//! A request whose prompt begins like an earlier one goes to the replica that has that part in its cache, unless it would be
-//! answered later there. Each gateway remembers where it sent the latest prompts. What is new to it from some point on may be a
-//! conversation that went through other gateways: the hash of that point selects the same replica for all of them.
+//! A prompt costs the tokens that a replica does not have in its cache, and those that they evict. A conversation therefore stays on
+//! its replica unless waiting there costs more. A new one goes where the sessions take the least of the cache, since it will grow.
+//! Each gateway remembers where it sent prompts, and learns the other gateways' prompts and the evictions from the nodes' reports.
 //!
 //! # Heat
 //! Past and future effects of heat are counted separately, each by one number. A lowered clock shows in the measured speed
@@ -37,7 +39,9 @@
 //! advantage and some more; if all telemetry is late, all replicas are equal again and are served as before.
 
 mod admission;
+mod affinity;
 mod availability;
+mod cache_state;
 mod candidate;
 pub(crate) mod curve;
 mod energy;
@@ -57,13 +61,14 @@ use std::{sync::Arc, time::Duration};
 use helixflow_model::NodeReport;
 
 pub use admission::{GatewayPosition, admit, check_region};
+pub use affinity::{ExpectedHit, KnownPrefix};
 pub use candidate::{Candidate, PriorityTier};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;
-pub use prefix_memory::{KnownPrefix, PrefixMemory};
+pub use prefix_memory::PrefixMemory;
 pub use slow_start::SlowStart;
 pub use stream_failover::{FailoverOptions, StreamFailover};
 pub use table::{RoutingTable, ServedVersion};

@@ -4,8 +4,8 @@
 //! It does not take the best of all candidates: gateways see the same reports, and all would send to the same replica
 //! until the next report (Mitzenmacher, "How useful is old information?", 2000).
 //!
-//! A replica that has the prompt's beginning in its prefix cache is preferred to the best one, as long as it is not busier by
-//! more than the cache saves.
+//! The replicas that have a part of the prompt in their prefix caches are always compared, and each candidate's time includes the
+//! prompt's cost there.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use std::time::Duration;
 use helixflow_model::{ModelId, Region, ReplicaId};
 
 use super::{
-    Candidate, InFlight, KnownPrefix, NoReplica, RoutingTable,
+    Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable,
+    affinity::Affinity,
     pool::{Draws, Pool},
-    prefix_memory::Elsewhere,
     table::Version,
 };
 use crate::state::Traffic;
@@ -45,8 +45,8 @@ pub struct PickContext<'a> {
     pub permitted: Option<&'a BTreeSet<Region>>,
     /// Replicas that were tried already.
     pub exclude: &'a [ReplicaId],
-    /// What the gateway knows of the prompt's beginning.
-    pub prefix: KnownPrefix,
+    /// The prompt, and where its prefixes have been.
+    pub prefix: KnownPrefix<'a>,
     /// A random number for this pick.
     pub random: u64,
 }
@@ -92,6 +92,8 @@ pub struct Pick<'a> {
     pub version: &'a str,
     /// What it was compared with.
     pub compared: Compared,
+    /// The part of the prompt that it probably has in its cache.
+    pub hit: ExpectedHit,
 }
 
 impl<'a> Pick<'a> {
@@ -116,7 +118,8 @@ impl<'a> Pick<'a> {
                 && candidate.region() == self.candidate.region()
                 && expected(candidate) <= expected(self.candidate).saturating_mul(EARLIER_RATIO)
         });
-        Self { candidate: candidate.unwrap_or(self.candidate), ..self }
+        let hit = ExpectedHit { cached: self.hit.prompt, continues_session: true, ..self.hit };
+        candidate.map_or(self, |candidate| Self { candidate, hit, ..self })
     }
 }
 
@@ -147,16 +150,15 @@ pub fn pick<'a>(
             !context.exclude.contains(&candidate.fence.replica)
                 && (answers(candidate) || (may_be_silent && is_permitted(candidate)))
         };
-        let expected = |candidate: &Candidate| {
-            let time = candidate.expected_with_own(own(candidate.fence.replica));
+        let expected = |candidate: &Candidate, own| {
+            let time = candidate.expected_with_own(own);
             if is_beyond_share(table, candidate, context) {
                 time.saturating_mul(RETURNING_RATIO)
             } else {
                 time
             }
         };
-        let (candidate, compared) = choose(version, context, is_eligible, expected)?;
-        Some(Pick { candidate, version: &version.name, compared })
+        choose(version, context, is_eligible, expected, &own)
     };
     // A version that answers but is busy is not replaced by an older one.
     let answering = || versions.iter().filter(|version| version.ready.iter().any(answers));
@@ -192,83 +194,74 @@ fn choose<'a>(
     version: &'a Version,
     context: &PickContext<'_>,
     is_eligible: impl Fn(&Candidate) -> bool,
-    expected: impl Fn(&Candidate) -> Duration,
-) -> Option<(&'a Candidate, Compared)> {
+    expected: impl Fn(&Candidate, InFlight) -> Duration,
+    own: impl Fn(ReplicaId) -> InFlight,
+) -> Option<Pick<'a>> {
     let mut draws = Draws::from(context.random);
+    let is_open = |index: usize| version.ready.get(index).is_some_and(&is_eligible);
     version.tiers.iter().find_map(|tier| {
         let (near, far) = tier.split(context.region);
         let mut compared = Compared::default();
         let mut best = |pool: &Pool, is_near| {
-            let see = |sample: &Sample<'a>| compared.add(sample, is_near);
-            best_of_few(&version.ready, pool, &mut draws, &is_eligible, &expected, see)
-        };
-        let (best, pool) = match (best(&near, true), best(&far, false)) {
-            (Some(best), Some(far_best)) => {
-                let spill = far_best.expected.saturating_mul(SPILL_RATIO) < best.expected;
-                if spill { (far_best, &far) } else { (best, &near) }
+            let prefix = if pool.is_empty() { KnownPrefix::default() } else { context.prefix };
+            let affinity =
+                Affinity::find(prefix, version, |index| pool.contains(index) && is_open(index), &own);
+            let sample = |index: usize| {
+                let candidate = version.ready.get(index)?;
+                let own = own(candidate.fence.replica);
+                let load = expected(candidate, own);
+                let expected = load.saturating_add(affinity.cost(index, candidate, own));
+                Some(Sample { index, candidate, load, expected })
+            };
+            let (drawn, least_load) =
+                best_of_few(pool, &mut draws, is_open, sample, |one| compared.add(one, is_near))?;
+            let best = affinity
+                .preferred()
+                .filter_map(sample)
+                .fold(drawn, |best, one| if one.expected < best.expected { one } else { best });
+            if compared.iter().all(|one| one.replica != best.candidate.fence.replica) {
+                compared.add(&best, is_near);
             }
-            (best, far_best) => best.map(|best| (best, &near)).or(far_best.map(|best| (best, &far)))?,
+            Some((best.candidate, affinity.hit(best.index), least_load.min(best.load)))
         };
-        let with_prefix = with_prefix(version, pool, &context.prefix, &is_eligible, &expected, best.expected);
-        Some((with_prefix.unwrap_or(best.candidate), compared))
+        // The load alone decides between regions, so that conversations return to their own.
+        let (candidate, hit, _) = match (best(&near, true), best(&far, false)) {
+            (Some(near), Some(far)) if far.2.saturating_mul(SPILL_RATIO) < near.2 => far,
+            (near, far) => near.or(far)?,
+        };
+        Some(Pick { candidate, version: &version.name, compared, hit })
     })
 }
 
-/// Returns the replica that probably has the prompt's beginning in its cache, unless it would take longer than the best of
-/// the others by more than the cache saves.
-fn with_prefix<'a>(
-    version: &'a Version,
-    pool: &Pool,
-    prefix: &KnownPrefix,
-    is_eligible: impl Fn(&Candidate) -> bool,
-    expected: impl Fn(&Candidate) -> Duration,
-    best: Duration,
-) -> Option<&'a Candidate> {
-    let candidate = |index: usize| version.ready.get(index).filter(|candidate| is_eligible(candidate));
-    let holders = prefix.holders.iter().flatten().filter_map(|replica| version.index_of(*replica));
-    let holders = holders.filter(|index| pool.contains(*index)).map(|index| (index, prefix.tokens));
-    let elsewhere = prefix.elsewhere.and_then(|Elsewhere { hash, tokens }| {
-        let index = pool.draw(&mut Draws::from(hash), |index| candidate(index).is_some())?;
-        Some((index, tokens))
-    });
-    let compared = holders.chain(elsewhere).filter_map(|(index, tokens)| {
-        let candidate = candidate(index)?;
-        Some((expected(candidate), candidate.time_saved(tokens), candidate))
-    });
-    let worth_it = compared.filter(|(expected, saved, _)| *expected <= best.saturating_add(*saved));
-    let fastest =
-        worth_it.max_by_key(|(expected, saved, _)| best.saturating_add(*saved).saturating_sub(*expected));
-    fastest.map(|(_, _, candidate)| candidate)
-}
-
-/// A candidate that was drawn.
+/// A candidate that is compared.
 struct Sample<'a> {
     index: usize,
     candidate: &'a Candidate,
+    /// The expected time without the prompt's cost.
+    load: Duration,
     expected: Duration,
 }
 
-/// Draws a few eligible candidates and returns the fastest one; the first, which is random, if all are equal.
+/// Draws a few eligible candidates and returns the fastest one; the first, which is random, if all are equal. Also returns the least
+/// load among them.
 fn best_of_few<'a>(
-    candidates: &'a [Candidate],
     pool: &Pool,
     draws: &mut Draws,
-    is_eligible: impl Fn(&Candidate) -> bool,
-    expected: impl Fn(&Candidate) -> Duration,
+    is_eligible: impl Fn(usize) -> bool,
+    sample: impl Fn(usize) -> Option<Sample<'a>>,
     mut see: impl FnMut(&Sample<'a>),
-) -> Option<Sample<'a>> {
-    let mut best: Option<Sample<'a>> = None;
+) -> Option<(Sample<'a>, Duration)> {
+    let (mut best, mut least_load): (Option<Sample<'a>>, _) = (None, Duration::MAX);
     for drawn in 0..MAX_CHOICES {
         if best.as_ref().is_some_and(|best| drawn >= choices(best.candidate)) {
             break;
         }
         // Drawing the best one again would waste a choice.
         let current = best.as_ref().map(|best| best.index);
-        let is_new = |index: usize| Some(index) != current && candidates.get(index).is_some_and(&is_eligible);
-        let Some(index) = pool.draw(draws, is_new) else { break };
-        let Some(candidate) = candidates.get(index) else { break };
-        let sample = Sample { index, candidate, expected: expected(candidate) };
+        let is_new = |index: usize| Some(index) != current && is_eligible(index);
+        let Some(sample) = pool.draw(draws, is_new).and_then(&sample) else { break };
         let is_better = best.as_ref().is_none_or(|best| sample.expected < best.expected);
+        least_load = least_load.min(sample.load);
         if drawn < CHOICES || is_better {
             see(&sample);
         }
@@ -276,7 +269,7 @@ fn best_of_few<'a>(
             best = Some(sample);
         }
     }
-    best
+    Some((best?, least_load))
 }
 
 /// The number of candidates that this one must be the best of.

@@ -48,6 +48,10 @@ impl Pool {
         self.before.clone().chain(self.after.clone())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Whether a candidate belongs to it.
     pub(super) fn contains(&self, index: usize) -> bool {
         self.before.contains(&index) || self.after.contains(&index)

@@ -2,39 +2,50 @@
 //! has the prefix's keys and values in its prefix cache.
 //!
 //! The gateway does not tokenize, so the hashes are those of bytes. They are taken at fixed lengths, which grow in
-//! proportion: a few of them cover a long prompt, and a chat that goes on keeps those it had.
+//! proportion: a few of them cover a long prompt, and a chat that goes on keeps those it had. Further ones are taken where a
+//! chat's last turns ended. Only such a hash tells a conversation from another with the same system prompt.
 
-use helixflow_model::ModelId;
+use helixflow_model::{ModelId, PromptPrefix};
 
-/// The lengths, in KiB. What follows the last one is ignored: conversations differ long before.
-const LENGTHS: [u32; 14] = [1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128];
+/// The number of fixed lengths: four for each doubling, from 1 KiB to more than the longest prompt.
+const LENGTHS: usize = 48;
+/// The earlier turns that are looked up. An agent may have removed its last ones, or their reports may still be under way.
+const TURNS: usize = 3;
 /// The usual number of bytes of text in a token.
 const BYTES_PER_TOKEN: u32 = 4;
 /// Odd constants without a pattern: the fractions of the square roots of 2 and 3.
 const KEYS: [u64; 2] = [0x6a09_e667_f3bc_c909, 0xbb67_ae85_84ca_a73b];
 
-/// The hashes of a prompt's first bytes at each of a few lengths, up to its own.
+/// The hashes of a prompt's prefixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefixHashes {
-    hashes: [u64; LENGTHS.len()],
+    hashes: [u64; LENGTHS],
     count: usize,
+    /// The prompts of the earlier turns, the latest first.
+    turns: [Option<PromptPrefix>; TURNS],
+    session: Option<u64>,
     state: u64,
     bytes: u32,
 }
 
+/// Returns a fixed length in bytes.
+const fn length(index: usize) -> u32 {
+    (4 + index as u32 % 4) << (8 + index / 4)
+}
+
 impl PrefixHashes {
     /// The hashes of an empty prompt. Prefix caches are separate for each model and tenant, so these are part of every
-    /// hash.
-    pub fn new(model: &ModelId, tenant: &str) -> Self {
+    /// hash. `session` is the client's name for the requests that belong together.
+    pub fn new(model: &ModelId, tenant: &str, session: Option<&str>) -> Self {
         let state = hash(hash(KEYS[0], model.as_str().as_bytes()), tenant.as_bytes());
-        Self { hashes: [0; LENGTHS.len()], count: 0, state, bytes: 0 }
+        let session = session.filter(|id| !id.is_empty()).map(|id| hash(!state, id.as_bytes()));
+        Self { hashes: [0; LENGTHS], count: 0, turns: [None; TURNS], session, state, bytes: 0 }
     }
 
     /// Adds the next part of the prompt.
-    #[must_use]
-    pub fn with(mut self, mut part: &[u8]) -> Self {
-        while let Some(length) = LENGTHS.get(self.count).filter(|_| !part.is_empty()) {
-            let missing = ((length << 10) - self.bytes) as usize;
+    pub fn push(&mut self, mut part: &[u8]) {
+        while self.count < LENGTHS && !part.is_empty() {
+            let missing = (length(self.count) - self.bytes) as usize;
             let (now, rest) = part.split_at(missing.min(part.len()));
             self.state = hash(self.state, now);
             self.bytes += now.len() as u32;
@@ -44,18 +55,46 @@ impl PrefixHashes {
             }
             part = rest;
         }
-        self
     }
 
-    /// The hashes, from the shortest beginning to the longest.
-    pub(super) fn as_slice(&self) -> &[u64] {
-        self.hashes.get(..self.count).unwrap_or_default()
+    /// Records that an answer follows, so that the parts so far were the prompt of an earlier turn.
+    pub fn end_turn(&mut self) {
+        self.turns.rotate_right(1);
+        // Unlike the hash at a fixed length, it says that a prompt ended here.
+        self.turns[0] = (self.count > 0).then_some(PromptPrefix { hash: !self.state, tokens: self.tokens() });
     }
 
-    /// The estimated number of tokens that the first `count` hashes cover.
-    pub(super) fn tokens(count: usize) -> u32 {
-        let length = count.checked_sub(1).and_then(|last| LENGTHS.get(last));
-        length.map_or(0, |length| (length << 10) / BYTES_PER_TOKEN)
+    /// The estimated length of the prompt.
+    pub const fn tokens(&self) -> u32 {
+        self.bytes / BYTES_PER_TOKEN
+    }
+
+    /// The prefixes that a replica has once it has answered, in ascending length. The session's id comes first, and the whole
+    /// prompt last.
+    pub fn prefixes(&self) -> impl Iterator<Item = PromptPrefix> {
+        let session = self.session.map(|hash| PromptPrefix { hash, tokens: 0 });
+        let whole = (self.count > 0).then_some(PromptPrefix { hash: !self.state, tokens: self.tokens() });
+        session.into_iter().chain(self.fixed()).chain(whole)
+    }
+
+    /// The prefixes at the fixed lengths, the shortest first.
+    pub(super) fn fixed(&self) -> impl DoubleEndedIterator<Item = PromptPrefix> {
+        let prefix = |(index, hash): (usize, &u64)| PromptPrefix {
+            hash: *hash,
+            tokens: length(index) / BYTES_PER_TOKEN,
+        };
+        self.hashes.iter().take(self.count).enumerate().map(prefix)
+    }
+
+    /// The prompts that this one may repeat or continue, the longest first.
+    pub(super) fn earlier_prompts(&self) -> impl Iterator<Item = PromptPrefix> {
+        let mut repeated = *self;
+        repeated.end_turn();
+        repeated.turns[0].into_iter().chain(self.turns.into_iter().flatten())
+    }
+
+    pub(super) const fn session(&self) -> Option<u64> {
+        self.session
     }
 }
 
@@ -79,44 +118,55 @@ fn mix(state: u64, word: &[u8; 16]) -> u64 {
 mod tests {
     use super::*;
 
-    fn hashes(tenant: &str, parts: &[&str]) -> Vec<u64> {
-        let empty = PrefixHashes::new(&ModelId::new("m").unwrap(), tenant);
-        parts.iter().fold(empty, |prompt, part| prompt.with(part.as_bytes())).as_slice().to_vec()
+    fn prompt(tenant: &str, parts: &[&str]) -> PrefixHashes {
+        let mut prompt = PrefixHashes::new(&ModelId::new("m").unwrap(), tenant, Some("id"));
+        for part in parts {
+            prompt.end_turn();
+            prompt.push(part.as_bytes());
+        }
+        prompt
+    }
+
+    fn hashes(parts: &[&str]) -> Vec<PromptPrefix> {
+        prompt("t", parts).fixed().collect()
     }
 
     #[test]
-    fn a_conversation_that_goes_on_keeps_its_hashes() {
+    fn a_conversation_that_goes_on_keeps_its_hashes_and_names_its_earlier_prompt() {
         let (question, answer) = ("why? ".repeat(500), "because ".repeat(5000));
-        let (before, after) = (hashes("t", &[&question]), hashes("t", &[&question, &answer]));
-        assert_eq!((before.len(), after.len()), (2, 10));
-        assert_eq!(before[..], after[..2]);
-        assert_ne!(after[2..], hashes("t", &[&question, &answer[1..]])[2..]);
+        let (before, after) = (hashes(&[&question]), hashes(&[&question, &answer]));
+        assert_eq!((before.len(), after.len()), (5, 22));
+        assert_eq!(before[..], after[..5]);
+        assert_ne!(after[5], hashes(&[&question, &answer[1..]])[5]);
+        assert_eq!(
+            prompt("t", &[&question]).prefixes().last(),
+            prompt("t", &[&question, &answer]).earlier_prompts().nth(1)
+        );
     }
 
     #[test]
-    fn tenants_share_no_hash_and_short_prompts_have_none() {
+    fn tenants_share_no_hash_and_short_prompts_have_only_that_of_their_session() {
         let text = "the same text ".repeat(1000);
-        let (one, other) = (hashes("one", &[&text]), hashes("other", &[&text]));
-        assert!(one.len() == 7 && one.iter().all(|hash| !other.contains(hash)));
-        assert!(hashes("one", &["short"]).is_empty());
+        let [one, other] = ["one", "other"].map(|tenant| Vec::from_iter(prompt(tenant, &[&text]).prefixes()));
+        assert!(one.len() == 17 && one.iter().all(|hash| !other.contains(hash)));
+        assert_eq!(prompt("one", &["short"]).prefixes().collect::<Vec<_>>(), one[..1]);
     }
 
     #[test]
     fn every_byte_before_a_length_changes_its_hash() {
-        let text = vec![7_u8; 1024];
-        let of = |text: &[u8]| PrefixHashes::new(&ModelId::new("m").unwrap(), "").with(text).as_slice()[0];
-        let whole = of(&text);
+        let text = "7".repeat(1024);
         for at in 0..text.len() {
-            let mut changed = text.clone();
-            changed[at] = 8;
-            assert_ne!(of(&changed), whole, "byte {at}");
+            assert_ne!(
+                hashes(&[&format!("{}8{}", &text[..at], &text[at + 1..])]),
+                hashes(&[&text]),
+                "byte {at}"
+            );
         }
     }
 
     #[test]
-    fn the_end_of_a_very_long_prompt_is_ignored() {
-        let text = "x".repeat(1 << 20);
-        assert_eq!(hashes("t", &[&text]).len(), LENGTHS.len());
-        assert_eq!(PrefixHashes::tokens(LENGTHS.len()), 32_768);
+    fn the_longest_prompt_is_hashed_to_its_end() {
+        assert_eq!(prompt("t", &[&"x".repeat(2 << 20)]).tokens(), 524_288);
+        assert_eq!(hashes(&[&"x".repeat(8 << 20)]).len(), LENGTHS);
     }
 }

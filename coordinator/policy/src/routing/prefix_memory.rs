@@ -1,214 +1,112 @@
-//! A gateway's prefix affinity table: which replicas recently received prompts with a given prefix.
+//! A gateway's prefix affinity table: which replicas have used a prefix, and when.
 //!
-//! The memory is a table of small sets, each in one cache line, so a request needs no lock and no allocation. Requests that
-//! change one set at the same moment may lose an entry of it, which costs a cache hit and nothing else.
+//! The memory is a table of small sets, so a request needs no lock and no allocation. Requests that change one set at the same
+//! moment may lose an entry of it, which costs a cache hit and nothing else.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
-use helixflow_model::ReplicaId;
+use helixflow_model::{NodeReport, ReplicaId};
 
+use super::PERMILLE;
 use super::prefix::PrefixHashes;
 
-/// The number of sets: 4 MiB in all. A conversation of 16 KiB takes eight of half a million entries.
+/// The number of sets: 6 MiB in all. A conversation of 400 kB takes some tens of half a million entries.
 const SETS: usize = 1 << 16;
 /// The entries of a set.
-const ENTRIES: usize = 8;
-/// The most replicas that a pick considers for a beginning: it is in the caches of the latest ones most likely.
-const MAX_HOLDERS: usize = 2;
-/// So many known beginnings among the last 64 prompts show that conversations go on, although most turns reach other gateways.
+pub(super) const ENTRIES: usize = 8;
+/// The unit of times, which wrap after 13 years.
+const TICK_MS: u64 = 100;
+/// So many cached prompts among the last 64 show that prompts come again.
 const ENOUGH_HITS: u32 = 16;
 
-/// The replicas that got the latest prompts, by the beginnings of these.
+/// The uses of prefixes. Times count from any fixed moment.
 #[derive(Debug)]
 pub struct PrefixMemory {
-    /// In each set, the latest entry comes first.
-    sets: Box<[[AtomicU64; ENTRIES]]>,
-    /// A bit for each of the last prompts that had a hash: whether its beginning was known.
+    sets: Box<[Set]>,
+    /// A bit for each of the last prompts that had a hash: whether most of it was cached.
     hits: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Set {
+    /// Half of a hash and the replica; 0 in a free entry.
+    keys: [AtomicU64; ENTRIES],
+    used: [AtomicU32; ENTRIES],
 }
 
 impl Default for PrefixMemory {
     fn default() -> Self {
-        Self {
-            sets: (0..SETS).map(|_| [const { AtomicU64::new(0) }; ENTRIES]).collect(),
-            hits: AtomicU64::new(u64::MAX),
-        }
-    }
-}
-
-/// What a gateway knows of a prompt's beginning.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KnownPrefix {
-    /// The replicas that got the longest known beginning, the latest first.
-    pub(super) holders: [Option<ReplicaId>; MAX_HOLDERS],
-    /// Its length in tokens.
-    pub(super) tokens: u32,
-    /// A prompt that other gateways may know better.
-    pub(super) elsewhere: Option<Elsewhere>,
-}
-
-/// A prompt that is new to this gateway from the point where it leaves a shared beginning. If it belongs to a conversation
-/// that went through other gateways, they have found the same point.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Elsewhere {
-    /// The hash of the beginning up to the first length beyond that point: it selects the same replica everywhere.
-    pub(super) hash: u64,
-    /// The length of the prompt in tokens, or less if it is unlikely to come again.
-    pub(super) tokens: u32,
-}
-
-impl KnownPrefix {
-    /// What is known if there is no other gateway.
-    #[must_use]
-    pub fn without_others(self) -> Self {
-        Self { elsewhere: None, ..self }
+        Self { sets: (0..SETS).map(|_| Set::default()).collect(), hits: AtomicU64::new(u64::MAX) }
     }
 }
 
 impl PrefixMemory {
-    /// Finds the longest known beginning of a prompt.
-    pub fn find(&self, prompt: &PrefixHashes) -> KnownPrefix {
-        let hashes = prompt.as_slice();
-        let known =
-            (1..=hashes.len()).rev().find_map(|count| Some((count, self.holders(*hashes.get(count - 1)?)?)));
-        let (count, (holders, is_shared)) = known.unwrap_or((0, ([None; MAX_HOLDERS], true)));
-        // A conversation that has only grown since is known here.
-        let next = hashes.get(count).filter(|_| is_shared);
-        let hits = self.hits.load(Relaxed);
-        if !hashes.is_empty() {
-            self.hits.store(hits << 1 | u64::from(count > 0), Relaxed);
+    /// Remembers that a replica has accepted a prompt, of which it was expected to have `cached` tokens.
+    pub fn record(&self, prompt: &PrefixHashes, replica: ReplicaId, cached: u32, now: Duration) {
+        if prompt.fixed().next().is_some() {
+            self.hits.store(self.hits.load(Relaxed) << 1 | u64::from(cached > prompt.tokens() / 2), Relaxed);
         }
-        // Where prompts do not repeat here, they do not elsewhere, and a replica that a hash selects is only slower than the best.
-        let tokens = PrefixHashes::tokens(hashes.len()) * hits.count_ones().min(ENOUGH_HITS) / ENOUGH_HITS;
-        let elsewhere = next.map(|hash| Elsewhere { hash: *hash, tokens });
-        KnownPrefix { holders, tokens: PrefixHashes::tokens(count), elsewhere }
+        prompt.prefixes().for_each(|prefix| self.insert(prefix.hash, replica, now));
     }
 
-    /// Remembers that a replica got a prompt.
-    pub fn record(&self, prompt: &PrefixHashes, replica: ReplicaId) {
-        let hashes = prompt.as_slice();
-        for (count, hash) in (1..).zip(hashes) {
-            let entries = self.set(*hash);
-            let new = Entry::new(*hash, replica, count < hashes.len());
-            let known = entries.iter().position(|slot| Entry(slot.load(Relaxed)).is_same(new));
-            let mut moved =
-                known.and_then(|at| entries.get(at)).map_or(new, |slot| new.or(Entry(slot.load(Relaxed))));
-            for slot in entries.iter().take(known.map_or(ENTRIES, |at| at + 1)) {
-                moved = Entry(slot.swap(moved.0, Relaxed));
+    /// Remembers the prefixes in a report that was made at this time.
+    pub fn learn(&self, report: &NodeReport, made: Duration) {
+        for shard in &report.replicas {
+            for prefix in &shard.cache.recent {
+                self.insert(prefix.hash, shard.fence.replica, made.saturating_sub(prefix.idle));
             }
         }
     }
 
-    /// The replicas that got a beginning, and whether a prompt went on after it.
-    fn holders(&self, hash: u64) -> Option<([Option<ReplicaId>; MAX_HOLDERS], bool)> {
-        let entries = self.set(hash).iter().map(|slot| Entry(slot.load(Relaxed)));
-        let mut entries = entries.filter(|entry| entry.is_of(hash)).peekable();
-        entries.peek()?;
-        let mut is_shared = false;
-        let mut next = || entries.next().inspect(|entry| is_shared |= entry.goes_on()).map(Entry::replica);
-        let holders = std::array::from_fn(|_| next());
-        while next().is_some() {}
-        Some((holders, is_shared))
+    fn insert(&self, hash: u64, replica: ReplicaId, at: Duration) {
+        let Some(Set { keys, used }) = self.sets.get(hash as usize % SETS) else { return };
+        // A later replica than a cluster will ever have is taken for another one, which then gets a request too many.
+        let key = (hash >> 32 << 32) | u64::from(replica.0 as u32);
+        let entries = || keys.iter().zip(used);
+        if let Some((_, used)) = entries().find(|(known, _)| known.load(Relaxed) == key) {
+            used.fetch_max(ticks(at), Relaxed);
+        } else if let Some((oldest, used)) =
+            entries().min_by_key(|(key, used)| (key.load(Relaxed) != 0, used.load(Relaxed)))
+        {
+            oldest.store(key, Relaxed);
+            used.store(ticks(at), Relaxed);
+        }
     }
 
-    fn set(&self, hash: u64) -> &[AtomicU64] {
-        self.sets.get(hash as usize % SETS).map_or(&[], |set| set.as_slice())
+    /// Returns the replicas that have used a prefix, each with the time since then.
+    pub(super) fn users(&self, hash: u64, now: Duration) -> impl Iterator<Item = (ReplicaId, Duration)> {
+        let entries =
+            self.sets.get(hash as usize % SETS).into_iter().flat_map(|set| set.keys.iter().zip(&set.used));
+        entries.filter_map(move |(key, used)| {
+            let key = Some(key.load(Relaxed)).filter(|key| *key != 0 && key >> 32 == hash >> 32)?;
+            let idle = u64::from(ticks(now).saturating_sub(used.load(Relaxed))) * TICK_MS;
+            Some((ReplicaId((key as u32).into()), Duration::from_millis(idle)))
+        })
+    }
+
+    /// Returns how likely it is that a prompt comes again, in thousandths.
+    pub(super) fn recurrence(&self) -> u64 {
+        u64::from(self.hits.load(Relaxed).count_ones().min(ENOUGH_HITS)) * PERMILLE / u64::from(ENOUGH_HITS)
     }
 }
 
-/// A beginning and a replica that got it: half of the hash, whether the prompt went on, and the replica.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Entry(u64);
-
-impl Entry {
-    const FREE: Self = Self(0);
-    const GOES_ON: u64 = 1 << 31;
-    /// A later replica than a cluster will ever have is taken for another one, which then gets a request too many.
-    const REPLICA: u64 = Self::GOES_ON - 1;
-
-    const fn new(hash: u64, replica: ReplicaId, goes_on: bool) -> Self {
-        let flag = if goes_on { Self::GOES_ON } else { 0 };
-        Self((hash >> 32 << 32) | flag | (replica.0 & Self::REPLICA))
-    }
-
-    fn is_of(self, hash: u64) -> bool {
-        self != Self::FREE && self.0 >> 32 == hash >> 32
-    }
-
-    /// Whether both are of the same beginning and replica.
-    const fn is_same(self, other: Self) -> bool {
-        self.0 | Self::GOES_ON == other.0 | Self::GOES_ON
-    }
-
-    /// The same entry; the prompt went on if either says so.
-    const fn or(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
-
-    const fn goes_on(self) -> bool {
-        self.0 & Self::GOES_ON != 0
-    }
-
-    const fn replica(self) -> ReplicaId {
-        ReplicaId(self.0 & Self::REPLICA)
-    }
+const fn ticks(time: Duration) -> u32 {
+    (time.as_millis() / TICK_MS as u128) as u32
 }
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::ModelId;
-
     use super::*;
 
-    fn prompt(parts: &[(&str, usize)]) -> PrefixHashes {
-        let empty = PrefixHashes::new(&ModelId::new("m").unwrap(), "tenant");
-        parts.iter().fold(empty, |prompt, (text, length)| prompt.with(text.repeat(*length).as_bytes()))
-    }
-
     #[test]
-    fn the_latest_replicas_with_the_longest_known_beginning_are_found() {
-        let memory = PrefixMemory::default();
-        let (shared, whole) = (prompt(&[("a", 3000)]), prompt(&[("a", 3000), ("b", 6000)]));
-        assert_eq!(memory.find(&whole).holders, [None; 2]);
-        memory.record(&whole, ReplicaId(3));
-        memory.record(&whole, ReplicaId(4));
-        memory.record(&shared, ReplicaId(5));
-        memory.record(&whole, ReplicaId(3));
-        let known = memory.find(&whole);
-        assert_eq!((known.holders, known.tokens), ([Some(ReplicaId(3)), Some(ReplicaId(4))], 2048));
-        assert_eq!(memory.find(&shared).holders, [Some(ReplicaId(3)), Some(ReplicaId(5))]);
-    }
-
-    #[test]
-    fn gateways_agree_on_a_conversation_that_only_one_of_them_knows() {
-        let memories = [PrefixMemory::default(), PrefixMemory::default()];
-        for (memory, question) in memories.iter().zip(["x", "y"]) {
-            memory.record(&prompt(&[("a", 3000), (question, 6000)]), ReplicaId(1));
-        }
-        let turns = [6000, 9000].map(|length| prompt(&[("a", 3000), ("b", length)]));
-        let [first, second] = [memories[0].find(&turns[0]), memories[1].find(&turns[1])];
-        assert_eq!(first.elsewhere.unwrap().hash, second.elsewhere.unwrap().hash);
-        memories[0].record(&turns[0], ReplicaId(2));
-        let grown = memories[0].find(&turns[1]);
-        assert_eq!((grown.holders[0], grown.elsewhere), (Some(ReplicaId(2)), None), "it is known here");
-    }
-
-    #[test]
-    fn no_cache_hit_is_expected_elsewhere_while_no_prompt_comes_again() {
-        let (memory, known) = (PrefixMemory::default(), prompt(&[("a", 4096)]));
-        let expected = || memory.find(&prompt(&[("b", 4096)])).elsewhere.unwrap().tokens;
-        assert_eq!((expected(), (0..64).map(|_| expected()).min()), (1024, Some(0)));
-        memory.record(&known, ReplicaId(1));
-        assert!((0..ENOUGH_HITS).all(|_| memory.find(&known).tokens == 1024));
-        assert_eq!(expected(), 1024);
-    }
-
-    #[test]
-    fn the_oldest_entries_of_a_full_set_are_forgotten() {
-        let memory = PrefixMemory::default();
-        let shared = prompt(&[("a", 1024)]);
-        (0..100).for_each(|replica| memory.record(&shared, ReplicaId(replica)));
-        assert_eq!(memory.find(&shared).holders, [Some(ReplicaId(99)), Some(ReplicaId(98))]);
-        assert_eq!(memory.set(shared.as_slice()[0]).len(), ENTRIES);
+    fn a_set_keeps_the_latest_uses_and_a_late_report_makes_none_older() {
+        let (memory, hash, at) = (PrefixMemory::default(), u64::MAX, Duration::from_secs);
+        (0..100).for_each(|replica| memory.insert(hash, ReplicaId(replica), at(replica)));
+        memory.insert(hash, ReplicaId(99), at(50));
+        let mut users: Vec<_> = memory.users(hash, at(100)).collect();
+        users.sort();
+        assert_eq!(users, Vec::from_iter((92..100).map(|replica| (ReplicaId(replica), at(100 - replica)))));
+        assert_eq!(memory.users(hash ^ (1 << 63), at(100)).count(), 0);
     }
 }

@@ -16,6 +16,7 @@ use helixflow_model::{Epoch, Fence, LoadReport, ModelId, NodeId, Region, Replica
 use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
     availability::{Ready, ReplicaAvailability, availability, reported_availability, unknown_replicas},
+    cache_state::FleetCaches,
     curve::Curve,
     energy::{PowerDraw, shard_power},
     estimate::{Estimate, aged_count, overdue},
@@ -281,6 +282,7 @@ fn tiers(candidates: &[Candidate]) -> Vec<TierPool> {
 
 /// The values of all ready replicas of a version, with which each of them is compared.
 struct Fleet {
+    caches: FleetCaches,
     curve: Curve,
     /// The mean number of other gateways' requests, in thousandths.
     mean_others: u64,
@@ -298,7 +300,13 @@ impl Fleet {
         let count = ready.len().max(1) as u64;
         let mean_penalty = ready.iter().map(|ready| penalty(ready.gpus())).sum::<u64>() / count;
         let mean_others = others.iter().copied().fold(0, u64::saturating_add) / count;
-        Self { curve, mean_others, mean_penalty, newest }
+        Self {
+            caches: FleetCaches::of(ready.iter().map(|ready| ready.replica)),
+            curve,
+            mean_others,
+            mean_penalty,
+            newest,
+        }
     }
 
     fn candidate(&self, ready: &Ready<'_>, others: u64) -> Candidate {
@@ -316,6 +324,7 @@ impl Fleet {
             tier: ready.tier,
             expected: estimate.completion(InFlight::default()),
             estimate,
+            cache: self.caches.state(ready.replica, age),
             report: Arc::clone(&ready.node.report),
         }
     }

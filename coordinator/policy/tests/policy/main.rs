@@ -34,6 +34,7 @@ mod requirements;
 mod rollouts;
 mod room;
 mod route;
+mod route_caches;
 mod route_heat;
 mod scaling;
 mod serving_fleet;

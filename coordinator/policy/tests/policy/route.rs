@@ -10,10 +10,7 @@ use helixflow_model::{
     Epoch, Fence, Generation, LoadReport, ModelSpec, NodeId, Region, RegionStatus, ReplicaId, ShardPhase,
 };
 use helixflow_policy::{
-    routing::{
-        InFlight, KnownPrefix, NoReplica, PickContext, PrefixHashes, PrefixMemory, RoutingTable, SlowStart,
-        pick,
-    },
+    routing::{InFlight, NoReplica, PickContext, RoutingTable, SlowStart, pick},
     state::{ClusterState, Command, CommandOutcome, MoveReason, NodeHealth},
 };
 use proptest::prelude::*;
@@ -207,35 +204,6 @@ fn a_free_slot_in_the_batch_is_worth_more_than_a_faster_token() {
     assert_eq!((picked(7), picked(8)), (NodeId(2), NodeId(1)));
 }
 
-/// What a gateway knows of a prompt of this many bytes that a replica got before.
-fn known_at(replica: u64, bytes: usize) -> KnownPrefix {
-    let (memory, text) = (PrefixMemory::default(), vec![b'a'; bytes]);
-    let prompt = PrefixHashes::new(&model("m"), "tenant").with(&text);
-    memory.record(&prompt, ReplicaId(replica));
-    memory.find(&prompt)
-}
-
-#[test]
-fn a_prompt_returns_to_the_replica_that_has_it_unless_that_is_much_busier() {
-    let state = served(&["a", "a", "a", "b"]);
-    let here = region("a");
-    let nodes = |active, known: KnownPrefix| {
-        let mut reports = all_ready(&state);
-        load_of(&mut reports, 2).active = active;
-        let table = table(&state, &reports);
-        let node = |random| {
-            let context = PickContext { region: &here, permitted: None, exclude: &[], prefix: known, random };
-            pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap().candidate.node.0
-        };
-        numbers().take(100).map(node).collect::<BTreeSet<u64>>()
-    };
-    assert_eq!(nodes(2, known_at(2, 20_000)), [2].into());
-    assert_eq!(nodes(2, KnownPrefix::default()), [1, 3].into());
-    assert_eq!(nodes(60, known_at(2, 20_000)), [1, 3].into());
-    assert_eq!(nodes(2, known_at(2, 500)), [1, 3].into(), "a short prompt is no reason to wait");
-    assert_eq!(nodes(2, known_at(4, 20_000)), [1, 3].into(), "the own region comes first");
-}
-
 #[test]
 fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far() {
     let state = served(&["a", "a", "b"]);
@@ -256,25 +224,6 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
     assert_eq!(node(2, 0, true, &[]), 1, "silent");
     assert_eq!(node(2, 0, false, &[ReplicaId(2)]), 1, "tried");
     assert_eq!(node(3, 0, false, &[]), 1, "in another region");
-}
-
-#[test]
-fn gateways_send_a_conversation_that_is_new_to_them_to_the_same_replica() {
-    let state = served(&["a"; 8]);
-    let table = table(&state, &all_ready(&state));
-    let here = region("a");
-    let nodes = |text: &str| -> BTreeSet<u64> {
-        let prompt = PrefixHashes::new(&model("m"), "tenant").with(text.repeat(5000).as_bytes());
-        let node = |random| {
-            let prefix = PrefixMemory::default().find(&prompt);
-            let context = PickContext { region: &here, permitted: None, exclude: &[], prefix, random };
-            pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap().candidate.node.0
-        };
-        numbers().take(20).map(node).collect()
-    };
-    let homes: Vec<_> = ["a", "b", "c", "d", "e", "f"].map(nodes).into();
-    assert!(homes.iter().all(|nodes| nodes.len() == 1), "{homes:?}");
-    assert!(homes.iter().collect::<BTreeSet<_>>().len() > 2, "{homes:?}");
 }
 
 #[test]

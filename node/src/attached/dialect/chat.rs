@@ -24,11 +24,9 @@ pub(in crate::attached) fn body(
     is_parsed: bool,
 ) -> Value {
     let sampling = Sampling { logprobs: None, ..request.sampling.clone() };
-    let mut body = api.body(&ChoiceRequest { prompt: &[], sampling: &sampling, ..*request });
+    let mut body = api.body(&ChoiceRequest { prompt_tokens: 0, sampling: &sampling, ..*request });
     if let Some(members) = body.as_object_mut() {
-        members.retain(|name, _| {
-            !["prompt", "n_predict", "n_probs", "return_token_ids"].contains(&name.as_str())
-        });
+        members.retain(|name, _| !["n_predict", "n_probs", "return_token_ids"].contains(&name.as_str()));
         members.extend(chat.clone());
     }
     (body["model"], body["max_tokens"]) = (json!(request.model), json!(request.max_tokens));

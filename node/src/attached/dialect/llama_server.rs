@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, unreadable};
+use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, parse_event, unreadable};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
 
@@ -48,9 +48,8 @@ impl EngineApi for LlamaServer {
     }
 
     fn body(&self, request: &ChoiceRequest<'_>) -> Value {
-        let ChoiceRequest { prompt, sampling, max_tokens, seed, schema, .. } = request;
+        let ChoiceRequest { prompt_tokens, sampling, max_tokens, seed, schema, .. } = request;
         let mut body = json!({
-            "prompt": prompt,
             "stream": true,
             "n_predict": max_tokens,
             // The engine has no metric that shows a long prefill.
@@ -66,7 +65,7 @@ impl EngineApi for LlamaServer {
             "frequency_penalty": sampling.frequency_penalty,
             "logit_bias": Vec::from_iter(&sampling.logit_bias),
             // The whole sequence.
-            "repeat_last_n": prompt.len() + *max_tokens as usize,
+            "repeat_last_n": prompt_tokens + *max_tokens as usize,
             "ignore_eos": sampling.ignore_eos,
             // One alternative, since none would leave out the token's own.
             "n_probs": sampling.logprobs.map_or(0, |count| count.max(1)),
@@ -83,11 +82,11 @@ impl EngineApi for LlamaServer {
 
     fn read_event(
         &self,
-        event: Value,
+        event: &[u8],
         alternatives: usize,
         _: &TokenNames,
     ) -> Result<EngineEvent, EngineError> {
-        LlamaEvent::deserialize(event).map_err(unreadable)?.into_event(alternatives)
+        LlamaEvent::deserialize(parse_event(event)?).map_err(unreadable)?.into_event(alternatives)
     }
 }
 

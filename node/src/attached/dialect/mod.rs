@@ -11,7 +11,7 @@ mod vllm;
 
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::{Logprobs, SampledToken};
-use helixflow_model::{FinishReason, Sampling, TokenId};
+use helixflow_model::{FinishReason, Priority, Sampling, TokenId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -76,7 +76,9 @@ pub(super) struct EngineInfo {
 pub(super) struct ChoiceRequest<'a> {
     /// The model's name at the engine.
     pub(super) model: &'a str,
-    pub(super) prompt: &'a [TokenId],
+    /// The length of the prompt; 0 for a chat that the engine renders.
+    pub(super) prompt_tokens: usize,
+    pub(super) priority: Priority,
     pub(super) sampling: &'a Sampling,
     /// At most `sampling.max_tokens`, and no more than fit into the context.
     pub(super) max_tokens: u32,
@@ -186,13 +188,13 @@ pub(super) trait EngineApi: Sync {
     /// Returns the path for requests.
     fn path(&self) -> &'static str;
 
-    /// Returns the body of a request.
+    /// Returns the body of a request, without its prompt.
     fn body(&self, request: &ChoiceRequest<'_>) -> Value;
 
     /// Reads the JSON of an event, with this many alternatives for each token.
     fn read_event(
         &self,
-        event: Value,
+        event: &[u8],
         alternatives: usize,
         names: &TokenNames,
     ) -> Result<EngineEvent, EngineError>;
@@ -209,7 +211,7 @@ impl dyn EngineApi {
         if data == b"[DONE]" {
             return Ok(EngineEvent { is_last: true, ..EngineEvent::default() });
         }
-        self.read_event(parse_event(data)?, logprobs.unwrap_or(0) as usize, names)
+        self.read_event(data, logprobs.unwrap_or(0) as usize, names)
     }
 }
 
@@ -226,11 +228,14 @@ pub(super) fn read_scores(
 /// Parses an event, which may be an error.
 fn parse_event(data: &[u8]) -> Result<Value, EngineError> {
     let value: Value = serde_json::from_slice(data).map_err(unreadable)?;
-    let Some(error) = value.get("error").filter(|error| !error.is_null()) else { return Ok(value) };
+    value.get("error").filter(|error| !error.is_null()).map(reported_error).map_or(Ok(value), Err)
+}
+
+fn reported_error(error: &Value) -> EngineError {
     // vLLM checks some parameters only after the stream has begun.
     let is_refusal = error.get("code").and_then(Value::as_u64) == Some(400);
     let text = error_text(error);
-    Err(if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) })
+    if is_refusal { EngineError::Refused(text) } else { EngineError::Failed(text) }
 }
 
 fn unreadable(error: impl std::fmt::Display) -> EngineError {

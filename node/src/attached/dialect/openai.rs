@@ -7,17 +7,16 @@ use helixflow_model::{FinishReason, TokenId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{ChoiceRequest, EngineEvent, unreadable};
+use super::{ChoiceRequest, EngineEvent, reported_error, unreadable};
 use crate::attached::error::EngineError;
 use crate::attached::token_names::TokenNames;
 
 pub(super) const PATH: &str = "/v1/completions";
 
 pub(super) fn body(request: &ChoiceRequest<'_>) -> Value {
-    let ChoiceRequest { model, prompt, sampling, max_tokens, seed, ends, salt, schema, echo } = request;
+    let ChoiceRequest { model, sampling, max_tokens, seed, ends, salt, schema, echo, .. } = request;
     let mut body = json!({
         "model": model,
-        "prompt": prompt,
         "stream": true,
         "stream_options": { "include_usage": true },
         "return_token_ids": true,
@@ -57,11 +56,12 @@ pub(super) fn body(request: &ChoiceRequest<'_>) -> Value {
 }
 
 pub(super) fn read_event(
-    event: Value,
+    event: &[u8],
     alternatives: usize,
     names: &TokenNames,
 ) -> Result<EngineEvent, EngineError> {
-    CompletionsEvent::deserialize(event).map_err(unreadable)?.into_event(alternatives, names)
+    let event: CompletionsEvent = serde_json::from_slice(event).map_err(unreadable)?;
+    event.error.as_ref().map(reported_error).map_or_else(|| event.into_event(alternatives, names), Err)
 }
 
 pub(super) fn read_scores(
@@ -91,6 +91,7 @@ struct CompletionsEvent {
     #[serde(default)]
     choices: Vec<CompletionsChoice>,
     usage: Option<CompletionsUsage>,
+    error: Option<Value>,
 }
 
 #[derive(Deserialize)]

@@ -1,5 +1,6 @@
 //! SGLang's OpenAI-compatible server. It names the alternatives of a token by their text.
 
+use helixflow_model::Priority;
 use serde_json::{Value, json};
 
 use super::{ChoiceRequest, EngineApi, EngineEvent, EngineInfo, EngineLoad, Parsers, mean, openai};
@@ -46,12 +47,17 @@ impl EngineApi for Sglang {
         if request.echo && request.sampling.logprobs == Some(0) {
             body["logprobs"] = json!(1);
         }
+        match request.priority {
+            Priority::High => body["priority"] = json!(1),
+            Priority::Normal => {}
+            Priority::Low => body["priority"] = json!(-1),
+        }
         body
     }
 
     fn read_event(
         &self,
-        event: Value,
+        event: &[u8],
         alternatives: usize,
         names: &TokenNames,
     ) -> Result<EngineEvent, EngineError> {

@@ -1,5 +1,6 @@
 //! vLLM's OpenAI-compatible server.
 
+use helixflow_model::Priority;
 use serde_json::{Value, json};
 
 use super::{
@@ -61,12 +62,17 @@ impl EngineApi for Vllm {
         if request.sampling.logprobs.is_some() {
             body["return_tokens_as_token_ids"] = json!(true);
         }
+        match request.priority {
+            Priority::High => body["priority"] = json!(-1),
+            Priority::Normal => {}
+            Priority::Low => body["priority"] = json!(1),
+        }
         body
     }
 
     fn read_event(
         &self,
-        event: Value,
+        event: &[u8],
         alternatives: usize,
         names: &TokenNames,
     ) -> Result<EngineEvent, EngineError> {

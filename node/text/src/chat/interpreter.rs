@@ -14,7 +14,7 @@ use serde_json::{Map, Value as Json};
 use super::dialect::translate;
 use super::environment::{TIME_VARIABLE, TemplateException, environment};
 use super::error::ChatError;
-use super::marks::{self, ControlText};
+use super::marks::{self, ControlTexts};
 use super::options::{Ending, RenderOptions};
 use super::prompt::{Conversation, Message, RenderTime, visit_texts};
 use super::sorting::MARK_VARIABLE;
@@ -26,6 +26,8 @@ use crate::encoding::MAX_TEXT_BYTES;
 const MAX_ROLE_BYTES: usize = 32;
 /// Maximum length of an error message that a template writes.
 const MAX_ERROR_BYTES: usize = 1024;
+/// The system message and the first question.
+const OPENING_MESSAGES: usize = 2;
 const TEMPLATE_NAME: &str = "chat";
 /// A character that no probe contains.
 const PROBE_MARK: char = '\u{F0000}';
@@ -67,7 +69,7 @@ pub struct TemplateInterpreter {
     environment: Environment<'static>,
     source: String,
     named_tokens: BTreeMap<String, String>,
-    control: Vec<ControlText>,
+    control: ControlTexts,
 }
 
 /// The variables of a rendering, apart from messages and tools.
@@ -137,24 +139,43 @@ impl TemplateInterpreter {
         let globals = Globals { time: options.time, ending: options.ending, variables: variables.collect() };
         let marked = ChatValues::new(messages, tools, mark, &insert_marks);
         let rendered = self.render(&marked, &globals)?;
+        self.check_nothing_is_ignored(messages, tools, marked, &globals, &rendered)?;
+        Ok((rendered, mark))
+    }
 
-        // What the template ignores can change without changing the prompt. No marked text has two marks in a row.
-        let changed = ChatValues::new(messages, tools, mark, &|text| format!("{text}{mark}{mark}"));
-        let is_same = |values| self.render(&values, &globals).is_ok_and(|other| other == rendered);
-        for role in messages.iter().map(|message| message.role.as_str()).collect::<BTreeSet<_>>() {
-            let values = marked.messages.iter().zip(&changed.messages).zip(messages);
-            let values =
-                values.map(|((same, other), message)| if message.role == role { other } else { same });
-            if is_same(ChatValues { messages: values.cloned().collect(), ..marked.clone() })
-                && !self.writes_role(role, mark, &globals)
-            {
+    /// Refuses a chat whose prompt stays the same when a role's messages or the tools change. A long chat is rendered again only for
+    /// those that a short one does not show.
+    fn check_nothing_is_ignored(
+        &self,
+        messages: &[Message],
+        tools: &[Json],
+        marked: ChatValues,
+        globals: &Globals,
+        rendered: &str,
+    ) -> Result<(), ChatError> {
+        let mark = marked.mark;
+        // No marked text has two marks in a row.
+        let sign = format!("{mark}{mark}");
+        let changed =
+            |messages, tools| ChatValues::new(messages, tools, mark, &|text| format!("{text}{sign}"));
+        let is_same = |values| self.render(&values, globals).is_ok_and(|other| other == rendered);
+        let roles: BTreeSet<&str> = messages.iter().map(|message| message.role.as_str()).collect();
+        for role in roles.into_iter().filter(|role| !self.writes_role(role, mark, globals)) {
+            let values = marked.messages.iter().zip(changed(messages, &[]).messages).zip(messages);
+            let values = values
+                .map(|((same, other), message)| if message.role == role { other } else { same.clone() });
+            if is_same(ChatValues { messages: values.collect(), ..marked.clone() }) {
                 return Err(ChatError::UnknownRole(role.to_owned()));
             }
         }
-        if !tools.is_empty() && is_same(ChatValues { tools: changed.tools, ..marked }) {
+        let Some(first_tool) = tools.get(..1) else { return Ok(()) };
+        let opening = marked.messages.iter().take(OPENING_MESSAGES).cloned().collect();
+        let opening = ChatValues { messages: opening, ..changed(&[], first_tool) };
+        let writes_tools = self.render(&opening, globals).is_ok_and(|text| text.contains(&sign));
+        if !writes_tools && is_same(ChatValues { tools: changed(&[], tools).tools, ..marked }) {
             return Err(ChatError::NoTools);
         }
-        Ok((rendered, mark))
+        Ok(())
     }
 
     /// Returns whether the template writes a message of this role in a simple chat. Some leave it out only in certain

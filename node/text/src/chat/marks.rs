@@ -17,6 +17,8 @@ use super::prompt::{Message, visit_texts};
 
 /// Plane 15, for private use. It has more characters than fit into the longest text, so one is always unused.
 const MARKS: std::ops::RangeInclusive<char> = '\u{F0000}'..='\u{FFFFD}';
+/// The first byte of each of them in UTF-8.
+const FIRST_MARK_BYTE: u8 = 0xF3;
 
 /// Longer beginnings of a token count as written by every template, which bounds the work on a template's source.
 const MAX_BEGINNING: usize = 48;
@@ -28,20 +30,25 @@ pub(crate) fn unused_mark<'a>(
 ) -> Option<char> {
     let mut used: BTreeSet<char> = BTreeSet::new();
     visit_texts(messages, tools, &mut |text| {
-        used.extend(text.chars().filter(|character| MARKS.contains(character)));
+        if text.as_bytes().contains(&FIRST_MARK_BYTE) {
+            used.extend(text.chars().filter(|character| MARKS.contains(character)));
+        }
     });
     MARKS.into_iter().find(|mark| !used.contains(mark))
 }
 
-/// A control token, and the places at which a template could leave it for a content to complete.
-pub(crate) struct ControlText {
-    text: String,
-    /// The byte offsets at which the rest begins.
-    open_ends: Vec<usize>,
+/// The control tokens of more than one character, as a template may write them.
+pub(crate) struct ControlTexts {
+    /// Sorted.
+    tokens: Vec<String>,
+    /// Whether a token begins with each byte.
+    first_bytes: [bool; 256],
+    /// The ends of tokens whose beginning the template could leave for a content to complete; sorted.
+    open_ends: Vec<String>,
 }
 
 /// Returns the control tokens as the template with this source may write them.
-pub(crate) fn control_texts(tokens: &[&str], source: &str) -> Vec<ControlText> {
+pub(crate) fn control_texts(tokens: &[&str], source: &str) -> ControlTexts {
     // A literal ends at a quote or a tag, and blanks before a tag may be trimmed.
     let is_boundary = |character: char| character.is_whitespace() || "'\"{".contains(character);
     let literal_ends: BTreeSet<&str> = source
@@ -54,23 +61,34 @@ pub(crate) fn control_texts(tokens: &[&str], source: &str) -> Vec<ControlText> {
     let is_open = |beginning: &str| {
         beginning.len() > MAX_BEGINNING || beginning.contains(is_boundary) || literal_ends.contains(beginning)
     };
-    let control = |text: &&str| {
-        let ends = text.char_indices().skip(1).map(|(end, _)| end);
-        let open_ends = ends.filter(|end| text.get(..*end).is_some_and(is_open)).collect();
-        ControlText { text: (*text).to_owned(), open_ends }
-    };
-    tokens.iter().map(control).collect()
+    let tokens: BTreeSet<&str> =
+        tokens.iter().copied().filter(|text| text.chars().nth(1).is_some()).collect();
+    let cuts = tokens.iter().flat_map(|text| text.char_indices().skip(1).map(|(end, _)| text.split_at(end)));
+    let open_ends: BTreeSet<&str> =
+        cuts.filter(|(beginning, _)| is_open(beginning)).map(|(_, end)| end).collect();
+    let mut first_bytes = [false; 256];
+    tokens.iter().flat_map(|text| text.bytes().next()).for_each(|byte| first_bytes[usize::from(byte)] = true);
+    let [tokens, open_ends] = [tokens, open_ends].map(|texts| texts.into_iter().map(str::to_owned).collect());
+    ControlTexts { tokens, first_bytes, open_ends }
 }
 
 /// Inserts a mark wherever the content could form one of the `control` texts.
-pub(crate) fn insert_marks(content: &str, control: &[ControlText], mark: char) -> String {
-    let mut positions = BTreeSet::new();
+pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) -> String {
     // Most templates trim contents, so the ends of the trimmed text are checked too.
-    let trimmed = content.trim();
-    let leading = content.len() - content.trim_start().len();
-    for token in control {
-        find_positions(content, 0, token, &mut positions);
-        find_positions(trimmed, leading, token, &mut positions);
+    let trimmed = content.len() - content.trim_start().len()..content.trim_end().len();
+    let rests = |start: usize| {
+        let of_trimmed = content.get(start..trimmed.end).filter(|_| trimmed.contains(&start));
+        content.get(start..).into_iter().chain(of_trimmed)
+    };
+    // The content starts with the rest of a token that the template may begin. Another content that begins it has a mark.
+    let completes = |start: &usize| rests(*start).any(|rest| overlaps(rest, &control.open_ends));
+    let mut positions: BTreeSet<usize> = [0, trimmed.start].into_iter().filter(completes).collect();
+    // The content contains a token, or ends with the beginning of one.
+    for (start, byte) in content.bytes().enumerate() {
+        if control.first_bytes[usize::from(byte)] && rests(start).any(|rest| overlaps(rest, &control.tokens))
+        {
+            positions.insert(content.ceil_char_boundary(start + 1));
+        }
     }
     let mut marked = String::with_capacity(content.len() + positions.len() * mark.len_utf8());
     let mut copied = 0;
@@ -83,34 +101,19 @@ pub(crate) fn insert_marks(content: &str, control: &[ControlText], mark: char) -
     marked
 }
 
-/// Adds the positions where a mark breaks `token`. `content` starts at byte `base` of the whole text.
-fn find_positions(content: &str, base: usize, control: &ControlText, positions: &mut BTreeSet<usize>) {
-    let token = control.text.as_str();
-    let Some((second, _)) = token.char_indices().nth(1) else { return };
-    // The content starts with the rest of a token that the template may begin. Another content that begins it has a mark.
-    if control
-        .open_ends
-        .iter()
-        .filter_map(|end| token.get(*end..))
-        .any(|rest| is_prefix_of_other(content, rest))
-    {
-        positions.insert(base);
-    }
-    // The content contains the token, or ends with the beginning of it.
-    let mut from = 0;
-    while let Some(rest) = content.get(from..) {
-        let Some(start) = rest.find(token.get(..second).unwrap_or(token)) else { break };
-        let position = from + start + second;
-        if rest.get(start..).is_some_and(|found| is_prefix_of_other(found, token)) {
-            positions.insert(base + position);
+/// Returns whether a text begins with one of the sorted candidates, or one of them with the text. An empty text does not count.
+fn overlaps(text: &str, mut candidates: &[String]) -> bool {
+    for (index, byte) in text.as_bytes().iter().enumerate() {
+        let start = candidates.partition_point(|one| one.as_bytes().get(index) < Some(byte));
+        let end = candidates.partition_point(|one| one.as_bytes().get(index) <= Some(byte));
+        candidates = candidates.get(start..end).unwrap_or_default();
+        match candidates.first() {
+            None => return false,
+            Some(shortest) if shortest.len() == index + 1 => return true,
+            Some(_) => {}
         }
-        from = position;
     }
-}
-
-/// Returns whether one text is a prefix of the other. An empty `text` does not count.
-fn is_prefix_of_other(text: &str, expected: &str) -> bool {
-    !text.is_empty() && (text.starts_with(expected) || expected.starts_with(text))
+    !text.is_empty()
 }
 
 #[cfg(test)]

@@ -5,12 +5,28 @@
 
 use std::ops::Range;
 
+use fancy_regex::Regex;
 use helixflow_base::TokenId;
-use tokenizers::AddedToken;
-use tokenizers::utils::SysRegex;
+use serde::Deserialize;
 
 use super::{HuggingFaceError, invalid};
 use crate::encoding::EncodeError;
+
+/// A token that is found in a text before the model sees it.
+#[derive(Clone, Deserialize)]
+pub(super) struct AddedToken {
+    pub(super) content: String,
+    /// Whether it is found only between characters that are not part of a word.
+    pub(super) single_word: bool,
+    /// Whether it takes the white space before it.
+    pub(super) lstrip: bool,
+    /// Whether it takes the white space after it.
+    pub(super) rstrip: bool,
+    /// Whether it is found in the normalized text.
+    pub(super) normalized: bool,
+    /// Whether it is a control token.
+    pub(super) special: bool,
+}
 
 /// A part of a text.
 pub(super) enum Part {
@@ -30,14 +46,21 @@ pub(super) struct TokenPattern {
 pub(super) struct AddedTokens {
     /// Sorted by text, so that the patterns with a common beginning are next to each other.
     patterns: Vec<TokenPattern>,
-    word_character: SysRegex,
+    /// Whether a pattern begins with each byte.
+    first_bytes: [bool; 256],
+    word_character: Regex,
 }
 
 impl AddedTokens {
     pub(super) fn new(mut patterns: Vec<TokenPattern>) -> Result<Self, HuggingFaceError> {
         patterns.retain(|pattern| !pattern.text.is_empty());
         patterns.sort_by(|left, right| left.text.cmp(&right.text));
-        Ok(Self { patterns, word_character: SysRegex::new(r"\w").map_err(invalid)? })
+        let mut first_bytes = [false; 256];
+        patterns
+            .iter()
+            .flat_map(|pattern| pattern.text.bytes().next())
+            .for_each(|byte| first_bytes[usize::from(byte)] = true);
+        Ok(Self { patterns, first_bytes, word_character: Regex::new(r"\w").map_err(invalid)? })
     }
 
     /// Calls `each` with the parts of a text. A control token stays text unless `is_allowed` holds for its place.
@@ -48,8 +71,8 @@ impl AddedTokens {
         each: &mut dyn FnMut(Part) -> Result<(), EncodeError>,
     ) -> Result<(), EncodeError> {
         let (mut emitted, mut position) = (0, 0);
-        while position < text.len() && !self.patterns.is_empty() {
-            let start = position;
+        while let Some(start) = self.next_candidate(text, position) {
+            position = start;
             let is_wanted = |found: &TokenPattern| {
                 !found.token.special || is_allowed(&found.token, start..start + found.text.len())
             };
@@ -77,6 +100,12 @@ impl AddedTokens {
         if emitted < text.len() { each(Part::Text(emitted..text.len())) } else { Ok(()) }
     }
 
+    /// Returns the next offset at which a pattern may begin.
+    fn next_candidate(&self, text: &str, from: usize) -> Option<usize> {
+        let rest = text.as_bytes().get(from..).filter(|_| !self.patterns.is_empty())?;
+        rest.iter().position(|byte| self.first_bytes[usize::from(*byte)]).map(|offset| from + offset)
+    }
+
     /// Returns the longest wanted pattern that the bytes begin with.
     fn longest(&self, bytes: &[u8], is_wanted: impl Fn(&TokenPattern) -> bool) -> Option<&TokenPattern> {
         let (mut candidates, mut longest) = (self.patterns.as_slice(), None);
@@ -94,6 +123,6 @@ impl AddedTokens {
 
     fn is_word(&self, character: Option<char>) -> bool {
         character
-            .is_some_and(|one| self.word_character.find_iter(one.encode_utf8(&mut [0; 4])).next().is_some())
+            .is_some_and(|one| self.word_character.is_match(one.encode_utf8(&mut [0; 4])).unwrap_or(false))
     }
 }

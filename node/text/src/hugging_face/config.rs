@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
-use tokenizers::AddedToken;
 
 use super::HuggingFaceError;
+use super::added_tokens::AddedToken;
 
 /// The small files of a model by their paths.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;

@@ -5,20 +5,55 @@
 
 use std::collections::BTreeMap;
 
+use fancy_regex::{NoExpand, Regex};
 use helixflow_base::TokenId;
-use tokenizers::decoders::byte_fallback::ByteFallback;
-use tokenizers::decoders::byte_level::ByteLevel;
-use tokenizers::decoders::metaspace::Metaspace;
-use tokenizers::decoders::wordpiece::WordPiece;
-use tokenizers::{AddedToken, Decoder, DecoderWrapper as Step, ModelWrapper};
+use serde_json::Value;
 
-use super::{HuggingFaceError, flatten, invalid};
+use super::added_tokens::AddedToken;
+use super::file::TokenizerFile;
+use super::{HuggingFaceError, invalid};
 use crate::byte_alphabet::ByteAlphabet;
 use crate::sentence_piece::parse_byte_token;
 use crate::token_bytes::TokenBytes;
 
 /// The most bytes that decoding may add to a token; published decoders add one space.
 const MAX_GROWTH: usize = 16;
+
+/// A step of a decoder that applies to a single token.
+enum Step {
+    ByteLevel,
+    ByteFallback,
+    Replace(String, String),
+    ReplaceMatches(Regex, String),
+    /// The prefix of a token that continues a word.
+    WordPiece(String),
+}
+
+impl Step {
+    fn read(step: &Value) -> Result<Option<Self>, HuggingFaceError> {
+        let text = |pointer| step.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
+        let content = text("/content").unwrap_or_default();
+        if content.len() > MAX_GROWTH {
+            return Err(too_much_growth());
+        }
+        let space_for = |pointer| {
+            text(pointer).filter(|text| !text.is_empty()).map(|text| Self::Replace(text, " ".to_owned()))
+        };
+        Ok(match step["type"].as_str().unwrap_or_default() {
+            "ByteLevel" => Some(Self::ByteLevel),
+            "ByteFallback" => Some(Self::ByteFallback),
+            "Metaspace" => space_for("/replacement"),
+            "BPEDecoder" => space_for("/suffix"),
+            "WordPiece" => text("/prefix").map(Self::WordPiece),
+            "Replace" => match text("/pattern/Regex").or_else(|| text("/pattern/Regex/pattern")) {
+                Some(pattern) => Some(Self::ReplaceMatches(Regex::new(&pattern).map_err(invalid)?, content)),
+                None => text("/pattern/String").map(|pattern| Self::Replace(pattern, content)),
+            },
+            "Strip" | "Fuse" | "CTC" => None,
+            other => return Err(invalid(format!("its decoder has the unknown step {other:?}"))),
+        })
+    }
+}
 
 /// Decodes single tokens.
 pub(super) struct TokenDecoder {
@@ -27,29 +62,18 @@ pub(super) struct TokenDecoder {
 }
 
 impl TokenDecoder {
-    /// A file without a decoder gets the usual one for its model and pre-tokenizer.
-    pub(super) fn new(
-        decoder: Option<Step>,
-        model: &ModelWrapper,
-        is_byte_level: bool,
-    ) -> Result<Self, HuggingFaceError> {
-        let steps = match (decoder, model) {
-            (None, _) if is_byte_level => vec![ByteLevel::default().into()],
-            (None, ModelWrapper::WordPiece(_) | ModelWrapper::WordLevel(_)) => {
-                vec![WordPiece::default().into()]
-            }
-            (None, _) => vec![Metaspace::default().into(), ByteFallback::new().into()],
-            (decoder, _) => flatten(decoder, |step| match step {
-                Step::Sequence(sequence) => Some(sequence.get_decoders()),
-                _ => None,
-            })?,
+    /// A file without a decoder gets the usual one for its model.
+    pub(super) fn new(file: &TokenizerFile) -> Result<Self, HuggingFaceError> {
+        let steps = match file.model()["type"].as_str() {
+            _ if !file.decoders.is_empty() => file
+                .decoders
+                .iter()
+                .filter_map(|step| Step::read(step).transpose())
+                .collect::<Result<_, _>>()?,
+            _ if file.model()["byte_level"] == true => vec![Step::ByteLevel],
+            Some("WordPiece" | "WordLevel") => vec![Step::WordPiece("##".to_owned())],
+            _ => vec![Step::Replace("\u{2581}".to_owned(), " ".to_owned()), Step::ByteFallback],
         };
-        if steps
-            .iter()
-            .any(|step| matches!(step, Step::Replace(replace) if replace.content.len() > MAX_GROWTH))
-        {
-            return Err(too_much_growth());
-        }
         Ok(Self { steps, alphabet: ByteAlphabet::new() })
     }
 
@@ -72,18 +96,19 @@ impl TokenDecoder {
         for step in &self.steps {
             text = match step {
                 // Added tokens are not written in the byte alphabet.
-                Step::ByteLevel(_) if !is_added => return Ok(self.alphabet.decode(&text)),
-                Step::ByteFallback(_) => match parse_byte_token(&text) {
+                Step::ByteLevel if is_added => text,
+                Step::ByteLevel => return Ok(self.alphabet.decode(&text)),
+                Step::ByteFallback => match parse_byte_token(&text) {
                     Some(byte) => return Ok(vec![byte]),
                     None => text,
                 },
-                Step::Metaspace(spaces) => text.replace(spaces.get_replacement(), " "),
-                Step::Replace(replace) => replace.decode(vec![text]).map_err(invalid)?,
-                Step::WordPiece(pieces) => {
-                    text.strip_prefix(&pieces.prefix).map_or_else(|| format!(" {text}"), str::to_owned)
+                Step::Replace(pattern, content) => text.replace(pattern, content),
+                Step::ReplaceMatches(pattern, content) => {
+                    pattern.try_replacen(&text, 0, NoExpand(content)).map_err(invalid)?.into_owned()
                 }
-                Step::BPE(words) if !words.suffix.is_empty() => text.replace(&words.suffix, " "),
-                _ => text,
+                Step::WordPiece(prefix) => {
+                    text.strip_prefix(prefix).map_or_else(|| format!(" {text}"), str::to_owned)
+                }
             };
             if text.len() > token.len() + MAX_GROWTH {
                 return Err(too_much_growth());

@@ -7,7 +7,7 @@ use helixflow_base::TokenId;
 use helixflow_text::{ChatTemplate, EncodeError, EncodeOptions, Message, RenderTime, Tokenizer};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use tokenizers::{Tokenizer as Reference, TruncationParams};
+use tokenizers::{EncodeOptions as ReferenceOptions, Input, Tokenizer as Reference, TruncationParams};
 
 use crate::support::{byte_alphabet, decode, encode, encode_chat};
 
@@ -113,7 +113,7 @@ fn load(file: &Value) -> Tokenizer {
 }
 
 /// Each kind of tokenizer, and the library's.
-static KINDS: LazyLock<[(Tokenizer, Reference); 6]> = LazyLock::new(|| {
+pub(crate) static KINDS: LazyLock<[(Tokenizer, Reference); 6]> = LazyLock::new(|| {
     let patterns = [
         (r"\d{1,2}", "Isolated", false),
         (r" ?[a-zé]+|\s+(?!\S)|\s+|\S+", "Removed", true),
@@ -128,17 +128,27 @@ static KINDS: LazyLock<[(Tokenizer, Reference); 6]> = LazyLock::new(|| {
         unigram(),
     ]
     .map(|file| {
-        let mut reference = Reference::from_bytes(file.to_string()).expect("a tokenizer");
-        reference.with_truncation(None).expect("no truncation");
-        (load(&file), reference)
+        (
+            load(&file),
+            tokenizers::from_str(
+                &file.to_string().replace(r#""lowercase":"#, r#""strip_accents":null,"lowercase":"#),
+            )
+            .expect("a tokenizer"),
+        )
     })
 });
 
-fn ids(encoding: tokenizers::Result<tokenizers::Encoding>) -> Vec<TokenId> {
-    encoding.expect("tokens").get_ids().iter().copied().map(TokenId).collect()
+fn ids(reference: &Reference, input: Input, options: &ReferenceOptions) -> Vec<TokenId> {
+    let encodings = reference.encode(tokenizers::Inputs::Single(input), options).wait().expect("tokens");
+    encodings[0].ids().iter().copied().map(TokenId).collect()
 }
 
-fn text(more: &[&'static str]) -> impl Strategy<Value = String> + use<> {
+fn whole(reference: &Reference, text: &str, add_special: bool) -> Vec<TokenId> {
+    let options = ReferenceOptions::default().without_truncation().with_add_special_tokens(add_special);
+    ids(reference, Input::Single(text.to_owned()), &options)
+}
+
+pub(crate) fn text(more: &[&'static str]) -> impl Strategy<Value = String> + use<> {
     let pieces =
         ["a", "b", "ab", "d", "dd", " ", "  ", "\n", "12", "é", "e\u{301}", "漢", "A", "<t>", "<", "/", "s"];
     prop::collection::vec(prop::sample::select([&pieces[..], more].concat()), 0..16)
@@ -155,7 +165,7 @@ proptest! {
     #[test]
     fn a_prompt_has_the_ids_of_the_library(text in text(&["<s>", "</s>", "<m>", "<M>", ">"])) {
         for (kind, (ours, reference)) in KINDS.iter().enumerate() {
-            let expected = ids(reference.encode(text.as_str(), true));
+            let expected = whole(reference, &text, true);
             prop_assert_eq!(encode(ours, &text, EncodeOptions::PROMPT).unwrap(), expected, "kind {}", kind);
         }
     }
@@ -164,7 +174,7 @@ proptest! {
     fn a_chat_has_the_ids_of_the_library_without_special_tokens(content in text(&[])) {
         for (kind, (ours, reference)) in KINDS.iter().enumerate() {
             let (text, encoded) = chat(ours, &content);
-            prop_assert_eq!(encoded, ids(reference.encode(text, false)), "kind {}", kind);
+            prop_assert_eq!(encoded, whole(reference, &text, false), "kind {}", kind);
         }
     }
 
@@ -180,27 +190,24 @@ proptest! {
     #[test]
     fn an_input_is_truncated_as_by_the_library(first in "[ab1 ]{0,20}", second in prop::option::of("[ab1 ]{0,20}"), max_length in 5..16_usize) {
         let (ours, reference) = &KINDS[4];
-        let mut reference = reference.clone();
-        reference.with_truncation(Some(TruncationParams { max_length, ..TruncationParams::default() })).unwrap();
-        let expected = match &second {
-            Some(second) => reference.encode((first.as_str(), second.as_str()), true),
-            None => reference.encode(first.as_str(), true),
-        };
-        prop_assert_eq!(ours.encode_input(&first, second.as_deref(), Some(max_length)).unwrap(), ids(expected));
+        let mut truncation = TruncationParams::default();
+        truncation.max_length = max_length;
+        let input = second.clone().map_or(Input::Single(first.clone()), |second| Input::Pair(first.clone(), second));
+        let expected = ids(reference, input, &ReferenceOptions::default().with_truncation(truncation));
+        prop_assert_eq!(ours.encode_input(&first, second.as_deref(), Some(max_length)).unwrap(), expected);
     }
 }
 
 #[test]
-fn a_long_text_has_the_ids_of_the_library_and_can_be_stopped_early() {
+fn a_long_text_has_the_ids_of_the_library_and_can_be_stopped_after_each_piece() {
     let text =
         ["ab a  é漢漢 12b/d ".repeat(600), "ab".repeat(3000), " ".repeat(5000), "b".to_owned()].concat();
     for (kind, (ours, reference)) in KINDS.iter().enumerate() {
         assert!(
-            encode(ours, &text, EncodeOptions::PROMPT).unwrap() == ids(reference.encode(text.as_str(), true)),
+            encode(ours, &text, EncodeOptions::PROMPT).unwrap() == whole(reference, &text, true),
             "kind {kind}"
         );
-        // The estimate for a long word is higher, and passes.
-        let stopped = ours.encode(&text, EncodeOptions::PROMPT, &|tokens| !(100..120).contains(&tokens));
+        let stopped = ours.encode(&"ab a <t>".repeat(1000), EncodeOptions::PROMPT, &|tokens| tokens < 100);
         assert!(matches!(stopped, Err(EncodeError::Stopped(100..120))), "kind {kind}: {stopped:?}");
     }
 }

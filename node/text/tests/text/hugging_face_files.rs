@@ -80,9 +80,13 @@ fn a_minimal_tokenizer_with_a_byte_order_mark_and_pythons_numbers_is_read() {
 #[test]
 fn a_missing_tokenizer_is_told_apart_from_a_damaged_one() {
     let error = |name| Tokenizer::from_hugging_face(&folder(&[(name, &json!({}))])).err().expect("a refusal");
-    assert!(error("tekken.json").is_missing_tokenizer());
+    assert!(error("tekken.json").is_unknown_tokenizer());
     assert!(error("tekken.json").to_string().contains("no tokenizer.json"));
-    assert!(!error("tokenizer.json").is_missing_tokenizer());
+    assert!(!error("tokenizer.json").is_unknown_tokenizer());
+    let mut rare = byte_level(&[("a", "Isolated", false)]);
+    rare["pre_tokenizer"]["pretokenizers"][1]["add_prefix_space"] = true.into();
+    let error = Tokenizer::from_hugging_face(&folder(&[("tokenizer.json", &rare)])).err().expect("a refusal");
+    assert!(error.is_unknown_tokenizer() && error.to_string().contains("attached engine"), "{error}");
 }
 
 #[test]

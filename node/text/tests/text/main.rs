@@ -15,5 +15,6 @@ mod polyfills;
 mod reasoning;
 mod sentence_piece;
 mod support;
+mod token_cache;
 mod tools;
 mod word_piece;

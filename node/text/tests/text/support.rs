@@ -112,5 +112,5 @@ pub(crate) fn encode(
 
 /// Encodes a whole chat.
 pub(crate) fn encode_chat(tokenizer: &Tokenizer, prompt: &ChatPrompt) -> Result<Vec<TokenId>, EncodeError> {
-    tokenizer.encode_chat(prompt, &|_| true)
+    tokenizer.encode_chat(prompt, None, &|_| true)
 }

@@ -18,6 +18,9 @@ use crate::inference::Inference;
 use crate::request::error::RequestError;
 use crate::request::ignored_fields::IgnoredFields;
 
+/// The part of `prompt_cache_key` that tells sessions apart. OpenAI allows 64 characters.
+const MAX_CACHE_KEY_BYTES: usize = 256;
+
 /// A JSON request that has been admitted.
 pub(super) struct Admitted {
     pub(super) ticket: Ticket,
@@ -52,10 +55,16 @@ pub(super) fn ticket(request: &Request) -> Result<Ticket, RequestError> {
 impl HttpApi {
     /// Reads a request, and admits it by its `model` before anything else is done with it.
     pub(super) async fn admit(&self, request: Request, kind: BodyKind) -> Result<Admitted, ApiError> {
-        let (ticket, ignored) = (ticket(&request)?, IgnoredFields::of(&request));
+        let (mut ticket, ignored) = (ticket(&request)?, IgnoredFields::of(&request));
         json_body::check_type(request.headers())?;
         let bytes = body::read(request, kind.limit(), &ticket, self.inference.decompressor()).await?;
         let JsonBody { members, token_ids } = json_body::parse(bytes, kind, &ticket)?;
+        if let Some(key) =
+            members.get("prompt_cache_key").and_then(Value::as_str).filter(|key| !key.is_empty())
+        {
+            // The context is copied several times.
+            ticket.context.session = Some(key[..key.floor_char_boundary(MAX_CACHE_KEY_BYTES)].to_owned());
+        }
         // Reading the parameters tells what is wrong with a request without a model.
         let model =
             members.get("model").and_then(Value::as_str).map(str::to_owned).map(ModelName::any_version);

@@ -60,6 +60,10 @@ pub(super) struct SamplingOptions {
     n: Option<u32>,
     /// With the same seed, the same request gets the same answer.
     seed: Option<i64>,
+    /// Requests with the same key prefer the same replica, whose prefix cache probably has their prompts.
+    #[serde(rename = "prompt_cache_key")]
+    #[schemars(with = "Option<String>")]
+    _prompt_cache_key: Option<serde::de::IgnoredAny>,
 }
 
 /// One text or several.

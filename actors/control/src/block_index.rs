@@ -1,0 +1,248 @@
+//! The blocks in an engine's prefix cache, from its KV events. It keeps hashes only.
+//!
+//! The engine's hashes depend on its version and its settings, so each block also gets a key that the node can compute from a prompt.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use helixflow_model::{CacheLosses, Eviction, TokenId};
+
+/// Sixteen million tokens in the smallest blocks. Further ones are not indexed.
+const MAX_BLOCKS: usize = 1 << 20;
+
+/// A change of the cache. It holds a prompt's tokens and salt, and so has no `Debug`.
+pub enum KvEvent {
+    /// Full blocks were added.
+    Stored {
+        /// The engine's hashes of them.
+        hashes: Vec<u64>,
+        /// The block before them; `None` at the start of a prompt.
+        parent: Option<u64>,
+        /// The tokens of all of them.
+        tokens: Vec<TokenId>,
+        /// The tenant's salt, at the start of a prompt.
+        salt: u128,
+    },
+    /// The blocks with these hashes were evicted.
+    Removed(Vec<u64>),
+    /// The cache was reset.
+    Cleared,
+}
+
+/// The cached blocks of one engine or data-parallel rank.
+#[derive(Debug, Default)]
+pub struct BlockIndex {
+    /// By the engine's hash.
+    blocks: BTreeMap<u64, Block>,
+    /// The last use of each block, by its key.
+    used: BTreeMap<u64, Duration>,
+    block_tokens: usize,
+    cleared: Duration,
+    /// The last use of the block that was evicted last, and the tokens before it.
+    evicted: Option<(Duration, u32)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Block {
+    key: u64,
+    /// The tokens before it.
+    offset: u32,
+    /// Requests that compute a block at the same time get one each, and an offloaded block is stored again.
+    copies: u32,
+}
+
+impl BlockIndex {
+    /// Applies an event.
+    pub fn apply(&mut self, event: &KvEvent, now: Duration) {
+        match event {
+            KvEvent::Stored { hashes, parent, tokens, salt } => {
+                self.store(hashes, *parent, tokens, *salt, now);
+            }
+            KvEvent::Removed(hashes) => hashes.iter().for_each(|hash| self.remove(*hash)),
+            KvEvent::Cleared => *self = Self { cleared: now, ..Self::default() },
+        }
+    }
+
+    /// Forgets all blocks, after events were lost.
+    pub fn forget(&mut self) {
+        self.blocks.clear();
+        self.used.clear();
+    }
+
+    fn store(&mut self, hashes: &[u64], parent: Option<u64>, tokens: &[TokenId], salt: u128, now: Duration) {
+        let block_tokens = tokens.len().checked_div(hashes.len()).unwrap_or(0);
+        // Smaller ones are partial blocks, which the engine replaces without evicting anything.
+        if block_tokens > self.block_tokens {
+            self.forget();
+            self.block_tokens = block_tokens;
+        }
+        let step = u32::try_from(self.block_tokens).unwrap_or(u32::MAX);
+        let after = |block: &Block| (block.key, block.offset.saturating_add(step));
+        let mut before = parent.map_or(Some((root(salt), 0)), |parent| self.blocks.get(&parent).map(after));
+        let mut contents =
+            tokens.chunks_exact(block_tokens.max(1)).filter(|_| block_tokens == self.block_tokens);
+        for hash in hashes {
+            let (content, has_room) = (contents.next(), self.blocks.len() < MAX_BLOCKS);
+            let known = self.blocks.get(hash).map(|block| Block { copies: block.copies + 1, ..*block });
+            let new = |((key, offset), tokens)| Block { key: chain(key, tokens), offset, copies: 1 };
+            let block = known.or_else(|| before.zip(content).filter(|_| has_room).map(new));
+            before = block.as_ref().map(after);
+            if let Some(block) = block {
+                self.blocks.insert(*hash, block);
+                self.used.insert(block.key, now);
+            }
+        }
+    }
+
+    fn remove(&mut self, hash: u64) {
+        let Some(block) = self.blocks.get_mut(&hash) else { return };
+        block.copies -= 1;
+        let Block { key, offset, copies: 0 } = *block else { return };
+        self.blocks.remove(&hash);
+        // Only the last block of a prompt has the time of its last use, so the others may seem older.
+        let used = self.used.remove(&key).max(self.evicted.map(|(used, _)| used));
+        self.evicted = used.map(|used| (used, offset));
+    }
+
+    /// Returns the tokens of a prompt that the engine would take from its cache. It always computes the last one.
+    pub fn cached_tokens(&self, salt: u128, prompt: &[TokenId]) -> u32 {
+        let reusable = prompt.split_last().map_or(prompt, |(_, rest)| rest);
+        u32::try_from(self.cached_keys(salt, reusable).len() * self.block_tokens).unwrap_or(u32::MAX)
+    }
+
+    /// Records that a request has ended, after which the engine may evict its prompt. A cache hit has no event.
+    pub fn release(&mut self, salt: u128, prompt: &[TokenId], now: Duration) {
+        if let Some(key) = self.cached_keys(salt, prompt).pop() {
+            self.used.insert(key, now);
+        }
+    }
+
+    fn cached_keys(&self, salt: u128, prompt: &[TokenId]) -> Vec<u64> {
+        if self.used.is_empty() {
+            return Vec::new();
+        }
+        let next = |key: &mut u64, tokens| {
+            *key = chain(*key, tokens);
+            Some(*key)
+        };
+        let mut keys: Vec<u64> = prompt.chunks_exact(self.block_tokens).scan(root(salt), next).collect();
+        // A prompt is evicted from its end.
+        keys.truncate(keys.partition_point(|key| self.used.contains_key(key)));
+        keys
+    }
+
+    /// Returns what the cache has lost.
+    pub fn losses(&self, now: Duration) -> CacheLosses {
+        let eviction =
+            self.evicted.map(|(used, remaining)| Eviction { idle: now.saturating_sub(used), remaining });
+        CacheLosses {
+            age: Some(now.saturating_sub(self.cleared)),
+            has_events: self.block_tokens > 0,
+            eviction,
+        }
+    }
+}
+
+const fn root(salt: u128) -> u64 {
+    mix(mix(0, salt as u64), (salt >> 64) as u64)
+}
+
+fn chain(key: u64, tokens: &[TokenId]) -> u64 {
+    tokens.iter().fold(key, |key, token| mix(key, token.0.into()))
+}
+
+/// A collision only spoils a prediction.
+const fn mix(state: u64, value: u64) -> u64 {
+    (state ^ value).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const BLOCK: usize = 2;
+
+    /// A cache with vLLM's rules, whose blocks are their salts and prefixes.
+    #[derive(Default)]
+    struct Engine {
+        /// The least recently used first.
+        blocks: Vec<(u128, Vec<TokenId>)>,
+    }
+
+    impl Engine {
+        fn hash((salt, prefix): &(u128, Vec<TokenId>)) -> u64 {
+            prefix.iter().fold(*salt as u64 + 1, |hash, token| hash * 3 + u64::from(token.0))
+        }
+
+        fn run(&mut self, salt: u128, prompt: &[TokenId]) -> (usize, [KvEvent; 2]) {
+            let own: Vec<_> =
+                (1..=prompt.len() / BLOCK).map(|count| (salt, prompt[..count * BLOCK].to_vec())).collect();
+            let hits = own.iter().take_while(|block| self.blocks.contains(block)).count();
+            self.blocks.retain(|block| !own.contains(block));
+            self.blocks.extend(own.iter().rev().cloned());
+            let evicted =
+                self.blocks.drain(..self.blocks.len().saturating_sub(8)).map(|block| Self::hash(&block));
+            let stored = KvEvent::Stored {
+                hashes: own[hits..].iter().map(Self::hash).collect(),
+                parent: own[..hits].last().map(Self::hash),
+                tokens: prompt[hits * BLOCK..own.len() * BLOCK].to_vec(),
+                salt: if hits == 0 { salt } else { 0 },
+            };
+            (hits.min((prompt.len() - 1) / BLOCK) * BLOCK, [KvEvent::Removed(evicted.collect()), stored])
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_prediction_is_what_an_lru_cache_finds(
+            requests in prop::collection::vec((0..2_u128, prop::collection::vec((0..2_u32).prop_map(TokenId), 1..10)), 1..60),
+        ) {
+            let (mut engine, mut index) = (Engine::default(), BlockIndex::default());
+            for (salt, prompt) in requests {
+                let (cached, events) = engine.run(salt, &prompt);
+                prop_assert_eq!(index.cached_tokens(salt, &prompt) as usize, cached);
+                events.iter().for_each(|event| index.apply(event, Duration::ZERO));
+            }
+        }
+    }
+
+    fn stored(hashes: &[u64], tokens: u32) -> KvEvent {
+        KvEvent::Stored {
+            hashes: hashes.to_vec(),
+            parent: None,
+            tokens: (0..tokens).map(TokenId).collect(),
+            salt: 7,
+        }
+    }
+
+    #[test]
+    fn an_eviction_tells_when_its_prompt_was_last_used_and_what_is_left() {
+        let (mut index, at) = (BlockIndex::default(), Duration::from_secs);
+        let prompt: Vec<TokenId> = (0..13).map(TokenId).collect();
+        index.apply(&stored(&[1, 2, 3], 12), at(1));
+        index.release(7, &prompt, at(5));
+        assert_eq!(index.losses(at(6)), CacheLosses { age: Some(at(6)), has_events: true, eviction: None });
+        index.apply(&KvEvent::Removed(vec![3, 2, 99]), at(8));
+        assert_eq!(index.losses(at(9)).eviction, Some(Eviction { idle: at(4), remaining: 4 }));
+        index.apply(&KvEvent::Cleared, at(10));
+        let losses = index.losses(at(11));
+        assert_eq!((losses.age, losses.eviction, index.cached_tokens(7, &prompt)), (Some(at(1)), None, 0));
+    }
+
+    #[test]
+    fn a_second_copy_and_a_partial_block_are_no_eviction() {
+        let (mut index, prompt) = (BlockIndex::default(), Vec::from_iter((0..5).map(TokenId)));
+        for event in [
+            stored(&[1], 4),
+            stored(&[1], 4),
+            stored(&[1], 0),
+            stored(&[2], 2),
+            KvEvent::Removed(vec![1, 1, 2]),
+        ] {
+            index.apply(&event, Duration::ZERO);
+        }
+        assert_eq!((index.cached_tokens(7, &prompt), index.losses(Duration::ZERO).eviction), (4, None));
+    }
+}

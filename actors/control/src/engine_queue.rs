@@ -1,0 +1,252 @@
+//! The queue before an attached engine. An engine serves its own queue in order of arrival and knows no tenants, so it gets only the
+//! requests that keep it busy.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use helixflow_model::Priority;
+
+/// The prompt tokens that may wait in the engine beside its longest prompt: two steps of vLLM on a large GPU.
+const PREFILL_AHEAD: u64 = 16_384;
+/// The least that a prompt counts for, which bounds their number.
+const MIN_PROMPT_TOKENS: u32 = 128;
+/// While the KV cache limits the batch, one prompt may wait in the engine for so many running sequences, and at least two.
+const SEQUENCES_PER_PROMPT: u32 = 8;
+/// A prompt that is evicted sooner than this after its use is probably that of an agent between two turns.
+const TURN_PAUSE: Duration = Duration::from_secs(5);
+/// Holding requests back pays only if at least so many of the last 64 have continued a session.
+const ENOUGH_SESSIONS: u32 = 16;
+
+/// The bounds of a queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueueLimits {
+    /// The size of the engine's batch; `None` if the node does not set it.
+    pub sequences: Option<u32>,
+    /// The longest time that a new session waits for the sake of running ones.
+    pub session_hold: Duration,
+}
+
+/// A request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueuedRequest {
+    /// Its tenant.
+    pub tenant: u128,
+    /// Its priority.
+    pub priority: Priority,
+    /// Its sequences in the batch.
+    pub sequences: u32,
+    /// The tokens of its prompt that are not cached.
+    pub uncached: u32,
+    /// Whether it continues an answer that has lost its replica.
+    pub is_resumed: bool,
+    /// Whether it is the next turn of a conversation that the engine has in its cache.
+    pub continues_session: bool,
+}
+
+/// The state of the engine's KV cache.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CachePressure {
+    /// Whether requests wait in the engine for memory.
+    pub is_full: bool,
+    /// The time since the last use of the prompt that it has evicted last.
+    pub evicted_idle: Option<Duration>,
+}
+
+/// The waiting and the admitted requests of one engine, by ids that rise with their arrival.
+#[derive(Debug, Default)]
+pub struct EngineQueue {
+    limits: QueueLimits,
+    /// With the time of their arrival.
+    waiting: BTreeMap<u64, (QueuedRequest, Duration)>,
+    admitted: BTreeMap<u64, QueuedRequest>,
+    /// The uncached tokens of the admitted requests without a first token.
+    prefilling: BTreeMap<u64, u32>,
+    /// The admitted sequences of each tenant.
+    running: BTreeMap<u128, u32>,
+    /// A bit for each of the last requests: whether it has continued a session.
+    sessions: u64,
+}
+
+impl EngineQueue {
+    /// Creates an empty queue.
+    pub fn new(limits: QueueLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
+    /// Adds a request.
+    pub fn push(&mut self, id: u64, request: QueuedRequest, now: Duration) {
+        self.sessions = self.sessions << 1 | u64::from(request.continues_session);
+        self.waiting.insert(id, (request, now));
+    }
+
+    /// Records a request's first token.
+    pub fn end_prefill(&mut self, id: u64) {
+        self.prefilling.remove(&id);
+    }
+
+    /// Removes a request, whether it waits or runs.
+    pub fn remove(&mut self, id: u64) {
+        self.waiting.remove(&id);
+        self.prefilling.remove(&id);
+        let Some(QueuedRequest { tenant, sequences, .. }) = self.admitted.remove(&id) else { return };
+        match self.running.get_mut(&tenant) {
+            Some(count) if *count > sequences => *count -= sequences,
+            _ => drop(self.running.remove(&tenant)),
+        }
+    }
+
+    /// Returns the number of waiting sequences.
+    pub fn waiting(&self) -> u32 {
+        self.waiting.values().map(|(request, _)| request.sequences).sum()
+    }
+
+    /// Returns the uncached tokens of all requests without a first token, at least one for each.
+    pub fn backlog(&self) -> u32 {
+        let tokens =
+            self.waiting.values().map(|(request, _)| &request.uncached).chain(self.prefilling.values());
+        tokens.map(|tokens| (*tokens).max(1)).fold(0, u32::saturating_add)
+    }
+
+    /// Admits the next request if the engine has room for it: by priority, then resumed answers, then the tenant that runs the
+    /// fewest sequences, and then by arrival.
+    pub fn admit(&mut self, pressure: CachePressure, now: Duration) -> Option<u64> {
+        let running: u32 = self.running.values().sum();
+        let candidates = self.waiting.iter().filter(|(_, (request, arrival))| {
+            running == 0 || !self.would_evict_sessions(request, now.saturating_sub(*arrival), pressure)
+        });
+        let (&id, &(request, _)) = candidates.min_by_key(|(id, (request, _))| {
+            (Reverse(request.priority), !request.is_resumed, self.running.get(&request.tenant), **id)
+        })?;
+        let has_slots = self.limits.sequences.is_none_or(|limit| running + request.sequences <= limit);
+        if running > 0 && !(has_slots && self.needs_prompts(running, pressure)) {
+            return None;
+        }
+        self.waiting.remove(&id);
+        self.admitted.insert(id, request);
+        self.prefilling.insert(id, request.uncached);
+        *self.running.entry(request.tenant).or_default() += request.sequences;
+        Some(id)
+    }
+
+    fn needs_prompts(&self, running: u32, pressure: CachePressure) -> bool {
+        let tokens = || self.prefilling.values().map(|tokens| u64::from(MIN_PROMPT_TOKENS.max(*tokens)));
+        let is_enough =
+            pressure.is_full && self.prefilling.len() >= (running / SEQUENCES_PER_PROMPT).max(2) as usize;
+        !is_enough && tokens().sum::<u64>() - tokens().max().unwrap_or(0) < PREFILL_AHEAD
+    }
+
+    /// Whether a request has to wait because the sessions do not fit into the cache. If all ran at once, each would evict the
+    /// others' prompts between their turns, and the engine would do little else than compute them again.
+    fn would_evict_sessions(
+        &self,
+        request: &QueuedRequest,
+        waited: Duration,
+        pressure: CachePressure,
+    ) -> bool {
+        let may_wait = !request.continues_session
+            && !request.is_resumed
+            && request.priority != Priority::High
+            && request.uncached > MIN_PROMPT_TOKENS;
+        may_wait
+            && waited < self.limits.session_hold
+            && self.sessions.count_ones() >= ENOUGH_SESSIONS
+            && pressure.evicted_idle.is_some_and(|idle| idle < TURN_PAUSE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const HOLD: Duration = Duration::from_secs(30);
+
+    fn request(tenant: u128, uncached: u32) -> QueuedRequest {
+        QueuedRequest { tenant, sequences: 1, uncached, ..QueuedRequest::default() }
+    }
+
+    fn queue(sequences: Option<u32>, requests: impl IntoIterator<Item = QueuedRequest>) -> EngineQueue {
+        let mut queue = EngineQueue::new(QueueLimits { sequences, session_hold: HOLD });
+        (0..).zip(requests).for_each(|(id, request)| queue.push(id, request, Duration::ZERO));
+        queue
+    }
+
+    fn admit_all(queue: &mut EngineQueue, pressure: CachePressure, now: Duration) -> Vec<u64> {
+        std::iter::from_fn(|| queue.admit(pressure, now)).collect()
+    }
+
+    fn admitted(queue: &mut EngineQueue) -> Vec<u64> {
+        admit_all(queue, CachePressure::default(), Duration::ZERO)
+    }
+
+    #[test]
+    fn priorities_resumed_answers_and_small_tenants_pass_a_backlog() {
+        let with = |priority| QueuedRequest { priority, ..request(1, 10) };
+        let resumed = QueuedRequest { is_resumed: true, ..request(1, 10) };
+        let requests = [
+            with(Priority::Low),
+            request(1, 10),
+            request(1, 10),
+            request(2, 10),
+            resumed,
+            with(Priority::High),
+        ];
+        let mut queue = queue(Some(4), requests);
+        assert_eq!((admitted(&mut queue), queue.waiting()), (vec![5, 4, 3, 1], 2));
+        queue.remove(5);
+        assert_eq!(admitted(&mut queue), [2]);
+    }
+
+    #[test]
+    fn the_engine_gets_the_next_long_prompt_and_no_further_one() {
+        let mut queue = queue(None, [200_000, 500, 100_000, 100_000].map(|tokens| request(1, tokens)));
+        assert_eq!((admitted(&mut queue), queue.backlog()), (vec![0, 1, 2], 400_500));
+        queue.push(4, request(2, 500), Duration::ZERO);
+        queue.end_prefill(0);
+        assert_eq!(admitted(&mut queue), [4, 3]);
+    }
+
+    #[test]
+    fn a_full_cache_keeps_requests_out_of_the_engines_queue() {
+        let (mut queue, full) =
+            (queue(Some(256), [request(1, 10); 9]), CachePressure { is_full: true, evicted_idle: None });
+        assert_eq!(admit_all(&mut queue, full, Duration::ZERO), [0, 1]);
+        assert_eq!(admitted(&mut queue).len(), 7);
+    }
+
+    #[test]
+    fn a_new_session_waits_while_running_ones_are_evicted_but_not_for_ever() {
+        let turn = QueuedRequest { continues_session: true, ..request(1, 10) };
+        let is_held = |others: QueuedRequest, idle, waited| {
+            let mut queue = queue(None, [others; 20].into_iter().chain([request(1, 50_000)]));
+            let pressure = CachePressure { is_full: false, evicted_idle: Some(Duration::from_secs(idle)) };
+            !admit_all(&mut queue, pressure, waited).contains(&20)
+        };
+        assert!(is_held(turn, 1, Duration::ZERO));
+        assert!(!is_held(turn, 60, Duration::ZERO), "the cache evicts old prompts");
+        assert!(!is_held(turn, 1, HOLD));
+        assert!(!is_held(request(1, 10), 1, Duration::ZERO), "no request comes again");
+    }
+
+    proptest! {
+        #[test]
+        fn every_request_runs_and_the_batch_is_never_exceeded(
+            requests in prop::collection::vec((0..3_u128, 1..7_u32, 0..40_000_u32, any::<bool>()), 0..60),
+            is_full: bool,
+        ) {
+            let requests = requests.into_iter().map(|(tenant, sequences, uncached, continues_session)| {
+                QueuedRequest { sequences, continues_session, ..request(tenant, uncached) }
+            });
+            let (mut queue, mut open) = (queue(Some(5), requests), Vec::new());
+            loop {
+                open.extend(admit_all(&mut queue, CachePressure { is_full, evicted_idle: Some(Duration::ZERO) }, Duration::ZERO));
+                prop_assert!(open.len() <= 1 || queue.running.values().sum::<u32>() <= 5);
+                let Some(id) = open.pop() else { break };
+                queue.remove(id);
+            }
+            prop_assert_eq!((queue.waiting(), queue.backlog(), queue.running.len()), (0, 0, 0));
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The gateway's memory of where prompts are cached, with its clock.
+
+use std::sync::Arc;
+
+use helixflow_model::ReplicaId;
+use helixflow_policy::routing::{ExpectedHit, KnownPrefix, PrefixHashes, PrefixMemory};
+use tokio::time::Instant;
+
+use super::telemetry::NodeReports;
+
+/// The prefixes that this gateway has sent to replicas, and those that nodes have reported.
+pub(crate) struct Prefixes {
+    memory: PrefixMemory,
+    origin: Instant,
+}
+
+impl Default for Prefixes {
+    fn default() -> Self {
+        Self { memory: PrefixMemory::default(), origin: Instant::now() }
+    }
+}
+
+impl Prefixes {
+    pub(crate) fn find<'a>(&'a self, prompt: &'a PrefixHashes) -> KnownPrefix<'a> {
+        KnownPrefix::new(&self.memory, prompt, self.origin.elapsed())
+    }
+
+    /// Remembers that a replica has accepted a prompt.
+    pub(crate) fn record(&self, prompt: &PrefixHashes, replica: ReplicaId, hit: ExpectedHit) {
+        self.memory.record(prompt, replica, hit.cached, self.origin.elapsed());
+    }
+
+    /// Learns from the reports that have arrived since those `before`.
+    pub(super) fn learn(&self, reports: &NodeReports, before: &NodeReports) {
+        for (node, received) in reports.iter() {
+            if before.get(node).is_none_or(|known| !Arc::ptr_eq(&known.report, &received.report)) {
+                let arrived = received.at.saturating_duration_since(self.origin);
+                self.memory.learn(&received.report, arrived.saturating_sub(received.report.age));
+            }
+        }
+    }
+}

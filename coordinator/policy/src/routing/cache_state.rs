@@ -1,0 +1,86 @@
+//! A replica's prefix cache as its last report shows it: which prefixes it still has, and how much room.
+
+use std::time::Duration;
+
+use helixflow_model::{CacheLosses, ShardReport};
+
+use super::PERMILLE;
+
+/// The uncertainty of the times of a use and an eviction: the delay of a report, and the memory's unit.
+const SLACK: Duration = Duration::from_millis(500);
+/// A prompt that has been unused for this long has an even chance to come again.
+const HALF_LIFE: Duration = Duration::from_secs(60);
+
+/// The cache of a ready replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CacheState {
+    losses: CacheLosses,
+    /// The age of the report.
+    age: Duration,
+    /// Its working set beyond the smallest one of its version, in tokens of a cache of the usual size.
+    excess: u64,
+    /// The mean working set of its version.
+    mean: u64,
+}
+
+/// The caches of all ready replicas of a version.
+pub(super) struct FleetCaches {
+    /// The mean number of KV pages of those that report it.
+    pages: u64,
+    smallest: u64,
+    mean: u64,
+}
+
+impl FleetCaches {
+    pub(super) fn of<'a>(replicas: impl Iterator<Item = &'a ShardReport> + Clone) -> Self {
+        let sizes = replicas.clone().map(|replica| u64::from(replica.load.kv_pages_total));
+        let pages = mean(sizes.filter(|pages| *pages > 0));
+        let sets = replicas.map(|replica| working_set(replica, pages));
+        Self { pages, smallest: sets.clone().min().unwrap_or(0), mean: mean(sets) }
+    }
+
+    pub(super) fn state(&self, replica: &ShardReport, age: Duration) -> CacheState {
+        let excess = working_set(replica, self.pages).saturating_sub(self.smallest);
+        CacheState { losses: replica.cache.losses, age, excess, mean: self.mean }
+    }
+}
+
+/// Returns a working set as if its cache had this many pages.
+fn working_set(replica: &ShardReport, pages: u64) -> u64 {
+    let tokens = u64::from(replica.cache.working_set);
+    (tokens * pages).checked_div(replica.load.kv_pages_total.into()).unwrap_or(tokens).min(u32::MAX.into())
+}
+
+fn mean(values: impl Iterator<Item = u64>) -> u64 {
+    let (sum, count) = values.fold((0, 0), |(sum, count), value| (sum + value, count + 1));
+    sum / u64::max(count, 1)
+}
+
+impl CacheState {
+    /// Returns the cached tokens of a prefix that was last used this long ago; `None` if its whole prompt is gone.
+    pub(super) fn retained(&self, tokens: u32, idle: Duration) -> Option<u32> {
+        // At the time of the report.
+        let idle = idle.saturating_sub(self.age);
+        match self.losses {
+            CacheLosses { age: Some(age), .. } if idle > age.saturating_add(SLACK) => None,
+            CacheLosses { eviction: Some(last), .. } if idle > last.idle.saturating_add(SLACK) => None,
+            CacheLosses { eviction: Some(last), .. } if idle + SLACK > last.idle => {
+                Some(tokens.min(last.remaining))
+            }
+            _ => Some(tokens),
+        }
+    }
+
+    /// Returns the tokens that have to be computed again for each one that is added, in thousandths.
+    pub(super) fn eviction_cost(&self) -> u64 {
+        let Some(last) = self.losses.eviction else { return 0 };
+        (u128::from(PERMILLE) * HALF_LIFE.as_millis() / (HALF_LIFE.as_millis() + last.idle.as_millis()))
+            as u64
+    }
+
+    /// Returns by how much it is fuller than the emptiest cache, in thousandths of the mean with a prompt of this length. `added`
+    /// are the tokens that were sent there since the report.
+    pub(super) fn crowding(&self, added: u32, prompt: u32) -> u64 {
+        (self.excess + u64::from(added)) * PERMILLE / (self.mean + u64::from(prompt)).max(1)
+    }
+}
