@@ -27,6 +27,9 @@ use crate::backend::context_overflow;
 pub(super) const SHORT_TEXT: usize = 4096;
 /// Two long texts are tokenized at a time; a hundred of the longest may wait, or thousands of usual ones.
 pub(super) static LONG_TEXTS: LazyLock<SlowWork> = LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10));
+/// The same for an attached engine. There is no built-in engine to yield to, and on a busy machine a low priority would delay each turn.
+static ATTACHED_TEXTS: LazyLock<SlowWork> =
+    LazyLock::new(|| SlowWork::new("tokenizer", 2, 256 << 10).with_usual_priority());
 /// Short chats wait for their template's process on threads of their own, and not behind long texts.
 static SHORT_CHATS: LazyLock<SlowWork> =
     LazyLock::new(|| SlowWork::new("chat template", 2, 256 << 10).with_usual_priority());
@@ -98,6 +101,7 @@ impl Prompt {
         tenant: CacheSalt,
     ) -> Result<EncodedPrompt, Status> {
         let threads = match &self {
+            _ if self.len() > SHORT_TEXT && route.is_some() => &ATTACHED_TEXTS,
             _ if self.len() > SHORT_TEXT => &LONG_TEXTS,
             Self::Chat(_) if template_process::is_isolated() => &SHORT_CHATS,
             _ => return self.encode(model, route, limit, tenant, &|| true),

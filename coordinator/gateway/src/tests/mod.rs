@@ -21,6 +21,7 @@ mod rerank;
 mod responses;
 mod resume;
 mod routes;
+mod sessions;
 mod slow_clients;
 mod transcriptions;
 mod usage;
