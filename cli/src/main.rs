@@ -182,10 +182,14 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
             | Command::Node { command: node::Command::Run(_) }
     );
     if !is_daemon {
-        // What simulated processes warn of is intended.
+        // The warnings of simulated processes are intended, and `tokenizers` warns of vocabularies that are sound.
         let is_simulation = matches!(command, Command::Chaos { command: chaos::Command::Simulate(_) });
         telemetry::init_command(
-            if is_simulation { ["off", "helixflow=info", "debug"] } else { ["warn", "info", "debug"] },
+            if is_simulation {
+                ["off", "helixflow=info", "debug"]
+            } else {
+                ["warn,tk_encode=error", "info", "debug"]
+            },
             verbose,
         )?;
     }

@@ -12,6 +12,7 @@ mod http_client;
 mod local_user;
 mod memory;
 mod ports;
+mod sock_diag;
 mod tcp;
 mod tls;
 

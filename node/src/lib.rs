@@ -14,6 +14,7 @@ mod gauges;
 mod grpc;
 mod http;
 mod identity;
+mod offload;
 mod peers;
 mod preflight;
 mod release;

@@ -48,6 +48,7 @@ const TEXT_LIBRARIES: &[&str] = &[
     "ahash",
     "fancy-regex",
     "jiff",
+    "memchr",
     "minijinja",
     "minijinja-contrib",
     "serde",

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::cluster::TestCluster;
@@ -17,6 +17,7 @@ pub const STREAMS: usize = 8;
 const EVENTS_BEFORE_FAULT: usize = 6;
 /// The numbers in the prompt of a stream that counts.
 const COUNTED: usize = 20;
+const MAX_KILLS: usize = 5;
 
 /// The way in which the first node leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +54,25 @@ fn numbers(range: std::ops::RangeInclusive<usize>) -> String {
 /// Returns the number that another replica has continued.
 ///
 /// # Errors
-/// When a stream fails or is wrong, a kill hits none, or a drain moves one.
+/// When a stream fails or is wrong, no kill hits one, or a drain moves one.
 pub fn streams_survive(
+    cluster: &TestCluster,
+    model: &str,
+    tokens: usize,
+    departure: Departure,
+) -> Result<usize> {
+    // A kill misses if the node's streams end before the slowest one of the other node has begun.
+    for _ in 0..MAX_KILLS {
+        let continued = continued_streams(cluster, model, tokens, departure)?;
+        ensure!(continued == 0 || departure == Departure::Kill, "a drain has moved {continued} streams");
+        if continued > 0 || departure == Departure::Drain {
+            return Ok(continued);
+        }
+    }
+    bail!("no stream was continued after {MAX_KILLS} kills")
+}
+
+fn continued_streams(
     cluster: &TestCluster,
     model: &str,
     tokens: usize,
@@ -78,7 +96,7 @@ pub fn streams_survive(
         ensure!(!counts || numbers(COUNTED + 1..=COUNTED + tokens).starts_with(&text), "{text:?}: {last}");
         Ok(last["other_numerics_from"].is_u64())
     };
-    let continued = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let streams: Vec<_> = (0..STREAMS).map(|number| scope.spawn(move || read(number))).collect();
         let have_begun =
             |_: &TestCluster| begun.load(Relaxed) == STREAMS || streams.iter().any(|one| one.is_finished());
@@ -90,12 +108,7 @@ pub fn streams_survive(
         let outcomes =
             streams.into_iter().map(|stream| stream.join().map_err(|_| anyhow!("a reader has panicked"))?);
         outcomes.map(|outcome| outcome.map(usize::from)).sum::<Result<usize>>()
-    })?;
-    ensure!(
-        (continued > 0) == (departure == Departure::Kill),
-        "{continued} streams were continued after {departure:?}"
-    );
-    Ok(continued)
+    })
 }
 
 /// Kills the node whose replica has a request.

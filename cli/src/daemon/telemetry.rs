@@ -55,7 +55,7 @@ impl Drop for Telemetry {
 ///
 /// Needs a running tokio runtime.
 pub(crate) fn init_daemon(service: &Service, verbose: u8) -> anyhow::Result<Telemetry> {
-    let level = if verbose == 0 { "info,openraft=error" } else { "debug,h2=info,hyper=info" };
+    let level = if verbose == 0 { "info,openraft=error,tk_encode=error" } else { "debug,h2=info,hyper=info" };
     let logs = daemon_logs(filter(level)?);
     let (traces, problem) = match traces::start(service) {
         Ok(traces) => (traces, None),

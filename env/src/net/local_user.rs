@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rustix::process::getuid;
 
+use super::sock_diag;
 use crate::Disk;
 
 // The fields of a line of `/proc/net/tcp`: the address of the caller, the one that it calls, the connection's state, and the user.
@@ -17,13 +18,17 @@ const USER: usize = 7;
 const ESTABLISHED: &str = "01";
 
 /// Whether the process that has opened a connection runs as the same user as this one. `false` where that cannot be known.
-#[expect(clippy::disallowed_methods, reason = "the kernel takes milliseconds to list its connections")]
+#[expect(clippy::disallowed_methods, reason = "the kernel may load a module, or list all its connections")]
 pub(super) async fn is_own_user(disk: Arc<dyn Disk>, caller: SocketAddr, called: SocketAddr) -> bool {
-    let looked_up = tokio::task::spawn_blocking(move || look_up(disk.as_ref(), caller, called));
+    let looked_up = tokio::task::spawn_blocking(move || match sock_diag::owner(caller, called) {
+        Ok(owner) => owner == Some(getuid().as_raw()),
+        Err(_) => is_listed_as_own(disk.as_ref(), caller, called),
+    });
     looked_up.await.unwrap_or(false)
 }
 
-fn look_up(disk: &dyn Disk, caller: SocketAddr, called: SocketAddr) -> bool {
+/// Searches all connections, which takes milliseconds. For sandboxes without netlink, such as the systemd unit's.
+fn is_listed_as_own(disk: &dyn Disk, caller: SocketAddr, called: SocketAddr) -> bool {
     let own = getuid().as_raw().to_string();
     let [caller, called] = [caller, called].map(written);
     ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().any(|table| {
@@ -50,5 +55,41 @@ fn written(address: SocketAddr) -> Vec<String> {
             ]
         }
         IpAddr::V6(ip) => vec![format!("{}:{port:04X}", long(ip))],
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_types, reason = "the kernel must know the connections")]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::Env;
+
+    #[test]
+    fn both_methods_find_the_owner_of_an_established_connection_and_of_no_other_socket() {
+        let (disk, own) = (Env::real().disk, Some(getuid().as_raw()));
+        let is_own = |caller, called| {
+            [
+                sock_diag::owner(caller, called).ok().flatten() == own,
+                is_listed_as_own(disk.as_ref(), caller, called),
+            ]
+        };
+        for (listens, calls) in
+            [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")]
+        {
+            if TcpListener::bind((calls, 0)).is_err() {
+                // The machine has no IPv6.
+                continue;
+            }
+            let listener = TcpListener::bind((listens, 0)).unwrap();
+            let client = TcpStream::connect((calls, listener.local_addr().unwrap().port())).unwrap();
+            let (server, caller) = listener.accept().unwrap();
+            let called = server.local_addr().unwrap();
+            assert_eq!(is_own(caller, called), [true; 2], "{calls}");
+            assert_eq!(is_own(called, SocketAddr::new(caller.ip(), 1)), [false; 2], "a listener");
+            drop(client);
+            assert_eq!(is_own(caller, called), [false; 2], "a closed connection");
+        }
     }
 }

@@ -32,14 +32,14 @@ impl Calls {
         choice: &ChoiceRequest<'_>,
         context: usize,
     ) -> Result<Events, EngineError> {
-        let mut body = chat::body(self.api, choice, members, request.parsed_chat().is_some());
         // Only the engine knows how much room the prompt leaves. It refuses a limit beyond that, and without one it stops at the context.
         let mut has_limit = (choice.max_tokens as usize) < context;
         loop {
+            let mut body = chat::body(self.api, choice, members, request.parsed_chat().is_some());
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
             }
-            match self.client.stream(chat::PATH, &body).await {
+            match self.client.stream(chat::PATH, body).await {
                 Err(EngineError::Refused(text)) if chat::is_overflow(&text) => {
                     if !std::mem::take(&mut has_limit) {
                         return Err(EngineError::Overflow(text));

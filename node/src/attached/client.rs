@@ -4,19 +4,20 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use helixflow_actors::with_causes;
 use helixflow_env::net::{HttpBody, HttpClient, HttpError, read_body};
 use helixflow_model::TokenId;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use serde::Serialize;
 use serde_json::Value;
 
 use super::api_key::EngineKey;
 use super::error::{EngineError, error_text};
+use super::prompt_json::with_prompt;
 use super::served_model::ModelCheck;
+use crate::offload::{json_bytes, offload};
 
 const JSON: &str = "application/json";
 const RANK_HEADER: &str = "x-data-parallel-rank";
@@ -105,32 +106,23 @@ impl EngineClient {
     }
 
     /// Sends a request and returns the events of the answer. Dropping them ends the request at the engine.
-    pub(super) async fn stream(&self, path: &str, body: &impl Serialize) -> Result<Events, EngineError> {
-        let unwritable = |error| EngineError::Failed(format!("the request cannot be written: {error}"));
-        let body = self.post(path, JSON, serde_json::to_vec(body).map_err(unwritable)?.into()).await?;
-        Ok(Events { body, buffer: BytesMut::new(), searched: 0 })
+    pub(super) async fn stream(&self, path: &str, body: Value) -> Result<Events, EngineError> {
+        self.post(path, JSON, serialize(body).await).await.map(Events::new)
     }
 
-    /// The same with a `prompt`, whose ids would take eighteen times their size as JSON values.
+    /// The same with a `prompt` of these parts, whose ids would take eighteen times their size as JSON values.
     pub(super) async fn stream_prompt(
         &self,
         path: &str,
         body: &Value,
-        prompt: &[TokenId],
+        prompt: &[&[TokenId]],
     ) -> Result<Events, EngineError> {
-        #[derive(Serialize)]
-        struct WithPrompt<'a> {
-            #[serde(flatten)]
-            body: &'a Value,
-            prompt: &'a [TokenId],
-        }
-
-        self.stream(path, &WithPrompt { body, prompt }).await
+        self.post(path, JSON, with_prompt(body, prompt).into()).await.map(Events::new)
     }
 
     /// Sends a request and returns the JSON of the answer.
-    pub(super) async fn call(&self, path: &str, body: &Value) -> Result<Value, EngineError> {
-        self.upload(path, JSON, body.to_string().into()).await
+    pub(super) async fn call(&self, path: &str, body: Value) -> Result<Value, EngineError> {
+        self.upload(path, JSON, serialize(body).await).await
     }
 
     /// Sends a body of any type and returns the JSON of the answer.
@@ -143,7 +135,7 @@ impl EngineClient {
         let answer =
             read_body(self.post(path, content_type, body).await?, MAX_LINE).await.map_err(interrupted)?;
         let unreadable = |error| EngineError::Failed(format!("cannot parse the engine's response: {error}"));
-        serde_json::from_slice(&answer).map_err(unreadable)
+        offload(answer.len(), move || serde_json::from_slice(&answer)).await.map_err(unreadable)
     }
 
     async fn post(&self, path: &str, content_type: &str, body: Bytes) -> Result<HttpBody, EngineError> {
@@ -178,6 +170,10 @@ impl EngineClient {
         };
         self.http.send(request).await.map_err(unanswered)
     }
+}
+
+async fn serialize(body: Value) -> Bytes {
+    offload(json_bytes(&body), move || body.to_string()).await.into()
 }
 
 fn interrupted(error: impl Into<HttpError>) -> EngineError {
@@ -216,12 +212,17 @@ fn classify(status: StatusCode, message: &str) -> EngineError {
 /// The events of an answer.
 pub(super) struct Events {
     body: HttpBody,
-    buffer: BytesMut,
-    /// The bytes of the buffer that have no end of a line.
-    searched: usize,
+    /// The rest of the latest frame.
+    unread: Bytes,
+    /// The beginning of a line that spans frames.
+    begun: Vec<u8>,
 }
 
 impl Events {
+    const fn new(body: HttpBody) -> Self {
+        Self { body, unread: Bytes::new(), begun: Vec::new() }
+    }
+
     /// Returns the data of the next event; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
         loop {
@@ -232,30 +233,29 @@ impl Events {
                     return Ok(Some(line.slice_ref(data.trim_ascii())));
                 }
             }
-            if self.buffer.len() > MAX_LINE {
+            if self.begun.len() > MAX_LINE {
                 return Err(EngineError::Failed(format!("an event has more than {MAX_LINE} bytes")));
             }
             match self.body.frame().await {
                 None => return Ok(None),
-                Some(Ok(frame)) => {
-                    if let Some(data) = frame.data_ref() {
-                        self.buffer.extend_from_slice(data);
-                    }
-                }
+                Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
                 Some(Err(error)) => return Err(interrupted(error)),
             }
         }
     }
 
-    /// Takes a whole line out of the buffer.
+    /// Takes the next whole line. It is copied only if it spans frames.
     fn line(&mut self) -> Option<Bytes> {
-        let Some(end) = memchr::memchr(b'\n', &self.buffer[self.searched..]) else {
-            self.searched = self.buffer.len();
+        let Some(end) = memchr::memchr(b'\n', &self.unread) else {
+            self.begun.extend_from_slice(&std::mem::take(&mut self.unread));
             return None;
         };
-        let line = self.buffer.split_to(self.searched + end + 1).freeze();
-        self.searched = 0;
-        Some(line)
+        let line = self.unread.split_to(end + 1);
+        if self.begun.is_empty() {
+            return Some(line);
+        }
+        self.begun.extend_from_slice(&line);
+        Some(std::mem::take(&mut self.begun).into())
     }
 }
 

@@ -323,7 +323,7 @@ impl Calls {
 
     /// Returns the embeddings of a few texts.
     pub(super) async fn embed_some(&self, texts: &[Vec<TokenId>]) -> Result<Vec<Vec<f32>>, EngineError> {
-        let answer = self.client.call(embeddings::PATH, &embeddings::body(&self.model, texts)).await?;
+        let answer = self.client.call(embeddings::PATH, embeddings::body(&self.model, texts)).await?;
         embeddings::read(answer, texts.len())
     }
 }

@@ -15,6 +15,7 @@ use super::error::EngineError;
 use super::segments::{Segments, Verdict, raw_text};
 use super::traffic::PendingPrompt;
 use crate::backend::{BackendRequest, RequestSink};
+use crate::offload::offload;
 
 /// The steps of a choice.
 type Steps = BoxStream<'static, Result<Step, EngineError>>;
@@ -80,7 +81,7 @@ impl Calls {
     /// Returns the prompt's tokens with their log-probabilities. It takes a request of its own, which all choices share.
     async fn score_prompt(
         &self,
-        request: &BackendRequest,
+        request: &Arc<BackendRequest>,
         alternatives: u32,
     ) -> Result<Vec<SampledToken>, EngineError> {
         let body = self.api.body(&ChoiceRequest {
@@ -95,9 +96,12 @@ impl Calls {
             schema: None,
             echo: true,
         });
-        let first = self.client.stream_prompt(self.api.path(), &body, &request.prompt).await?.next().await?;
+        let first =
+            self.client.stream_prompt(self.api.path(), &body, &[&request.prompt]).await?.next().await?;
         self.traffic.count_token();
-        read_scores(&first.unwrap_or_default(), &request.prompt, alternatives, &self.names)
+        let (first, request, names) =
+            (first.unwrap_or_default(), Arc::clone(request), Arc::clone(&self.names));
+        offload(first.len(), move || read_scores(&first, &request.prompt, alternatives, &names)).await
     }
 
     /// Returns the steps of one choice, which begins with the first call for a step.
@@ -105,10 +109,12 @@ impl Calls {
         let earlier = request.generated.get(number as usize).map_or(&[][..], Vec::as_slice);
         let carries_penalties = request.sampling.frequency_penalty != 0.0 && !self.api.penalizes_prompt();
         let segments = Segments::new(request, number, earlier, carries_penalties);
-        let state = (self.clone(), Arc::clone(request), segments, None);
-        let steps = try_unfold(state, move |(calls, request, mut segments, mut reader)| async move {
-            let step = calls.next_step(context, &request, number, &mut segments, &mut reader).await?;
-            Ok(step.map(|step| (step, (calls, request, segments, reader))))
+        // Boxed, because it is moved for each token.
+        let state = Box::new((self.clone(), Arc::clone(request), segments, None));
+        let steps = try_unfold(state, move |mut state| async move {
+            let (calls, request, segments, reader) = &mut *state;
+            let step = calls.next_step(context, request, number, segments, reader).await?;
+            Ok(step.map(|step| (step, state)))
         });
         steps.boxed()
     }
@@ -160,7 +166,8 @@ impl Calls {
         reader: &mut Option<ChoiceReader>,
     ) -> Result<Option<Step>, EngineError> {
         if reader.is_none() {
-            *reader = self.begin_segment(context, request, number, segments).await?;
+            // Boxed, because the future of every token would have room for it.
+            *reader = Box::pin(self.begin_segment(context, request, number, segments)).await?;
         }
         match reader {
             Some(reader) => reader.next().await,
@@ -207,8 +214,9 @@ impl Calls {
                     .await?
             }
             None => {
-                let (body, prompt) = (self.api.body(&parameters), [prompt, appended].concat());
-                self.client.stream_prompt(self.api.path(), &body, &prompt).await?
+                self.client
+                    .stream_prompt(self.api.path(), &self.api.body(&parameters), &[prompt, appended])
+                    .await?
             }
         };
         let options = ChoiceOptions {

@@ -81,6 +81,7 @@ mod plan;
 mod preflight;
 mod process;
 mod process_table;
+mod prompt_json;
 mod queue;
 mod rank;
 mod readiness;

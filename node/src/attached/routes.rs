@@ -16,6 +16,7 @@ use super::dialect::transcription::{self, Form};
 use super::engine::{AttachedEngine, Calls, calls, error_status};
 use super::error::EngineError;
 use crate::backend::{EmbeddingSender, EngineChat, RerankTexts, RunningRequest};
+use crate::offload::offload;
 
 impl AttachedEngine {
     /// Starts to score documents. `pairs` has the node's tokens of each, by which the documents are divided into calls.
@@ -55,7 +56,7 @@ impl AttachedEngine {
         let (place, engine) = (self.enter(1, Some(tenant))?, self.calls.clone());
         Ok(Box::pin(async move {
             let _places = (place, engine.traffic.wait_for_slot(Some(tenant)).await);
-            let transcription = engine.transcribe(&Form::new(request)).await;
+            let transcription = engine.transcribe(Form::new(request)).await;
             transcription.map_err(|error| error_status(&error.on_optional_route(), "file", false))
         }))
     }
@@ -70,7 +71,7 @@ impl AttachedEngine {
         let path = self.calls.api.tokenize_path().ok_or_else(|| invalid_argument("messages", text))?;
         let _place = self.enter(1, Some(tenant))?;
         members.insert("model".to_owned(), json!(self.calls.model));
-        let answer = self.calls.client.call(path, &members.into()).await;
+        let answer = self.calls.client.call(path, members.into()).await;
         let mut answer =
             answer.map_err(|error| error_status(&error.on_optional_route(), "messages", false))?;
         let tokens = answer.get_mut("tokens").and_then(|tokens| serde_json::from_value(tokens.take()).ok());
@@ -89,7 +90,7 @@ impl Calls {
     /// Lets a reranker or a speech recognition model compute a little.
     pub(super) async fn probe(&self, task: ModelTask) -> Result<(), EngineError> {
         if task == ModelTask::Transcribe {
-            return self.transcribe(&Form::probe()).await.map(drop);
+            return self.transcribe(Form::probe()).await.map(drop);
         }
         let query = RerankQuery { query: "a".to_owned(), ..RerankQuery::default() };
         self.score(&RerankTexts { query, ..RerankTexts::default() }, &["a".to_owned()], 0).await.map(drop)
@@ -102,12 +103,13 @@ impl Calls {
         context: usize,
     ) -> Result<Vec<Vec<f32>>, EngineError> {
         let answer =
-            self.client.call(rerank::PATH, &rerank::body(&self.model, texts, documents, context)).await?;
+            self.client.call(rerank::PATH, rerank::body(&self.model, texts, documents, context)).await?;
         rerank::read(&answer, documents.len())
     }
 
-    async fn transcribe(&self, form: &Form) -> Result<Transcription, EngineError> {
-        let (content_type, body) = form.encode(&self.model);
+    async fn transcribe(&self, form: Form) -> Result<Transcription, EngineError> {
+        let model = self.model.clone();
+        let (content_type, body) = offload(form.audio_bytes(), move || form.encode(&model)).await;
         let answer = self.client.upload(transcription::PATH, &content_type, body).await?;
         self.traffic.count_token();
         transcription::read(&answer)

@@ -58,6 +58,7 @@ pub(crate) struct NodeServices {
 
 /// Starts the threads that serve connections: one for every second core. Each handles all tokens that have arrived before it writes, so
 /// those of an engine's step leave together. A runtime that steals work would write each at once, and wake another thread for it.
+/// Work on large inputs must go through [`crate::offload`].
 fn threads() -> io::Result<Vec<DedicatedRuntime>> {
     if Runtime::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(vec![DedicatedRuntime::shared()]);

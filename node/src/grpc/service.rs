@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
 use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
-use helixflow_proto::context::CallContext;
+use helixflow_proto::context::{BodyNamesSpan, CallContext};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::shard_service_server::ShardService;
@@ -90,7 +90,9 @@ impl ShardService for ShardGrpcService {
         let open = self.begin_request(request.fence);
         let stream = with_deadline(context.deadline, stream).await;
         let stream = stream.map(|stream| if request.heartbeats { stream.with_heartbeats() } else { stream });
-        open.follow(stream).map(Response::new)
+        let mut response = Response::new(open.follow(stream)?);
+        response.extensions_mut().insert(BodyNamesSpan);
+        Ok(response)
     }
 
     async fn tokenize(

@@ -29,6 +29,7 @@ use super::embedding_input::EmbeddingInput;
 use super::health_check::HealthCheck;
 use super::model_input::ModelInput;
 use super::prompt::{EncodedPrompt, Prompt};
+use super::prompt_hash::PromptHash;
 use super::replica_metrics::ReplicaMetrics;
 use super::schema;
 use super::sink::ChunkSink;
@@ -211,7 +212,7 @@ impl EngineShard {
 
     /// Submits a request to the engine and returns the stream of its responses.
     pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
-        let start = self.begin_stream(&mut request);
+        let (mut start, hash) = (self.begin_stream(&mut request), PromptHash::new(&request.prompt));
         let guide = self.guide(&mut request)?;
         let constraints = self.constraints(&request, guide.clone()).await?;
         let choices = self.choices(&request)?;
@@ -244,6 +245,7 @@ impl EngineShard {
         let handle = self.engine.submit(backend_request, Box::new(sink))?;
         let handle = Box::new((handle, self.prefixes.begin(request.prefixes)));
         self.request_notifier.send_replace(());
+        start.prompt_hash = hash.compute().await;
         let stream = ResponseStream::new(start, receiver, overflowed, request.deadline, handle);
         match verdict_timeout {
             Some(limit) => stream.wait_until_accepted(&accepted, limit).await,
@@ -329,7 +331,7 @@ impl EngineShard {
         choices.map_err(|error| invalid_argument("generated", error.to_string()))
     }
 
-    /// Applies the model's default sampling, and returns the first message.
+    /// Applies the model's default sampling, and returns the first message without the prompt's hash.
     fn begin_stream(&self, request: &mut ValidatedRequest) -> v1::StreamStart {
         // A continuation has the parameters with which its stream began.
         let unset = if request.generated.is_empty() { request.unset_sampling } else { Default::default() };
@@ -345,7 +347,7 @@ impl EngineShard {
             model,
             model_version,
             numerics_class: self.numerics().0,
-            prompt_hash: chat.as_ref().map_or_else(|| prompt_hash(tokens), |chat| chat.hash.clone()),
+            prompt_hash: Vec::new(),
             render_time_unix_ms: request.render_time_unix_ms,
             prompt_tokens: chat.as_ref().map_or_else(count, |chat| chat.estimated_tokens),
             replica: fence.replica.0,
@@ -429,12 +431,6 @@ fn probe_prompt(input: &ModelInput, task: ModelTask) -> Vec<TokenId> {
     let Ok(text) = input.text() else { return vec![TokenId::default()] };
     let pair = (task == ModelTask::Rerank).then(|| text.tokenizer.encode_input("a", Some("a"), None));
     pair.and_then(Result::ok).unwrap_or_else(|| vec![text.tokenizer.bos().unwrap_or_default()])
-}
-
-/// Returns the SHA-256 of the token ids as little-endian integers.
-fn prompt_hash(prompt: &[TokenId]) -> Vec<u8> {
-    let bytes: Vec<u8> = prompt.iter().flat_map(|token| token.0.to_le_bytes()).collect();
-    digest(&SHA256, &bytes).as_ref().to_vec()
 }
 
 /// Returns a salt that keeps tenants from sharing cached prefixes.

@@ -49,6 +49,7 @@ mod model_input;
 mod node_shard;
 mod pipeline_parallel;
 mod prompt;
+mod prompt_hash;
 mod renderer;
 mod replica_metrics;
 mod schema;
@@ -57,6 +58,7 @@ mod slow_work;
 mod stream;
 mod template_process;
 mod text;
+mod thread_cache;
 mod transcription;
 mod used_prefixes;
 

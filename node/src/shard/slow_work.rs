@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
+use super::thread_cache::ThreadCache;
+
 /// Nice value of the threads. The engine's threads have 10; with the lowest priority, 19, a busy machine would not answer
 /// before the gateway's timeout.
 const NICENESS: i32 = 15;
@@ -19,9 +21,10 @@ const STACK_BYTES: usize = 16 << 20;
 
 /// One kind of work, with its bounds on this machine.
 pub(super) struct SlowWork {
-    /// Who does it: the name of the threads.
+    /// The name of the threads.
     name: &'static str,
     threads: usize,
+    idle_threads: ThreadCache,
     places: Semaphore,
     /// Each tenant waits for `places` with at most one job for each thread, so its backlog is not ahead of other tenants.
     turns: Mutex<BTreeMap<CacheSalt, Weak<Semaphore>>>,
@@ -36,6 +39,7 @@ impl SlowWork {
         Self {
             name,
             threads: places,
+            idle_threads: ThreadCache::default(),
             places: Semaphore::new(places),
             turns: Mutex::default(),
             waiting_kib: FairLimit::new(waiting_kib),
@@ -86,7 +90,7 @@ impl SlowWork {
         let place = self.places.acquire().await.map_err(|_| panicked())?;
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name(name.to_owned()).stack_size(self.stack_bytes);
-        let thread = thread.spawn(move || {
+        let job = Box::new(move || {
             let _held = (place, turn);
             if self.has_low_priority {
                 // On Linux, `None` means the calling thread. The work can be done with any priority.
@@ -96,7 +100,7 @@ impl SlowWork {
             // The receiver is gone if the client is.
             let _ = sender.send(result);
         });
-        thread.map_err(|error| {
+        self.idle_threads.run(thread, job).map_err(|error| {
             status(
                 Reason::QueueFull,
                 format!("cannot start a thread for the {name} ({error}): try again later"),

@@ -126,11 +126,26 @@ impl Drop for TemplateProcess {
 }
 
 fn frame(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; size_of::<u64>()];
+    // Measuring reads no text, whereas a growing vector would copy it several times.
+    let mut length = ByteCount(0);
+    rmp_serde::encode::write_named(&mut length, value).map_err(io::Error::other)?;
+    let mut frame = Vec::with_capacity(size_of::<u64>() + length.0);
+    frame.extend((length.0 as u64).to_le_bytes());
     rmp_serde::encode::write_named(&mut frame, value).map_err(io::Error::other)?;
-    let length = (frame.len() - size_of::<u64>()) as u64;
-    frame[..size_of::<u64>()].copy_from_slice(&length.to_le_bytes());
     Ok(frame)
+}
+
+struct ByteCount(usize);
+
+impl Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn read_frame(socket: &mut impl Read, limit: u64) -> io::Result<Vec<u8>> {

@@ -14,6 +14,7 @@ mod byte_alphabet;
 mod chat;
 mod detokenize;
 mod encoding;
+mod first_bytes;
 mod framing;
 mod gguf;
 mod hugging_face;

@@ -329,7 +329,8 @@ fn check_limits(fleet: &Fleet) -> Result<()> {
     ensure!(peak < MEMORY_CAP_KIB, "the coordinator took {peak} KiB");
     // Within the limits, an image may be larger than any text.
     let [(_, large), ..] = questions("vision", "harbour", &format!("{GIF_BASE64}{}", "A".repeat(12 << 20)));
-    assert_eq!(fleet.post(path, &large)?.0, 200);
+    let (status, answer) = fleet.post(path, &large)?;
+    assert_eq!(status, 200, "{answer}");
     Ok(())
 }
 

@@ -29,6 +29,8 @@ pub(crate) struct ClientRequest {
     pub(crate) after_loss: AfterLoss,
     /// Whether its client leaves the answer to chance, so that an earlier one does as well.
     pub(crate) may_be_cached: bool,
+    /// Whether it may arrive again with the same stream id: resumed, or repeated with an idempotency key.
+    pub(crate) may_recur: bool,
     /// The log of its routing decisions.
     pub(crate) record: Arc<RequestRecord>,
     pub(crate) footprint: Footprint,

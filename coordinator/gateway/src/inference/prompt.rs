@@ -130,6 +130,7 @@ impl ClientPrompt {
             context: context.clone(),
             after_loss,
             may_be_cached: self.seed.is_none() && !context.no_cache,
+            may_recur: self.native.is_some() || self.idempotency.is_some(),
             footprint: Footprint::default(),
         })
     }

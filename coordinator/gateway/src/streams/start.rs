@@ -63,12 +63,17 @@ impl Dispatch {
     }
 
     fn begin_meter(&self, request: &mut ClientRequest, transcript: &Transcript) -> Meter {
-        let ClientRequest { context, target, message, footprint, .. } = request;
+        let ClientRequest { context, target, message, footprint, may_recur, .. } = request;
         let (snapshot, operation) = (self.current.load(), operation(message.prompt.as_ref()));
         let usage = self.recorder.records_usage().then(|| {
             // A repetition has another time.
             let time = std::mem::take(&mut message.render_time_unix_ms);
-            let id = usage_id(context, target, message, 0);
+            let id = if *may_recur {
+                usage_id(context, target, message, 0)
+            } else {
+                // Its stream id is random, and hashing a long prompt takes milliseconds.
+                usage_id(context, target, &message.stream_id, time.cast_unsigned())
+            };
             message.render_time_unix_ms = time;
             let mut usage = RequestUsage::begin(
                 &self.recorder,

@@ -92,6 +92,7 @@ mod tests {
         let record = RequestLog::default().begin(&context, "m");
         let request = ClientRequest {
             may_be_cached: false,
+            may_recur: true,
             prefix: PrefixHashes::new(&target.model, "", None),
             target,
             message: Default::default(),

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{ChoiceRequest, EngineEvent, reported_error, unreadable};
 use crate::attached::error::EngineError;
+use crate::attached::prompt_json::without_echo;
 use crate::attached::token_names::TokenNames;
 
 pub(super) const PATH: &str = "/v1/completions";
@@ -60,7 +61,7 @@ pub(super) fn read_event(
     alternatives: usize,
     names: &TokenNames,
 ) -> Result<EngineEvent, EngineError> {
-    let event: CompletionsEvent = serde_json::from_slice(event).map_err(unreadable)?;
+    let event: CompletionsEvent = serde_json::from_slice(&without_echo(event)).map_err(unreadable)?;
     event.error.as_ref().map(reported_error).map_or_else(|| event.into_event(alternatives, names), Err)
 }
 

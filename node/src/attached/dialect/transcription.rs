@@ -45,6 +45,10 @@ impl Form {
         Self { fields, audio: [WAV_HEADER, &[0; SILENCE_BYTES]].concat().into() }
     }
 
+    pub(in crate::attached) fn audio_bytes(&self) -> usize {
+        self.audio.len()
+    }
+
     /// Returns the content type and the body. The boundary is a hash of the parts, so none of them contains it.
     pub(in crate::attached) fn encode(&self, model: &str) -> (String, Bytes) {
         let fields = || {

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::prompt::{Message, visit_texts};
+use crate::first_bytes::FirstBytes;
 
 /// Plane 15, for private use. It has more characters than fit into the longest text, so one is always unused.
 const MARKS: std::ops::RangeInclusive<char> = '\u{F0000}'..='\u{FFFFD}';
@@ -30,7 +31,7 @@ pub(crate) fn unused_mark<'a>(
 ) -> Option<char> {
     let mut used: BTreeSet<char> = BTreeSet::new();
     visit_texts(messages, tools, &mut |text| {
-        if text.as_bytes().contains(&FIRST_MARK_BYTE) {
+        if memchr::memchr(FIRST_MARK_BYTE, text.as_bytes()).is_some() {
             used.extend(text.chars().filter(|character| MARKS.contains(character)));
         }
     });
@@ -41,8 +42,7 @@ pub(crate) fn unused_mark<'a>(
 pub(crate) struct ControlTexts {
     /// Sorted.
     tokens: Vec<String>,
-    /// Whether a token begins with each byte.
-    first_bytes: [bool; 256],
+    first_bytes: FirstBytes,
     /// The ends of tokens whose beginning the template could leave for a content to complete; sorted.
     open_ends: Vec<String>,
 }
@@ -66,8 +66,7 @@ pub(crate) fn control_texts(tokens: &[&str], source: &str) -> ControlTexts {
     let cuts = tokens.iter().flat_map(|text| text.char_indices().skip(1).map(|(end, _)| text.split_at(end)));
     let open_ends: BTreeSet<&str> =
         cuts.filter(|(beginning, _)| is_open(beginning)).map(|(_, end)| end).collect();
-    let mut first_bytes = [false; 256];
-    tokens.iter().flat_map(|text| text.bytes().next()).for_each(|byte| first_bytes[usize::from(byte)] = true);
+    let first_bytes = FirstBytes::of(tokens.iter().copied());
     let [tokens, open_ends] = [tokens, open_ends].map(|texts| texts.into_iter().map(str::to_owned).collect());
     ControlTexts { tokens, first_bytes, open_ends }
 }
@@ -84,9 +83,10 @@ pub(crate) fn insert_marks(content: &str, control: &ControlTexts, mark: char) ->
     let completes = |start: &usize| rests(*start).any(|rest| overlaps(rest, &control.open_ends));
     let mut positions: BTreeSet<usize> = [0, trimmed.start].into_iter().filter(completes).collect();
     // The content contains a token, or ends with the beginning of one.
-    for (start, byte) in content.bytes().enumerate() {
-        if control.first_bytes[usize::from(byte)] && rests(start).any(|rest| overlaps(rest, &control.tokens))
-        {
+    let mut from = 0;
+    while let Some(start) = control.first_bytes.find(content, from) {
+        from = start + 1;
+        if rests(start).any(|rest| overlaps(rest, &control.tokens)) {
             positions.insert(content.ceil_char_boundary(start + 1));
         }
     }

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::{HuggingFaceError, invalid};
 use crate::encoding::EncodeError;
+use crate::first_bytes::FirstBytes;
 
 /// A token that is found in a text before the model sees it.
 #[derive(Clone, Deserialize)]
@@ -46,8 +47,7 @@ pub(super) struct TokenPattern {
 pub(super) struct AddedTokens {
     /// Sorted by text, so that the patterns with a common beginning are next to each other.
     patterns: Vec<TokenPattern>,
-    /// Whether a pattern begins with each byte.
-    first_bytes: [bool; 256],
+    first_bytes: FirstBytes,
     word_character: Regex,
 }
 
@@ -55,11 +55,7 @@ impl AddedTokens {
     pub(super) fn new(mut patterns: Vec<TokenPattern>) -> Result<Self, HuggingFaceError> {
         patterns.retain(|pattern| !pattern.text.is_empty());
         patterns.sort_by(|left, right| left.text.cmp(&right.text));
-        let mut first_bytes = [false; 256];
-        patterns
-            .iter()
-            .flat_map(|pattern| pattern.text.bytes().next())
-            .for_each(|byte| first_bytes[usize::from(byte)] = true);
+        let first_bytes = FirstBytes::of(patterns.iter().map(|pattern| pattern.text.as_str()));
         Ok(Self { patterns, first_bytes, word_character: Regex::new(r"\w").map_err(invalid)? })
     }
 
@@ -102,8 +98,7 @@ impl AddedTokens {
 
     /// Returns the next offset at which a pattern may begin.
     fn next_candidate(&self, text: &str, from: usize) -> Option<usize> {
-        let rest = text.as_bytes().get(from..).filter(|_| !self.patterns.is_empty())?;
-        rest.iter().position(|byte| self.first_bytes[usize::from(*byte)]).map(|offset| from + offset)
+        if self.patterns.is_empty() { None } else { self.first_bytes.find(text, from) }
     }
 
     /// Returns the longest wanted pattern that the bytes begin with.

@@ -14,6 +14,8 @@ use super::events::{self, Convert};
 use super::reply::{self, Head, UsageObject};
 
 const ID: &str = "chatcmpl";
+/// The JSON of a [`ChatChunk`] after its choice.
+const CLOSING: &str = "]}";
 
 /// A whole answer.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -161,6 +163,8 @@ struct Delta {
 /// Writes the responses of the Chat Completions API.
 pub(super) struct ChatAdapter {
     head: Head,
+    /// The JSON of a [`ChatChunk`] up to its choice. It is most of each event.
+    opening: String,
     /// The number of choices that have begun.
     begun: u32,
     /// The index of each choice's latest call.
@@ -170,11 +174,23 @@ pub(super) struct ChatAdapter {
 
 impl ChatAdapter {
     pub(super) fn new(include_usage: bool) -> Self {
-        Self { head: Head::default(), begun: 0, calls: BTreeMap::new(), include_usage }
+        Self {
+            head: Head::default(),
+            opening: String::new(),
+            begun: 0,
+            calls: BTreeMap::new(),
+            include_usage,
+        }
     }
 
-    fn event(&self, choice: ChunkChoice) -> ServerEvent {
-        events::json(&ChatChunk { head: &self.head, choices: &[choice], usage: None })
+    fn set_head(&mut self, head: Head) {
+        let empty = serde_json::to_string(&ChatChunk { head: &head, choices: &[], usage: None });
+        empty.unwrap_or_default().trim_end_matches(CLOSING).clone_into(&mut self.opening);
+        self.head = head;
+    }
+
+    fn event(&self, choice: &ChunkChoice) -> ServerEvent {
+        events::json_between(&self.opening, choice, CLOSING)
     }
 
     /// Returns the first event of each new choice up to this one.
@@ -182,7 +198,7 @@ impl ChatAdapter {
         let first = self.begun;
         self.begun = first.max(last.saturating_add(1));
         let delta = || Delta { role: Some("assistant"), content: Some(String::new()), ..Delta::default() };
-        (first..self.begun).map(|index| self.event(ChunkChoice::new(index, delta()))).collect()
+        (first..self.begun).map(|index| self.event(&ChunkChoice::new(index, delta()))).collect()
     }
 
     fn delta(&mut self, choice: u32, kind: Option<Kind>) -> Delta {
@@ -220,7 +236,7 @@ impl Convert<ChatEvent> for ChatAdapter {
     fn next(&mut self, event: ChatEvent) -> Vec<ServerEvent> {
         let choice = match event {
             ChatEvent::Start(start) => {
-                self.head = Head::new(ID, "chat.completion.chunk", &start);
+                self.set_head(Head::new(ID, "chat.completion.chunk", &start));
                 return self.begin(0);
             }
             ChatEvent::Delta { choice, kind, logprobs } => ChunkChoice {
@@ -228,7 +244,9 @@ impl Convert<ChatEvent> for ChatAdapter {
                 ..ChunkChoice::new(choice, self.delta(choice, kind))
             },
             ChatEvent::Finish { choice, finish } => {
-                self.head.other_numerics_from = finish.other_numerics_from;
+                let mut head = std::mem::take(&mut self.head);
+                head.other_numerics_from = finish.other_numerics_from;
+                self.set_head(head);
                 ChunkChoice {
                     finish_reason: Some(finish_reason(&finish)),
                     ..ChunkChoice::new(choice, Delta::default())
@@ -237,7 +255,7 @@ impl Convert<ChatEvent> for ChatAdapter {
             ChatEvent::End(usage) => return Vec::from_iter(self.include_usage.then(|| self.usage(usage))),
         };
         let mut events = self.begin(choice.index);
-        events.push(self.event(choice));
+        events.push(self.event(&choice));
         events
     }
 

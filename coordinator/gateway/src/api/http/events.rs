@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use helixflow_proto::context::BodyNamesSpan;
 use helixflow_proto::error::Reason;
 use serde::Serialize;
 use serde_json::Value;
@@ -20,8 +21,9 @@ use crate::request::error::RequestError;
 
 /// The pause after which a comment shows that the connection lives: proxies close silent ones, mostly after a minute.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How long the headers of a stream wait for its model to start. Until then, an error still gets its own status code.
+/// Time for which the headers of a stream wait for its model to start. Until then, an error still gets its own status code.
 const HEADER_DELAY: Duration = Duration::from_secs(10);
+const USUAL_EVENT_BYTES: usize = 512;
 /// Asks proxies such as nginx to pass each event on at once.
 const NO_BUFFERING: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
@@ -79,12 +81,23 @@ pub(super) fn respond<Item: Send + 'static>(
     let mut reply = Sse::new(events).keep_alive(keep_alive).into_response();
     let (name, value) = NO_BUFFERING;
     reply.headers_mut().insert(name, value);
+    reply.extensions_mut().insert(BodyNamesSpan);
     reply
 }
 
 /// An event with JSON.
 pub(super) fn json(data: &impl Serialize) -> Event {
-    Event::default().json_data(data).unwrap_or_else(|error| {
+    json_between("", data, "")
+}
+
+/// An event whose JSON has parts that are serialized already.
+pub(super) fn json_between(before: &str, data: &impl Serialize, after: &str) -> Event {
+    // `Event::json_data` would search each of the serializer's many small writes for line breaks.
+    let mut json = Vec::with_capacity(USUAL_EVENT_BYTES);
+    json.extend_from_slice(before.as_bytes());
+    let written = serde_json::to_writer(&mut json, data).map_err(|error| error.to_string());
+    let text = written.and_then(|()| String::from_utf8(json).map_err(|error| error.to_string()));
+    text.map(|text| Event::default().data(text + after)).unwrap_or_else(|error| {
         failure(RequestError::new(
             Reason::Internal,
             format!("the response cannot be serialized ({error}): please report this"),
