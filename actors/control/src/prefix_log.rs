@@ -9,6 +9,9 @@ use helixflow_model::{CacheLosses, CacheReport, PromptPrefix, UsedPrefix};
 const RECENT: Duration = Duration::from_secs(2);
 /// A prefix belongs to the working set for this long: most tool calls of an agent take less.
 const WORKING_SET: Duration = Duration::from_secs(60);
+/// After this idle time a prefix counts half, after twice that a third, and so on. At full weight, a long session that has ended would
+/// outweigh several new ones, and those would crowd on the replica that was emptiest before.
+const DISCOUNT_STEP: Duration = Duration::from_secs(5);
 const MAX_ENTRIES: usize = 1 << 14;
 
 /// The uses of prefixes, by their hashes.
@@ -58,9 +61,10 @@ impl PrefixLog {
         let mut recent: Vec<_> = self.0.iter().filter(|(_, entry)| idle(entry) < RECENT).collect();
         recent.sort_by_key(|(_, entry)| entry.longer);
         let recent = recent.into_iter().take(CacheReport::MAX_RECENT);
+        let weight = |entry: &Use| entry.tokens / (1 + idle(entry).div_duration_f32(DISCOUNT_STEP) as u32);
         CacheReport {
             recent: recent.map(|(hash, entry)| UsedPrefix { hash: *hash, idle: idle(entry) }).collect(),
-            working_set: self.0.values().map(|entry| entry.tokens).fold(0, u32::saturating_add),
+            working_set: self.0.values().map(weight).fold(0, u32::saturating_add),
             losses,
         }
     }
@@ -77,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_reported_while_it_is_used_and_stays_in_the_working_set_for_a_minute() {
+    fn a_prefix_is_reported_while_it_is_used_and_fades_from_the_working_set_within_a_minute() {
         let mut log = PrefixLog::default();
         log.begin(&prompt(1));
         log.begin(&prompt(2));
@@ -88,6 +92,7 @@ mod tests {
         };
         assert_eq!(at(601), (vec![1, 0, 1, 0, 0], 5000));
         assert_eq!(at(603), (vec![0; 3], 5000));
+        assert_eq!([at(605).1, at(615).1], [4000, 3500]);
         assert_eq!(at(660), (vec![0; 3], 3000));
     }
 
