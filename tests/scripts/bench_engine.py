@@ -26,7 +26,7 @@ SCRIPTS = os.path.dirname(os.path.abspath(__file__))
 # In this order, decoding at a position follows the prompt that fills the cache for it.
 WORKS = "prompt-512,prompt-4096,decode-4096,decode-0,batch-8"
 # Widths, layers and types of generated models. Eight layers of 8B are far larger than any CPU's cache.
-MODELS = "1b-16-q4_k_m,1b-16-q8_0,8b-8-q4_k_m,8b-8-q8_0"
+MODELS = "1b-16-q4_k_m,1b-16-q8_0,8b-8-q4_k_m,8b-8-q8_0,a3b-4-q4_k_m"
 DECODED = 32
 # A multiplication of floats takes as long as this many of bytes.
 FLOAT_COST = 4
@@ -153,11 +153,13 @@ def measure(model: str, name: str, options: argparse.Namespace) -> tuple[list[Ro
         side.speed("prompt-32")
     shares: dict[str, list[float]] = {work: [] for work in options.rows}
     speeds: dict[str, dict[str, list[float]]] = {work: {side: [] for side in sides} for work in options.rows}
+    limits = {}
     for number in range(options.rounds):
         for work in options.rows:
             for label, measured in list(sides.items())[:: -1 if number % 2 else 1]:
                 speeds[work][label].append(measured.speed(work))
-                if measured is ours:
+                # With experts, the weights that a step reads depend on its tokens, so no limit is known.
+                if measured is ours and not ours.about["has_experts"]:
                     # On a shared machine, the limits change from minute to minute.
                     limits = limits_of(options.work, options.threads, ours.about["bytes"])
                     most = limit(work, limits, ours.about)

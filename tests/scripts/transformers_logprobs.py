@@ -2,7 +2,7 @@
 
     python transformers_logprobs.py FOLDER
 
-The models are the default one, with real texts, and a small random one of each built-in architecture, with a text that
+The models are published ones, with real texts, and a small random one of each built-in architecture, with a text that
 it has sampled. Those are saved in FOLDER.
 """
 
@@ -17,8 +17,14 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFa
 
 from transformers_reference import LONG_TEXTS
 
-DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 POSITIONS = 512
+# Each with the number of its texts.
+PUBLISHED = {
+    "HuggingFaceTB/SmolLM2-135M-Instruct": len(LONG_TEXTS),
+    "ibm-granite/granite-4.0-350m": len(LONG_TEXTS),
+    "ibm-granite/granite-3.1-1b-a400m-instruct": len(LONG_TEXTS),
+    "HuggingFaceTB/SmolLM3-3B": 1,
+}
 SHAPE = {
     "vocab_size": 320,
     "hidden_size": 128,
@@ -27,12 +33,27 @@ SHAPE = {
     "num_attention_heads": 4,
     "num_key_value_heads": 2,
     "max_position_embeddings": 2 * POSITIONS,
+    "bos_token_id": None,
     "eos_token_id": None,
+    "pad_token_id": None,
     # With the usual 0.02, attention would be uniform, and a wrong RoPE would not show.
     "initializer_range": 0.1,
 }
 LLAMA3_ROPE = {"rope_type": "llama3", "rope_theta": 500_000.0, "factor": 8.0, "original_max_position_embeddings": 64}
 WINDOWS = ["sliding_attention", "full_attention", "sliding_attention"]
+MULTIPLIERS = {
+    "embedding_multiplier": 3.0,
+    "attention_multiplier": 0.1,
+    "residual_multiplier": 0.4,
+    "logits_scaling": 0.5,
+}
+LONG_ROPE = {
+    "rope_type": "longrope",
+    "rope_theta": 10_000.0,
+    "partial_rotary_factor": 0.75,
+    "short_factor": [1.0] * 12,
+    "long_factor": [1.3**pair for pair in range(12)],
+}
 ARCHITECTURES: list[tuple[str, Any, dict[str, Any]]] = [
     ("llama", torch.bfloat16, {"rope_parameters": LLAMA3_ROPE | {"low_freq_factor": 1.0, "high_freq_factor": 4.0}}),
     ("mistral", torch.float16, {"sliding_window": None}),
@@ -43,6 +64,11 @@ ARCHITECTURES: list[tuple[str, Any, dict[str, Any]]] = [
         torch.bfloat16,
         {"head_dim": 64, "query_pre_attn_scalar": 64, "sliding_window": 40, "layer_types": WINDOWS},
     ),
+    ("granite", torch.bfloat16, MULTIPLIERS),
+    ("granitemoe", torch.bfloat16, MULTIPLIERS | {"num_local_experts": 6, "num_experts_per_tok": 2}),
+    ("qwen3_moe", torch.bfloat16, {"moe_intermediate_size": 64, "num_experts": 20, "norm_topk_prob": True}),
+    ("smollm3", torch.bfloat16, {"no_rope_layer_interval": 2}),
+    ("phi3", torch.bfloat16, {"rope_parameters": LONG_ROPE, "original_max_position_embeddings": 64}),
 ]
 
 
@@ -67,9 +93,11 @@ def score(name: str, folder: Path, texts: list[list[int]] | None) -> dict[str, A
 
 def main(output: Path) -> None:
     torch.set_grad_enabled(False)
-    folder = Path(snapshot_download(DEFAULT_MODEL, allow_patterns=["*.json", "model.safetensors"]))
-    tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
-    models = [score(DEFAULT_MODEL, folder, [tokenizer.encode(text)[:POSITIONS] for text in LONG_TEXTS])]
+    models = []
+    for name, count in PUBLISHED.items():
+        folder = Path(snapshot_download(name, allow_patterns=["*.json", "model*.safetensors"]))
+        tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
+        models.append(score(name, folder, [tokenizer.encode(text)[:POSITIONS] for text in LONG_TEXTS[:count]]))
     for model_type, dtype, settings in ARCHITECTURES:
         save_random_model(output / model_type, model_type, dtype, settings)
         models.append(score(model_type, output / model_type, None))

@@ -79,17 +79,18 @@ class EmbeddingReference:
     vector: list[float]
 
 
-def language_reference(repository: str) -> LanguageReference:
+def language_reference(repository: str, with_predictions: bool = True) -> LanguageReference:
     # This class loads tokenizer.json as it is. AutoTokenizer chooses GPT-2's class, which replaces the pre-tokenizer.
     tokenizer = PreTrainedTokenizerFast.from_pretrained(repository)
     automatic = AutoTokenizer.from_pretrained(repository)
-    model = AutoModelForCausalLM.from_pretrained(repository, dtype=torch.float32)
     predictions = []
-    for text in LONG_TEXTS:
-        ids = tokenizer.encode(text)[:POSITIONS_PER_TEXT]
-        with torch.inference_mode():
-            likeliest = model(torch.tensor([ids])).logits[0].argmax(dim=-1).tolist()
-        predictions += [(ids[: position + 1], token) for position, token in enumerate(likeliest)]
+    if with_predictions:
+        model = AutoModelForCausalLM.from_pretrained(repository, dtype=torch.float32)
+        for text in LONG_TEXTS:
+            ids = tokenizer.encode(text)[:POSITIONS_PER_TEXT]
+            with torch.inference_mode():
+                likeliest = model(torch.tensor([ids])).logits[0].argmax(dim=-1).tolist()
+            predictions += [(ids[: position + 1], token) for position, token in enumerate(likeliest)]
     return LanguageReference(
         [tokenizer.encode(text) for text in AWKWARD_TEXTS],
         [automatic.encode(text) for text in AWKWARD_TEXTS],

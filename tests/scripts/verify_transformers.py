@@ -30,6 +30,11 @@ from processes import PATIENCE_SECONDS, running, wait_until
 from verification import Report, stop, verify
 
 LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+OTHER_FAMILIES = (
+    "ibm-granite/granite-4.0-350m",
+    "ibm-granite/granite-3.1-1b-a400m-instruct",
+    "HuggingFaceTB/SmolLM3-3B",
+)
 EMBEDDING_MODELS = (
     "sentence-transformers/all-MiniLM-L6-v2",
     "intfloat/e5-small-v2",
@@ -160,6 +165,14 @@ def compare_language_model(cluster: Cluster, report: Report, expected: reference
         report.add(f"  same top token with --quantize {quantization}", figure)
 
 
+def compare_family(cluster: Cluster, report: Report, model: str) -> None:
+    compare_tokens(cluster, report, model, reference.language_reference(model, with_predictions=False))
+    options = {"max_tokens": 16, "temperature": 0, "chat_template_kwargs": {"enable_thinking": False}}
+    answer = cluster.post("/v1/chat/completions", model=model, messages=reference.CONVERSATIONS[0], **options)
+    text = answer["choices"][0]["message"]["content"]
+    report.add("  names the capital of France", f"{text!a:.60}", "Paris" in text)
+
+
 def compare_embeddings(cluster: Cluster, report: Report, model: str, cases: list[reference.EmbeddingReference]) -> None:
     counts: list[tuple[object, object, object]] = []
     cosines = []
@@ -209,6 +222,9 @@ def compare(binary: Path, folder: Path, report: Report) -> None:
         for model, comparison in encoders.items():
             with section(model), cluster.serving(model, model):
                 comparison(cluster, report, model)
+        for model in OTHER_FAMILIES:
+            with section(model), cluster.serving(model, model, "--context", CONTEXT):
+                compare_family(cluster, report, model)
         with section(LANGUAGE_MODEL):
             compare_language_model(cluster, report, language)
 

@@ -77,6 +77,7 @@ fn costs(file: &GgufFile, hyper: &Hyperparameters, kernels: KernelSet) -> String
     serde_json::json!({
         "kernels": kernels.to_string(), "bytes": bytes, "layer_products": layers, "head_products": head,
         "layers": hyper.num_hidden_layers, "kv_bytes": kv_bytes, "attention_products": attention,
+        "has_experts": file.find_tensor("blk.0.ffn_gate_inp.weight").is_some(),
     })
     .to_string()
 }

@@ -1,6 +1,6 @@
-//! Writes a Llama model of a popular size with random weights, for measuring speed. Its answers are nonsense.
+//! Writes a model of a popular size with random weights, for measuring speed. Its answers are nonsense.
 //!
-//! `synthetic_model 1b|8b LAYERS q4_k_m|q8_0 OUTPUT.gguf`. The widths are those of Llama 3.2 1B and Llama 3.1 8B.
+//! `synthetic_model 1b|8b|a3b LAYERS q4_k_m|q8_0 OUTPUT.gguf`. The widths are those of Llama 3.2 1B, Llama 3.1 8B and Qwen3-30B-A3B.
 #![expect(clippy::disallowed_methods, reason = "a tool writes a real file")]
 
 use std::error::Error;
@@ -8,11 +8,21 @@ use std::error::Error;
 use half::f16;
 use helixflow_gguf_reference::GgufWriter;
 
-const USAGE: &str = "usage: synthetic_model 1b|8b LAYERS q4_k_m|q8_0 OUTPUT";
+const USAGE: &str = "usage: synthetic_model 1b|8b|a3b LAYERS q4_k_m|q8_0 OUTPUT";
 const VOCABULARY: usize = 49_152;
 const HEADS: usize = 32;
-const KV_HEADS: usize = 8;
+const EXPERTS: usize = 128;
+const ACTIVE_EXPERTS: usize = 8;
 const F32: u32 = 0;
+
+#[derive(Clone, Copy)]
+struct Widths {
+    hidden: usize,
+    inner: usize,
+    head: usize,
+    kv_heads: usize,
+    has_experts: bool,
+}
 
 /// A quantized type, with scales that keep the activations finite.
 #[derive(Clone, Copy)]
@@ -34,18 +44,50 @@ struct ModelWriter {
 }
 
 impl ModelWriter {
-    fn matrix(&mut self, name: &str, kind: BlockType, rows: usize, columns: usize) {
-        let mut data = vec![0; rows * columns / kind.weights * kind.bytes];
+    fn next_random(&mut self) -> [u8; 8] {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        self.random.to_be_bytes()
+    }
+
+    fn matrix(&mut self, name: &str, kind: BlockType, dimensions: &[usize]) {
+        let mut data = vec![0; dimensions.iter().product::<usize>() / kind.weights * kind.bytes];
         for bytes in data.chunks_mut(4) {
-            self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            bytes.copy_from_slice(&self.random.to_be_bytes()[..bytes.len()]);
+            bytes.copy_from_slice(&self.next_random()[..bytes.len()]);
         }
         for block in data.chunks_exact_mut(kind.bytes) {
             for &(offset, scale) in kind.scales {
                 block[offset..offset + 2].copy_from_slice(&f16::from_f32(scale).to_le_bytes());
             }
         }
-        self.file.tensor(&format!("{name}.weight"), kind.number, &[columns, rows], &data);
+        self.file.tensor(&format!("{name}.weight"), kind.number, dimensions, &data);
+    }
+
+    fn layer(&mut self, layer: u32, widths: Widths, usual: BlockType, sensitive: BlockType) {
+        let Widths { hidden, inner, head, kv_heads, has_experts } = widths;
+        for (name, kind, rows, columns) in [
+            ("attn_q", usual, HEADS * head, hidden),
+            ("attn_k", usual, kv_heads * head, hidden),
+            ("attn_v", sensitive, kv_heads * head, hidden),
+            ("attn_output", usual, hidden, HEADS * head),
+            ("ffn_gate", usual, inner, hidden),
+            ("ffn_up", usual, inner, hidden),
+            ("ffn_down", sensitive, hidden, inner),
+        ] {
+            if has_experts && name.starts_with("ffn") {
+                self.matrix(&format!("blk.{layer}.{name}_exps"), kind, &[columns, rows, EXPERTS]);
+            } else {
+                self.matrix(&format!("blk.{layer}.{name}"), kind, &[columns, rows]);
+            }
+        }
+        ["attn_norm", "ffn_norm"].iter().for_each(|name| self.norm(&format!("blk.{layer}.{name}"), hidden));
+        if has_experts {
+            ["attn_q_norm", "attn_k_norm"]
+                .iter()
+                .for_each(|name| self.norm(&format!("blk.{layer}.{name}"), head));
+            let weight = |_| ((f32::from(self.next_random()[0]) - 127.5) / 4096.0).to_le_bytes();
+            let router: Vec<u8> = (0..hidden * EXPERTS).flat_map(weight).collect();
+            self.file.tensor(&format!("blk.{layer}.ffn_gate_inp.weight"), F32, &[hidden, EXPERTS], &router);
+        }
     }
 
     fn norm(&mut self, name: &str, width: usize) {
@@ -69,9 +111,10 @@ impl ModelWriter {
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [size, layers, mix, path] = arguments.as_slice() else { return Err(USAGE.into()) };
-    let (width, inner) = match size.as_str() {
-        "1b" => (2048, 8192),
-        "8b" => (4096, 14336),
+    let widths = match size.as_str() {
+        "1b" => Widths { hidden: 2048, inner: 8192, head: 64, kv_heads: 8, has_experts: false },
+        "8b" => Widths { hidden: 4096, inner: 14336, head: 128, kv_heads: 8, has_experts: false },
+        "a3b" => Widths { hidden: 2048, inner: 768, head: 128, kv_heads: 4, has_experts: true },
         _ => return Err(USAGE.into()),
     };
     let (usual, finer) = match mix.as_str() {
@@ -80,36 +123,33 @@ fn main() -> Result<(), Box<dyn Error>> {
         _ => return Err(USAGE.into()),
     };
     let (layers, mut model) = (layers.parse()?, ModelWriter { file: GgufWriter::new(), random: 1 });
-    model.file.string("general.architecture", "llama").u32("llama.block_count", layers);
-    model.file.f32("llama.attention.layer_norm_rms_epsilon", 1e-5).f32("llama.rope.freq_base", 500_000.0);
-    for (key, value) in [
+    let architecture = if widths.has_experts { "qwen3moe" } else { "llama" };
+    let key = |name: &str| format!("{architecture}.{name}");
+    model.file.string("general.architecture", architecture).u32(&key("block_count"), layers);
+    model.file.f32(&key("attention.layer_norm_rms_epsilon"), 1e-5).f32(&key("rope.freq_base"), 500_000.0);
+    let experts = [
+        ("expert_count", EXPERTS),
+        ("expert_used_count", ACTIVE_EXPERTS),
+        ("expert_feed_forward_length", widths.inner),
+    ];
+    let sizes = [
         ("context_length", 8192),
-        ("embedding_length", width),
-        ("feed_forward_length", inner),
+        ("embedding_length", widths.hidden),
+        ("feed_forward_length", widths.inner),
         ("attention.head_count", HEADS),
-        ("attention.head_count_kv", KV_HEADS),
-    ] {
-        model.file.u32(&format!("llama.{key}"), u32::try_from(value)?);
+        ("attention.head_count_kv", widths.kv_heads),
+        ("attention.key_length", widths.head),
+        ("attention.value_length", widths.head),
+    ];
+    for (name, value) in sizes.into_iter().chain(experts.into_iter().filter(|_| widths.has_experts)) {
+        model.file.u32(&key(name), u32::try_from(value)?);
     }
     model.vocabulary();
-    model.matrix("token_embd", finer, VOCABULARY, width);
-    model.norm("output_norm", width);
-    let keys = width / HEADS * KV_HEADS;
+    model.matrix("token_embd", finer, &[widths.hidden, VOCABULARY]);
+    model.norm("output_norm", widths.hidden);
     for layer in 0..layers {
-        // Q4_K_M has the finer type in half of these matrices.
-        let sensitive = if layer % 2 == 0 { finer } else { usual };
-        for (name, kind, rows, columns) in [
-            ("attn_q", usual, width, width),
-            ("attn_k", usual, keys, width),
-            ("attn_v", sensitive, keys, width),
-            ("attn_output", usual, width, width),
-            ("ffn_gate", usual, inner, width),
-            ("ffn_up", usual, inner, width),
-            ("ffn_down", sensitive, width, inner),
-        ] {
-            model.matrix(&format!("blk.{layer}.{name}"), kind, rows, columns);
-        }
-        ["attn_norm", "ffn_norm"].iter().for_each(|name| model.norm(&format!("blk.{layer}.{name}"), width));
+        // Q4_K_M has the finer type in half of the sensitive matrices.
+        model.layer(layer, widths, usual, if layer % 2 == 0 { finer } else { usual });
     }
     Ok(std::fs::write(path, model.file.to_bytes())?)
 }

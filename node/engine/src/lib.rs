@@ -5,6 +5,7 @@
 
 pub mod compute;
 mod engine;
+pub mod families;
 pub mod gguf;
 mod kernels;
 pub mod kv;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use helixflow_actors::with_causes;
 use helixflow_engine::compute::cpu::{CpuModel, Encoder, EncoderParameters};
+use helixflow_engine::compute::gpu::GpuModel;
 use helixflow_engine::compute::{LoadError, PAGE_POSITIONS, reads_tensor};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
@@ -81,8 +82,9 @@ pub(super) fn gguf(
         }
     };
     (shape.layers, shape.context) = (layers, context);
-    // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not.
-    if shape.kv.window > 0 {
+    // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not. A model that it
+    // runs only on the CPU also requires an attached engine where there is one.
+    if shape.kv.window > 0 || matches!(GpuModel::check(file), Err(LoadError::NeedsCpu { .. })) {
         return Ok(InspectedModel {
             spec: spec(weights, &shape, attached),
             built_in: Ok(Some(profile)),
@@ -91,8 +93,10 @@ pub(super) fn gguf(
         });
     }
     let mut spec = spec(weights, &shape, profile);
-    // Coordinators of earlier releases can store a model without a profile.
-    spec.profile = spec.profile.filter(|_| !has_chunks);
+    // Coordinators of earlier releases can store a model without a profile, but infer one only for the architectures that they know.
+    let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
+    spec.profile =
+        spec.profile.filter(|profile| !has_chunks || profile.can_be_split != inferred.can_be_split);
     Ok(InspectedModel { spec, built_in: Ok(None), notes, layout: None })
 }
 

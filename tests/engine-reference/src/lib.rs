@@ -88,17 +88,17 @@ struct Pass<'a> {
 impl Pass<'_> {
     fn logits(&self, tokens: &[TokenId]) -> Result<Rows> {
         let mut residual = self.embed(tokens)?;
-        if self.is_gemma() {
-            let scale = (residual.width() as f32).sqrt();
-            residual.values_mut().iter_mut().for_each(|x| *x *= scale);
-        }
+        residual.values_mut().iter_mut().for_each(|x| *x *= self.shape.embedding_scale);
         for layer in 0..self.shape.num_hidden_layers {
             self.attention(layer, &mut residual)?;
             self.feed_forward(layer, &mut residual)?;
         }
         let normal = self.normalize(&residual, "output_norm.weight")?;
         let own_head = self.file.find_tensor("output.weight").is_some();
-        self.multiply(&normal, if own_head { "output.weight" } else { "token_embd.weight" })
+        let mut logits =
+            self.multiply(&normal, if own_head { "output.weight" } else { "token_embd.weight" })?;
+        logits.values_mut().iter_mut().for_each(|x| *x /= self.shape.logit_divisor);
+        Ok(logits)
     }
 
     fn embed(&self, tokens: &[TokenId]) -> Result<Rows> {
@@ -114,14 +114,23 @@ impl Pass<'_> {
     fn attention(&self, layer: usize, residual: &mut Rows) -> Result<()> {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}.weight");
         let normal = self.normalize(residual, &name("attn_norm"))?;
-        let mut queries = self.multiply(&normal, &name("attn_q"))?;
-        let mut keys = self.multiply(&normal, &name("attn_k"))?;
-        let mut values = self.multiply(&normal, &name("attn_v"))?;
+        let [mut queries, mut keys, mut values] = if self.file.find_tensor(&name("attn_qkv")).is_some() {
+            let (all, keys) = (
+                self.multiply(&normal, &name("attn_qkv"))?,
+                self.shape.num_key_value_heads * self.shape.head_dim,
+            );
+            let queries = all.width() - 2 * keys;
+            [columns(&all, 0, queries), columns(&all, queries, keys), columns(&all, queries + keys, keys)]
+        } else {
+            let [queries, keys, values] =
+                ["attn_q", "attn_k", "attn_v"].map(|tensor| self.multiply(&normal, &name(tensor)));
+            [queries?, keys?, values?]
+        };
         for (rows, tensor) in [(&mut queries, "attn_q"), (&mut keys, "attn_k"), (&mut values, "attn_v")] {
             self.add_bias(rows, &format!("blk.{layer}.{tensor}.bias"))?;
             self.normalize_heads(rows, &name(&format!("{tensor}_norm")))?;
         }
-        self.shape.rotate(layer, &mut queries, 1.0 / (self.shape.head_dim as f32).sqrt());
+        self.shape.rotate(layer, &mut queries, self.shape.query_scale);
         self.shape.rotate(layer, &mut keys, 1.0);
         self.arithmetic.round_for_cache(&mut keys);
         self.arithmetic.round_for_cache(&mut values);
@@ -161,6 +170,12 @@ impl Pass<'_> {
             add(residual, &self.normalize(&self.multiply(rows, tensor)?, norm)?);
             return Ok(());
         }
+        if self.shape.residual_scale != 1.0 {
+            let mut output = self.multiply(rows, tensor)?;
+            output.values_mut().iter_mut().for_each(|x| *x *= self.shape.residual_scale);
+            add(residual, &output);
+            return Ok(());
+        }
         let (info, bytes) = self.file.tensor(tensor)?;
         self.arithmetic.add_products(residual, rows, info.kind, bytes, info.dimensions[0])
     }
@@ -186,8 +201,43 @@ impl Pass<'_> {
     fn feed_forward(&self, layer: usize, residual: &mut Rows) -> Result<()> {
         let name = |tensor: &str| format!("blk.{layer}.{tensor}.weight");
         let normal = self.normalize(residual, &name("ffn_norm"))?;
-        let mut inner = self.multiply(&normal, &name("ffn_gate"))?;
+        if self.shape.active_experts > 0 {
+            return self.experts(layer, &normal, residual);
+        }
         let up = self.multiply(&normal, &name("ffn_up"))?;
+        let inner = if self.file.find_tensor(&name("ffn_gate")).is_some() {
+            self.gate(self.multiply(&normal, &name("ffn_gate"))?, &up)
+        } else {
+            let half = up.width() / 2;
+            self.gate(columns(&up, 0, half), &columns(&up, half, half))
+        };
+        self.add_output(residual, &inner, &name("ffn_down"), &name("post_ffw_norm"))
+    }
+
+    /// Computes every expert for every row, and adds the outputs of the likeliest ones.
+    fn experts(&self, layer: usize, normal: &Rows, residual: &mut Rows) -> Result<()> {
+        let name = |tensor: &str| format!("blk.{layer}.ffn_{tensor}.weight");
+        let router = self.multiply(normal, &name("gate_inp"))?;
+        let inner =
+            self.gate(self.multiply(normal, &name("gate_exps"))?, &self.multiply(normal, &name("up_exps"))?);
+        let (info, downs) = self.file.tensor(&name("down_exps"))?;
+        let size = info.dimensions[0];
+        for (expert, down) in downs.chunks_exact(downs.len() / router.width()).enumerate() {
+            let outputs =
+                self.arithmetic.multiply(&columns(&inner, expert * size, size), info.kind, down, size)?;
+            for ((row, output), logits) in residual.iter_mut().zip(outputs.iter()).zip(router.iter()) {
+                let rank = |logit: f32| logits.iter().filter(|other| **other > logit).count();
+                let share =
+                    |logit: &f32| if rank(*logit) < self.shape.active_experts { logit.exp() } else { 0.0 };
+                let weight = self.shape.residual_scale * share(&logits[expert])
+                    / logits.iter().map(share).sum::<f32>();
+                row.iter_mut().zip(output).for_each(|(x, output)| *x += weight * output);
+            }
+        }
+        Ok(())
+    }
+
+    fn gate(&self, mut inner: Rows, up: &Rows) -> Rows {
         for (gate, up) in inner.values_mut().iter_mut().zip(up.values()) {
             let gated = if self.is_gemma() {
                 self.arithmetic.gelu_gate(*gate, *up)
@@ -196,7 +246,7 @@ impl Pass<'_> {
             };
             *gate = gated;
         }
-        self.add_output(residual, &inner, &name("ffn_down"), &name("post_ffw_norm"))
+        inner
     }
 
     fn normalize(&self, rows: &Rows, tensor: &str) -> Result<Rows> {
@@ -210,6 +260,10 @@ impl Pass<'_> {
         let (info, bytes) = self.file.tensor(tensor)?;
         self.arithmetic.multiply(rows, info.kind, bytes, info.dimensions[0])
     }
+}
+
+fn columns(rows: &Rows, first: usize, count: usize) -> Rows {
+    Rows::new(count, rows.iter().flat_map(|row| &row[first..first + count]).copied().collect())
 }
 
 fn add(rows: &mut Rows, others: &Rows) {

@@ -4,7 +4,6 @@
 //! and keys are larger than usual: attention then concentrates on few positions and depends strongly on RoPE (rotary
 //! position embedding). The vocabulary has no tokenizer, which llama.cpp accepts.
 
-use helixflow_engine::compute::Architecture;
 use helixflow_engine::gguf::TensorType;
 use helixflow_gguf_reference::GgufWriter;
 
@@ -12,8 +11,12 @@ use helixflow_gguf_reference::GgufWriter;
 const HIDDEN_SIZE: usize = 256;
 const INTERMEDIATE_SIZE: usize = 512;
 const LAYERS: u32 = 2;
-/// Gemma 3 needs six layers to have a global one.
-const GEMMA_LAYERS: u32 = 6;
+const EXPERTS: usize = 8;
+const ACTIVE_EXPERTS: u32 = 3;
+/// The factor by which a router is larger than usual. The last expert then has little weight, so rounding may replace it by the next.
+const ROUTER_GAIN: f32 = 3.0;
+/// Phi-3 rotates only these dimensions of a head.
+const PARTIAL_ROPE: usize = 48;
 /// The sliding window of Gemma 3, shorter than the sequences of the tests.
 const GEMMA_WINDOW: u32 = 32;
 const NUM_ATTENTION_HEADS: usize = 4;
@@ -43,8 +46,8 @@ pub enum RopeVariant {
 /// The description of a synthetic model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Synthetic {
-    /// The architecture.
-    pub architecture: Architecture,
+    /// The name of its architecture in GGUF.
+    pub architecture: &'static str,
     /// The type of every matrix.
     pub kind: TensorType,
     /// The RoPE variant.
@@ -68,23 +71,33 @@ impl Synthetic {
         if !self.tied {
             weights.matrix("output", HIDDEN_SIZE, VOCABULARY as usize, 1.0);
         }
-        if self.rope == RopeVariant::Factors {
-            let pairs = HEAD_DIM / 2;
-            let factor = |pair: usize| 8.0_f32.powf(pair as f32 / (pairs - 1) as f32);
-            let factors: Vec<f32> = (0..pairs).map(factor).collect();
-            weights.floats("rope_freqs.weight", &factors);
+        let factors = |dimensions: usize| {
+            Vec::from_iter(
+                (0..dimensions / 2).map(|pair| 8.0_f32.powf(pair as f32 / (dimensions / 2 - 1) as f32)),
+            )
+        };
+        if self.architecture == "phi3" {
+            weights.floats("rope_factors_long.weight", &factors(PARTIAL_ROPE));
+            weights.floats("rope_factors_short.weight", &[1.0; PARTIAL_ROPE / 2]);
+        } else if self.rope == RopeVariant::Factors {
+            weights.floats("rope_freqs.weight", &factors(HEAD_DIM));
         }
         weights.writer.to_bytes()
     }
 
     fn layers(self) -> u32 {
-        if self.architecture == Architecture::Gemma3 { GEMMA_LAYERS } else { LAYERS }
+        // Enough for a global layer, and for one without RoPE.
+        match self.architecture {
+            "gemma3" => 6,
+            "smollm3" => 4,
+            _ => LAYERS,
+        }
     }
 
     fn put_metadata(self, writer: &mut GgufWriter) {
-        let key = |name: &str| format!("{}.{name}", self.architecture.as_str());
+        let key = |name: &str| format!("{}.{name}", self.architecture);
         writer
-            .string("general.architecture", self.architecture.as_str())
+            .string("general.architecture", self.architecture)
             .u32(&key("block_count"), self.layers())
             .u32(&key("embedding_length"), HIDDEN_SIZE as u32)
             .u32(&key("feed_forward_length"), INTERMEDIATE_SIZE as u32)
@@ -96,8 +109,30 @@ impl Synthetic {
             .u32(&key("vocab_size"), VOCABULARY)
             .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5)
             .string("tokenizer.ggml.model", "none");
-        if self.architecture == Architecture::Gemma3 {
+        if self.architecture == "gemma3" {
             writer.u32(&key("attention.sliding_window"), GEMMA_WINDOW);
+        }
+        if self.architecture == "phi3" {
+            writer
+                .u32(&key("rope.dimension_count"), PARTIAL_ROPE as u32)
+                .u32(&key("rope.scaling.original_context_length"), 64)
+                .f32(&key("rope.scaling.attn_factor"), 1.2);
+        }
+        if self.architecture.starts_with("granite") {
+            for (name, value) in [
+                ("embedding_scale", 12.0),
+                ("attention.scale", 0.1),
+                ("residual_scale", 0.6),
+                ("logit_scale", 4.0),
+            ] {
+                writer.f32(&key(name), value);
+            }
+        }
+        if self.architecture.ends_with("moe") {
+            writer
+                .u32(&key("expert_count"), EXPERTS as u32)
+                .u32(&key("expert_used_count"), ACTIVE_EXPERTS)
+                .u32(&key("expert_feed_forward_length"), INTERMEDIATE_SIZE as u32);
         }
         match self.rope {
             RopeVariant::Base(base) => {
@@ -119,37 +154,59 @@ struct Weights {
 }
 
 impl Weights {
-    fn layer(&mut self, architecture: Architecture, layer: u32) {
+    fn layer(&mut self, architecture: &str, layer: u32) {
         let (queries, keys) = (NUM_ATTENTION_HEADS * HEAD_DIM, NUM_KEY_VALUE_HEADS * HEAD_DIM);
         for name in ["attn_norm", "ffn_norm"] {
             self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
         }
-        if architecture == Architecture::Qwen2 {
+        if architecture == "qwen2" {
             for (name, length) in [("attn_q", queries), ("attn_k", keys), ("attn_v", keys)] {
                 let bias: Vec<f32> = (0..length).map(|_| 2.0 * self.random.unit() - 1.0).collect();
                 self.floats(&format!("blk.{layer}.{name}.bias"), &bias);
             }
         }
-        if matches!(architecture, Architecture::Qwen3 | Architecture::Gemma3) {
+        if matches!(architecture, "qwen3" | "qwen3moe" | "gemma3") {
             for name in ["attn_q_norm", "attn_k_norm"] {
                 self.norm(&format!("blk.{layer}.{name}"), HEAD_DIM);
             }
         }
-        if architecture == Architecture::Gemma3 {
+        if architecture == "gemma3" {
             for name in ["post_attention_norm", "post_ffw_norm"] {
                 self.norm(&format!("blk.{layer}.{name}"), HIDDEN_SIZE);
             }
         }
-        for (name, columns, rows, gain) in [
-            ("attn_q", HIDDEN_SIZE, queries, ATTENTION_GAIN),
-            ("attn_k", HIDDEN_SIZE, keys, ATTENTION_GAIN),
-            ("attn_v", HIDDEN_SIZE, keys, 1.0),
-            ("attn_output", queries, HIDDEN_SIZE, 1.0),
-            ("ffn_gate", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
-            ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
-            ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE, 1.0),
-        ] {
-            self.matrix(&format!("blk.{layer}.{name}"), columns, rows, gain);
+        // Sharp attention multiplies rounding errors in each layer, and SmolLM3 has more layers.
+        let query_gain = if architecture == "smollm3" { 1.0 } else { ATTENTION_GAIN };
+        let matrices: &[_] = if architecture == "phi3" {
+            &[
+                ("attn_qkv", HIDDEN_SIZE, queries + 2 * keys, ATTENTION_GAIN),
+                ("attn_output", queries, HIDDEN_SIZE, 1.0 / ATTENTION_GAIN),
+                ("ffn_up", HIDDEN_SIZE, 2 * INTERMEDIATE_SIZE, 1.0),
+                ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE, 1.0),
+            ]
+        } else {
+            &[
+                ("attn_q", HIDDEN_SIZE, queries, query_gain),
+                ("attn_k", HIDDEN_SIZE, keys, ATTENTION_GAIN),
+                ("attn_v", HIDDEN_SIZE, keys, 1.0),
+                ("attn_output", queries, HIDDEN_SIZE, 1.0),
+                ("ffn_gate", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
+                ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE, 1.0),
+                ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE, 1.0),
+            ]
+        };
+        let has_experts = architecture.ends_with("moe");
+        for &(name, columns, rows, gain) in matrices {
+            if has_experts && name.starts_with("ffn") {
+                self.tensor(&format!("blk.{layer}.{name}_exps"), &[columns, rows, EXPERTS], gain);
+            } else {
+                self.matrix(&format!("blk.{layer}.{name}"), columns, rows, gain);
+            }
+        }
+        if has_experts {
+            let kind = std::mem::replace(&mut self.kind, TensorType::F32);
+            self.matrix(&format!("blk.{layer}.ffn_gate_inp"), HIDDEN_SIZE, EXPERTS, ROUTER_GAIN);
+            self.kind = kind;
         }
     }
 
@@ -164,9 +221,13 @@ impl Weights {
     }
 
     fn matrix(&mut self, name: &str, columns: usize, rows: usize, gain: f32) {
-        let blocks = columns / self.kind.block_elements() * rows;
+        self.tensor(name, &[columns, rows], gain);
+    }
+
+    fn tensor(&mut self, name: &str, dimensions: &[usize], gain: f32) {
+        let blocks = dimensions.iter().product::<usize>() / self.kind.block_elements();
         let bytes: Vec<u8> = (0..blocks).flat_map(|_| self.block(gain * LARGEST)).collect();
-        self.writer.tensor(&format!("{name}.weight"), self.kind as u32, &[columns, rows], &bytes);
+        self.writer.tensor(&format!("{name}.weight"), self.kind as u32, dimensions, &bytes);
     }
 
     /// Returns a block of random numbers whose scales make the largest weight about `largest`.
@@ -193,6 +254,10 @@ impl Weights {
             TensorType::Q5_0 => vec![(0, largest / 16.0)],
             TensorType::Q5_1 => vec![(0, largest / 15.5), (2, -largest)],
             TensorType::Q8_0 => vec![(0, largest / 128.0)],
+            TensorType::Iq4Nl => vec![(0, largest / 120.0)],
+            TensorType::Iq4Xs => vec![(0, largest / (18.0 * 120.0))],
+            TensorType::Q2K => vec![(80, largest / (10.0 * 1.5)), (82, largest / 10.0)],
+            TensorType::Q3K => vec![(108, largest / (18.0 * 4.0))],
             TensorType::Q4K => vec![(0, largest / (32.0 * 7.5)), (2, largest / 32.0)],
             TensorType::Q5K => vec![(0, largest / (32.0 * 15.5)), (2, largest / 32.0)],
             TensorType::Q6K => vec![(208, largest / (74.0 * 32.0))],

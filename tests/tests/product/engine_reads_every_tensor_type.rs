@@ -6,19 +6,22 @@
 //! Another test shows that each RoPE variant changes the logits by far more than its bound.
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use helixflow_engine::KernelSet;
-use helixflow_engine::compute::Architecture;
 use helixflow_engine::compute::cpu::CpuOptions;
+use helixflow_engine::families::FAMILIES;
 use helixflow_engine::gguf::{GgufFile, TensorType};
+use helixflow_gguf_reference::dequantize;
 use helixflow_model::TokenId;
 use helixflow_tests::agreement::relative_difference;
 use helixflow_tests::llamacpp::{self, Job};
+use helixflow_tests::program::stdout_of;
 use helixflow_tests::reference::{self, Plain};
 use helixflow_tests::rows::Rows;
 use helixflow_tests::synthetic::{RopeVariant, Synthetic, VOCABULARY};
-use helixflow_tests::teacher_forced;
+use helixflow_tests::{python, teacher_forced, workspace_root};
 
 /// The length of the sequence: more than two KV pages.
 const POSITIONS: u32 = 150;
@@ -31,21 +34,19 @@ const UNQUANTIZED: f64 = 0.005;
 /// The minimum relative difference between the logits of two RoPE variants.
 const ROPE_DIFFERENCE: f64 = 0.2;
 
-/// Returns the architectures of models that generate; those with embeddings have tests of their own.
-fn generating() -> impl Iterator<Item = Architecture> {
-    Architecture::ALL.into_iter().filter(|architecture| *architecture != Architecture::Bert)
+fn architectures() -> impl Iterator<Item = &'static str> {
+    FAMILIES.into_iter().map(|family| family.name)
 }
 
 fn models() -> Vec<Synthetic> {
-    let of =
-        |kind| Synthetic { architecture: Architecture::Llama, kind, rope: RopeVariant::Plain, tied: false };
+    let of = |kind| Synthetic { architecture: "llama", kind, rope: RopeVariant::Plain, tied: false };
     let with_rope = |rope| Synthetic { rope, ..of(TensorType::F16) };
     let mut models = TensorType::ALL.map(of).to_vec();
     models.extend(
         [RopeVariant::Base(500_000.0), RopeVariant::Linear(4.0), RopeVariant::Factors].map(with_rope),
     );
     models.push(Synthetic { tied: true, ..of(TensorType::Q6K) });
-    for architecture in generating() {
+    for architecture in architectures() {
         models.extend([TensorType::F16, TensorType::Q8_0].map(|kind| Synthetic { architecture, ..of(kind) }));
     }
     models
@@ -109,11 +110,35 @@ fn llamacpp_and_the_reference_agree_on_every_architecture_tensor_type_and_rope_v
     Ok(())
 }
 
+/// The engine's own tests show that it decodes as `dequantize` does.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the gguf package runs in a real process")]
+fn every_tensor_type_is_decoded_exactly_as_the_gguf_package_does() -> Result<()> {
+    let models = TensorType::ALL.map(|kind| Synthetic {
+        architecture: "llama",
+        kind,
+        rope: RopeVariant::Plain,
+        tied: true,
+    });
+    let folder = tempfile::tempdir()?;
+    let paths = write_models(&folder, &models)?;
+    let script = workspace_root().join("tests/scripts/gguf_dequantize.py");
+    stdout_of(Command::new(python()?).arg(script).args(&paths).output()?)?;
+    for path in paths {
+        let (file, theirs) = (GgufFile::open(&path)?, std::fs::read(path.with_extension("f32"))?);
+        let (info, bytes) = file.tensor("token_embd.weight")?;
+        let mut ours = vec![0.0; info.dimensions.iter().product()];
+        dequantize(info.kind as u32, bytes, &mut ours);
+        assert!(theirs.as_chunks().0.iter().copied().map(f32::from_le_bytes).eq(ours), "{}", info.kind);
+    }
+    Ok(())
+}
+
 #[test]
 fn each_rope_variant_changes_the_logits() -> Result<()> {
     let logits = |rope| {
         ours(
-            Synthetic { architecture: Architecture::Llama, kind: TensorType::F16, rope, tied: false },
+            Synthetic { architecture: "llama", kind: TensorType::F16, rope, tied: false },
             KernelSet::best(),
             &tokens(),
         )
@@ -130,9 +155,9 @@ fn each_rope_variant_changes_the_logits() -> Result<()> {
 fn every_kernel_set_gives_the_same_bits_in_every_type_and_architecture() -> Result<()> {
     let tokens = tokens();
     let of = |(architecture, kind)| Synthetic { architecture, kind, rope: RopeVariant::Factors, tied: true };
-    let types = TensorType::ALL.map(|kind| (Architecture::Llama, kind));
-    let architectures = generating().map(|architecture| (architecture, TensorType::Q8_0));
-    for model in types.into_iter().chain(architectures).map(of) {
+    let types = TensorType::ALL.map(|kind| ("llama", kind));
+    let families = architectures().map(|architecture| (architecture, TensorType::Q8_0));
+    for model in types.into_iter().chain(families).map(of) {
         let scalar = ours(model, KernelSet::Scalar, &tokens[..40])?;
         for set in KernelSet::available() {
             assert_eq!(ours(model, set, &tokens[..40])?, scalar, "{model:?} with {set} kernels");

@@ -14,7 +14,8 @@ use anyhow::{Context, Result, bail, ensure};
 use helixflow_client::{Client, ClientOptions};
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions};
 use helixflow_engine::compute::gpu::GpuModel;
-use helixflow_engine::compute::{Architecture, Hyperparameters, OutputLayer};
+use helixflow_engine::compute::{Hyperparameters, OutputLayer};
+use helixflow_engine::families::FAMILIES;
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_engine::schedule::{Request, RequestEvent};
 use helixflow_engine::{Engine, EngineOptions};
@@ -93,9 +94,9 @@ fn compare(file: &GgufFile, api: ComputeApi, mut requests: Vec<Request>) -> Resu
 }
 
 #[test]
-fn every_architecture_gives_the_same_tokens_and_log_probabilities() -> Result<()> {
-    let generating = Architecture::ALL.into_iter().filter(|architecture| *architecture != Architecture::Bert);
-    for (seed, architecture) in (0..).zip(generating) {
+fn every_dense_architecture_gives_the_same_tokens_and_log_probabilities() -> Result<()> {
+    let dense = FAMILIES.into_iter().map(|family| family.name).filter(|name| !name.ends_with("moe"));
+    for (seed, architecture) in (0..).zip(dense) {
         let model = Synthetic { architecture, kind: TensorType::Q4K, rope: RopeVariant::Factors, tied: true };
         compare(&GgufFile::from_bytes(model.to_gguf())?, api(seed)?, requests(&[35, 1, 2, 3, 4, 5], 4))?;
     }

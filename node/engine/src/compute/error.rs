@@ -1,5 +1,6 @@
 //! Model loading errors.
 
+use super::Architecture;
 use crate::gguf::{GgufError, TensorType};
 use crate::kernels::KernelsUnavailable;
 use crate::safetensors::SafetensorsError;
@@ -28,9 +29,7 @@ pub enum LoadError {
         parts: u64,
     },
     /// The model has another architecture.
-    #[error(
-        "the architecture {found:?} is not supported; use a model of the architecture llama, qwen2, qwen3, gemma3 or bert"
-    )]
+    #[error("the architecture {found:?} is not supported; use one of {}", Architecture::names())]
     OtherArchitecture {
         /// The value in the file.
         found: String,
@@ -39,7 +38,7 @@ pub enum LoadError {
     #[error("the model only computes embeddings; use a generative model")]
     OnlyEmbeds,
     /// The model's architecture has no such tensor.
-    #[error("tensor {tensor:?} is not supported (nor are experts and adapters); use another model")]
+    #[error("tensor {tensor:?} is not supported in this architecture; use another model")]
     UnsupportedTensor {
         /// The tensor.
         tensor: String,
@@ -83,6 +82,14 @@ pub enum LoadError {
         end: u32,
         /// Layers of the model.
         layers: u32,
+    },
+    /// The model needs a kernel that only the CPU has.
+    #[error(
+        "the built-in engine has no GPU kernels for {feature}; run this model on a CPU or an attached engine"
+    )]
+    NeedsCpu {
+        /// The part of the model.
+        feature: String,
     },
     /// The GPU has failed, or has too little memory.
     #[error(transparent)]

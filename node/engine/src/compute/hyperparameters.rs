@@ -2,12 +2,12 @@
 
 use helixflow_base::LayerRange;
 
-use super::architecture::{Architecture, PairOrder};
-use super::rotation::{ROTATION_FACTORS, Rotation, Scaling};
-use super::weights::MemoryLayout;
-use super::{Limits, LoadError, Shape};
+use super::layout::MemoryLayout;
+use super::rotation::{PairOrder, Rotation, Scaling};
+use super::{Architecture, Limits, LoadError, Shape};
 use crate::compute::PAGE_POSITIONS;
-use crate::gguf::{GgufFile, Metadata};
+use crate::families::Family;
+use crate::gguf::{GgufFile, Keys, Metadata};
 use crate::kernels::{BLOCK, HeadShape, LANES};
 use crate::tensors::TensorSource;
 
@@ -15,24 +15,19 @@ use crate::tensors::TensorSource;
 pub(crate) const MAX_LAYERS: usize = 4096;
 pub(crate) const MAX_SIZE: usize = 1 << 22;
 pub(crate) const MAX_CONTEXT: usize = 1 << 24;
+pub(crate) const MAX_EXPERTS: usize = 1024;
 /// Head sizes must be multiples of this.
 pub(crate) const HEAD_STEP: usize = 8;
-/// Gemma 3: one layer of this many attends to all positions, and the others rotate with this base.
-const GLOBAL_EVERY: usize = 6;
-const LOCAL_BASE: f32 = 10_000.0;
-/// The layers of Gemma 3 27B, whose queries are scaled by another rule.
-const GEMMA_27B_LAYERS: usize = 62;
 
 /// The hyperparameters of a model.
 #[derive(Clone, Debug)]
 pub struct Hyperparameters {
-    /// Its architecture, which is also the prefix of its keys.
-    pub architecture: Architecture,
+    pub(crate) family: &'static Family,
     /// Number of layers.
     pub num_hidden_layers: u32,
     /// Length of an activation row.
     pub hidden_size: usize,
-    /// Inner length of the feed-forward layer.
+    /// Inner length of the feed-forward layer, or of one expert.
     pub intermediate_size: usize,
     /// Query heads.
     pub num_attention_heads: usize,
@@ -47,16 +42,36 @@ pub struct Hyperparameters {
     pub(crate) epsilon: f32,
     /// Multiplies queries.
     pub(crate) query_scale: f32,
-    /// The attention of all layers, or that of the global and that of the local ones.
+    pub(crate) embedding_scale: f32,
+    pub(crate) logit_scale: f32,
+    pub(crate) experts: Option<Experts>,
+    /// The kinds of attention; at least one.
     pub(crate) attention: Vec<Attention>,
-    /// For each layer, whether it has the second entry of [`Self::attention`].
-    pub(crate) is_local: Vec<bool>,
-    /// Whether RoPE rotates dimension `i` with dimension `i + half` of a head. GGUF files of `llama` have their rows reordered, so
-    /// that it rotates neighbours.
+    /// For each layer, its index in [`Self::attention`].
+    pub(crate) layer_attention: Vec<usize>,
+    /// Whether RoPE rotates dimension `i` with dimension `i + half` of a head, rather than neighbours.
     pub(crate) rotates_halves: bool,
+    /// The tensors that may hold RoPE's frequency factors. The first one that the file has applies.
+    pub(crate) factor_tensors: &'static [&'static str],
 }
 
-/// What the attention of a layer sees.
+/// The activation function of the gate in a feed-forward layer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Activation {
+    Silu,
+    /// With the approximation by `tanh`.
+    Gelu,
+}
+
+/// A mixture of experts in place of each feed-forward layer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Experts {
+    pub(crate) count: usize,
+    /// The number that each token uses. Their weights are the softmax of their router logits.
+    pub(crate) active: usize,
+}
+
+/// The window and the position embedding of a layer's attention.
 #[derive(Clone, Debug)]
 pub(crate) struct Attention {
     /// Size of the sliding window, including the row's own position; `None` for no limit.
@@ -70,7 +85,7 @@ impl Hyperparameters {
         source.hyperparameters()
     }
 
-    /// Reads the hyperparameters together with Llama 3's scaling, which GGUF stores as a tensor of factors.
+    /// Reads the hyperparameters together with the frequency factors of RoPE, which GGUF stores as a tensor.
     pub(super) fn load(source: &dyn TensorSource) -> Result<Self, LoadError> {
         let mut hyper = Self::read(source)?;
         if let (Some(factors), Some(global)) =
@@ -79,7 +94,7 @@ impl Hyperparameters {
             let is_valid = factors.iter().all(|factor| *factor > 0.0);
             require(
                 is_valid,
-                "a factor of rope_freqs.weight",
+                "a frequency factor of RoPE",
                 "not a positive number",
                 "finite and above zero",
             )?;
@@ -90,28 +105,22 @@ impl Hyperparameters {
 
     /// Returns the tensor of RoPE factors, if the model has one.
     pub(super) fn factors(&self, layout: &MemoryLayout<'_>) -> Result<Option<Vec<f32>>, LoadError> {
-        layout
-            .source
-            .contains(ROTATION_FACTORS)
-            .then(|| layout.vector(ROTATION_FACTORS, self.pairs()))
-            .transpose()
+        let tensor = self.factor_tensors.iter().find(|tensor| layout.source.contains(tensor));
+        tensor.map(|tensor| layout.vector(tensor, self.pairs())).transpose()
     }
 
     pub(crate) fn from_gguf(file: &GgufFile) -> Result<Self, LoadError> {
         refuse_part(file.metadata())?;
-        let architecture = read_architecture(file.metadata())?;
-        if architecture == Architecture::Bert {
+        let Architecture::Decoder(family) = read_architecture(file.metadata())? else {
             return Err(LoadError::OnlyEmbeds);
-        }
-        let keys = Keys { metadata: file.metadata(), architecture };
+        };
+        let keys = Keys { metadata: file.metadata(), architecture: family.name };
         let layers = keys.size("block_count", 1, MAX_LAYERS)?;
         let hidden_size = keys.size("embedding_length", BLOCK, MAX_SIZE)?;
         let heads = keys.size("attention.head_count", 1, MAX_SIZE)?;
-        let head_dim = head_dim(keys, hidden_size, heads)?;
-        let is_gemma = architecture == Architecture::Gemma3;
-        let query_size = if is_gemma && layers == GEMMA_27B_LAYERS { hidden_size / heads } else { head_dim };
-        let hyper = Self {
-            architecture,
+        let head_dim = head_dim(keys, family, hidden_size, heads)?;
+        let mut hyper = Self {
+            family,
             num_hidden_layers: u32::try_from(layers).unwrap_or(u32::MAX),
             hidden_size,
             intermediate_size: keys.size("feed_forward_length", BLOCK, MAX_SIZE)?,
@@ -121,13 +130,26 @@ impl Hyperparameters {
             context: keys.size("context_length", 1, MAX_CONTEXT)?,
             vocab_size: vocab_size(file)?,
             epsilon: epsilon(keys, "attention.layer_norm_rms_epsilon")?,
-            query_scale: 1.0 / (query_size as f32).sqrt(),
-            attention: attention(keys, head_dim)?,
-            is_local: (1..=layers).map(|number| is_gemma && !number.is_multiple_of(GLOBAL_EVERY)).collect(),
-            rotates_halves: architecture != Architecture::Llama,
+            query_scale: 1.0 / (head_dim as f32).sqrt(),
+            embedding_scale: 1.0,
+            logit_scale: 1.0,
+            experts: None,
+            attention: vec![attention(keys, head_dim)?],
+            layer_attention: vec![0; layers],
+            rotates_halves: family.gguf_rotates_halves,
+            factor_tensors: &["rope_freqs.weight"],
         };
+        (family.read_gguf)(keys, &mut hyper)?;
         hyper.validate(keys)?;
         Ok(hyper)
+    }
+
+    /// Gives some layers another kind of attention.
+    pub(crate) fn set_attention(&mut self, attention: Attention, has_it: impl Fn(usize) -> bool) {
+        let index = self.attention.len();
+        let layers = self.layer_attention.iter_mut().enumerate();
+        layers.filter(|(layer, _)| has_it(*layer)).for_each(|(_, own)| *own = index);
+        self.attention.extend(self.layer_attention.contains(&index).then_some(attention));
     }
 
     fn validate(&self, keys: Keys<'_>) -> Result<(), LoadError> {
@@ -192,18 +214,15 @@ impl Hyperparameters {
         HeadShape { size: self.head_dim }
     }
 
-    /// Returns the index in [`Self::attention`] of a layer's attention.
-    pub(super) fn attention_of(&self, layer: u32) -> usize {
-        usize::from(self.is_local.get(layer as usize) == Some(&true))
-    }
-
-    fn pairs(&self) -> usize {
+    /// Returns the pairs of dimensions that RoPE turns in a head.
+    pub(crate) fn pairs(&self) -> usize {
         self.attention.first().map_or(0, |attention| attention.rotation.pairs())
     }
 
     /// Returns the order in which the rows of queries and keys are packed; `None` for that of the file.
     pub(super) fn pair_order(&self) -> Option<PairOrder> {
-        self.rotates_halves.then_some(PairOrder { head_dim: self.head_dim, pairs: self.pairs() })
+        let heads = self.num_attention_heads + self.num_key_value_heads;
+        self.rotates_halves.then_some(PairOrder { head_dim: self.head_dim, pairs: self.pairs(), heads })
     }
 }
 
@@ -211,39 +230,6 @@ impl Hyperparameters {
 pub(crate) fn read_architecture(metadata: Metadata<'_>) -> Result<Architecture, LoadError> {
     let name = metadata.string("general.architecture")?;
     Architecture::from_name(name).ok_or_else(|| LoadError::OtherArchitecture { found: name.to_owned() })
-}
-
-/// The metadata of an architecture.
-#[derive(Clone, Copy)]
-pub(super) struct Keys<'a> {
-    pub(super) metadata: Metadata<'a>,
-    pub(super) architecture: Architecture,
-}
-
-impl Keys<'_> {
-    pub(super) fn name(self, key: &str) -> String {
-        format!("{}.{key}", self.architecture.as_str())
-    }
-
-    pub(super) fn contains(self, key: &str) -> bool {
-        self.metadata.contains(&self.name(key))
-    }
-
-    pub(super) fn size(self, key: &str, lowest: usize, highest: usize) -> Result<usize, LoadError> {
-        let key = self.name(key);
-        let value = self.metadata.unsigned(&key)?;
-        let small = usize::try_from(value).unwrap_or(usize::MAX);
-        require((lowest..=highest).contains(&small), key, value, "within the bounds of known models")?;
-        Ok(small)
-    }
-
-    fn size_or(self, key: &str, lowest: usize, highest: usize, default: usize) -> Result<usize, LoadError> {
-        if self.contains(key) { self.size(key, lowest, highest) } else { Ok(default) }
-    }
-
-    pub(super) fn float(self, key: &str) -> Result<f32, LoadError> {
-        Ok(self.metadata.float(&self.name(key))?)
-    }
 }
 
 /// Refuses one file of a model that was split into several.
@@ -256,7 +242,7 @@ pub(super) fn refuse_part(metadata: Metadata<'_>) -> Result<(), LoadError> {
     }
 }
 
-pub(super) fn require(
+pub(crate) fn require(
     holds: bool,
     key: impl Into<String>,
     value: impl std::fmt::Display + Copy,
@@ -266,21 +252,27 @@ pub(super) fn require(
     if holds { Ok(()) } else { Err(refusal()) }
 }
 
-/// Returns what the head size of a decoder must be a multiple of, as a number and in words.
-pub(crate) const fn head_step(architecture: Architecture) -> (usize, &'static str) {
-    match architecture {
-        // The norm of a head adds in sixteen partial sums.
-        Architecture::Qwen3 | Architecture::Gemma3 => (LANES, "a multiple of 16"),
-        Architecture::Llama | Architecture::Qwen2 | Architecture::Bert => (HEAD_STEP, "a multiple of 8"),
+/// Returns the step of a decoder's head size, as a number and in words.
+pub(crate) fn head_step(family: &Family) -> (usize, &'static str) {
+    // The norm of a head adds in sixteen partial sums, and a fused matrix is divided between groups of sixteen rows.
+    if ["attn_q_norm.weight", "attn_qkv.weight"].iter().any(|tensor| family.has_tensor(tensor)) {
+        (LANES, "a multiple of 16")
+    } else {
+        (HEAD_STEP, "a multiple of 8")
     }
 }
 
-fn head_dim(keys: Keys<'_>, hidden_size: usize, num_attention_heads: usize) -> Result<usize, LoadError> {
+fn head_dim(
+    keys: Keys<'_>,
+    family: &Family,
+    hidden_size: usize,
+    num_attention_heads: usize,
+) -> Result<usize, LoadError> {
     const KEY: &str = "attention.key_length";
     let head_dim = keys.size_or(KEY, 1, MAX_SIZE, hidden_size / num_attention_heads)?;
     let value_size = keys.size_or("attention.value_length", 1, MAX_SIZE, head_dim)?;
     let key = keys.name(KEY);
-    let (step, expected) = head_step(keys.architecture);
+    let (step, expected) = head_step(family);
     require(head_dim > 0 && head_dim.is_multiple_of(step), key.as_str(), head_dim, expected)?;
     require(
         value_size == head_dim,
@@ -314,25 +306,14 @@ pub(super) fn epsilon(keys: Keys<'_>, key: &str) -> Result<f32, LoadError> {
     Ok(epsilon)
 }
 
-/// Reads window and rotation of all layers; for Gemma 3, first those of the global layers and then those of the local ones.
-fn attention(keys: Keys<'_>, head_dim: usize) -> Result<Vec<Attention>, LoadError> {
+fn attention(keys: Keys<'_>, head_dim: usize) -> Result<Attention, LoadError> {
     const DIMENSIONS: &str = "rope.dimension_count";
-    const BASE: &str = "rope.freq_base";
     let window = keys.size_or("attention.sliding_window", 0, usize::MAX, 0)?;
-    let window = (window > 0).then_some(window);
     let rotated = keys.size_or(DIMENSIONS, 0, head_dim, head_dim)?;
     require(rotated.is_multiple_of(2), keys.name(DIMENSIONS), rotated, "an even number")?;
-    let pairs = rotated / 2;
-    let base = if keys.contains(BASE) { keys.float(BASE)? } else { 10_000.0 };
-    require(base.is_finite() && base > 0.0, keys.name(BASE), base, "finite and above zero")?;
-    let scaling = Scaling { linear: linear_factor(keys)?, factors: vec![1.0; pairs] };
-    let rotation = Rotation::new(pairs, base, &scaling);
-    if keys.architecture != Architecture::Gemma3 {
-        return Ok(vec![Attention { window, rotation }]);
-    }
-    let unscaled = Scaling { linear: 1.0, factors: vec![1.0; pairs] };
-    let local = Attention { window, rotation: Rotation::new(pairs, LOCAL_BASE, &unscaled) };
-    Ok(vec![Attention { window: None, rotation }, local])
+    let (pairs, base) = (rotated / 2, keys.positive_or("rope.freq_base", 10_000.0)?);
+    let scaling = Scaling { linear: linear_factor(keys)?, ..Scaling::none(pairs) };
+    Ok(Attention { window: (window > 0).then_some(window), rotation: Rotation::new(pairs, base, &scaling) })
 }
 
 fn linear_factor(keys: Keys<'_>) -> Result<f32, LoadError> {
@@ -346,7 +327,5 @@ fn linear_factor(keys: Keys<'_>) -> Result<f32, LoadError> {
         "" | "none" => return Ok(1.0),
         other => return Err(LoadError::UnsupportedScaling { found: other.to_owned() }),
     };
-    let factor = keys.float(key)?;
-    require(factor.is_finite() && factor > 0.0, keys.name(key), factor, "finite and above zero")?;
-    Ok(factor)
+    keys.positive(key)
 }

@@ -3,11 +3,12 @@
 //! A scheduler builds a [`Batch`] of rows; a [`Compute`] runs its range of layers over them. A row's result only depends
 //! on its own sequence, not on the batch, the chunk size, page numbers, the number of threads, the split of layers or the device.
 
-pub(crate) mod architecture;
+mod architecture;
 pub mod cpu;
 mod error;
 pub mod gpu;
 pub(crate) mod hyperparameters;
+mod layout;
 mod pipeline;
 pub(crate) mod rotation;
 mod step;

@@ -58,7 +58,7 @@ pub enum GgufError {
     /// The engine does not support a tensor's type.
     #[error(
         "tensor {tensor:?} is stored as {type_name}, which is not supported; \
-         use a file in F32, F16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K or Q6_K"
+         use a file in F32, F16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, IQ4_NL or IQ4_XS"
     )]
     UnsupportedTensorType {
         /// The tensor.

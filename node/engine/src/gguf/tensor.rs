@@ -20,28 +20,32 @@ pub enum TensorType {
     Q5_1 = 7,
     /// Blocks of 32: a scale, signed bytes.
     Q8_0 = 8,
+    /// Blocks of 256: sixteen 4-bit scales and minimums, 2-bit values.
+    Q2K = 10,
+    /// Blocks of 256: sixteen 6-bit scales less 32, 3-bit values less 4.
+    Q3K = 11,
     /// Blocks of 256: eight 6-bit scales and minimums, 4-bit values.
     Q4K = 12,
     /// Blocks of 256: eight 6-bit scales and minimums, 5-bit values.
     Q5K = 13,
     /// Blocks of 256: sixteen 8-bit scales, 6-bit values less 32.
     Q6K = 14,
+    /// Blocks of 32: a scale, 4-bit indices of non-linear levels.
+    Iq4Nl = 20,
+    /// Blocks of 256: eight 6-bit scales less 32, 4-bit indices of the same levels.
+    Iq4Xs = 23,
 }
 
 /// ggml's numbers and names of types that are not supported.
-const REFUSED: [(u32, &str); 24] = [
+const REFUSED: [(u32, &str); 20] = [
     (9, "Q8_1"),
-    (10, "Q2_K"),
-    (11, "Q3_K"),
     (15, "Q8_K"),
     (16, "IQ2_XXS"),
     (17, "IQ2_XS"),
     (18, "IQ3_XXS"),
     (19, "IQ1_S"),
-    (20, "IQ4_NL"),
     (21, "IQ3_S"),
     (22, "IQ2_S"),
-    (23, "IQ4_XS"),
     (24, "I8"),
     (25, "I16"),
     (26, "I32"),
@@ -58,7 +62,7 @@ const REFUSED: [(u32, &str); 24] = [
 
 impl TensorType {
     /// All supported types.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 14] = [
         Self::F32,
         Self::F16,
         Self::Q4_0,
@@ -66,9 +70,13 @@ impl TensorType {
         Self::Q5_0,
         Self::Q5_1,
         Self::Q8_0,
+        Self::Q2K,
+        Self::Q3K,
         Self::Q4K,
         Self::Q5K,
         Self::Q6K,
+        Self::Iq4Nl,
+        Self::Iq4Xs,
     ];
 
     /// Converts ggml's number to a type. The error is the name of the unsupported type.
@@ -85,8 +93,8 @@ impl TensorType {
     pub fn block_elements(self) -> usize {
         match self {
             Self::F32 | Self::F16 => 1,
-            Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 | Self::Q8_0 => 32,
-            Self::Q4K | Self::Q5K | Self::Q6K => 256,
+            Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 | Self::Q8_0 | Self::Iq4Nl => 32,
+            Self::Q2K | Self::Q3K | Self::Q4K | Self::Q5K | Self::Q6K | Self::Iq4Xs => 256,
         }
     }
 
@@ -95,14 +103,17 @@ impl TensorType {
         match self {
             Self::F32 => 4,
             Self::F16 => 2,
-            Self::Q4_0 => 18,
+            Self::Q4_0 | Self::Iq4Nl => 18,
             Self::Q4_1 => 20,
             Self::Q5_0 => 22,
             Self::Q5_1 => 24,
             Self::Q8_0 => 34,
+            Self::Q2K => 84,
+            Self::Q3K => 110,
             Self::Q4K => 144,
             Self::Q5K => 176,
             Self::Q6K => 210,
+            Self::Iq4Xs => 136,
         }
     }
 
@@ -115,11 +126,13 @@ impl TensorType {
     }
 
     /// Returns the offsets of the 16-bit floats (scales, minimums, or the weight itself) in a block.
-    fn half_offsets(self) -> &'static [usize] {
+    pub fn half_offsets(self) -> &'static [usize] {
         match self {
             Self::F32 => &[],
-            Self::F16 | Self::Q4_0 | Self::Q5_0 | Self::Q8_0 => &[0],
+            Self::F16 | Self::Q4_0 | Self::Q5_0 | Self::Q8_0 | Self::Iq4Nl | Self::Iq4Xs => &[0],
             Self::Q4_1 | Self::Q5_1 | Self::Q4K | Self::Q5K => &[0, 2],
+            Self::Q2K => &[80, 82],
+            Self::Q3K => &[108],
             Self::Q6K => &[208],
         }
     }
@@ -146,9 +159,13 @@ impl fmt::Display for TensorType {
             Self::Q5_0 => "Q5_0",
             Self::Q5_1 => "Q5_1",
             Self::Q8_0 => "Q8_0",
+            Self::Q2K => "Q2_K",
+            Self::Q3K => "Q3_K",
             Self::Q4K => "Q4_K",
             Self::Q5K => "Q5_K",
             Self::Q6K => "Q6_K",
+            Self::Iq4Nl => "IQ4_NL",
+            Self::Iq4Xs => "IQ4_XS",
         })
     }
 }

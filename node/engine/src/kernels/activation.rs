@@ -32,7 +32,7 @@ pub(crate) struct QuantBlock {
     pub(crate) scaled_sum: f32,
     /// Sum of the quants, for weights stored with an offset.
     pub(crate) sum: i32,
-    /// For each half of the block, -32 times two sums: of the first two quants of its quads, and of the last two. For Q6_K.
+    /// For each half of the block, -32 times two sums: of the first two quants of its quads, and of the last two. For Q2_K, Q3_K and Q6_K.
     pub(crate) six_bit_offsets: [[i16; 2]; 2],
 }
 

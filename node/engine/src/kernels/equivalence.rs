@@ -101,14 +101,9 @@ fn raw_matrix(numbers: &mut Numbers, kind: TensorType, rows: usize, columns: usi
 
 /// Makes the 16-bit scales of raw bytes (for plain types, the weights) small and finite, of either sign.
 fn tame(kind: TensorType, mut raw: Vec<u8>) -> Vec<u8> {
-    let high_bytes: &[usize] = match kind {
-        TensorType::F32 => &[3],
-        TensorType::F16 | TensorType::Q4_0 | TensorType::Q5_0 | TensorType::Q8_0 => &[1],
-        TensorType::Q4_1 | TensorType::Q5_1 | TensorType::Q4K | TensorType::Q5K => &[1, 3],
-        TensorType::Q6K => &[209],
-    };
+    let halves = if kind == TensorType::F32 { &[2] } else { kind.half_offsets() };
     for block in raw.chunks_exact_mut(kind.block_bytes()) {
-        for &byte in high_bytes {
+        for byte in halves.iter().map(|half| half + 1) {
             // 0x20 is an exponent of 2⁻⁷ in 16 bits and of 2⁻⁶² in 32.
             block[byte] = (block[byte] & 0x80) | 0x20;
         }

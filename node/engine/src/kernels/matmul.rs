@@ -7,6 +7,7 @@
 //! ```text
 //! sum = fma(float(dot) · input.scale, scale, sum)
 //! sum = fma(minimum, input.scaled_sum, sum)          types with a minimum
+//! sum = fma(float(dot of minimums) · input.scale, minimum, sum)          Q2_K, with one for each half
 //! ```
 //!
 //! Within a chain of a plain type: even columns into one sum and odd ones into another, each in order with `fma`; then the two are
@@ -20,7 +21,8 @@ use std::ops::Range;
 
 use super::activation::{ActivationRow, BLOCK, QuantBlock};
 use super::format::{
-    F16, F32, Format, Numbers, PlainFormat, Q4_0, Q4_1, Q4K, Q5_0, Q5_1, Q5K, Q6K, Q8_0, QuantFormat,
+    F16, F32, Format, Iq4Nl, Iq4Xs, Numbers, PlainFormat, Q2K, Q3K, Q4_0, Q4_1, Q4K, Q5_0, Q5_1, Q5K, Q6K,
+    Q8_0, QuantFormat,
 };
 use super::isa::{Isa, MAX_PARTS, prefetch};
 use super::operands::{Operands, Part, Sums, Words};
@@ -72,9 +74,13 @@ impl Kernel for MatMul<'_> {
             TensorType::Q5_0 => self.quantized::<I, Q5_0>(isa),
             TensorType::Q5_1 => self.quantized::<I, Q5_1>(isa),
             TensorType::Q8_0 => self.quantized::<I, Q8_0>(isa),
+            TensorType::Q2K => self.quantized::<I, Q2K>(isa),
+            TensorType::Q3K => self.quantized::<I, Q3K>(isa),
             TensorType::Q4K => self.quantized::<I, Q4K>(isa),
             TensorType::Q5K => self.quantized::<I, Q5K>(isa),
             TensorType::Q6K => self.quantized::<I, Q6K>(isa),
+            TensorType::Iq4Nl => self.quantized::<I, Iq4Nl>(isa),
+            TensorType::Iq4Xs => self.quantized::<I, Iq4Xs>(isa),
         }
     }
 }
@@ -104,8 +110,8 @@ impl<'a> MatMul<'a> {
             0 => {}
             1 => self.few_rows::<I, F, 1>(isa),
             2 => self.few_rows::<I, F, 2>(isa),
-            WORD_ROWS.. if I::PREFERS_WORDS && matches!(F::NUMBERS, Numbers::Signed) => {
-                self.panels::<I, Words<I>>(isa);
+            WORD_ROWS.. if const { I::PREFERS_WORDS && matches!(F::NUMBERS, Numbers::Signed) } => {
+                self.panels::<I, Words<I, F>>(isa);
             }
             _ => self.panels::<I, [Part<I, F>; MAX_PARTS]>(isa),
         }

@@ -48,6 +48,13 @@ impl PackedMatrix {
         self.rows.div_ceil(LANES)
     }
 
+    /// Returns the matrix of some rows, which begin with a group.
+    pub(crate) fn part(&self, first: usize, rows: usize) -> Self {
+        let group_bytes = self.range.len() / self.groups();
+        let start = self.range.start + first / LANES * group_bytes;
+        Self { rows, range: start..start + rows.div_ceil(LANES) * group_bytes, ..*self }
+    }
+
     /// Packs a matrix from the file into `out`, which has [`packed_bytes`] zeroed bytes.
     pub(crate) fn pack(&self, raw: &[u8], out: &mut [u8]) {
         let raw_row = self.kind.row_bytes(self.columns).unwrap_or(0);

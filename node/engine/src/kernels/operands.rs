@@ -4,7 +4,7 @@
 use std::marker::PhantomData;
 
 use super::activation::{BLOCK, QuantBlock};
-use super::format::{Numbers, Q8_0, QUADS, Quads, QuantFormat};
+use super::format::{Numbers, QUADS, Quads, QuantFormat};
 use super::isa::{Isa, MAX_PARTS, QUAD};
 
 /// One sum for each part of a group.
@@ -46,6 +46,15 @@ impl<I: Isa, F: QuantFormat> Part<I, F> {
     #[inline(always)]
     fn add_dot(&self, isa: I, dot: I::Int, input: &QuantBlock, sum: I::Float) -> I::Float {
         let sum = isa.fma(isa.mul(isa.to_float(dot), isa.splat(input.scale)), self.scale, sum);
+        if F::HALF_MINIMUMS {
+            let first = isa.widen_scaled(isa.splat_narrow(input.six_bit_offsets[0]), self.quads.minimums[0]);
+            let second = isa.widen_scaled(isa.splat_narrow(input.six_bit_offsets[1]), self.quads.minimums[1]);
+            return isa.fma(
+                isa.mul(isa.to_float(isa.add_int(first, second)), isa.splat(input.scale)),
+                self.minimum,
+                sum,
+            );
+        }
         if F::MINIMUM { isa.fma(self.minimum, isa.splat(input.scaled_sum), sum) } else { sum }
     }
 }
@@ -119,11 +128,12 @@ impl<I: Isa, F: QuantFormat> Operands<I> for [Part<I, F>; MAX_PARTS] {
     }
 }
 
-/// Q8_0 with 16 bits for each weight, where [`Isa::PREFERS_WORDS`].
-pub(super) struct Words<I: Isa> {
+/// [`Numbers::Signed`] with 16 bits for each weight, where [`Isa::PREFERS_WORDS`].
+pub(super) struct Words<I: Isa, F> {
     /// For each quad, its even columns and then its odd ones.
     pairs: [[I::Int; MAX_PARTS]; 2 * QUADS],
     scales: Sums<I>,
+    format: PhantomData<F>,
 }
 
 /// Activations in the order of [`Words`].
@@ -133,8 +143,8 @@ pub(super) struct WordBlock {
     scale: f32,
 }
 
-impl<I: Isa> Operands<I> for Words<I> {
-    type Format = Q8_0;
+impl<I: Isa, F: QuantFormat> Operands<I> for Words<I, F> {
+    type Format = F;
     type Input = WordBlock;
 
     #[inline(always)]
@@ -150,10 +160,13 @@ impl<I: Isa> Operands<I> for Words<I> {
 
     #[inline(always)]
     fn unpack(isa: I, packed: &[u8], sub_block: usize) -> Self {
-        let mut words =
-            Self { pairs: [[isa.splat_int(0); MAX_PARTS]; 2 * QUADS], scales: [isa.splat(0.0); MAX_PARTS] };
+        let mut words = Self {
+            pairs: [[isa.splat_int(0); MAX_PARTS]; 2 * QUADS],
+            scales: [isa.splat(0.0); MAX_PARTS],
+            format: PhantomData,
+        };
         for part in 0..I::PARTS {
-            let bytes = Part::<I, Q8_0>::unpack(isa, packed, sub_block, part);
+            let bytes = Part::<I, F>::unpack(isa, packed, sub_block, part);
             words.scales[part] = bytes.scale;
             for (quad, bytes) in bytes.quads.bytes.into_iter().enumerate() {
                 [words.pairs[2 * quad][part], words.pairs[2 * quad + 1][part]] = isa.split_words(bytes);

@@ -94,7 +94,7 @@ fn pooling(module: &Settings) -> Result<Pooling, SafetensorsError> {
         file: module.file.clone(),
         key: "the pooling mode".to_owned(),
         value: format!("{modes:?}"),
-        expected: "exactly one of mean, cls, lasttoken and max",
+        expected: "exactly one of mean, cls, lasttoken and max".to_owned(),
     })
 }
 

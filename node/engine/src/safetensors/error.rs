@@ -88,7 +88,7 @@ pub enum SafetensorsError {
         /// Its value, which may be shortened.
         value: String,
         /// The supported values.
-        expected: &'static str,
+        expected: String,
     },
     /// The architecture has no such tensor in the engine.
     #[error(

@@ -12,7 +12,7 @@
 //! quantized (FP8, AWQ, GPTQ) are not supported.
 
 mod config;
-mod decoder;
+pub(crate) mod decoder;
 mod encoder;
 mod error;
 mod file;
@@ -20,6 +20,7 @@ mod model;
 mod names;
 mod quantize;
 
+pub(crate) use config::Settings;
 pub use error::SafetensorsError;
 pub use file::{SafetensorsFile, header_length};
 pub use model::SafetensorsModel;

@@ -8,20 +8,21 @@ use helixflow_base::{Bytes, LayerRange, ModelTask, Quantization};
 use safetensors::tensor::TensorInfo;
 
 use super::config::{Settings, SmallFiles};
-use super::names::{Names, is_unused};
+use super::names::{in_engine, in_transformers, is_unused};
 use super::quantize::{Dtype, convert, fits_f16};
 use super::{SafetensorsError, SafetensorsFile, decoder, encoder};
 use crate::compute::cpu::EncoderParameters;
 use crate::compute::hyperparameters::MAX_SIZE;
 use crate::compute::{Architecture, Hyperparameters, LoadError, reads_tensor};
+use crate::families::{Family, ModelType};
 use crate::gguf::{TensorType, layer_tensor};
 use crate::tensors::{TensorDescription, TensorSource};
 
 const EMBEDDING: &str = "token_embd.weight";
 const OUTPUT: &str = "output.weight";
-/// Small matrices of BERT that are not quantized, because their errors would be in every result.
-const UNQUANTIZED: [&str; 4] =
-    ["position_embd.weight", "token_types.weight", "cls.weight", "cls.output.weight"];
+/// Small matrices that are not quantized: errors in BERT's would be in every result, and those of a router would choose other experts.
+const UNQUANTIZED: [&str; 5] =
+    ["position_embd.weight", "token_types.weight", "cls.weight", "cls.output.weight", "ffn_gate_inp.weight"];
 
 #[derive(Debug)]
 enum Parameters {
@@ -49,6 +50,8 @@ pub struct SafetensorsModel {
     files: Vec<SafetensorsFile>,
     tensors: Tensors,
     quantization: Quantization,
+    /// See [`ModelType::norm_offset`].
+    norm_offset: f32,
 }
 
 impl SafetensorsModel {
@@ -62,12 +65,12 @@ impl SafetensorsModel {
         quantization: Quantization,
     ) -> Result<Self, SafetensorsError> {
         let config = Settings::read(small_files, "config.json")?;
-        let architecture = architecture(&config)?;
+        let decoder = decoder_type(&config)?;
+        let architecture = decoder.map_or(Architecture::Bert, |(family, _)| Architecture::Decoder(family));
         config.refuse(&["quantization_config"])?;
         // Settings come before tensors: they explain better why a model is refused.
         let vocab_size = vocab_size(&files, architecture);
-        let (parameters, is_tied) =
-            read_parameters(small_files, config, architecture, vocab_size.unwrap_or(0))?;
+        let (parameters, is_tied) = read_parameters(small_files, config, decoder, vocab_size.unwrap_or(0))?;
         let mut tensors = index(&files, architecture)?;
         tensors.retain(|name, _| match &parameters {
             Parameters::Decoder(_) => !is_tied || name != OUTPUT,
@@ -79,7 +82,8 @@ impl SafetensorsModel {
         if !is_tied && !tensors.contains_key(OUTPUT) {
             return Err(missing(architecture, OUTPUT));
         }
-        Ok(Self { architecture, parameters, files, tensors, quantization })
+        let norm_offset = decoder.map_or(0.0, |(_, model_type)| model_type.norm_offset);
+        Ok(Self { architecture, parameters, files, tensors, quantization, norm_offset })
     }
 
     /// Returns the file names and byte ranges that a shard with these layers reads, in order. Adjacent tensors share a range. The
@@ -134,15 +138,15 @@ impl SafetensorsModel {
     /// Chooses the type of a tensor from its name and its header entry.
     fn kind(&self, name: &str, tensor: &Tensor) -> Result<TensorType, SafetensorsError> {
         let dtype = tensor.dtype()?;
-        let [_, columns] = tensor.stored.shape[..] else { return Ok(TensorType::F32) };
+        let [_, .., columns] = tensor.stored.shape[..] else { return Ok(TensorType::F32) };
         // Four bits in the output layer would cost more quality than anywhere else.
         let is_output = name == OUTPUT || (name == EMBEDDING && !self.tensors.contains_key(OUTPUT));
         let choices: &[TensorType] = match self.quantization {
-            _ if UNQUANTIZED.contains(&name) => &[],
+            _ if UNQUANTIZED.contains(&layer_tensor(name).map_or(name, |(_, tensor)| tensor)) => &[],
             Quantization::None => &[],
             // Quantized weights imply 8-bit activations. Together they take the embeddings of short texts below a cosine of 0.999
             // to the exact ones, and encoders are small.
-            Quantization::Q8_0 if self.architecture == Architecture::Bert && name != EMBEDDING => {
+            Quantization::Q8_0 if matches!(self.architecture, Architecture::Bert) && name != EMBEDDING => {
                 return Ok(TensorType::F16);
             }
             Quantization::Q4K if !is_output => &[TensorType::Q4K, TensorType::Q8_0],
@@ -177,7 +181,7 @@ impl TensorSource for SafetensorsModel {
     fn encoder_parameters(&self) -> Result<EncoderParameters, LoadError> {
         match &self.parameters {
             Parameters::Decoder(_) => {
-                Err(LoadError::OtherArchitecture { found: self.architecture.to_string() })
+                Err(LoadError::OtherArchitecture { found: self.architecture.as_str().to_owned() })
             }
             Parameters::Encoder(parameters) => Ok(parameters.clone()),
         }
@@ -185,6 +189,10 @@ impl TensorSource for SafetensorsModel {
 
     fn names(&self) -> Vec<&str> {
         self.tensors.keys().map(String::as_str).collect()
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.tensors.contains_key(name)
     }
 
     fn describe(&self, name: &str) -> Result<TensorDescription, LoadError> {
@@ -208,10 +216,9 @@ impl TensorSource for SafetensorsModel {
     fn read(&self, name: &str, kind: TensorType) -> Result<Cow<'_, [u8]>, LoadError> {
         let tensor = self.tensor(name)?;
         let (dtype, raw) = (tensor.dtype()?, self.data(tensor)?);
-        // Gemma stores the weights of its norms less 1.
-        let is_gemma_norm = self.architecture == Architecture::Gemma3 && name.ends_with("norm.weight");
+        let has_offset = self.norm_offset != 0.0 && name.ends_with("norm.weight");
         let bytes = match (dtype, kind) {
-            _ if is_gemma_norm => convert(dtype, raw, 1.0, kind).map(Cow::Owned),
+            _ if has_offset => convert(dtype, raw, self.norm_offset, kind).map(Cow::Owned),
             (Dtype::F32, TensorType::F32) | (Dtype::F16, TensorType::F16) => {
                 kind.all_finite(raw).then_some(Cow::Borrowed(raw))
             }
@@ -228,25 +235,27 @@ impl TensorSource for SafetensorsModel {
     }
 }
 
-fn architecture(config: &Settings) -> Result<Architecture, SafetensorsError> {
-    match config.text("model_type") {
-        "mistral" => Some(Architecture::Llama),
-        "gemma3_text" => Some(Architecture::Gemma3),
-        name => Architecture::from_name(name),
-    }
-    .ok_or_else(|| config.refusal("model_type", "llama, mistral, qwen2, qwen3, gemma3, gemma3_text or bert"))
+type Decoder = (&'static Family, &'static ModelType);
+
+/// Returns the family of a model and the form of its configuration; `None` for BERT.
+fn decoder_type(config: &Settings) -> Result<Option<Decoder>, SafetensorsError> {
+    let (name, bert) = (config.text("model_type"), Architecture::Bert.as_str());
+    let (decoder, known) =
+        (Family::of_model_type(name), Vec::from_iter(Family::all_model_types()).join(", "));
+    config.require(decoder.is_some() || name == bert, "model_type", &format!("{known} or {bert}"))?;
+    Ok(decoder)
 }
 
 /// Returns the parameters, and whether the model goes without an output layer of its own.
 fn read_parameters(
     small_files: &SmallFiles,
     config: Settings,
-    architecture: Architecture,
+    decoder: Option<Decoder>,
     vocab_size: usize,
 ) -> Result<(Parameters, bool), SafetensorsError> {
-    if architecture == Architecture::Bert {
+    let Some((family, model_type)) = decoder else {
         return Ok((Parameters::Encoder(encoder::parameters(small_files, config, vocab_size)?), true));
-    }
+    };
     let generates =
         |class: &str| class.ends_with("ForCausalLM") || class.ends_with("ForConditionalGeneration");
     config.require(config.class().is_none_or(generates), "architectures", "a class that generates text")?;
@@ -256,26 +265,25 @@ fn read_parameters(
         "model_type",
         "bert for a model of sentence-transformers, which has a modules.json",
     )?;
-    let text = decoder::text_settings(&config);
-    let hyper = decoder::hyperparameters(&text, architecture, vocab_size)?;
+    let text = (model_type.settings)(config);
+    let hyper = decoder::hyperparameters(&text, family, model_type, vocab_size)?;
     Ok((Parameters::Decoder(hyper), text.is_true("tie_word_embeddings")))
 }
 
 /// Returns the rows of the embedding, which may include padding, if it is a matrix of a plausible size.
 fn vocab_size(files: &[SafetensorsFile], architecture: Architecture) -> Option<usize> {
-    let names = Names::of(architecture);
     let mut tensors = files.iter().flat_map(|file| &file.tensors);
     let (_, embedding) =
-        tensors.find(|(name, _)| names.in_engine(name).is_some_and(|name| name == EMBEDDING))?;
+        tensors.find(|(name, _)| in_engine(architecture, name).is_some_and(|name| name == EMBEDDING))?;
     embedding.shape.first().copied().filter(|rows| (1..=MAX_SIZE).contains(rows))
 }
 
 /// Finds the tensors of all files, and refuses those that the engine would wrongly leave out.
 fn index(files: &[SafetensorsFile], architecture: Architecture) -> Result<Tensors, SafetensorsError> {
-    let (names, mut tensors) = (Names::of(architecture), Tensors::new());
+    let mut tensors = Tensors::new();
     for (file, content) in files.iter().enumerate() {
         for (stored_name, stored) in content.tensors.iter().filter(|(name, _)| !is_unused(name)) {
-            let name = names.in_engine(stored_name);
+            let name = in_engine(architecture, stored_name);
             let name =
                 name.ok_or_else(|| SafetensorsError::UnsupportedTensor { tensor: stored_name.clone() })?;
             if tensors
@@ -290,6 +298,6 @@ fn index(files: &[SafetensorsFile], architecture: Architecture) -> Result<Tensor
 }
 
 fn missing(architecture: Architecture, name: &str) -> SafetensorsError {
-    let stored = Names::of(architecture).in_transformers(name);
+    let stored = in_transformers(architecture, name);
     SafetensorsError::Missing { name: format!("tensor {:?}", stored.as_deref().unwrap_or(name)) }
 }

@@ -1,32 +1,13 @@
-//! Translates between the tensor names of transformers and those of the engine, which are GGUF's.
+//! Translates between the tensor names of transformers and those of the engine, which are GGUF's. The families of decoders name
+//! the tensors of their layers.
 
 use crate::compute::Architecture;
-use crate::compute::architecture::has_tensor;
 use crate::gguf::layer_tensor;
 
 /// Modules by their names in transformers and in the engine.
 type Modules = &'static [(&'static str, &'static str)];
 
 const DECODER: Modules = &[("embed_tokens", "token_embd"), ("norm", "output_norm"), ("lm_head", "output")];
-const DECODER_LAYER: Modules = &[
-    ("input_layernorm", "attn_norm"),
-    ("self_attn.q_proj", "attn_q"),
-    ("self_attn.k_proj", "attn_k"),
-    ("self_attn.v_proj", "attn_v"),
-    ("self_attn.q_norm", "attn_q_norm"),
-    ("self_attn.k_norm", "attn_k_norm"),
-    ("self_attn.o_proj", "attn_output"),
-    ("post_attention_layernorm", "ffn_norm"),
-    ("mlp.gate_proj", "ffn_gate"),
-    ("mlp.up_proj", "ffn_up"),
-    ("mlp.down_proj", "ffn_down"),
-];
-/// These come before [`DECODER_LAYER`]: in Gemma 3, `post_attention_layernorm` normalizes the output of attention.
-const GEMMA_LAYER: Modules = &[
-    ("post_attention_layernorm", "post_attention_norm"),
-    ("pre_feedforward_layernorm", "ffn_norm"),
-    ("post_feedforward_layernorm", "post_ffw_norm"),
-];
 const BERT: Modules = &[
     ("embeddings.word_embeddings", "token_embd"),
     ("embeddings.position_embeddings", "position_embd"),
@@ -53,15 +34,6 @@ const UNUSED_MODULES: [&str; 3] = ["vision_tower.", "multi_modal_projector.", "c
 /// Buffers that follow from the configuration.
 const BUFFERS: [&str; 3] = ["rotary_emb.inv_freq", "embeddings.position_ids", "embeddings.token_type_ids"];
 
-/// The names of one architecture.
-pub(super) struct Names {
-    architecture: Architecture,
-    outside: Modules,
-    /// What precedes the number of a layer.
-    layer_prefix: &'static str,
-    layer: Vec<(&'static str, &'static str)>,
-}
-
 fn unwrapped(mut name: &str) -> &str {
     while let Some(inner) = WRAPPERS.iter().find_map(|wrapper| name.strip_prefix(wrapper)) {
         name = inner;
@@ -76,48 +48,47 @@ pub(super) fn is_unused(stored: &str) -> bool {
         || BUFFERS.iter().any(|buffer| name.ends_with(buffer))
 }
 
-impl Names {
-    pub(super) fn of(architecture: Architecture) -> Self {
-        let (outside, layer_prefix, layer) = match architecture {
-            Architecture::Bert => (BERT, "encoder.layer.", BERT_LAYER.to_vec()),
-            Architecture::Gemma3 => (DECODER, "layers.", [GEMMA_LAYER, DECODER_LAYER].concat()),
-            _ => (DECODER, "layers.", DECODER_LAYER.to_vec()),
-        };
-        Self { architecture, outside, layer_prefix, layer }
+/// Returns the modules outside the layers, and the text before the number of a layer.
+const fn frame(architecture: Architecture) -> (Modules, &'static str) {
+    match architecture {
+        Architecture::Decoder(_) => (DECODER, "layers."),
+        Architecture::Bert => (BERT, "encoder.layer."),
     }
+}
 
-    /// Returns the engine's name of a tensor; `None` if the architecture has no such tensor.
-    pub(super) fn in_engine(&self, stored: &str) -> Option<String> {
-        let (module, part) = unwrapped(stored).rsplit_once('.')?;
+/// Returns the engine's name of a tensor; `None` if the architecture has no such tensor.
+pub(super) fn in_engine(architecture: Architecture, stored: &str) -> Option<String> {
+    let translate = |modules: Modules, tensor: &str| {
+        let (module, part) = tensor.rsplit_once('.')?;
         // Early checkpoints of BERT have TensorFlow's names.
-        let part = match part {
-            "weight" | "gamma" => "weight",
-            "bias" | "beta" => "bias",
+        let part = match (part, architecture) {
+            ("weight" | "gamma", _) => "weight",
+            ("bias" | "beta", Architecture::Bert) => "bias",
             _ => return None,
         };
-        let translate = |modules: &[(&str, &str)], module: &str| {
-            modules.iter().find(|(known, _)| *known == module).map(|(_, name)| format!("{name}.{part}"))
-        };
-        let is_bert = self.architecture == Architecture::Bert;
-        let Some(numbered) = module.strip_prefix(self.layer_prefix) else {
-            return translate(self.outside, module).filter(|_| is_bert || part == "weight");
-        };
-        let (layer, module) = numbered.split_once('.')?;
-        let name =
-            translate(&self.layer, module).filter(|name| is_bert || has_tensor(self.architecture, name))?;
-        Some(format!("blk.{}.{name}", layer.parse::<u32>().ok()?))
-    }
+        modules.iter().find(|(known, _)| *known == module).map(|(_, name)| format!("{name}.{part}"))
+    };
+    let ((outside, layer_prefix), stored) = (frame(architecture), unwrapped(stored));
+    let Some(numbered) = stored.strip_prefix(layer_prefix) else { return translate(outside, stored) };
+    let (layer, tensor) = numbered.split_once('.')?;
+    let name = match architecture {
+        Architecture::Decoder(family) => family.engine_name(tensor)?,
+        Architecture::Bert => translate(BERT_LAYER, tensor)?,
+    };
+    Some(format!("blk.{}.{name}", layer.parse::<u32>().ok()?))
+}
 
-    /// Returns the name that transformers has for one of the engine's tensors, without wrappers.
-    pub(super) fn in_transformers(&self, name: &str) -> Option<String> {
-        let (prefix, modules, name) = match layer_tensor(name) {
-            Some((layer, name)) => (format!("{}{layer}.", self.layer_prefix), &self.layer[..], name),
-            None => (String::new(), self.outside, name),
-        };
-        let (module, part) = name.rsplit_once('.')?;
-        modules
-            .iter()
-            .find(|(_, known)| *known == module)
-            .map(|(stored, _)| format!("{prefix}{stored}.{part}"))
-    }
+/// Returns the name that transformers has for one of the engine's tensors, without wrappers.
+pub(super) fn in_transformers(architecture: Architecture, name: &str) -> Option<String> {
+    let translate = |modules: Modules, tensor: &str| {
+        let (module, part) = tensor.rsplit_once('.')?;
+        modules.iter().find(|(_, known)| *known == module).map(|(stored, _)| format!("{stored}.{part}"))
+    };
+    let (outside, layer_prefix) = frame(architecture);
+    let Some((layer, tensor)) = layer_tensor(name) else { return translate(outside, name) };
+    let stored = match architecture {
+        Architecture::Decoder(family) => family.stored_name(tensor).filter(|stored| !stored.is_empty())?,
+        Architecture::Bert => translate(BERT_LAYER, tensor)?,
+    };
+    Some(format!("{layer_prefix}{layer}.{stored}"))
 }

@@ -83,9 +83,20 @@ exact! {
     q5_0_models_give_one_result: Q5_0;
     q5_1_models_give_one_result: Q5_1;
     q8_0_models_give_one_result: Q8_0;
+    q2_k_models_give_one_result: Q2K;
+    q3_k_models_give_one_result: Q3K;
     q4_k_models_give_one_result: Q4K;
     q5_k_models_give_one_result: Q5K;
     q6_k_models_give_one_result: Q6K;
+    iq4_nl_models_give_one_result: Iq4Nl;
+    iq4_xs_models_give_one_result: Iq4Xs;
+}
+
+#[test]
+fn a_model_with_experts_gives_one_result() {
+    for kind in [TensorType::Q8_0, TensorType::Q4K] {
+        assert_same_bits_for_all_configurations(&SyntheticModel::with_experts(kind));
+    }
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn other_file_formats_and_versions_are_refused() {
 
 #[test]
 fn a_tensor_of_an_unsupported_type_is_refused_only_when_it_is_needed() {
-    for (id, name) in [(10, "Q2_K"), (30, "BF16"), (200, "type 200")] {
+    for (id, name) in [(16, "IQ2_XXS"), (30, "BF16"), (200, "type 200")] {
         let mut writer = small().writer();
         writer.tensor("output.weight", id, &[32, 20], &[0; 50]).tensor(
             "rope_freqs.weight",

@@ -13,7 +13,8 @@ use crate::synthetic::Numbers;
 
 pub(crate) const HIDDEN: usize = 256;
 /// Not a multiple of 256, so the down projection cannot be Q4_K.
-const INNER: usize = 96;
+pub(crate) const INNER: usize = 96;
+pub(crate) const EXPERTS: usize = 5;
 const HEADS: usize = 4;
 const KV_HEADS: usize = 2;
 pub(crate) const HEAD_DIM: usize = 16;
@@ -24,7 +25,7 @@ const CONTEXT: usize = 128;
 #[derive(Clone)]
 pub(crate) struct Weight {
     pub(crate) name: String,
-    gguf_name: String,
+    pub(crate) gguf_name: String,
     pub(crate) shape: Vec<usize>,
     pub(crate) values: Vec<f32>,
 }
@@ -57,7 +58,7 @@ impl Folder {
     /// Returns a model that generates, given GGUF's name of its architecture. Only that of Gemma 3 is tied.
     pub(crate) fn decoder(architecture: &'static str) -> Self {
         let is_gemma = architecture == "gemma3";
-        let mut folder = Self::new(architecture, if is_gemma { 6 } else { 2 })
+        let mut folder = Self::new(architecture, if is_gemma || architecture == "smollm3" { 6 } else { 2 })
             .with(&json!({ "num_key_value_heads": KV_HEADS, "head_dim": HEAD_DIM }));
         folder.add("model.embed_tokens", "token_embd", &[VOCABULARY, HIDDEN], false);
         for layer in 0..folder.layers {
@@ -91,10 +92,17 @@ impl Folder {
             );
         }
         add("self_attn.o_proj", "attn_output", &[HIDDEN, queries], false);
-        add("mlp.gate_proj", "ffn_gate", &[INNER, HIDDEN], false);
-        add("mlp.up_proj", "ffn_up", &[INNER, HIDDEN], false);
-        add("mlp.down_proj", "ffn_down", &[HIDDEN, INNER], false);
-        if architecture.ends_with('3') {
+        let mut mlps = vec!["mlp".to_owned()];
+        if architecture.ends_with("moe") {
+            add("mlp.gate", "ffn_gate_inp", &[EXPERTS, HIDDEN], false);
+            mlps = (0..EXPERTS).map(|expert| format!("mlp.experts.{expert}")).collect();
+        }
+        for mlp in mlps {
+            add(&format!("{mlp}.gate_proj"), "ffn_gate", &[INNER, HIDDEN], false);
+            add(&format!("{mlp}.up_proj"), "ffn_up", &[INNER, HIDDEN], false);
+            add(&format!("{mlp}.down_proj"), "ffn_down", &[HIDDEN, INNER], false);
+        }
+        if ["qwen3", "qwen3moe", "gemma3"].contains(&architecture) {
             add("self_attn.q_norm", "attn_q_norm", &[HEAD_DIM], false);
             add("self_attn.k_norm", "attn_k_norm", &[HEAD_DIM], false);
         }
@@ -152,6 +160,24 @@ impl Folder {
 
     pub(crate) fn renamed(mut self, rename: impl Fn(&str) -> String) -> Self {
         self.weights.iter_mut().for_each(|weight| weight.name = rename(&weight.name));
+        self
+    }
+
+    /// Concatenates the modules of each layer that have one of these names in GGUF. `stacked` divides the rows among so many experts.
+    pub(crate) fn joined(mut self, parts: &[&str], name: &str, gguf: &str, stacked: Option<usize>) -> Self {
+        for layer in 0..self.layers {
+            let is_part = |weight: &mut Weight| {
+                parts.iter().any(|part| weight.gguf_name == format!("blk.{layer}.{part}.weight"))
+            };
+            let parts: Vec<Weight> = self.weights.extract_if(.., is_part).collect();
+            let rows = parts.iter().map(|part| part.shape[0]).sum::<usize>() / stacked.unwrap_or(1);
+            self.weights.push(Weight {
+                name: format!("model.layers.{layer}.{name}.weight"),
+                gguf_name: format!("blk.{layer}.{gguf}.weight"),
+                shape: stacked.into_iter().chain([rows, parts[0].shape[1]]).collect(),
+                values: parts.into_iter().flat_map(|part| part.values).collect(),
+            });
+        }
         self
     }
 
@@ -227,11 +253,13 @@ impl Folder {
         GgufFile::from_bytes(more(&mut writer).to_bytes()).unwrap()
     }
 
-    /// The converter interleaves the halves of Llama's query and key heads, and adds 1 to Gemma's norms.
+    /// The converter interleaves the halves of some families' query and key heads, and adds 1 to Gemma's norms.
     fn converted(&self, Weight { name, values, .. }: &Weight) -> Vec<f32> {
         match self.architecture {
             "gemma3" if name.ends_with("norm.weight") => values.iter().map(|value| value + 1.0).collect(),
-            "llama" if name.contains("q_proj") || name.contains("k_proj") => {
+            "llama" | "granite" | "granitemoe" | "smollm3"
+                if name.contains("q_proj") || name.contains("k_proj") =>
+            {
                 let halves = values.chunks(HEAD_DIM * HIDDEN).map(|head| head.split_at(head.len() / 2));
                 let pairs =
                     halves.flat_map(|(first, second)| first.chunks(HIDDEN).zip(second.chunks(HIDDEN)));

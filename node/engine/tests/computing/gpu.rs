@@ -81,7 +81,7 @@ fn every_tensor_type_gives_the_bits_of_the_cpu() {
     };
     let large_heads =
         SyntheticModel { num_attention_heads: 1, num_key_value_heads: 1, head_dim: 256, ..small() };
-    for (seed, model) in (0..).zip(TensorType::ALL.map(of).into_iter().chain([wide, large_heads])) {
+    for (seed, model) in (0..).zip(GpuModel::TENSOR_TYPES.map(of).into_iter().chain([wide, large_heads])) {
         let file = model.file();
         let expected = in_batches(&mut [load(&file, ONE_LAYER, &options())]);
         assert!(expected.iter().all(|logit| f32::from_bits(*logit).is_finite()));
@@ -239,4 +239,15 @@ fn each_omitted_barrier_changes_the_results() {
             assert_eq!((0..4).all(is_exact), omitted_barrier.is_none(), "{omitted_barrier:?}, AMD: {is_amd}");
         }
     }
+}
+
+#[test]
+fn a_model_without_kernels_is_refused_by_name() {
+    let refusal = |model: SyntheticModel| GpuModel::check(&model.file()).err().map(|error| error.to_string());
+    for kind in TensorType::ALL {
+        let named = refusal(SyntheticModel::of(kind)).map(|error| error.contains(&kind.to_string()));
+        assert_eq!(named, (!GpuModel::TENSOR_TYPES.contains(&kind)).then_some(true), "{kind}");
+    }
+    let error = refusal(SyntheticModel::with_experts(TensorType::Q8_0)).unwrap();
+    assert!(error.contains("the experts of granitemoe"), "{error}");
 }

@@ -66,7 +66,7 @@ fn a_scale_that_is_not_finite_is_refused_in_every_type() {
         let bytes = SyntheticModel::of(kind).bytes();
         let file = GgufFile::from_bytes(bytes.clone()).unwrap();
         let (info, _) = file.tensor("blk.1.ffn_up.weight").unwrap();
-        let scale = info.range.start + if kind == TensorType::Q6K { 208 } else { 0 };
+        let scale = info.range.start + kind.half_offsets().first().unwrap_or(&0);
         let mut broken = bytes;
         let infinity = if kind == TensorType::F32 { &[0, 0, 0x80, 0x7f][..] } else { &[0, 0x7c] };
         broken[scale..scale + infinity.len()].copy_from_slice(infinity);

@@ -5,6 +5,7 @@
 mod embedder;
 mod encoder;
 mod exactness;
+mod families;
 mod files;
 mod folder;
 mod golden;

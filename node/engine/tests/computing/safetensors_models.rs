@@ -19,12 +19,12 @@ use crate::run::{bits, in_chunks, load, options, output_of_step, row, tokens};
 const UP: &str = "model.layers.1.mlp.up_proj.weight";
 const UP_IN_ENGINE: &str = "blk.1.ffn_up.weight";
 
-fn logits(source: &dyn TensorSource) -> Vec<u32> {
+pub(crate) fn logits(source: &dyn TensorSource) -> Vec<u32> {
     let layers = CpuModel::check(source).unwrap().all_layers();
     bits(&in_chunks(&mut [load(source, layers, &options())], &tokens(20), 20))
 }
 
-fn unquantized(folder: &Folder) -> Vec<u32> {
+pub(crate) fn unquantized(folder: &Folder) -> Vec<u32> {
     logits(&folder.open(1, Quantization::None))
 }
 

@@ -1,4 +1,4 @@
-//! Small synthetic models of the `llama` architecture with reproducible random weights.
+//! Small synthetic models with reproducible random weights.
 
 use helixflow_engine::gguf::{GgufFile, TensorType};
 use helixflow_gguf_reference::GgufWriter;
@@ -39,6 +39,8 @@ pub(crate) struct SyntheticModel {
     pub(crate) linear_scaling: Option<f32>,
     /// Whether the model has a tensor of frequency factors, as in Llama 3.
     pub(crate) frequency_factors: bool,
+    /// With experts, of which a token uses three, its architecture is `granitemoe` instead of `llama`.
+    pub(crate) experts: Option<usize>,
 }
 
 impl SyntheticModel {
@@ -60,7 +62,13 @@ impl SyntheticModel {
             window: None,
             linear_scaling: None,
             frequency_factors: false,
+            experts: None,
         }
+    }
+
+    /// The same with more experts than one group of the router's rows.
+    pub(crate) fn with_experts(kind: TensorType) -> Self {
+        Self { experts: Some(18), intermediate_size: kind.block_elements().max(32), ..Self::of(kind) }
     }
 
     pub(crate) fn file(&self) -> GgufFile {
@@ -86,9 +94,7 @@ impl SyntheticModel {
             self.matrix(&mut writer, numbers, &name("attn_v"), keys, self.hidden_size);
             self.matrix(&mut writer, numbers, &name("attn_output"), self.hidden_size, queries);
             self.vector(&mut writer, numbers, &name("ffn_norm"));
-            self.matrix(&mut writer, numbers, &name("ffn_gate"), self.intermediate_size, self.hidden_size);
-            self.matrix(&mut writer, numbers, &name("ffn_up"), self.intermediate_size, self.hidden_size);
-            self.matrix(&mut writer, numbers, &name("ffn_down"), self.hidden_size, self.intermediate_size);
+            self.feed_forward(&mut writer, numbers, layer);
         }
         self.vector(&mut writer, numbers, "output_norm");
         if self.untied {
@@ -102,26 +108,58 @@ impl SyntheticModel {
         writer
     }
 
+    fn feed_forward(&self, writer: &mut GgufWriter, numbers: &mut Numbers, layer: usize) {
+        let (hidden, inner) = (self.hidden_size, self.intermediate_size);
+        let suffix = self.experts.map_or("", |_| "_exps");
+        for (name, dimensions) in
+            [("gate", [hidden, inner]), ("up", [hidden, inner]), ("down", [inner, hidden])]
+        {
+            let dimensions = Vec::from_iter(dimensions.into_iter().chain(self.experts));
+            let raw = matrix(self.kind, numbers, dimensions.iter().product());
+            writer.tensor(
+                &format!("blk.{layer}.ffn_{name}{suffix}.weight"),
+                self.kind as u32,
+                &dimensions,
+                &raw,
+            );
+        }
+        if let Some(experts) = self.experts {
+            let router = Self { kind: TensorType::F32, ..*self };
+            router.matrix(writer, numbers, &format!("blk.{layer}.ffn_gate_inp"), experts, hidden);
+        }
+    }
+
     fn metadata(&self, writer: &mut GgufWriter) {
-        let number = |value: usize| u32::try_from(value).unwrap();
+        let architecture = self.experts.map_or("llama", |_| "granitemoe");
+        let key = |name: &str| format!("{architecture}.{name}");
+        writer.string("general.architecture", architecture);
+        for (name, size) in [
+            ("block_count", self.num_hidden_layers),
+            ("embedding_length", self.hidden_size),
+            ("feed_forward_length", self.intermediate_size),
+            ("attention.head_count", self.num_attention_heads),
+            ("attention.head_count_kv", self.num_key_value_heads),
+            ("attention.key_length", self.head_dim),
+            ("attention.value_length", self.head_dim),
+            ("rope.dimension_count", self.head_dim),
+        ] {
+            writer.u32(&key(name), u32::try_from(size).unwrap());
+        }
         writer
-            .string("general.architecture", "llama")
-            .u32("llama.block_count", number(self.num_hidden_layers))
-            .u32("llama.embedding_length", number(self.hidden_size))
-            .u32("llama.feed_forward_length", number(self.intermediate_size))
-            .u32("llama.attention.head_count", number(self.num_attention_heads))
-            .u32("llama.attention.head_count_kv", number(self.num_key_value_heads))
-            .u32("llama.attention.key_length", number(self.head_dim))
-            .u32("llama.attention.value_length", number(self.head_dim))
-            .u32("llama.rope.dimension_count", number(self.head_dim))
-            .u32("llama.context_length", self.context)
-            .f32("llama.attention.layer_norm_rms_epsilon", 1e-5)
-            .f32("llama.rope.freq_base", 10_000.0);
+            .u32(&key("context_length"), self.context)
+            .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5)
+            .f32(&key("rope.freq_base"), 10_000.0);
         if let Some(window) = self.window {
-            writer.u32("llama.attention.sliding_window", window);
+            writer.u32(&key("attention.sliding_window"), window);
         }
         if let Some(factor) = self.linear_scaling {
-            writer.string("llama.rope.scaling.type", "linear").f32("llama.rope.scaling.factor", factor);
+            writer.string(&key("rope.scaling.type"), "linear").f32(&key("rope.scaling.factor"), factor);
+        }
+        if let Some(experts) = self.experts {
+            writer.u32(&key("expert_count"), experts as u32).u32(&key("expert_used_count"), 3);
+            for name in ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"] {
+                writer.f32(&key(name), 0.3);
+            }
         }
     }
 
@@ -164,14 +202,17 @@ pub(crate) fn matrix(kind: TensorType, numbers: &mut Numbers, elements: usize) -
             TensorType::Q5_0 => (0.006, None),
             TensorType::Q5_1 => (0.006, Some(-0.1)),
             TensorType::Q8_0 => (0.0008, None),
+            TensorType::Iq4Nl => (0.0009, None),
+            TensorType::Q2K => (0.007, Some(0.0105)),
+            TensorType::Q3K => (0.0014, None),
             TensorType::Q4K => (0.0004, Some(0.003)),
             TensorType::Q5K => (0.0002, Some(0.003)),
             _ => (0.000_03, None),
         };
-        let offset = if kind == TensorType::Q6K { 208 } else { 0 };
+        let offset = kind.half_offsets()[0];
         block[offset..offset + 2].copy_from_slice(&half(scale * vary));
         if let Some(minimum) = minimum {
-            block[2..4].copy_from_slice(&half(minimum * vary));
+            block[offset + 2..offset + 4].copy_from_slice(&half(minimum * vary));
         }
     }
     raw

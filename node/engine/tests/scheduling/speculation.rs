@@ -2,10 +2,12 @@
 
 use helixflow_base::{Sampling, TokenId};
 use helixflow_engine::compute::Limits;
+use helixflow_engine::compute::cpu::CpuOptions;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_engine::schedule::{Budget, Drafter, NgramDrafter, Request};
 use proptest::prelude::*;
 
+use crate::synthetic::with_experts;
 use crate::test_scheduler::{
     AMPLE_LIMITS, ClientBehavior, RecordedEvents, TestScheduler, prompt, request, warm,
 };
@@ -147,4 +149,22 @@ fn right_drafts_save_steps() {
     let mut scheduler = start();
     scheduler.scheduler.speculate(cheat(&requests, &plain, usize::MAX));
     assert_eq!((steps, run(scheduler, &requests)), (2 * 161, (plain, 2 * 11)));
+}
+
+#[test]
+fn a_model_with_experts_has_the_same_bits_alone_in_a_batch_and_with_drafts() {
+    let options = CpuOptions { threads: 2, ..CpuOptions::default() };
+    let start = || TestScheduler::on(with_experts(&options), Budget::new(options.limits(), 4, 16));
+    let sampling = Sampling { logprobs: Some(2), ..warm(40) };
+    let requests =
+        [1, 2, 3].map(|family| (request(prompt(family, 30), sampling.clone()), ClientBehavior::ReadAll));
+    let (plain, steps) = run(start(), &requests);
+    for ((request, _), batched) in requests.iter().zip(&plain) {
+        assert_eq!(start().run(request.clone()).streams(), batched.streams());
+    }
+    let mut scheduler = start();
+    scheduler.scheduler.speculate(cheat(&requests, &plain, 7));
+    let (drafted, fewer_steps) = run(scheduler, &requests);
+    assert!(fewer_steps < steps, "no draft was accepted");
+    assert!(drafted.iter().map(RecordedEvents::streams).eq(plain.iter().map(RecordedEvents::streams)));
 }

@@ -1,4 +1,4 @@
-//! A small `llama` model with random weights, with the tensors and tensor types of the default model.
+//! A small `llama` model with random weights, with the tensors and tensor types of the default model, and the same with experts.
 
 use std::collections::VecDeque;
 
@@ -16,6 +16,7 @@ const KV_WIDTH: usize = 32;
 const INTERMEDIATE_SIZE: usize = 96;
 /// No multiple of the rows that kernels take at once.
 const VOCABULARY: usize = 301;
+const EXPERTS: usize = 6;
 /// Weights of a quantized block.
 const BLOCK: usize = 32;
 /// 0.02 and -0.15 in half precision: weights of 4 bits come out between -0.15 and 0.15.
@@ -36,14 +37,14 @@ impl Bytes {
     }
 }
 
-fn matrix(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str, columns: usize, rows: usize) {
+fn matrix(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str, dimensions: &[usize]) {
     let mut data = Vec::new();
-    for _ in 0..columns / BLOCK * rows {
+    for _ in 0..dimensions.iter().product::<usize>() / BLOCK {
         data.extend(SCALE);
         data.extend(MINIMUM);
         data.extend(bytes.take(BLOCK / 2));
     }
-    writer.tensor(name, TensorType::Q4_1 as u32, &[columns, rows], &data);
+    writer.tensor(name, TensorType::Q4_1 as u32, dimensions, &data);
 }
 
 fn norm(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str) {
@@ -52,17 +53,24 @@ fn norm(writer: &mut GgufWriter, bytes: &mut Bytes, name: &str) {
     writer.tensor(name, TensorType::F32 as u32, &[HIDDEN_SIZE], &data);
 }
 
-fn file() -> GgufFile {
-    let mut writer = GgufWriter::new();
+fn file(has_experts: bool) -> GgufFile {
+    let (mut writer, architecture) = (GgufWriter::new(), if has_experts { "granitemoe" } else { "llama" });
+    let key = |name: &str| format!("{architecture}.{name}");
     writer
-        .string("general.architecture", "llama")
-        .u32("llama.block_count", LAYERS)
-        .u32("llama.embedding_length", HIDDEN_SIZE as u32)
-        .u32("llama.feed_forward_length", INTERMEDIATE_SIZE as u32)
-        .u32("llama.attention.head_count", 4)
-        .u32("llama.attention.head_count_kv", 2)
-        .u32("llama.context_length", 512)
-        .f32("llama.attention.layer_norm_rms_epsilon", 1e-5);
+        .string("general.architecture", architecture)
+        .u32(&key("block_count"), LAYERS)
+        .u32(&key("embedding_length"), HIDDEN_SIZE as u32)
+        .u32(&key("feed_forward_length"), INTERMEDIATE_SIZE as u32)
+        .u32(&key("attention.head_count"), 4)
+        .u32(&key("attention.head_count_kv"), 2)
+        .u32(&key("context_length"), 512)
+        .f32(&key("attention.layer_norm_rms_epsilon"), 1e-5);
+    if has_experts {
+        writer.u32(&key("expert_count"), EXPERTS as u32).u32(&key("expert_used_count"), 2);
+        for name in ["embedding_scale", "attention.scale", "residual_scale", "logit_scale"] {
+            writer.f32(&key(name), 0.5);
+        }
+    }
     let bytes = &mut Bytes(7);
     let mut embedding = Vec::new();
     for _ in 0..HIDDEN_SIZE / BLOCK * VOCABULARY {
@@ -83,22 +91,40 @@ fn file() -> GgufFile {
             ("ffn_up", HIDDEN_SIZE, INTERMEDIATE_SIZE),
             ("ffn_down", INTERMEDIATE_SIZE, HIDDEN_SIZE),
         ] {
-            matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), columns, rows);
+            if has_experts && name.starts_with("ffn") {
+                matrix(
+                    &mut writer,
+                    bytes,
+                    &format!("blk.{layer}.{name}_exps.weight"),
+                    &[columns, rows, EXPERTS],
+                );
+            } else {
+                matrix(&mut writer, bytes, &format!("blk.{layer}.{name}.weight"), &[columns, rows]);
+            }
+        }
+        if has_experts {
+            matrix(&mut writer, bytes, &format!("blk.{layer}.ffn_gate_inp.weight"), &[HIDDEN_SIZE, EXPERTS]);
         }
     }
     norm(&mut writer, bytes, "output_norm.weight");
     // A separate output matrix: with the embedding, random layers would repeat the last token.
-    matrix(&mut writer, bytes, "output.weight", HIDDEN_SIZE, VOCABULARY);
+    matrix(&mut writer, bytes, "output.weight", &[HIDDEN_SIZE, VOCABULARY]);
     GgufFile::from_bytes(writer.to_bytes()).expect("a sound file")
 }
 
 fn load(layers: LayerRange, output: OutputLayer, options: &CpuOptions) -> CpuModel {
-    CpuModel::load_with(&file(), layers, output, options, &mut |_, _| {}).expect("a sound model")
+    CpuModel::load_with(&file(false), layers, output, options, &mut |_, _| {}).expect("a sound model")
 }
 
 /// Returns a model with all layers.
 pub(crate) fn whole(options: &CpuOptions) -> Box<dyn Compute> {
     Box::new(load(LayerRange { first: 0, end: LAYERS }, OutputLayer::WithLastLayer, options))
+}
+
+/// Returns the model with experts.
+pub(crate) fn with_experts(options: &CpuOptions) -> Box<dyn Compute> {
+    let layers = LayerRange { first: 0, end: LAYERS };
+    Box::new(CpuModel::load(&file(true), layers, options, &mut |_, _| {}).expect("a sound model"))
 }
 
 /// Returns a model that is split before layer `at` into two ranges, with the output layer in the first one and two batches

@@ -31,7 +31,9 @@ pub(super) struct Layers {
     pub(super) output: Strips,
     /// The output of attention, by query head.
     pub(super) attended: Strips,
-    /// The hidden activations of the feed-forward layer.
+    /// The logits of the experts.
+    pub(super) router: Strips,
+    /// The hidden activations of the feed-forward layer. With experts, a row for each choice of one.
     pub(super) inner: Strips,
     pub(super) logits: Strips,
     /// The rows prepared by each thread, where the rows are divided.
@@ -53,6 +55,11 @@ impl Layers {
             qkv: Strips::new(qkv_groups, LANES, threads),
             output: Strips::new(hyper.hidden_size / LANES, LANES, threads),
             attended: Strips::new(hyper.num_attention_heads, hyper.head_dim, threads),
+            router: Strips::new(
+                hyper.experts.map_or(0, |experts| experts.count.div_ceil(LANES)),
+                LANES,
+                threads,
+            ),
             inner: Strips::new(hyper.intermediate_size / LANES, LANES, threads),
             logits: Strips::new(hyper.vocab_size.div_ceil(LANES), LANES, threads),
             prepared: (0..threads).map(|_| RwLock::default()).collect(),
@@ -86,7 +93,8 @@ pub(super) struct ThreadBuffers {
     /// One row of the source.
     pub(super) row: Vec<f32>,
     pub(super) normalized: Vec<f32>,
-    pub(super) up: Vec<f32>,
+    /// The products of an up matrix, or of an expert's down matrix.
+    pub(super) products: Vec<f32>,
     pub(super) attention: AttentionBuffers,
 }
 

@@ -8,6 +8,7 @@
 //!            in the model's last layer, only rows with logits continue from here
 //! project    activations · output, added to the residual                               by columns
 //! normalize, gate and up → inner; inner → activations; down, added to the residual     likewise
+//!            or the same for each expert                                               see `experts`
 //! head       normalize, project → logits                                               by columns
 //! ```
 //!
@@ -18,10 +19,10 @@ use parking_lot::RwLockReadGuard;
 
 use super::barrier::TeamFailed;
 use super::forward_pass::{ForwardPass, Layers, ThreadBuffers};
-use super::strips::{Strips, read};
+use super::strips::{OwnStrip, Strips, read};
 use super::team::{Program, TeamMember};
-use crate::compute::Architecture;
-use crate::compute::weights::{Head, LayerWeights, needs};
+use crate::compute::hyperparameters::Activation;
+use crate::compute::weights::{FeedForward, Head, LayerWeights, Mlp, needs};
 use crate::kernels::{
     ActivationRow, Activations, GeluMultiply, LANES, MatMul, PackedMatrix, RmsNorm, SiluMultiply, Write,
 };
@@ -76,10 +77,7 @@ impl ForwardPass<'_> {
         for (index, row) in rows.iter().enumerate() {
             let out = own.row(index);
             embedding.row_part(&layers.weights.memory, row.token.0 as usize, columns.clone(), out);
-            if layers.hyper.architecture == Architecture::Gemma3 {
-                let scale = (layers.hyper.hidden_size as f32).sqrt();
-                out.iter_mut().for_each(|value| *value *= scale);
-            }
+            out.iter_mut().for_each(|value| *value *= layers.hyper.embedding_scale);
         }
         Ok(())
     }
@@ -115,13 +113,39 @@ impl ForwardPass<'_> {
 
     fn feed_forward_half(&mut self, weights: &LayerWeights, rows: usize) -> Result<(), TeamFailed> {
         let layers = self.layers;
-        let norm = Some(weights.feed_forward_norm.as_slice());
-        self.prepare(&layers.residual, rows, norm, needs([&weights.gate, &weights.up]))?;
-        self.gate_and_up(weights, rows)?;
-        self.member.synchronize()?;
-        self.prepare(&layers.inner, rows, None, needs([&weights.down]))?;
+        let mlp = match &weights.feed_forward {
+            FeedForward::Dense(mlp) => mlp,
+            FeedForward::Experts(experts) => {
+                return self.mix_experts(experts, &weights.feed_forward_norm, rows);
+            }
+        };
+        self.prepare(&layers.residual, rows, Some(&weights.feed_forward_norm), needs([&mlp.gate, &mlp.up]))?;
+        self.with_prepared(rows, &layers.inner, rows, |inputs, inner, up| {
+            layers.gate_and_up(mlp, inputs, inner, 0, up);
+        })?;
+        self.prepare(&layers.inner, rows, None, needs([&mlp.down]))?;
         let norm = weights.output_norms.as_ref().map(|[_, feed_forward]| feed_forward.as_slice());
-        self.add_output(&weights.down, rows, norm)?;
+        self.add_output(&mlp.down, rows, norm)?;
+        self.member.synchronize()
+    }
+
+    /// Does work with the prepared rows, this thread's strip of `target` and a buffer. Then waits for the other threads.
+    pub(super) fn with_prepared(
+        &mut self,
+        rows: usize,
+        target: &Strips,
+        target_rows: usize,
+        work: impl FnOnce(&[ActivationRow<'_>], &mut OwnStrip<'_>, &mut Vec<f32>),
+    ) -> Result<(), TeamFailed> {
+        let mut products = std::mem::take(&mut self.local.products);
+        let guards = self.divided_rows(rows)?;
+        work(
+            &self.activation_rows(rows, &guards),
+            &mut target.own(self.member.thread, target_rows)?,
+            &mut products,
+        );
+        drop(guards);
+        self.local.products = products;
         self.member.synchronize()
     }
 
@@ -162,7 +186,7 @@ impl ForwardPass<'_> {
     }
 
     /// Multiplies the prepared rows by the concatenated matrices and writes this thread's columns of `target`.
-    fn project(
+    pub(super) fn project(
         &self,
         matrices: &[PackedMatrix],
         rows: usize,
@@ -194,49 +218,6 @@ impl ForwardPass<'_> {
         Ok(())
     }
 
-    /// Computes this thread's columns of `silu(gate) · up`.
-    fn gate_and_up(&mut self, weights: &LayerWeights, rows: usize) -> Result<(), TeamFailed> {
-        let layers = self.layers;
-        let mut up = std::mem::take(&mut self.local.up);
-        up.resize(rows * GATE_GROUPS * LANES, 0.0);
-        let guards = self.divided_rows(rows)?;
-        let rows = self.activation_rows(rows, &guards);
-        let mut own = layers.inner.own(self.member.thread, rows.len())?;
-        let columns = own.columns();
-        for start in (columns.start..columns.end).step_by(GATE_GROUPS * LANES) {
-            let end = columns.end.min(start + GATE_GROUPS * LANES);
-            let multiply = |matrix, out: &mut [f32], stride| {
-                let groups = start / LANES..end / LANES;
-                let weights = &layers.weights.memory;
-                let rows = rows.as_slice();
-                layers.kernels.run(MatMul {
-                    matrix,
-                    weights,
-                    groups,
-                    rows,
-                    out,
-                    stride,
-                    write: Write::Store,
-                });
-            };
-            multiply(&weights.gate, &mut own.values()[start - columns.start..], columns.len());
-            multiply(&weights.up, &mut up, end - start);
-            for (row, up) in up.chunks_exact(end - start).enumerate().take(rows.len()) {
-                let gate = &mut own.row(row)[start - columns.start..end - columns.start];
-                match layers.hyper.architecture {
-                    Architecture::Gemma3 => layers.kernels.run(GeluMultiply { gate, up }),
-                    Architecture::Llama | Architecture::Qwen2 | Architecture::Qwen3 | Architecture::Bert => {
-                        layers.kernels.run(SiluMultiply { gate, up });
-                    }
-                }
-            }
-        }
-        drop(rows);
-        drop(guards);
-        self.local.up = up;
-        Ok(())
-    }
-
     /// Returns the rows prepared by all threads; empty if every thread has prepared all rows itself.
     fn divided_rows(&self, rows: usize) -> Result<Vec<RwLockReadGuard<'_, Activations>>, TeamFailed> {
         if self.is_divided(rows) { self.layers.prepared.iter().map(read).collect() } else { Ok(Vec::new()) }
@@ -253,5 +234,36 @@ impl ForwardPass<'_> {
             _ => prepared[row % threads].row(row / threads),
         };
         (0..rows).map(row).collect()
+    }
+}
+
+impl Layers {
+    /// Computes a thread's columns of `activation(gate) · up`, into the rows of `inner` from `first_row` on.
+    pub(super) fn gate_and_up(
+        &self,
+        mlp: &Mlp,
+        rows: &[ActivationRow<'_>],
+        inner: &mut OwnStrip<'_>,
+        first_row: usize,
+        up: &mut Vec<f32>,
+    ) {
+        let (columns, weights) = (inner.columns(), &self.weights.memory);
+        for start in columns.clone().step_by(GATE_GROUPS * LANES).filter(|_| !rows.is_empty()) {
+            let (end, offset) = (columns.end.min(start + GATE_GROUPS * LANES), start - columns.start);
+            let multiply = |matrix, out: &mut [f32], stride| {
+                let groups = start / LANES..end / LANES;
+                self.kernels.run(MatMul { matrix, weights, groups, rows, out, stride, write: Write::Store });
+            };
+            up.resize(up.len().max(rows.len() * (end - start)), 0.0);
+            multiply(&mlp.gate, &mut inner.values()[first_row * columns.len() + offset..], columns.len());
+            multiply(&mlp.up, up, end - start);
+            for (row, up) in up.chunks_exact(end - start).enumerate().take(rows.len()) {
+                let gate = &mut inner.row(first_row + row)[offset..offset + up.len()];
+                match self.hyper.family.activation {
+                    Activation::Silu => self.kernels.run(SiluMultiply { gate, up }),
+                    Activation::Gelu => self.kernels.run(GeluMultiply { gate, up }),
+                }
+            }
+        }
     }
 }

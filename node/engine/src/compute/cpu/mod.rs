@@ -12,6 +12,7 @@ mod attention;
 mod barrier;
 mod cache;
 mod encoder;
+mod experts;
 mod forward_pass;
 mod layers;
 mod split_attention;
@@ -32,7 +33,8 @@ use super::{
     Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
     OutputLayer, Shape, step,
 };
-use crate::compute::weights::{MemoryLayout, Weights};
+use crate::compute::layout::MemoryLayout;
+use crate::compute::weights::Weights;
 use crate::kernels::{KernelSet, Kernels};
 use crate::tensors::TensorSource;
 

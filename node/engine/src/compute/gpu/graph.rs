@@ -6,8 +6,8 @@ use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError, KernelLaunch};
 use super::WORD;
 use super::batch::{FEW_INPUTS, MANY_INPUTS, StepSize, Table};
 use super::memory::{DeviceLayer, DeviceModel};
-use crate::compute::Architecture;
-use crate::compute::weights::{LayerWeights, needs};
+use crate::compute::hyperparameters::Activation;
+use crate::compute::weights::{FeedForward, LayerWeights, needs};
 use crate::gguf::TensorType;
 use crate::kernels::{CHAIN_COLUMNS, LANES, PackedMatrix, Write, packed_bytes};
 
@@ -92,8 +92,7 @@ impl Graph<'_> {
 
     fn embed(&mut self, embedding: &PackedMatrix) {
         let (model, hidden_size) = (self.model, self.model.hyper.hidden_size);
-        let scale =
-            if model.hyper.architecture == Architecture::Gemma3 { (hidden_size as f32).sqrt() } else { 1.0 };
+        let scale = model.hyper.embedding_scale;
         let matrix = model.matrices + embedding.range.start as u64;
         let memory = [model.table(Table::RowCount), model.table(Table::Rows), matrix, model.buffers.residual];
         let grid = [self.size.rows, hidden_size.div_ceil(CHAIN_COLUMNS), 1];
@@ -105,13 +104,10 @@ impl Graph<'_> {
         self.project(Source::Residual(layer.attention_norm), &weights.qkv.each_ref(), results, Write::Store);
         self.attend(weights.attention, layer);
         self.add_output(Source::Attention, &weights.attention_output, layer.output_norms[0]);
-        self.project(
-            Source::Residual(layer.feed_forward_norm),
-            &[&weights.gate, &weights.up],
-            results,
-            Write::Store,
-        );
-        self.add_output(Source::GateAndUp, &weights.down, layer.output_norms[1]);
+        // A model with experts is refused when it is loaded.
+        let FeedForward::Dense(mlp) = &weights.feed_forward else { return };
+        self.project(Source::Residual(layer.feed_forward_norm), &[&mlp.gate, &mlp.up], results, Write::Store);
+        self.add_output(Source::GateAndUp, &mlp.down, layer.output_norms[1]);
     }
 
     /// Adds a projection to the residual stream, normalized if the architecture does that.
@@ -154,9 +150,10 @@ impl Graph<'_> {
         let (from, norm, gate) = match source {
             Source::Residual(norm) | Source::Selection(norm) => (buffers.residual, norm, no_gate),
             Source::Attention => (buffers.results, 0, no_gate),
-            Source::GateAndUp => {
-                (buffers.results, 0, if hyper.architecture == Architecture::Gemma3 { gelu } else { silu })
-            }
+            Source::GateAndUp => match hyper.family.activation {
+                Activation::Silu => (buffers.results, 0, silu),
+                Activation::Gelu => (buffers.results, 0, gelu),
+            },
         };
         let (values, capacity) = (if needs_values { buffers.values } else { 0 }, rows.max(FEW_INPUTS));
         let inputs =

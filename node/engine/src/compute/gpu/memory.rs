@@ -2,10 +2,11 @@
 
 use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError};
 
-use super::WORD;
 use super::batch::{CHAIN_POSITIONS, MANY_INPUTS, SPAN_ROWS, Table};
+use super::{GpuModel, WORD};
 use crate::compute::hyperparameters::require;
-use crate::compute::weights::{LayerWeights, MemoryLayout, Weights};
+use crate::compute::layout::MemoryLayout;
+use crate::compute::weights::{LayerWeights, Weights};
 use crate::compute::{Hyperparameters, Limits, LoadError, PAGE_POSITIONS, Shape};
 use crate::kernels::{BLOCK, LANES};
 
@@ -60,6 +61,26 @@ pub(super) struct Buffers {
     pub(super) tokens: DeviceAddress,
 }
 
+/// Refuses a model that the kernels cannot compute.
+pub(super) fn check(hyper: &Hyperparameters, layout: &MemoryLayout<'_>) -> Result<(), LoadError> {
+    if hyper.experts.is_some() {
+        return Err(LoadError::NeedsCpu { feature: format!("the experts of {}", hyper.family.name) });
+    }
+    let mut kinds = layout.matrices.iter().map(|one| one.matrix.kind);
+    if let Some(kind) = kinds.find(|kind| !GpuModel::TENSOR_TYPES.contains(kind)) {
+        return Err(LoadError::NeedsCpu { feature: format!("tensors of type {kind}") });
+    }
+    for (what, size, most, expected) in [
+        ("the width", hyper.hidden_size, MAX_HIDDEN_SIZE, "at most 16384 on a GPU"),
+        ("the head size", hyper.head_dim, MAX_HEAD_DIM, "at most 256 on a GPU"),
+        ("the vocabulary", hyper.vocab_size, MAX_VOCAB_SIZE, "at most 524288 on a GPU"),
+        ("the intermediate size", hyper.intermediate_size, MAX_INTERMEDIATE_SIZE, "at most 262144 on a GPU"),
+    ] {
+        require(size <= most, what, size, expected)?;
+    }
+    Ok(())
+}
+
 impl DeviceModel {
     pub(super) fn load(
         device: &mut dyn ComputeDevice,
@@ -70,19 +91,7 @@ impl DeviceModel {
         weights: Weights,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, LoadError> {
-        for (what, size, most, expected) in [
-            ("the width", hyper.hidden_size, MAX_HIDDEN_SIZE, "at most 16384 on a GPU"),
-            ("the head size", hyper.head_dim, MAX_HEAD_DIM, "at most 256 on a GPU"),
-            ("the vocabulary", hyper.vocab_size, MAX_VOCAB_SIZE, "at most 524288 on a GPU"),
-            (
-                "the intermediate size",
-                hyper.intermediate_size,
-                MAX_INTERMEDIATE_SIZE,
-                "at most 262144 on a GPU",
-            ),
-        ] {
-            require(size <= most, what, size, expected)?;
-        }
+        check(&hyper, layout)?;
         let cache = (hyper.page_bytes(shape.layers) / weights.layers.len()).saturating_mul(limits.pages);
         let layers = weights
             .layers

@@ -18,11 +18,13 @@ use helixflow_gpu::{ComputeDevice, DeviceAddress, GpuError};
 
 use self::batch::{StepSize, StepTables};
 use self::memory::DeviceModel;
-use super::weights::{MemoryLayout, Weights};
+use super::layout::MemoryLayout;
+use super::weights::Weights;
 use super::{
     Batch, Compute, ComputeError, Hyperparameters, Input, Limits, LoadError, LocalLayers, Output,
     OutputLayer, Shape, TokenDraw, step,
 };
+use crate::gguf::TensorType;
 use crate::tensors::TensorSource;
 
 /// The most graphs that are kept; the oldest is replaced.
@@ -51,6 +53,19 @@ enum Results {
 }
 
 impl GpuModel {
+    /// The types that have kernels.
+    pub const TENSOR_TYPES: [TensorType; 10] = {
+        use TensorType::{F16, F32, Q4_0, Q4_1, Q4K, Q5_0, Q5_1, Q5K, Q6K, Q8_0};
+        [F32, F16, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4K, Q5K, Q6K]
+    };
+
+    /// Refuses a model that [`Self::load`] would refuse on any device. Needs no tensor data.
+    pub fn check(source: &dyn TensorSource) -> Result<(), LoadError> {
+        let (hyper, mut layout) = (Hyperparameters::read(source)?, MemoryLayout::dry_run(source));
+        Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
+        memory::check(&hyper, &layout)
+    }
+
     /// Loads a range of layers. `progress` is called after each matrix with the loaded bytes and their total.
     pub fn load(
         mut device: Box<dyn ComputeDevice>,

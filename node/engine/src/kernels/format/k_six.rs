@@ -85,6 +85,6 @@ impl QuantFormat for Q6K {
         }
         let first = isa.load_widen_signed(lanes::<I>(packed, start, 1, part));
         let second = isa.load_widen_signed(lanes::<I>(packed, start + LANES, 1, part));
-        Quads { bytes, factors: [first, second] }
+        Quads { factors: [first, second], ..Quads::new(isa, bytes) }
     }
 }

@@ -9,6 +9,8 @@ mod five_bits;
 mod four_bits;
 mod k_four_five;
 mod k_six;
+mod k_two_three;
+mod non_linear;
 mod plain;
 
 pub(super) use eight_bits::Q8_0;
@@ -16,6 +18,8 @@ pub(super) use five_bits::{Q5_0, Q5_1};
 pub(super) use four_bits::{Q4_0, Q4_1};
 pub(super) use k_four_five::{Q4K, Q5K};
 pub(super) use k_six::Q6K;
+pub(super) use k_two_three::{Q2K, Q3K};
+pub(super) use non_linear::{Iq4Nl, Iq4Xs};
 pub(super) use plain::{F16, F32, PlainFormat};
 
 use super::LANES;
@@ -50,6 +54,8 @@ pub(super) enum Numbers {
 pub(super) trait QuantFormat: Format {
     /// Whether a minimum is added to each weight.
     const MINIMUM: bool;
+    /// Whether each half of a block has its own minimum instead: [`Quads::minimums`] times -32 times that of [`Self::scales`].
+    const HALF_MINIMUMS: bool = false;
     const NUMBERS: Numbers;
     /// What is taken off each number, unless [`Numbers`] says so.
     const OFFSET: i32 = 0;
@@ -74,14 +80,16 @@ pub(super) trait QuantFormat: Format {
 /// 32 columns of some rows: four columns a lane in each of eight registers.
 pub(super) struct Quads<I: Isa> {
     pub(super) bytes: [I::Bytes; QUADS],
-    /// Whole-number scales of the two halves, for Q6_K alone.
+    /// Whole-number scales of the two halves, for [`Numbers::SixBits`].
     pub(super) factors: [I::Int; 2],
+    /// See [`QuantFormat::HALF_MINIMUMS`].
+    pub(super) minimums: [I::Int; 2],
 }
 
 impl<I: Isa> Quads<I> {
     #[inline(always)]
     fn new(isa: I, bytes: [I::Bytes; QUADS]) -> Self {
-        Self { bytes, factors: [isa.splat_int(1); 2] }
+        Self { bytes, factors: [isa.splat_int(1); 2], minimums: [isa.splat_int(0); 2] }
     }
 }
 
@@ -154,6 +162,15 @@ fn fifth_bits<I: Isa>(isa: I, packed: &[u8], offset: usize, part: usize) -> [I::
     ]
 }
 
+/// Replaces each number by its entry in a table.
+#[inline(always)]
+fn look_up_quads<I: Isa>(isa: I, mut quads: [I::Bytes; QUADS], table: [i8; 16]) -> [I::Bytes; QUADS] {
+    for quad in &mut quads {
+        *quad = isa.look_up(*quad, table);
+    }
+    quads
+}
+
 /// Copies a 16-bit float of the raw block to the position of its row.
 fn put_half(raw: &[u8], row: usize, packed: &mut [u8], offset: usize) {
     packed[offset + 2 * row..offset + 2 * row + 2].copy_from_slice(&raw[..2]);
@@ -201,7 +218,7 @@ fn nibble_of(packed: &[u8], row: usize, column: usize) -> u8 {
 /// Runs an expression with `$F` as the format of a type.
 macro_rules! with_format {
     ($kind:expr, $F:ident => $body:expr) => {
-        with_format!($kind, $F => $body; F32 F16 Q4_0 Q4_1 Q5_0 Q5_1 Q8_0 Q4K Q5K Q6K)
+        with_format!($kind, $F => $body; F32 F16 Q4_0 Q4_1 Q5_0 Q5_1 Q8_0 Q2K Q3K Q4K Q5K Q6K Iq4Nl Iq4Xs)
     };
     ($kind:expr, $F:ident => $body:expr; $($format:ident)*) => {
         match $kind {

@@ -74,6 +74,10 @@ impl Isa for Avx2 {
         power_of_two(exponent: __m256i) -> __m256
             = _mm256_castsi256_ps(_mm256_slli_epi32::<23>(_mm256_add_epi32(exponent, _mm256_set1_epi32(127))));
         or_bytes(a: __m256i, b: __m256i) -> __m256i = _mm256_or_si256(a, b);
+        look_up(indices: __m256i, table: [i8; 16]) -> __m256i
+            = _mm256_shuffle_epi8(_mm256_broadcastsi128_si256(bytemuck::cast(table)), indices);
+        split_nibbles(value: __m256i) -> [__m256i; 2]
+            = [_mm256_and_si256(value, _mm256_set1_epi32(15)), _mm256_srli_epi32::<4>(value)];
         shift_right<BITS>(value: __m256i, mask: u8) -> __m256i = {
             let shifted = _mm256_srl_epi16(value, _mm_cvtsi32_si128(BITS.cast_signed()));
             _mm256_and_si256(shifted, _mm256_set1_epi8(mask.cast_signed()))

@@ -72,6 +72,10 @@ impl Isa for Avx512 {
         power_of_two(exponent: __m512i) -> __m512
             = _mm512_castsi512_ps(_mm512_slli_epi32::<23>(_mm512_add_epi32(exponent, _mm512_set1_epi32(127))));
         or_bytes(a: __m512i, b: __m512i) -> __m512i = _mm512_or_si512(a, b);
+        look_up(indices: __m512i, table: [i8; 16]) -> __m512i
+            = _mm512_shuffle_epi8(_mm512_broadcast_i32x4(bytemuck::cast(table)), indices);
+        split_nibbles(value: __m512i) -> [__m512i; 2]
+            = [_mm512_and_si512(value, _mm512_set1_epi32(15)), _mm512_srli_epi32::<4>(value)];
         shift_right<BITS>(value: __m512i, mask: u8) -> __m512i
             = _mm512_and_si512(_mm512_srli_epi16::<BITS>(value), _mm512_set1_epi8(mask.cast_signed()));
         shift_left<BITS>(value: __m512i, mask: u8) -> __m512i

@@ -92,6 +92,10 @@ pub(crate) trait Isa: Copy {
     /// Each byte shifted left by `BITS`, then masked. The low `BITS` bits of `mask` are zero.
     fn shift_left<const BITS: u32>(self, value: Self::Bytes, mask: u8) -> Self::Bytes;
     fn or_bytes(self, a: Self::Bytes, b: Self::Bytes) -> Self::Bytes;
+    /// Replaces each byte, which is below 16, by its entry in a table.
+    fn look_up(self, indices: Self::Bytes, table: [i8; 16]) -> Self::Bytes;
+    /// The low and the high four bits of lanes from 0 to 255.
+    fn split_nibbles(self, value: Self::Int) -> [Self::Int; 2];
 
     /// Adds the products of four unsigned `weights` up to 63 and four signed bytes of `inputs` to each lane of a *narrow sum*.
     /// That may consist of two wrapping 16-bit halves, one for the first two products and one for the last two; both must fit when

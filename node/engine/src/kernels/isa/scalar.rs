@@ -145,6 +145,14 @@ impl Isa for Scalar {
         from_fn(|byte| a[byte] | b[byte])
     }
 
+    fn look_up(self, indices: Self::Bytes, table: [i8; 16]) -> Self::Bytes {
+        indices.map(|index| table[usize::from(index & 15)].cast_unsigned())
+    }
+
+    fn split_nibbles(self, value: Self::Int) -> [Self::Int; 2] {
+        [value.map(|lane| lane & 15), value.map(|lane| lane >> 4)]
+    }
+
     fn add_products(self, sum: Self::Int, weights: Self::Bytes, inputs: Self::Int) -> Self::Int {
         add_quads(sum, weights.map(i32::from), inputs)
     }

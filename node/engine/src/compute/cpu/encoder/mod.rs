@@ -26,7 +26,7 @@ use super::team::{Team, share};
 use super::{MAX_THREADS, strips};
 use crate::compute::ComputeError;
 use crate::compute::error::LoadError;
-use crate::compute::weights::MemoryLayout;
+use crate::compute::layout::MemoryLayout;
 use crate::kernels::{KernelSet, Kernels};
 use crate::tensors::TensorSource;
 

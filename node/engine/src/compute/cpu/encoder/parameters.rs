@@ -4,11 +4,11 @@ use helixflow_base::ModelTask;
 
 use super::pooling::Pooling;
 use crate::compute::hyperparameters::{
-    HEAD_STEP, Keys, MAX_CONTEXT, MAX_LAYERS, MAX_SIZE, epsilon, read_architecture, refuse_part, require,
+    HEAD_STEP, MAX_CONTEXT, MAX_LAYERS, MAX_SIZE, epsilon, read_architecture, refuse_part, require,
     vocab_size,
 };
 use crate::compute::{Architecture, LoadError};
-use crate::gguf::{GgufError, GgufFile};
+use crate::gguf::{GgufError, GgufFile, Keys};
 use crate::kernels::{BLOCK, HeadShape};
 use crate::tensors::TensorSource;
 
@@ -36,17 +36,17 @@ pub struct EncoderParameters {
 impl EncoderParameters {
     /// Returns whether a model is an encoder, not one that generates. Needs no tensor data.
     pub fn fit(source: &dyn TensorSource) -> Result<bool, LoadError> {
-        Ok(source.architecture()? == Architecture::Bert)
+        Ok(matches!(source.architecture()?, Architecture::Bert))
     }
 
     /// Reads and validates the parameters.
     pub(crate) fn from_gguf(file: &GgufFile) -> Result<Self, LoadError> {
         refuse_part(file.metadata())?;
         let architecture = read_architecture(file.metadata())?;
-        if architecture != Architecture::Bert {
-            return Err(LoadError::OtherArchitecture { found: architecture.to_string() });
+        if !matches!(architecture, Architecture::Bert) {
+            return Err(LoadError::OtherArchitecture { found: architecture.as_str().to_owned() });
         }
-        let keys = Keys { metadata: file.metadata(), architecture };
+        let keys = Keys { metadata: file.metadata(), architecture: architecture.as_str() };
         let context = keys.size("context_length", 1, MAX_CONTEXT)?;
         let parameters = Self {
             task: ModelTask::Embed,

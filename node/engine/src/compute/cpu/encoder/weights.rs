@@ -4,7 +4,7 @@ use helixflow_base::ModelTask;
 
 use super::EncoderParameters;
 use crate::compute::LoadError;
-use crate::compute::weights::{MemoryLayout, allocate, refuse_unknown_tensors};
+use crate::compute::layout::{MemoryLayout, allocate, refuse_unknown_tensors};
 use crate::kernels::PackedMatrix;
 use crate::memory::Region;
 use crate::tensors::TensorSource;
