@@ -181,7 +181,7 @@ fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
         ShortfallReason::CannotRunRanks | ShortfallReason::TooFewNodes { .. } => "too-few-nodes",
         ShortfallReason::Unreachable => "unreachable",
         ShortfallReason::FailedEverywhere => "failed-everywhere",
-        ShortfallReason::NoSuchGpu { .. } => "no-such-board",
+        ShortfallReason::NoSuchGpu { .. } | ShortfallReason::NeedsCpu => "no-such-board",
         ShortfallReason::CannotAssignGpus
         | ShortfallReason::CannotShareGpus
         | ShortfallReason::TooFewGpus { .. }

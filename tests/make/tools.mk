@@ -186,8 +186,9 @@ $(PROVIDERS)/installed:
 
 # From crates.io, unless the machine has them. They run briefly, so they are built without optimisation.
 $(BIN)/cargo-deb: VERSION := 3.8.0
+$(BIN)/cargo-fuzz: VERSION := 0.13.2
 $(BIN)/cargo-nextest: VERSION := 0.9.143
-$(BIN)/cargo-deb $(BIN)/cargo-nextest:
+$(BIN)/cargo-deb $(BIN)/cargo-fuzz $(BIN)/cargo-nextest:
 	@mkdir -p $(BIN)
 	if command -v $(@F); then ln -s "$$(command -v $(@F))" $@; else \
 	    CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root $(TOOLS) --target-dir $(TOOLS)/$(@F) $(@F)@$(VERSION) && \

@@ -5,7 +5,7 @@
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers
+        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
 
@@ -179,6 +179,18 @@ verify-vllm: build model $(VLLM)/installed ## Serve text, images, speech, a rera
 BINARY := $(DEBUG)
 FROM   :=
 BUILD_BINARY := $(if $(filter $(DEBUG),$(BINARY)),build)$(if $(filter $(RELEASE),$(BINARY)),release)
+
+FUZZ         := $(CARGO_TARGET_DIR)/fuzz
+FUZZ_TARGETS := gguf safetensors
+FUZZ_SECONDS := 600
+
+# RUSTC_BOOTSTRAP permits AddressSanitizer on the pinned toolchain.
+fuzz: export RUSTC_BOOTSTRAP := 1
+fuzz: $(addprefix fuzz-,$(FUZZ_TARGETS)) ## Fuzz the readers of model files for ten minutes each; needs a C++ compiler
+fuzz-%: $(BIN)/cargo-fuzz
+	mkdir -p $(FUZZ)/corpus/$* $(FUZZ)/found/$*
+	HELIXFLOW_FUZZ_SEEDS=$(FUZZ)/corpus/$* $(BIN)/cargo-fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ) --features fuzzing \
+	    --codegen-units 4 $* $(FUZZ)/corpus/$* -- -max_total_time=$(FUZZ_SECONDS) -timeout=10 -artifact_prefix=$(FUZZ)/found/$*/ $(ARGS)
 
 verify-transformers verify-upgrade: export PYTHONPATH := $(CURDIR)/tests/deployment
 verify-transformers verify-upgrade: export PYTHONPYCACHEPREFIX := $(CARGO_TARGET_DIR)/pycache

@@ -81,6 +81,7 @@ const TABLE: &[Row] = &[
     Row { name: "simulator",   folder: "chaos/simulator",    ours: &["model", "control", "policy", "physics"], pure: true, only: &[] },
     Row { name: "gguf-reference", folder: "tests/gguf-reference", ours: &[], pure: true, only: &["half"] },
     Row { name: "engine-reference", folder: "tests/engine-reference", ours: &["engine", "base"], pure: true, only: &[] },
+    Row { name: "fuzz",        folder: "tests/fuzz",         ours: &["engine", "base"], pure: false, only: &[] },
     Row { name: "nvml-stub",   folder: "tests/nvml-stub",    ours: &[], pure: true, only: &["nvml-wrapper-sys", "serde_json"] },
     Row { name: "raft",        folder: "coordinator/raft",   ours: &["policy", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "gateway",     folder: "coordinator/gateway", ours: &["policy", "cache", "records", "model", "proto", "env"], pure: false, only: &[] },
@@ -94,7 +95,7 @@ const TABLE: &[Row] = &[
 /// Crates that check others or simulate their environment, with the crates whose production code may use them. The tests
 /// of every crate may use them.
 const TEST_SUPPORT: &[(&str, &[&str])] = &[
-    ("gguf-reference", &["engine-reference", "tests"]),
+    ("gguf-reference", &["engine-reference", "fuzz", "tests"]),
     ("engine-reference", &["tests"]),
     ("linearizability", &["chaos", "tests"]),
     ("physics", &["node", "simulator", "chaos", "tests"]),

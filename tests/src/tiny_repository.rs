@@ -1,4 +1,4 @@
-//! A tiny Llama model with random weights, in the form of a repository on Hugging Face.
+//! Tiny models with random weights, in the form of repositories on Hugging Face.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,34 @@ use serde_json::{Map, Value, json};
 pub const TINY_LAYERS: usize = 4;
 const HIDDEN: usize = 256;
 const VOCABULARY: usize = 32;
+const HEADS: usize = 4;
+const EXPERTS: usize = 4;
 
-/// Returns its files by their paths. Its tokens are the lower-case letters and the space.
+/// Returns the files of a Llama model by their paths. Its tokens are the lower-case letters and the space.
 #[must_use]
 pub fn tiny_repository() -> BTreeMap<String, Vec<u8>> {
-    let config = json!({
+    repository(false)
+}
+
+/// Returns a Qwen3 model of the same shape, in which each token uses two of four experts.
+#[must_use]
+pub fn tiny_repository_with_experts() -> BTreeMap<String, Vec<u8>> {
+    repository(true)
+}
+
+fn repository(has_experts: bool) -> BTreeMap<String, Vec<u8>> {
+    let mut config = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": TINY_LAYERS, "hidden_size": HIDDEN,
-        "intermediate_size": HIDDEN, "num_attention_heads": 4, "vocab_size": VOCABULARY, "max_position_embeddings": 16_384,
+        "intermediate_size": HIDDEN, "num_attention_heads": HEADS, "vocab_size": VOCABULARY, "max_position_embeddings": 16_384,
         "rms_norm_eps": 1e-5, "tie_word_embeddings": false,
     });
+    if has_experts {
+        let more = json!({
+            "architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_moe", "num_experts": EXPERTS, "num_experts_per_tok": 2,
+            "moe_intermediate_size": HIDDEN, "norm_topk_prob": true, "num_key_value_heads": HEADS, "head_dim": HIDDEN / HEADS,
+        });
+        more.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
+    }
     // The output layer is wider than the vocabulary, as Qwen's is.
     let vocab: Map<String, Value> =
         ('a'..='z').chain(['Ġ']).zip(0..).map(|(c, id)| (c.to_string(), json!(id))).collect();
@@ -27,7 +46,7 @@ pub fn tiny_repository() -> BTreeMap<String, Vec<u8>> {
     });
     let (mut files, mut index) = (BTreeMap::new(), Map::new());
     for part in 0..=TINY_LAYERS {
-        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part));
+        let (path, tensors) = (format!("model-{part}.safetensors"), tensors(part, has_experts));
         index.extend(tensors.iter().map(|(name, _)| (name.clone(), json!(path))));
         files.insert(path, safetensors(&tensors, part as u32));
     }
@@ -43,18 +62,25 @@ pub fn tiny_repository() -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Returns the names and shapes of the tensors of a layer; after the last layer, those outside the layers.
-fn tensors(layer: usize) -> Vec<(String, Vec<usize>)> {
+fn tensors(layer: usize, has_experts: bool) -> Vec<(String, Vec<usize>)> {
     if layer == TINY_LAYERS {
         let matrices = ["model.embed_tokens", "lm_head"].map(|name| (name, vec![VOCABULARY, HIDDEN]));
         let all = matrices.into_iter().chain([("model.norm", vec![HIDDEN])]);
         return all.map(|(name, shape)| (format!("{name}.weight"), shape)).collect();
     }
     let attention = ["q", "k", "v", "o"].map(|name| format!("self_attn.{name}_proj"));
-    let mlp = ["gate", "up", "down"].map(|name| format!("mlp.{name}_proj"));
+    let (mut mlps, mut others) = (vec!["mlp".to_owned()], Vec::new());
+    if has_experts {
+        mlps = (0..EXPERTS).map(|expert| format!("mlp.experts.{expert}")).collect();
+        others.extend(["q", "k"].map(|name| (format!("self_attn.{name}_norm"), vec![HIDDEN / HEADS])));
+        others.push(("mlp.gate".to_owned(), vec![EXPERTS, HIDDEN]));
+    }
+    let mlp = mlps.iter().flat_map(|mlp| ["gate", "up", "down"].map(|name| format!("{mlp}.{name}_proj")));
     let matrices = attention.into_iter().chain(mlp).map(|name| (name, vec![HIDDEN, HIDDEN]));
     let norms = ["input", "post_attention"].map(|name| (format!("{name}_layernorm"), vec![HIDDEN]));
     matrices
         .chain(norms)
+        .chain(others)
         .map(|(name, shape)| (format!("model.layers.{layer}.{name}.weight"), shape))
         .collect()
 }

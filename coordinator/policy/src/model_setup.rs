@@ -98,6 +98,9 @@ pub fn set_up(
                 choices.engine.is_some() && offers.first().is_some_and(|offer| offer.refuses_arguments);
             InvalidSetting::new(if has_arguments { "engine_args" } else { key }, problem)
         })?;
+    if engine.is_none() && lacks_cpu_node(state, &spec, choices) {
+        return Err(InvalidSetting::new(key, model.refusal_on_gpus()));
+    }
     check_gpus(choices, offers).map_err(|problem| InvalidSetting::new("gpus", problem))?;
     let on_engine = |spec: ModelSpec| {
         let spec = choices.gpus.into_iter().fold(spec, ModelSpec::with_gpus);
@@ -153,6 +156,15 @@ fn group_note(sizes: Parallelism) -> Option<String> {
             sizes.gpus_per_node()
         )
     })
+}
+
+/// Returns whether the model needs a CPU, and the built-in engine uses GPUs on all of its nodes. Lost nodes count, since they may return.
+fn lacks_cpu_node(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices) -> bool {
+    let settings = choices.placement();
+    let mut nodes = state.nodes().values().filter(|node| settings.selects(node)).peekable();
+    spec.effective_profile().needs_cpu
+        && nodes.peek().is_some()
+        && nodes.all(|node| node.inventory.built_in_uses_gpus)
 }
 
 /// Refuses a number of GPUs that the engine would refuse, after the download.

@@ -27,6 +27,8 @@ struct BuiltInModel {
     layers: u32,
     context: u32,
     profile: ModelProfile,
+    /// The reason why it needs a CPU.
+    gpu_refusal: Option<String>,
 }
 
 impl BuiltInModel {
@@ -42,13 +44,25 @@ impl BuiltInModel {
                 layers: encoder.num_hidden_layers,
                 context: positions(encoder.context),
                 profile,
+                gpu_refusal: None,
             });
         }
         let hyper = CpuModel::check(tensors)?;
         let kv = KvProfile::dense(Bytes((hyper.page_bytes(hyper.all_layers()) / PAGE_POSITIONS) as u64));
-        let profile =
-            ModelProfile { task: ModelTask::Generate, can_be_split: true, weights, outside_layers, kv };
-        Ok(Self { layers: hyper.num_hidden_layers, context: positions(hyper.context), profile })
+        let gpu_refusal = GpuModel::check(tensors).err().map(|error| match error {
+            LoadError::NeedsCpu { feature } => format!("it has no GPU kernels for {feature}"),
+            other => with_causes(&other),
+        });
+        let profile = ModelProfile {
+            task: ModelTask::Generate,
+            can_be_split: true,
+            weights,
+            outside_layers,
+            kv,
+            inactive_weights: Bytes(CpuModel::inactive_bytes(tensors)?),
+            needs_cpu: gpu_refusal.is_some(),
+        };
+        Ok(Self { layers: hyper.num_hidden_layers, context: positions(hyper.context), profile, gpu_refusal })
     }
 }
 
@@ -70,12 +84,13 @@ pub(super) fn gguf(
     let built_in = with_tokenizer(built_in.map_err(|error| with_causes(&error)), &input);
     let attached = ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
     let notes = std::mem::take(&mut shape.notes);
-    let BuiltInModel { layers, context, profile } = match built_in {
+    let BuiltInModel { layers, context, profile, gpu_refusal } = match built_in {
         Ok(built_in) => built_in,
         Err(refusal) => {
             return Ok(InspectedModel {
                 spec: spec(weights, &shape, attached),
                 built_in: Err(refusal),
+                gpu_refusal: None,
                 layout: None,
                 notes,
             });
@@ -84,10 +99,11 @@ pub(super) fn gguf(
     (shape.layers, shape.context) = (layers, context);
     // The built-in engine keeps the whole context also in layers with a sliding window, and llama.cpp does not. A model that it
     // runs only on the CPU also requires an attached engine where there is one.
-    if shape.kv.window > 0 || matches!(GpuModel::check(file), Err(LoadError::NeedsCpu { .. })) {
+    if shape.kv.window > 0 || profile.needs_cpu {
         return Ok(InspectedModel {
             spec: spec(weights, &shape, attached),
             built_in: Ok(Some(profile)),
+            gpu_refusal,
             layout: None,
             notes,
         });
@@ -97,7 +113,7 @@ pub(super) fn gguf(
     let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
     spec.profile =
         spec.profile.filter(|profile| !has_chunks || profile.can_be_split != inferred.can_be_split);
-    Ok(InspectedModel { spec, built_in: Ok(None), notes, layout: None })
+    Ok(InspectedModel { spec, built_in: Ok(None), gpu_refusal, notes, layout: None })
 }
 
 /// The built-in engine needs the node's tokenizer.
@@ -153,6 +169,7 @@ impl FolderContents {
         let spec = ModelSpec { quantization, ..spec(weights, &shape, attached) };
         InspectedModel {
             spec,
+            gpu_refusal: built_in.as_ref().ok().and_then(|built_in| built_in.gpu_refusal.clone()),
             built_in: built_in.map(|built_in| Some(built_in.profile)),
             notes: shape.notes,
             layout: shape.layout,

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub const MAX_CHOICES: u32 = 16;
 /// The most alternatives reported for each token.
 pub const MAX_LOGPROBS: u32 = 20;
-/// The most stop strings in one request.
-pub const MAX_STOP_STRINGS: usize = 16;
+/// Maximum number of stop strings in a request. Editors send a few dozen for code completion.
+pub const MAX_STOP_STRINGS: usize = 64;
 /// The longest stop string, in bytes.
 pub const MAX_STOP_BYTES: usize = 256;
 /// The most entries of `logit_bias`, and of `stop_token_ids`.

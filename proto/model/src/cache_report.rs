@@ -45,7 +45,7 @@ pub struct CacheLosses {
 pub struct CacheReport {
     /// The prefixes of running requests, and of those that have just ended.
     pub recent: Vec<UsedPrefix>,
-    /// The estimated tokens of the last minute's prompts. A shared prefix counts once.
+    /// The estimated tokens of the last minute's prompts. A shared prefix counts once, and an idle one less the longer it is idle.
     pub working_set: u32,
     /// What it has lost.
     pub losses: CacheLosses,

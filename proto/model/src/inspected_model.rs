@@ -9,6 +9,8 @@ pub struct InspectedModel {
     pub spec: ModelSpec,
     /// Its profile on the built-in engine if that differs, or why the built-in engine cannot run it.
     pub built_in: Result<Option<ModelProfile>, String>,
+    /// The reason why the built-in engine can run it only on a CPU.
+    pub gpu_refusal: Option<String>,
     /// Notes for the user, such as values that had to be assumed.
     pub notes: Vec<String>,
     /// Its layout, if it is a generative model in safetensors files.
@@ -26,7 +28,7 @@ impl From<ModelSpec> for InspectedModel {
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
         };
-        Self { spec, built_in, notes: Vec::new(), layout: None }
+        Self { spec, built_in, gpu_refusal: None, notes: Vec::new(), layout: None }
     }
 }
 
@@ -45,6 +47,13 @@ impl InspectedModel {
             spec.quantization = Some(quantization);
         }
         Ok(spec)
+    }
+
+    /// Returns the error message for a model that needs a CPU, in a cluster whose built-in engines all use GPUs.
+    pub fn refusal_on_gpus(&self) -> String {
+        let reason = self.gpu_refusal.as_deref().unwrap_or("it needs kernels that only the CPU has");
+        let refusal = self.needs_engine(&format!("{reason}, and all nodes compute on GPUs"));
+        format!("{refusal}\nOr start a node with `processor = \"cpu\"`")
     }
 
     fn needs_engine(&self, refusal: &str) -> String {

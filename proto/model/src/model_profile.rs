@@ -22,6 +22,16 @@ pub struct ModelProfile {
     pub outside_layers: Bytes,
     /// The size of its KV cache.
     pub kv: KvProfile,
+    /// The part of the weights that a token does not read: those of the experts that it has not chosen.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub inactive_weights: Bytes,
+    /// Whether the built-in engine can compute it only on a CPU.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_cpu: bool,
+}
+
+fn is_zero(bytes: &Bytes) -> bool {
+    bytes.0 == 0
 }
 
 impl ModelProfile {

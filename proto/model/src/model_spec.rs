@@ -166,10 +166,10 @@ impl ModelSpec {
                 task: if name == "bert" { ModelTask::Embed } else { ModelTask::Generate },
                 can_be_split: matches!(name, "llama" | "qwen2" | "qwen3" | "gemma3"),
                 weights: self.size,
-                outside_layers: Bytes(0),
                 kv: KvProfile::dense(Bytes(
                     self.memory.0.saturating_sub(self.size.0) / u64::from(self.context.max(1)),
                 )),
+                ..ModelProfile::default()
             }
         })
     }

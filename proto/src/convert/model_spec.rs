@@ -108,13 +108,14 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
 }
 
 impl From<InspectedModel> for v1::InspectedModel {
-    fn from(InspectedModel { spec, built_in, notes, layout }: InspectedModel) -> Self {
+    fn from(InspectedModel { spec, built_in, gpu_refusal, notes, layout }: InspectedModel) -> Self {
         let (model, details) = model_to_wire(spec);
         Self {
             model: Some(model),
             details,
             built_in: built_in.clone().ok().flatten().map(Into::into),
             built_in_refusal: built_in.err().unwrap_or_default(),
+            gpu_refusal: gpu_refusal.unwrap_or_default(),
             notes,
             layout: layout.map(Into::into),
         }
@@ -125,11 +126,13 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::InspectedModel) -> Result<Self, InvalidMessage> {
-        let v1::InspectedModel { model, details, built_in, built_in_refusal, notes, layout } = wire;
+        let v1::InspectedModel { model, details, built_in, built_in_refusal, gpu_refusal, notes, layout } =
+            wire;
         let spec = model_from_wire(model, details)?;
         let built_in =
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
-        Ok(Self { spec, built_in, notes, layout: layout.map(TryInto::try_into).transpose()? })
+        let gpu_refusal = Some(gpu_refusal).filter(|reason| !reason.is_empty());
+        Ok(Self { spec, built_in, gpu_refusal, notes, layout: layout.map(TryInto::try_into).transpose()? })
     }
 }
 
@@ -147,7 +150,9 @@ pub fn parse_quantization(name: &str) -> Result<Option<Quantization>, InvalidMes
 }
 
 impl From<ModelProfile> for v1::ModelProfile {
-    fn from(ModelProfile { task, can_be_split, weights, outside_layers, kv }: ModelProfile) -> Self {
+    fn from(profile: ModelProfile) -> Self {
+        let ModelProfile { task, can_be_split, weights, outside_layers, kv, inactive_weights, needs_cpu } =
+            profile;
         let task = match task {
             ModelTask::Generate => v1::ModelTask::Generate,
             ModelTask::Embed => v1::ModelTask::Embed,
@@ -163,6 +168,8 @@ impl From<ModelProfile> for v1::ModelProfile {
             kv_bytes_per_window_token: kv.per_window_token.0,
             window: kv.window,
             kv_bytes_per_sequence: kv.per_sequence.0,
+            inactive_weight_bytes: inactive_weights.0,
+            needs_cpu,
         }
     }
 }
@@ -185,6 +192,8 @@ impl From<v1::ModelProfile> for ModelProfile {
                 window: wire.window,
                 per_sequence: Bytes(wire.kv_bytes_per_sequence),
             },
+            inactive_weights: Bytes(wire.inactive_weight_bytes),
+            needs_cpu: wire.needs_cpu,
         }
     }
 }
@@ -296,6 +305,8 @@ mod tests {
                     window: 5,
                     per_sequence: Bytes(6),
                 },
+                inactive_weights: Bytes(8),
+                needs_cpu: true,
             }),
             files: vec![FolderFile {
                 path: "config.json".to_owned(),

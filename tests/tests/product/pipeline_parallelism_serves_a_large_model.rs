@@ -1,13 +1,15 @@
 //! Pipeline parallelism: a model too large for any single node runs on several nodes and generates the same tokens as on one
 //! node.
 
-use std::thread;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::cluster::{TINY_MODEL, TestCluster};
 use helixflow_tests::model_file;
 use helixflow_tests::program::stdout_of;
+use helixflow_tests::tiny_repository::tiny_repository_with_experts;
 use serde_json::Value;
+use tempfile::TempDir;
 
 /// What each node offers for models, in MiB.
 const MEMORY: &str = "100";
@@ -57,7 +59,7 @@ fn kill_while_loading(cluster: &TestCluster, model: &str) -> Result<()> {
 /// Sends different requests at the same time and returns their texts.
 fn answers(cluster: &TestCluster, model: &str) -> Result<Vec<String>> {
     let ask = |number: usize| {
-        let prompt = "One, two, three, four, five. ".repeat(1 + number) + "The capital of France is";
+        let prompt = "one two three four five ".repeat(1 + number) + "the capital of france is";
         let seed = number.to_string();
         let options = ["--max-tokens", "16", "--temperature", "0.8", "--seed", &seed];
         stdout_of(cluster.run(&[&["generate", "--model", model, &prompt], &options[..]].concat())?)
@@ -101,5 +103,61 @@ fn a_split_model_gives_the_tokens_of_a_whole_one_and_survives_the_loss_of_a_shar
         }
         succeed(&["model", "remove", "split"])?;
     }
+    Ok(())
+}
+
+/// Writes a model with experts into a folder.
+#[expect(clippy::disallowed_methods, reason = "the nodes read real files")]
+fn folder_with_experts() -> Result<(TempDir, String)> {
+    let folder = tempfile::tempdir()?;
+    tiny_repository_with_experts()
+        .into_iter()
+        .try_for_each(|(path, content)| fs::write(folder.path().join(path), content))?;
+    let path = folder.path().to_str().context("the model's path is not UTF-8")?.to_owned();
+    Ok((folder, path))
+}
+
+#[test]
+fn a_model_with_experts_gives_the_same_tokens_on_two_nodes_and_after_one_is_killed() -> Result<()> {
+    let (_folder, model) = folder_with_experts()?;
+    // Its full context needs 64 MiB for the KV cache.
+    let cluster = TestCluster::start_tiny(&[
+        "--coordinators",
+        "1",
+        "--nodes",
+        "3",
+        "--threads",
+        "1",
+        "--memory",
+        "56",
+    ])?;
+    stdout_of(cluster.run(&["model", "remove", TINY_MODEL])?)?;
+    let add = |name, context| {
+        stdout_of(cluster.run(&["model", "add", &model, "--name", name, "--context", context])?)?;
+        nodes_of(&cluster, name)
+    };
+    assert_eq!(add("whole", "256")?.len(), 1);
+    let expected = answers(&cluster, "whole")?;
+    assert_ne!(expected[0], expected[1]);
+    let nodes = add("split", "16384")?;
+    assert_eq!((nodes.len(), answers(&cluster, "split")?), (2, expected.clone()));
+    cluster.kill(&format!("node-{}", nodes[1]))?;
+    cluster.wait_for("answers after the loss of a shard", |_| answers(&cluster, "split").is_ok())?;
+    assert_eq!(answers(&cluster, "split")?, expected);
+    Ok(())
+}
+
+#[test]
+fn a_model_with_experts_is_refused_before_placement_if_all_nodes_compute_on_gpus() -> Result<()> {
+    let (_folder, model) = folder_with_experts()?;
+    let cluster =
+        TestCluster::start_tiny(&["--coordinators", "1", "--nodes", "1", "--processor", "emulated"])?;
+    let refused = cluster.run(&["model", "add", &model, "--name", "experts"])?;
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        !refused.status.success() && error.contains("no GPU kernels for the experts of qwen3moe"),
+        "{error}"
+    );
+    assert_eq!(cluster.status()?["models"].as_array().map(Vec::len), Some(1));
     Ok(())
 }

@@ -138,7 +138,7 @@ async fn the_refusal_of_an_invalid_parameter_names_it() -> Result<()> {
         (Sampling { n: Some(0), ..base.clone() }, "n"),
         (Sampling { n: Some(17), ..base.clone() }, "n"),
         (Sampling { logprobs: Some(21), ..base.clone() }, "logprobs"),
-        (stop(vec!["x".to_owned(); 17]), "stop"),
+        (stop(vec!["x".to_owned(); 65]), "stop"),
         (stop(vec![String::new()]), "stop"),
         (stop(vec!["x".repeat(257)]), "stop"),
     ];

@@ -65,7 +65,7 @@ async fn bad_parameters_are_refused_by_name() {
         ("n", with(Sampling { n: Some(0), ..Default::default() })),
         ("stop", with(Sampling { stop: list(""), ..Default::default() })),
         ("stop", with(Sampling { stop: list(&"x".repeat(257)), ..Default::default() })),
-        ("stop", with(Sampling { stop: vec!["x".to_owned(); 17], ..Default::default() })),
+        ("stop", with(Sampling { stop: vec!["x".to_owned(); 65], ..Default::default() })),
     ];
     let gateway = start().await;
     for (name, request) in cases {

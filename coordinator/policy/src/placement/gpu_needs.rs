@@ -1,7 +1,8 @@
 //! The number of GPUs, and the share of each, that a shard needs on a node.
 
 use helixflow_model::{
-    Bytes, EngineGpus, GpuScaling, GpuUse, ModelSource, ModelSpec, NodeInventory, Permille, WeightFormat,
+    Bytes, EngineGpus, EngineProfile, GpuScaling, GpuUse, ModelSource, ModelSpec, NodeInventory, Permille,
+    WeightFormat,
 };
 
 use super::{Obstacle, sizing::SizedReplica};
@@ -53,15 +54,24 @@ impl GpuNeeds {
         settings: &VersionSettings,
     ) -> Self {
         let engine = inventory.engine(spec, weight_format(spec, settings));
-        Self::of(inventory, spec, inventory.gpu_use(spec, engine), spec.node_memory())
+        Self::of(inventory, spec, engine, spec.node_memory())
     }
 
     /// Returns the needs of one shard of a split replica, which the built-in engine computes.
     pub(super) fn of_part(inventory: &NodeInventory, spec: &ModelSpec, memory: Bytes) -> Self {
-        Self::of(inventory, spec, inventory.gpu_use(spec, None), memory)
+        Self::of(inventory, spec, None, memory)
     }
 
-    fn of(inventory: &NodeInventory, spec: &ModelSpec, gpu_use: GpuUse, memory: Bytes) -> Self {
+    fn of(
+        inventory: &NodeInventory,
+        spec: &ModelSpec,
+        engine: Option<&EngineProfile>,
+        memory: Bytes,
+    ) -> Self {
+        if engine.is_none() && inventory.built_in_uses_gpus && spec.effective_profile().needs_cpu {
+            return Self::Unmet(Obstacle::NeedsCpu);
+        }
+        let gpu_use = inventory.gpu_use(spec, engine);
         if spec.parallelism.is_some() && !matches!(gpu_use, GpuUse::Owned(engine) if engine.runs_ranks) {
             return Self::Unmet(Obstacle::CannotRunRanks);
         }

@@ -25,6 +25,8 @@ pub enum Obstacle {
     Failed,
     /// None of its GPUs meets the model's requirements.
     WrongGpus,
+    /// Its built-in engine computes on GPUs, which lack kernels for the model.
+    NeedsCpu,
     /// The model has parallel sizes, with which the node cannot start its engine.
     CannotRunRanks,
     /// The model requests GPUs, but the node cannot assign any to its engine.
@@ -72,6 +74,7 @@ impl Obstacle {
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
             Self::WrongGpus => ShortfallReason::NoSuchGpu { requires: spec.requires.clone() },
+            Self::NeedsCpu => ShortfallReason::NeedsCpu,
             Self::CannotRunRanks => ShortfallReason::CannotRunRanks,
             Self::CannotAssignGpus => ShortfallReason::CannotAssignGpus,
             Self::CannotShareGpus => ShortfallReason::CannotShareGpus,
@@ -97,6 +100,7 @@ impl fmt::Display for Obstacle {
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),
             Self::WrongGpus => f.write_str("has no GPU that meets the model's requirements"),
+            Self::NeedsCpu => f.write_str("computes on GPUs, which lack kernels for the model"),
             Self::CannotRunRanks => f.write_str("cannot run ranks of the model's engine"),
             Self::CannotAssignGpus => f.write_str("cannot assign GPUs to the model's engine"),
             Self::CannotShareGpus => f.write_str("has an engine that cannot share a GPU"),

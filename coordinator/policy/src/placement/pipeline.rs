@@ -23,7 +23,7 @@ pub(super) struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SplitModel {
     pub(super) memory: ModelMemory,
-    /// The weights of one layer, in bytes.
+    /// The weights that a token reads in one layer, in bytes.
     pub(super) layer: u64,
     /// The weights of the output layer, which the first shard has.
     pub(super) output: u64,

@@ -160,6 +160,12 @@ pub enum ShortfallReason {
         /// The model's requirements.
         requires: Requirements,
     },
+    /// The built-in engine computes on GPUs on the remaining nodes, but can run the model only on a CPU.
+    #[error(
+        "the built-in engine can run it only on a CPU, and all other live nodes compute on GPUs: start a node with \
+         `processor = \"cpu\"`, or add the model with --engine"
+    )]
+    NeedsCpu,
     /// The remaining nodes are hot, or accept no shards.
     #[error(
         "every other suitable live node is hot, cordoned or draining: wait until one has cooled, or start more nodes"

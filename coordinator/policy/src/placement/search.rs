@@ -340,6 +340,8 @@ fn split_model(memory: ModelMemory, spec: &ModelSpec, settings: &VersionSettings
     let outside = settings.chunks.iter().filter(|chunk| chunk.layer.is_none());
     let output =
         outside.map(|chunk| chunk.size).max().map_or(memory.outside, |size| size.min(memory.outside)).0;
-    let in_layers = spec.effective_profile().weights.0.saturating_sub(memory.outside.0);
+    let profile = spec.effective_profile();
+    let in_layers =
+        profile.weights.0.saturating_sub(memory.outside.0).saturating_sub(profile.inactive_weights.0);
     SplitModel { memory, layer: (in_layers / u64::from(spec.layers.max(1))).max(1), output }
 }

@@ -42,6 +42,8 @@ pub(super) const SCALED_ROLLOUTS: FeatureLevel = STREAM_FAILOVER;
 const GPU_SIZING: FeatureLevel = STREAM_FAILOVER;
 /// Versions have parallel sizes, and replicas can be groups. The same release has this too.
 const GROUPS: FeatureLevel = STREAM_FAILOVER;
+/// Profiles have inactive weights, and can require a CPU. The same release has this too.
+const EXPERTS: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -56,6 +58,8 @@ impl Command {
             Self::AddVersion { spec, .. } if spec.sizing.is_some() => GPU_SIZING,
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_parallelism) => GROUPS,
             Self::AddVersion { spec, .. } if spec.parallelism.is_some() => GROUPS,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(describes_experts) => EXPERTS,
+            Self::AddVersion { spec, .. } if has_expert_fields(spec) => EXPERTS,
             Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -133,6 +137,14 @@ fn has_sizing(change: &DeploymentChange) -> bool {
 fn has_parallelism(change: &DeploymentChange) -> bool {
     !change.spec.template.parallelism.is_empty()
         || matches!(&change.version, TargetVersion::Described { spec, .. } if spec.parallelism.is_some())
+}
+
+fn describes_experts(change: &DeploymentChange) -> bool {
+    matches!(&change.version, TargetVersion::Described { spec, .. } if has_expert_fields(spec))
+}
+
+fn has_expert_fields(spec: &ModelSpec) -> bool {
+    spec.profile.is_some_and(|profile| profile.needs_cpu || profile.inactive_weights.0 > 0)
 }
 
 fn runs_ranks(inventory: &NodeInventory) -> bool {

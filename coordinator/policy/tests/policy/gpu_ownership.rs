@@ -1,10 +1,11 @@
 //! Tests of GPU assignment: ownership, packing, faults of single GPUs, and upgrades.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helixflow_model::{
-    Band, Bytes, InspectedModel, ModelSpec, NodeId, NodeInventory, NodeReport, NumericsClass, Permille,
-    SchedulingState, ShardPhase, ShardReport,
+    Band, Bytes, FeatureLevel, InspectedModel, ModelProfile, ModelSpec, NodeId, NodeInventory, NodeReport,
+    NumericsClass, Permille, SchedulingState, ShardPhase, ShardReport,
 };
 use helixflow_policy::{
     model_setup::{ModelChoices, set_up},
@@ -13,7 +14,7 @@ use helixflow_policy::{
 };
 
 use crate::gpu_fleet::{GPU_MEMORY, add, fence, fleet, gpu, register, running, server, settle, step};
-use crate::support::{apply_move, cluster, model, place, region, spec, whole};
+use crate::support::{add_version, apply, apply_move, cluster, model, place, region, spec, whole};
 
 /// Returns the node and the GPUs of each shard of a model.
 fn places(state: &ClusterState, name: &str) -> Vec<String> {
@@ -260,5 +261,51 @@ fn claims_follow_a_node_that_restarts_with_other_gpus_or_engines() {
     assert!(
         state.replicas().values().all(|replica| replica.shards[0].gpus.is_empty())
             && state.replicas().len() == 1
+    );
+}
+
+fn expert_model(memory: u64, replicas: u32) -> ModelSpec {
+    let profile = ModelProfile { can_be_split: true, needs_cpu: true, ..ModelProfile::default() };
+    ModelSpec { profile: Some(profile), ..spec("m", memory, replicas) }
+}
+
+#[test]
+fn a_model_that_needs_a_cpu_gets_no_built_in_engine_on_gpus_whole_or_in_part() {
+    let on_cpu = NodeInventory { engines: Vec::new(), ..server(1) };
+    let on_gpus = NodeInventory { built_in_uses_gpus: true, ..on_cpu.clone() };
+    let attached = NodeInventory { built_in_uses_gpus: true, ..server(1) };
+    let placed = |inventories: &[NodeInventory], spec: ModelSpec| {
+        let mut state = fleet(inventories);
+        assert_eq!(apply(&mut state, add_version(spec)), CommandOutcome::Applied);
+        settle(&mut state);
+        let shards = state.replicas().values().flat_map(|replica| &replica.shards);
+        (shards.map(|shard| shard.node.0).collect::<BTreeSet<_>>(), reasons(&state))
+    };
+    assert_eq!(
+        placed(&[on_gpus.clone(), on_cpu.clone()], expert_model(1, 2)),
+        ([2].into(), vec![ShortfallReason::NeedsCpu])
+    );
+    assert_eq!(placed(&[on_gpus.clone(), attached], expert_model(1, 2)).0, [2].into());
+    let large = || expert_model(GPU_MEMORY * 3 / 2, 1);
+    assert_eq!(placed(&[on_gpus.clone(), on_cpu.clone(), on_cpu.clone()], large()).0, [2, 3].into());
+    assert_eq!(placed(&[on_gpus, on_cpu], large()).0, [].into());
+    assert_eq!(add_version(large()).level(), FeatureLevel(11));
+}
+
+#[test]
+fn a_model_that_needs_a_cpu_is_refused_if_no_node_can_ever_run_it() {
+    let on_cpu = NodeInventory { engines: Vec::new(), ..server(1) };
+    let on_gpus = NodeInventory { built_in_uses_gpus: true, ..on_cpu.clone() };
+    let gpu_refusal = Some("it has no GPU kernels for the experts of qwen3moe".to_owned());
+    let model = InspectedModel { gpu_refusal, ..expert_model(1, 1).into() };
+    let choices = ModelChoices { replicas: 1, ..ModelChoices::default() };
+    let refusal = |inventories: &[NodeInventory]| set_up(&fleet(inventories), &model, &choices, &[]).err();
+    assert_eq!([refusal(&[]), refusal(&[on_gpus.clone(), on_cpu])], [None, None]);
+    let problem = refusal(&[on_gpus]).unwrap().problem;
+    assert!(
+        problem.starts_with(
+            "the built-in engine cannot run m: it has no GPU kernels for the experts of qwen3moe"
+        ) && problem.contains("--engine llama-server"),
+        "{problem}"
     );
 }

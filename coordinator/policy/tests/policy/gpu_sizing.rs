@@ -45,7 +45,7 @@ fn sized(
     let profile = ModelProfile { weights: Bytes(weights), kv: kv(1), ..ModelProfile::default() };
     let spec =
         ModelSpec { context: 1 << 20, profile: Some(profile), ..spec("m", profile.memory(1 << 20).0, 1) };
-    let model = InspectedModel { spec, built_in: Err(String::new()), notes: Vec::new(), layout: None };
+    let model = InspectedModel { built_in: Err(String::new()), ..spec.into() };
     let split = |gpus: u32| TensorSplit {
         gpus,
         weights: Bytes(weights / u64::from(gpus)),

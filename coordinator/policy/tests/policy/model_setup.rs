@@ -17,6 +17,7 @@ fn model(built_in: Result<(), &str>) -> InspectedModel {
     InspectedModel {
         spec,
         built_in: built_in.map(|()| None).map_err(str::to_owned),
+        gpu_refusal: None,
         notes: Vec::new(),
         layout: None,
     }

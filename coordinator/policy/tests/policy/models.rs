@@ -98,3 +98,28 @@ fn a_model_without_chunks_is_split_by_its_profile_whatever_the_size_of_its_files
     let shards = state.replicas().values().flat_map(|replica| &replica.shards);
     assert_eq!(shards.map(|shard| shard.layers.count()).collect::<Vec<_>>(), [1, 3]);
 }
+
+#[test]
+fn the_layers_of_a_model_with_experts_are_divided_by_the_weights_that_a_token_reads() {
+    let layers_by_node = |inactive_weights| {
+        let mut state = cluster(&[("a", 1000), ("a", 1000)]);
+        // Twelve layers of 100 bytes, and an output layer of 40.
+        let (weights, outside_layers) = (Bytes(1240), Bytes(40));
+        let profile = ModelProfile {
+            can_be_split: true,
+            weights,
+            outside_layers,
+            inactive_weights,
+            ..ModelProfile::default()
+        };
+        add(&mut state, ModelSpec { layers: 12, profile: Some(profile), ..spec("m", 1240, 1) }).unwrap();
+        let inputs = PlacementInputs { live: [NodeId(1), NodeId(2)].into(), ..PlacementInputs::default() };
+        let command = plan(&state, &inputs).into_command().unwrap();
+        assert_eq!(apply(&mut state, command), CommandOutcome::Applied);
+        let shards = state.replicas().values().flat_map(|replica| &replica.shards);
+        shards.map(|shard| shard.layers.count()).collect::<Vec<_>>()
+    };
+    assert_eq!(layers_by_node(Bytes(0)), [6, 6]);
+    // With a tenth of each layer active, the output layer costs as much as four.
+    assert_eq!(layers_by_node(Bytes(1080)), [4, 8]);
+}

@@ -41,7 +41,14 @@ fn add_described_model() -> Command {
     let spec = ModelSpec {
         id: "Qwen/Qwen3-8B".parse().expect("a valid name"),
         architecture: "qwen3_moe".parse().expect("a valid name"),
-        profile: Some(ModelProfile { task, can_be_split: true, weights, outside_layers, kv }),
+        profile: Some(ModelProfile {
+            task,
+            can_be_split: true,
+            weights,
+            outside_layers,
+            kv,
+            ..ModelProfile::default()
+        }),
         files: vec![FolderFile { path: "config.json".to_owned(), size: Bytes(9), sha256: "0".repeat(64) }],
         quantization: Some(Quantization::Q4K),
         aliases: ["Qwen/Qwen3-8B@main".to_owned()].into(),

@@ -44,7 +44,7 @@ pub(super) struct MemoryLayout<'a> {
 
 /// A matrix with its place in the memory.
 pub(super) struct LaidOutMatrix {
-    tensor: String,
+    pub(super) tensor: String,
     pub(super) matrix: PackedMatrix,
     /// The order in which its rows are packed; `None` for that of the file.
     order: Option<PairOrder>,

@@ -14,6 +14,9 @@ use crate::tensors::TensorSource;
 /// Tensors outside the layers, apart from RoPE's factors.
 const MODEL_TENSORS: [&str; 3] = ["token_embd.weight", "output_norm.weight", "output.weight"];
 
+/// Suffix of the modules that hold the weights of experts.
+pub(super) const EXPERTS: &str = "_exps";
+
 /// Returns whether a shard with these layers reads a tensor. The one with the first layers also has the embedding and the output
 /// layer.
 pub fn reads_tensor(layers: LayerRange, name: &str) -> bool {
@@ -169,10 +172,10 @@ impl MemoryLayout<'_> {
         let mut experts = Vec::new();
         if self.source.contains(&format!("blk.{layer}.ffn_down_exps.0.weight")) {
             for expert in 0..count {
-                experts.extend(self.mlps(hyper, layer, &format!("_exps.{expert}"), None)?);
+                experts.extend(self.mlps(hyper, layer, &format!("{EXPERTS}.{expert}"), None)?);
             }
         } else {
-            experts = self.mlps(hyper, layer, "_exps", Some(count))?;
+            experts = self.mlps(hyper, layer, EXPERTS, Some(count))?;
         }
         Ok(FeedForward::Experts(ExpertWeights { router, experts, active }))
     }

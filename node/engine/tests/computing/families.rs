@@ -7,7 +7,7 @@ use helixflow_engine::tensors::TensorSource;
 use helixflow_gguf_reference::GgufWriter;
 use serde_json::json;
 
-use crate::folder::{EXPERTS, Folder, INNER, encode};
+use crate::folder::{EXPERTS, Folder, HIDDEN, INNER, encode};
 use crate::safetensors_models::{logits, unquantized};
 
 fn granite(architecture: &'static str) -> Folder {
@@ -142,4 +142,13 @@ fn an_option_that_is_not_computed_is_refused_by_name() {
         let error = error.expect_err(cause).to_string();
         assert!(error.contains(cause), "{error}");
     }
+}
+
+#[test]
+fn the_inactive_weights_are_those_of_the_experts_that_a_token_has_not_chosen() {
+    let inactive =
+        |folder: Folder| CpuModel::inactive_bytes(&folder.headers(Quantization::Q8_0).unwrap()).unwrap();
+    let expert = TensorType::Q8_0.row_bytes(3 * INNER * HIDDEN).unwrap();
+    assert_eq!(inactive(qwen3_moe()), (2 * (EXPERTS - 2) * expert) as u64);
+    assert_eq!(inactive(granite_4()), 0);
 }

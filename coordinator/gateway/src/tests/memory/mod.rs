@@ -106,7 +106,7 @@ fn requests_that_multiply_a_field_stay_within_the_bound() {
     let format = |schema| json!({ "type": "json_schema", "json_schema": { "schema": schema } });
     let (prompts, messages) = (vec!["x"; 128], json!([{ "role": "user", "content": "x" }]));
     for (path, mut request, complaint) in [
-        ("completions", json!({ "prompt": prompts, "stop": vec!["a"; 60_000] }), "at most 16 strings"),
+        ("completions", json!({ "prompt": prompts, "stop": vec!["a"; 60_000] }), "at most 64 strings"),
         (
             "completions",
             json!({ "prompt": prompts, "response_format": format(json!({ "const": "a".repeat(1 << 20) })) }),

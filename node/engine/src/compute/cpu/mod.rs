@@ -34,7 +34,7 @@ use super::{
     OutputLayer, Shape, step,
 };
 use crate::compute::layout::MemoryLayout;
-use crate::compute::weights::Weights;
+use crate::compute::weights::{EXPERTS, Weights};
 use crate::kernels::{KernelSet, Kernels};
 use crate::tensors::TensorSource;
 
@@ -92,6 +92,16 @@ impl CpuModel {
         hyper.factors(&layout)?;
         Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
         Ok(hyper)
+    }
+
+    /// Returns the bytes of the weights that a token does not read: those of the experts that it has not chosen. Needs no tensor data.
+    pub fn inactive_bytes(source: &dyn TensorSource) -> Result<u64, LoadError> {
+        let (hyper, mut layout) = (Hyperparameters::read(source)?, MemoryLayout::dry_run(source));
+        let Some(experts) = hyper.experts else { return Ok(0) };
+        Weights::plan(&mut layout, &hyper, hyper.all_layers(), OutputLayer::WithLastLayer)?;
+        let of_experts = layout.matrices.iter().filter(|one| one.tensor.contains(EXPERTS));
+        let bytes: usize = of_experts.map(|one| one.matrix.range.len()).sum();
+        Ok((bytes / experts.count * (experts.count - experts.active)) as u64)
     }
 
     /// Loads a range of layers, and the output layer with the last one. `progress` is called with the packed

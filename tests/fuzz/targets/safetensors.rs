@@ -1,0 +1,6 @@
+//! The fuzz target of the safetensors reader.
+#![no_main]
+
+use helixflow_fuzz::{safetensors, write_seeds};
+
+libfuzzer_sys::fuzz_target!(init: write_seeds(safetensors::seeds()), |input: &[u8]| _ = safetensors::exercise(input));
