@@ -65,7 +65,12 @@ ARCHITECTURES: list[tuple[str, Any, dict[str, Any]]] = [
         {"head_dim": 64, "query_pre_attn_scalar": 64, "sliding_window": 40, "layer_types": WINDOWS},
     ),
     ("granite", torch.bfloat16, MULTIPLIERS),
-    ("granitemoe", torch.bfloat16, MULTIPLIERS | {"num_local_experts": 6, "num_experts_per_tok": 2}),
+    # Rounding changes the choices of a random router. With sharper logits, Q8_0 costs over 2 % in transformers too.
+    (
+        "granitemoe",
+        torch.bfloat16,
+        MULTIPLIERS | {"num_local_experts": 6, "num_experts_per_tok": 2, "logits_scaling": 2.0},
+    ),
     ("qwen3_moe", torch.bfloat16, {"moe_intermediate_size": 64, "num_experts": 20, "norm_topk_prob": True}),
     ("smollm3", torch.bfloat16, {"no_rope_layer_interval": 2}),
     ("phi3", torch.bfloat16, {"rope_parameters": LONG_ROPE, "original_max_position_embeddings": 64}),

@@ -3,4 +3,6 @@
 
 use helixflow_fuzz::{gguf, write_seeds};
 
-libfuzzer_sys::fuzz_target!(init: write_seeds(gguf::seeds()), |input: &[u8]| _ = gguf::exercise(input));
+libfuzzer_sys::fuzz_target!(init: write_seeds(gguf::seeds()), |input: &[u8]| {
+    gguf::exercise(input);
+});

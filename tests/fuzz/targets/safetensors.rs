@@ -3,4 +3,6 @@
 
 use helixflow_fuzz::{safetensors, write_seeds};
 
-libfuzzer_sys::fuzz_target!(init: write_seeds(safetensors::seeds()), |input: &[u8]| _ = safetensors::exercise(input));
+libfuzzer_sys::fuzz_target!(init: write_seeds(safetensors::seeds()), |input: &[u8]| {
+    safetensors::exercise(input);
+});
