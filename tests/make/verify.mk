@@ -181,12 +181,12 @@ FROM   :=
 BUILD_BINARY := $(if $(filter $(DEBUG),$(BINARY)),build)$(if $(filter $(RELEASE),$(BINARY)),release)
 
 FUZZ         := $(CARGO_TARGET_DIR)/fuzz
-FUZZ_TARGETS := gguf safetensors
+FUZZ_TARGETS := answers gguf safetensors
 FUZZ_SECONDS := 600
 
 # RUSTC_BOOTSTRAP permits AddressSanitizer on the pinned toolchain.
 fuzz: export RUSTC_BOOTSTRAP := 1
-fuzz: $(addprefix fuzz-,$(FUZZ_TARGETS)) ## Fuzz the readers of model files for ten minutes each; needs a C++ compiler
+fuzz: $(addprefix fuzz-,$(FUZZ_TARGETS)) ## Fuzz the answer parsers and the readers of model files for ten minutes each; needs a C++ compiler
 fuzz-%: $(BIN)/cargo-fuzz
 	mkdir -p $(FUZZ)/corpus/$* $(FUZZ)/found/$*
 	HELIXFLOW_FUZZ_SEEDS=$(FUZZ)/corpus/$* $(BIN)/cargo-fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ) --features fuzzing \

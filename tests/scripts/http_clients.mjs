@@ -71,7 +71,7 @@ async function ask(client, model, metrics) {
 async function askForResponses(client, model) {
   const options = { model, input: QUESTION.content, temperature: 0, max_output_tokens: 12 };
   const tools = [{ type: "function", name: "weather", parameters: { ...WEATHER, additionalProperties: false } }];
-  const stream = client.responses.stream({ ...options, tools, tool_choice: "required", max_output_tokens: 50 });
+  const stream = client.responses.stream({ ...options, tools, tool_choice: "required", parallel_tool_calls: false, max_output_tokens: 50 });
   const [call] = (await stream.finalResponse()).output;
   const input = [QUESTION, call, { type: "function_call_output", call_id: call.call_id, output: "rain" }];
   return {
@@ -86,13 +86,13 @@ async function askForCalls(client, model) {
   const question = { role: "user", content: "How is the weather?" };
   const tools = [{ type: "function", function: { name: "weather", parameters: WEATHER } }];
   const chat = (more) => client.chat.completions.create({ model, messages: [question], seed: 3, ...more });
-  const called = await chat({ tools, tool_choice: "required" });
+  const called = await chat({ tools, tool_choice: "required", parallel_tool_calls: false });
   const message = called.choices[0].message;
   const result = { role: "tool", tool_call_id: message.tool_calls[0].id, content: "rain" };
   const schema = { type: "json_schema", json_schema: { name: "weather", schema: WEATHER } };
   return {
     called,
-    stream: await pieces(chat({ tools, tool_choice: "required", stream: true })),
+    stream: await pieces(chat({ tools, tool_choice: "required", parallel_tool_calls: false, stream: true })),
     after: await chat({ messages: [question, message, result], tools, max_tokens: 4 }),
     matching: await chat({ response_format: schema }),
   };

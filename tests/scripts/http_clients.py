@@ -84,7 +84,8 @@ def ask_for_responses(client: openai.OpenAI, model: str) -> dict[str, Any]:
     for event in events:
         type(event).model_validate(event.to_dict())
     tool: Any = {"type": "function", "name": "weather", "parameters": WEATHER | {"additionalProperties": False}}
-    forced = options | {"tools": [tool], "tool_choice": "required", "max_output_tokens": 50}
+    forced = options | {"tools": [tool], "tool_choice": "required", "parallel_tool_calls": False}
+    forced["max_output_tokens"] = 50
     with client.responses.stream(**forced) as stream:
         call = stream.get_final_response().output[0]
     result = {"type": "function_call_output", "call_id": call.call_id, "output": "rain"}
@@ -127,8 +128,8 @@ def ask_for_calls(address: str, model: str, options: dict[str, Any]) -> dict[str
     def chat(**more: Any) -> Any:
         return client.chat.completions.create(**({"model": model, "messages": [question], "seed": 3} | more))
 
-    called = chat(tools=[tool], tool_choice="required")
-    pieces = list(chat(tools=[tool], tool_choice="required", stream=True))
+    called = chat(tools=[tool], tool_choice="required", parallel_tool_calls=False)
+    pieces = list(chat(tools=[tool], tool_choice="required", parallel_tool_calls=False, stream=True))
     message = called.choices[0].message
     call = message.tool_calls[0]
     conversation = [

@@ -49,6 +49,7 @@ PROGRAMS = [
         [ERASURE, "with_sentinels", "a_redis_cluster", "redis_accepts_a_client_certificate::"],
     ),
     Program("bin/systemd-analyze", FROM_DEBIAN.format("systemd"), ["the_units_are_sound"]),
+    Program("granite-is-reachable", "let HF_ENDPOINT reach Hugging Face", ["a_real_model_calls_tools::"]),
     Program("litellm/installed", "run make litellm", [PROXY]),
     Program("node/installed", "install Node.js 20 or later, then run make test-tools", ["the_client_for_node", PROXY]),
 ]

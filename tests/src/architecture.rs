@@ -81,7 +81,7 @@ const TABLE: &[Row] = &[
     Row { name: "simulator",   folder: "chaos/simulator",    ours: &["model", "control", "policy", "physics"], pure: true, only: &[] },
     Row { name: "gguf-reference", folder: "tests/gguf-reference", ours: &[], pure: true, only: &["half"] },
     Row { name: "engine-reference", folder: "tests/engine-reference", ours: &["engine", "base"], pure: true, only: &[] },
-    Row { name: "fuzz",        folder: "tests/fuzz",         ours: &["engine", "base"], pure: false, only: &[] },
+    Row { name: "fuzz",        folder: "tests/fuzz",         ours: &["engine", "text", "base"], pure: false, only: &[] },
     Row { name: "nvml-stub",   folder: "tests/nvml-stub",    ours: &[], pure: true, only: &["nvml-wrapper-sys", "serde_json"] },
     Row { name: "raft",        folder: "coordinator/raft",   ours: &["policy", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "gateway",     folder: "coordinator/gateway", ours: &["policy", "cache", "records", "model", "proto", "env"], pure: false, only: &[] },

@@ -270,8 +270,14 @@ impl Gateway {
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
         let cluster = ClusterServiceClient::new(cluster);
-        let router = HttpApi::new(native, Arc::clone(&self.current), Arc::clone(&self.responses), cluster)
-            .router(cors);
+        let router = HttpApi::new(
+            native,
+            Arc::clone(&self.current),
+            Arc::clone(&self.responses),
+            cluster,
+            self.health.subscribe(),
+        )
+        .router(cors);
         let server = grpc::server()
             .accept_http1(true)
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::{BoxStream, StreamExt, try_unfold};
-use helixflow_engine::sampling::SampledToken;
+use helixflow_engine::sampling::{Logprobs, SampledToken};
 use helixflow_engine::schedule::{RequestEvent, SinkResponse};
 use helixflow_model::{FinishReason, Sampling, TokenId, Usage};
 use tokio_stream::StreamMap;
@@ -129,6 +129,14 @@ impl Calls {
         reader: &mut Option<ChoiceReader>,
     ) -> Result<Option<Step>, EngineError> {
         while !segments.is_complete() {
+            if let Some((index, token)) =
+                segments.forced().filter(|(index, _)| *index < token_limit(context, request))
+            {
+                *reader = None;
+                segments.push(token)?;
+                let logprobs = request.sampling.logprobs.map(|_| Logprobs { chosen: 0.0, top: Vec::new() });
+                return Ok(Some(Step::Token { index, token, logprobs }));
+            }
             let step = self.read_step(context, request, number, segments, reader).await;
             if matches!(step, Err(EngineError::Refused(_))) && segments.drop_penalties() {
                 *reader = None;
@@ -139,7 +147,12 @@ impl Calls {
                 Some(Step::Token { token, .. }) => segments.push(*token)?,
                 Some(Step::End { finish, cached }) => {
                     // The engine would count what an earlier segment has put into its cache.
-                    *cached = if segments.tokens().0.is_empty() { *cached } else { 0 };
+                    let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
+                    *cached = match segments.tokens().0 {
+                        [] => *cached,
+                        _ if segments.is_first() => prompt.min(*cached),
+                        _ => 0,
+                    };
                     match finish {
                         FinishReason::Length => Verdict::Continue,
                         _ => segments.end(&request.sampling.end_tokens(&request.eos))?,
@@ -184,10 +197,9 @@ impl Calls {
         segments: &Segments,
     ) -> Result<Option<ChoiceReader>, EngineError> {
         let BackendRequest { prompt, sampling, eos, .. } = request;
-        let room = u32::try_from(context.saturating_sub(prompt.len())).unwrap_or(u32::MAX);
         let (appended, repeated) = segments.tokens();
         let first_index = u32::try_from(appended.len()).unwrap_or(u32::MAX);
-        let max_tokens = sampling.max_tokens.min(room).saturating_sub(first_index);
+        let max_tokens = token_limit(context, request).saturating_sub(first_index);
         if max_tokens == 0 {
             return Ok(None);
         }
@@ -244,4 +256,11 @@ impl Calls {
             }
         }
     }
+}
+
+/// Returns the maximum length of an answer.
+fn token_limit(context: usize, request: &BackendRequest) -> u32 {
+    u32::try_from(context.saturating_sub(request.prompt.len()))
+        .unwrap_or(u32::MAX)
+        .min(request.sampling.max_tokens)
 }

@@ -172,7 +172,7 @@ impl ParsedChoice {
             // Some parsers repeat the name with each part of the arguments.
             let is_new = self.call.as_ref().is_none_or(|(latest, _)| *latest != index || index.is_none());
             if let Some(name) = function.name.filter(|name| is_new && !name.is_empty()) {
-                kinds.extend(self.missing_arguments());
+                kinds.extend(self.end_call(false));
                 kinds.push(Kind::Call(ToolCallStart { index: self.calls, name, id: String::new() }));
                 (self.calls, self.call) = (self.calls + 1, Some((index, String::new())));
             }
@@ -181,15 +181,22 @@ impl ParsedChoice {
                 kinds.push(Kind::Arguments(part));
             }
         }
-        kinds.into_iter().map(ChatDelta::from).filter(|delta| !delta.text().is_empty()).collect()
+        kinds
+            .into_iter()
+            .map(ChatDelta::from)
+            .filter(|delta| !delta.text().is_empty() || matches!(delta.kind, Some(Kind::MalformedCall(_))))
+            .collect()
     }
 
-    /// Engines send no arguments for a tool without parameters.
-    fn missing_arguments(&self) -> Option<Kind> {
-        self.call
-            .as_ref()
-            .filter(|(_, arguments)| arguments.is_empty())
-            .map(|_| Kind::Arguments("{}".to_owned()))
+    /// Returns the last deltas of the latest call. Engines send no arguments for a tool without parameters.
+    fn end_call(&self, is_cut: bool) -> Vec<Kind> {
+        match &self.call {
+            Some((_, arguments)) if arguments.is_empty() && !is_cut => vec![Kind::Arguments("{}".to_owned())],
+            Some((_, arguments)) if serde_json::from_str::<IgnoredAny>(arguments).is_err() => {
+                vec![Kind::MalformedCall(true), Kind::Text(arguments.clone())]
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Ends the choice after the engine's last event.
@@ -198,14 +205,7 @@ impl ParsedChoice {
         if self.tokens < self.generated.len() || self.bytes < self.sent.bytes {
             return Err(self.differs());
         }
-        let kinds = match (&self.call, self.missing_arguments()) {
-            (_, Some(empty)) if reason != FinishReason::Length => vec![empty],
-            (Some((_, arguments)), _) if serde_json::from_str::<IgnoredAny>(arguments).is_err() => {
-                vec![Kind::MalformedCall(true), Kind::Text(arguments.clone())]
-            }
-            _ => Vec::new(),
-        };
-        let deltas = kinds.into_iter().map(Into::into).collect();
+        let deltas = self.end_call(reason == FinishReason::Length).into_iter().map(Into::into).collect();
         let reason = v1::FinishReason::from(reason).into();
         Ok(ChoiceEnd { choice: self.number, reason, stop, deltas, other_numerics_from: None })
     }
@@ -340,5 +340,17 @@ mod tests {
         let [empty, first, second] = ["{}", "{\"a", "\":"].map(|text| Kind::Arguments(text.to_owned()));
         let cut = [Kind::MalformedCall(true), Kind::Text("{\"a\":".to_owned())];
         assert_eq!(kinds, [&[call(0, "f"), empty, call(1, "g"), first, second][..], &cut].concat());
+    }
+
+    #[test]
+    fn a_broken_call_is_reported_when_the_next_one_begins() {
+        let mut choice = ParsedChoice::default();
+        let mut kinds = |index: u32, arguments: &str| {
+            let call = json!({ "index": index, "function": { "name": "f", "arguments": arguments } });
+            let chunk = push(&mut choice, json!({ "delta": { "tool_calls": [call] } })).unwrap().unwrap();
+            chunk.deltas.into_iter().filter_map(|delta| delta.kind).collect::<Vec<_>>()
+        };
+        kinds(0, "{");
+        assert_eq!(kinds(1, "{}")[..2], [Kind::MalformedCall(true), Kind::Text("{".to_owned())]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! An engine applies a schema from the first token of a request on. So reasoning and the JSON after it are two requests, and
 //! the prompt of the second ends with the tokens of the first, which the engine still has in its prefix cache. A continuation by prefill
-//! begins a new segment in the same way.
+//! begins a new segment in the same way, and so does the end of a thinking budget.
 
 use helixflow_model::{Sampling, TokenId};
 use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
@@ -18,6 +18,8 @@ pub(super) struct Segments {
     tokens: Vec<TokenId>,
     /// The index of the segment's first token.
     start: usize,
+    /// The number of tokens that the node has added itself.
+    forced: usize,
     has_schema: bool,
     /// Set while the node enforces the schema, because the segment begins in the middle of a JSON text.
     check: Option<SchemaCheck>,
@@ -45,8 +47,15 @@ impl Segments {
     ) -> Self {
         let guide = request.guide.clone();
         let has_schema = guide.as_ref().map_or(request.json_schema.is_some(), applies);
-        let mut segments =
-            Self { guide, tokens: Vec::new(), start: 0, has_schema, check: None, carries_penalties };
+        let mut segments = Self {
+            guide,
+            tokens: Vec::new(),
+            start: 0,
+            forced: 0,
+            has_schema,
+            check: None,
+            carries_penalties,
+        };
         for token in earlier {
             if segments.add(*token) == Verdict::Discard {
                 segments.add(*token);
@@ -79,9 +88,19 @@ impl Segments {
         self.check.as_ref().is_some_and(SchemaCheck::is_finished)
     }
 
+    /// Returns the token that the node adds itself to end the reasoning or to begin a call, with its index.
+    pub(super) fn forced(&self) -> Option<(u32, TokenId)> {
+        Some((u32::try_from(self.tokens.len()).ok()?, self.guide.as_ref()?.forced()?))
+    }
+
     /// Returns the tokens that extend the prompt, and those that the engine must generate again.
     pub(super) fn tokens(&self) -> (&[TokenId], &[TokenId]) {
         self.tokens.split_at(self.start)
+    }
+
+    /// Whether the engine has generated no earlier segment.
+    pub(super) const fn is_first(&self) -> bool {
+        self.start == self.forced
     }
 
     /// Returns the sampling parameters of the segment.
@@ -120,7 +139,9 @@ impl Segments {
 
     /// Judges the engine's end of the answer, with one of these tokens.
     pub(super) fn end(&mut self, ends: &[TokenId]) -> Result<Verdict, EngineError> {
-        if self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
+        if let Some(guide) = self.guide.as_mut().filter(|guide| guide.is_choosing()) {
+            guide.insist();
+        } else if self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
             return Ok(Verdict::Continue);
         }
         self.start = self.tokens.len();
@@ -128,7 +149,13 @@ impl Segments {
     }
 
     fn add(&mut self, token: TokenId) -> Verdict {
+        let is_forced = self.forced().is_some_and(|(_, forced)| forced == token);
+        self.forced += usize::from(is_forced);
         let (verdict, has_schema) = match &mut self.guide {
+            Some(guide) if guide.rejects(token) => {
+                guide.insist();
+                return Verdict::Discard;
+            }
             Some(guide) if !self.has_schema && guide.constrains(token) => (Verdict::Discard, true),
             Some(guide) => {
                 guide.push(token);
@@ -137,7 +164,7 @@ impl Segments {
             None => (Verdict::Continue, self.has_schema),
         };
         self.tokens.extend((verdict != Verdict::Discard).then_some(token));
-        if std::mem::replace(&mut self.has_schema, has_schema) == has_schema {
+        if std::mem::replace(&mut self.has_schema, has_schema) == has_schema && !is_forced {
             return Verdict::Continue;
         }
         (self.start, self.check) = (self.tokens.len(), None);

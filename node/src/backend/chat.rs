@@ -30,7 +30,7 @@ impl ChatRoute {
         has_images: bool,
     ) -> ChatRenderer {
         let is_supported = match support {
-            TemplateSupport::None => false,
+            TemplateSupport::None | TemplateSupport::UnknownReasoning => false,
             TemplateSupport::WithoutTools => !has_tools,
             TemplateSupport::Full => true,
         };

@@ -7,7 +7,7 @@ use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because,
 use helixflow_proto::v1::{self, ChatRenderer};
 use helixflow_text::{
     AnswerOptions, ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, Message, Opening,
-    RenderOptions, RenderTime, SchemaScope,
+    RenderOptions, RenderTime, SchemaScope, with_printable_tools,
 };
 use serde_json::Value;
 use tonic::Status;
@@ -44,7 +44,7 @@ impl Chat {
     ) -> Result<EncodedPrompt, Status> {
         let Self { mut input, render_time_unix_ms, schema, is_continued } = self;
         let time = RenderTime(render_time_unix_ms.div_euclid(MILLIS_PER_SECOND));
-        let renderer = renderer::choose(route, model.support(), &mut input)?;
+        let renderer = renderer::choose(route, model.support(), schema, &mut input)?;
         let chat = TypedChat { options: options(&input, time)?, input: *input, schema };
         match renderer {
             ChatRenderer::Node => chat.render(template(model)?, tokenize),
@@ -62,11 +62,15 @@ struct TypedChat {
 
 impl TypedChat {
     fn render(self, template: &ChatTemplate, tokenize: Tokenize<'_>) -> Result<EncodedPrompt, Status> {
-        let Conversation { messages, tools } =
+        let Conversation { messages, mut tools } =
             template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
         let prompt =
-            template.render(&messages, &tools, self.options.clone()).map_err(|error| chat_status(&error))?;
-        Ok(EncodedPrompt { answer: Some(self.answer(template, &prompt)?), ..tokenize(&prompt)?.into() })
+            with_printable_tools(&mut tools, |tools| template.render(&messages, tools, self.options.clone()));
+        let prompt = prompt.map_err(|error| chat_status(&error))?;
+        Ok(EncodedPrompt {
+            answer: Some(self.answer(template, &prompt, template.marks_calls())?),
+            ..tokenize(&prompt)?.into()
+        })
     }
 
     /// The node renders the texts too, to learn their length and where the answer begins.
@@ -84,11 +88,12 @@ impl TypedChat {
         }
         let image_tokens = self.input.images().count() * TOKENS_PER_IMAGE;
         let images = MarkedImages::take(&mut self.input);
-        let conversation = template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
-        let rendered =
-            template.render_like_engine(&conversation.messages, &conversation.tools, &self.options);
+        let mut conversation = template.adapt(conversation(&self.input)?, self.schema == SchemaScope::Answer);
+        let rendered = with_printable_tools(&mut conversation.tools, |tools| {
+            template.render_like_engine(&conversation.messages, tools, &self.options)
+        });
         let (prompt, variables) = rendered.map_err(|error| chat_status(&error))?;
-        let (tokens, mut answer) = (tokenize(&prompt)?, self.answer(template, &prompt)?);
+        let (tokens, mut answer) = (tokenize(&prompt)?, self.answer(template, &prompt, false)?);
         if let Some(answer) = Arc::get_mut(&mut answer).filter(|answer| answer.schema == SchemaScope::Answer)
         {
             answer.opening = Opening::AfterReasoning;
@@ -110,14 +115,27 @@ impl TypedChat {
         Ok(EncodedPrompt { engine_chat: Some(chat), ..Vec::new().into() })
     }
 
-    fn answer(&self, template: &ChatTemplate, prompt: &ChatPrompt) -> Result<Arc<AnswerOptions>, Status> {
+    /// With `marks_calls`, several required calls stand between the model's own markers. Models close a JSON array after the first.
+    fn answer(
+        &self,
+        template: &ChatTemplate,
+        prompt: &ChatPrompt,
+        marks_calls: bool,
+    ) -> Result<Arc<AnswerOptions>, Status> {
         let tool = |tool: &v1::ToolDefinition| Ok::<_, Status>((tool.name.clone(), tool.schema()?));
+        let parallel_calls = self.input.parallel_tool_calls.unwrap_or(true);
+        let requires_any_call =
+            self.input.tool_choice() == v1::ToolChoice::Required && self.input.required_tool.is_empty();
+        let has_several = self.schema == SchemaScope::Answer && requires_any_call && parallel_calls;
         Ok(Arc::new(AnswerOptions {
             format: Arc::clone(template.answer_format()),
             opening: prompt.opening(),
             tools: self.input.tools.iter().map(tool).collect::<Result<_, _>>()?,
-            parallel_calls: self.input.parallel_tool_calls.unwrap_or(true),
-            schema: self.schema,
+            parallel_calls,
+            schema: if has_several && marks_calls { SchemaScope::Calls } else { self.schema },
+            is_call_list: has_several && !marks_calls,
+            requires_call: has_several && marks_calls,
+            thinking_budget: self.input.thinking_budget,
         }))
     }
 }

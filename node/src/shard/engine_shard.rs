@@ -268,10 +268,13 @@ impl EngineShard {
 
     /// Returns where the request's schema applies. An engine that renders the chat applies it to the whole answer, or not at all.
     fn guide(&self, request: &mut ValidatedRequest) -> Result<Option<SchemaGuide>, Status> {
-        let guided = request.prompt.answer.as_ref().filter(|answer| answer.schema != SchemaScope::Nothing);
+        let answer = request.prompt.answer.as_ref();
+        if answer.is_some_and(|answer| answer.is_call_list) {
+            request.json_schema = request.json_schema.take().map(super::call_list::list_of);
+        }
         let Some(chat) = &request.prompt.engine_chat else {
             let guide = |answer| Ok(SchemaGuide::new(&self.text()?.tokenizer, Arc::clone(answer)));
-            return guided.map(guide).transpose();
+            return answer.filter(|answer| answer.needs_guide()).map(guide).transpose();
         };
         if chat.bytes.saturating_mul(request.sampling.choices as usize) > MAX_CHAT_COPIES_BYTES {
             return Err(invalid_argument("n", "the chat is too large for so many choices: lower n"));
@@ -279,20 +282,22 @@ impl EngineShard {
         let is_enforced = match chat.renderer {
             // With tools, the schema is that of their calls, which the engine enforces in the model's own format.
             v1::ChatRenderer::Engine => !chat.members.contains_key("tools"),
-            _ => guided.is_some(),
+            _ => answer.is_some_and(|answer| answer.schema != SchemaScope::Nothing),
         };
         request.json_schema.take_if(|_| !is_enforced);
         Ok(None)
     }
 
-    /// Returns what keeps the built-in engine to the request's schema.
+    /// Returns the constraints that keep the built-in engine to the request's schema and thinking budget.
     async fn constraints(
         &self,
         request: &ValidatedRequest,
         guide: Option<SchemaGuide>,
     ) -> Result<Vec<Box<dyn TokenConstraint>>, Status> {
         let ValidatedRequest { json_schema, sampling, generated, .. } = request;
-        let Some(json_schema) = json_schema else { return Ok(Vec::new()) };
+        // A guide for the budget alone never applies its schema.
+        let unused = guide.is_some().then(|| serde_json::json!({ "type": "null" }));
+        let Some(json_schema) = json_schema.as_ref().or(unused.as_ref()) else { return Ok(Vec::new()) };
         // The schema alone decides where an answer can end.
         for (field, is_set) in [("min_tokens", sampling.min_tokens > 0), ("ignore_eos", sampling.ignore_eos)]
         {

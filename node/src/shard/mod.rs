@@ -28,6 +28,7 @@
 //! ```
 
 mod built_in;
+mod call_list;
 mod chat;
 mod choice;
 mod continuation;

@@ -40,6 +40,7 @@ pub(crate) enum Prompt {
     Text(String, EncodeOptions),
     /// Token ids.
     Tokens(Vec<TokenId>),
+    Infill(v1::InfillPrompt),
     Chat(Chat),
 }
 
@@ -79,6 +80,7 @@ impl Prompt {
             }
             Some(Wire::Text(text)) => return Ok(Self::Text(text, EncodeOptions::PROMPT)),
             Some(Wire::Tokens(tokens)) => return Ok(tokens.into()),
+            Some(Wire::Infill(texts)) => return Ok(Self::Infill(texts)),
             Some(Wire::ChatInput(input)) => Box::new(input),
             // The deprecated forms of a chat.
             Some(_) => return Err(status(Reason::Refused, outdated("the coordinator of this request"))),
@@ -116,6 +118,7 @@ impl Prompt {
         match self {
             Self::Text(text, _) => text.len(),
             Self::Tokens(_) => 0,
+            Self::Infill(texts) => texts.prefix.len() + texts.suffix.len(),
             Self::Chat(chat) => chat.bytes(),
         }
     }
@@ -139,6 +142,13 @@ impl Prompt {
             Self::Text(text, _) if text.is_empty() => Ok(Vec::new().into()),
             Self::Text(text, options) => {
                 Ok(model.text()?.tokenizer.encode(&text, options, proceed).map_err(refusal)?.into())
+            }
+            Self::Infill(v1::InfillPrompt { prefix, suffix }) => {
+                let ids =
+                    model.text()?.tokenizer.encode_infill(&prefix, &suffix, proceed).map_err(refusal)?;
+                let text =
+                    "the model has no fill-in-the-middle tokens: use a code model, or leave suffix out";
+                Ok(ids.ok_or_else(|| invalid_argument("suffix", text))?.into())
             }
             Self::Chat(chat) => chat.encode(model, route, &|prompt| {
                 let text = model.text()?;

@@ -1,7 +1,7 @@
 //! Structured output: constrains decoding to a JSON schema by telling the engine which tokens may come next.
 //!
 //! The JSON of the built-in engine is compact: whitespace between its elements is not allowed, because small models would generate it
-//! endlessly.
+//! endlessly. Only tool calls may have single spaces.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,6 +58,9 @@ pub(super) struct SchemaCompiler(OnceLock<Result<ParserFactory, String>>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Whitespace {
     None,
+    /// An optional space after each comma and colon, and a line break at the end. A model whose usual last token, such as `"}}\n`, is
+    /// forbidden invents further arguments instead.
+    AfterSeparators,
     Any,
 }
 
@@ -91,8 +94,10 @@ pub(super) async fn constraints(
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
     let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
+        let is_for_calls = guide.as_ref().is_some_and(SchemaGuide::is_for_calls);
+        let whitespace = if is_for_calls { Whitespace::AfterSeparators } else { Whitespace::None };
         let mut start: Box<dyn TokenConstraint> =
-            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema, Whitespace::None)?));
+            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema, whitespace)?));
         if let Some(guide) = guide {
             start = Box::new(GuidedConstraint::new(guide, start, &text.tokenizer));
         }
@@ -173,12 +178,20 @@ impl SchemaCompiler {
     ) -> Result<Matcher, Status> {
         let factory = self.0.get_or_init(|| parser_factory(tokenizer)).as_ref();
         let factory = factory.map_err(|error| refusal(format!("does not work with this model: {error}")))?;
+        let space = if whitespace == Whitespace::AfterSeparators { " ?" } else { "" };
         JsonCompileOptions {
+            item_separator: format!(",{space}"),
+            key_separator: format!(":{space}"),
             whitespace_flexible: whitespace == Whitespace::Any,
             ..JsonCompileOptions::default()
         }
         .apply_to(&mut schema);
-        let parser = factory.create_parser(TopLevelGrammar::from_json_schema(schema));
+        let parser = factory.create_parser(match whitespace {
+            Whitespace::AfterSeparators => {
+                TopLevelGrammar::from_lark(format!("start: call \"\\n\"?\ncall: %json {schema}"))
+            }
+            Whitespace::None | Whitespace::Any => TopLevelGrammar::from_json_schema(schema),
+        });
         let parser = parser.map_err(|error| not_compiled(&reason(&error)))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Some schemas turn out only now to have too many alternatives, or no answer at all.

@@ -105,3 +105,47 @@ async fn a_strict_call_matches_its_schema_wherever_the_stream_is_continued() {
         assert_eq!(rest.ends[0].reason(), v1::FinishReason::EndOfSequence);
     }
 }
+
+fn with_input(
+    mut request: v1::ShardGenerateRequest,
+    change: impl FnOnce(&mut v1::ChatInput),
+) -> v1::ShardGenerateRequest {
+    if let Some(Prompt::ChatInput(input)) = &mut request.prompt {
+        change(input);
+    }
+    request
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reasoning_ends_after_its_budget_with_and_without_a_schema() {
+    let node = start().await;
+    let request =
+        with_input(chat(Some(true), &json!({ "const": "yes" })), |input| input.thinking_budget = Some(5));
+    let mut free = v1::ShardGenerateRequest { json_schema: String::new(), ..request.clone() };
+    free.sampling.get_or_insert_default().ignore_eos = true;
+    let ids = |response: &GeneratedResponse| {
+        Vec::from_iter(response.chunks.iter().flat_map(|chunk| chunk.token_ids.clone()))
+    };
+    assert_eq!(ids(&node.generate(free).await.unwrap())[5..13], tokens("</think>"));
+    assert_eq!(ids(&node.generate(request).await.unwrap())[5..18], tokens("</think>\"yes\""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_required_call_may_be_followed_by_others_unless_the_client_wants_one() {
+    let (node, call) = (start().await, json!({ "name": "f", "arguments": {} }));
+    let request = |parallel| {
+        with_input(chat(None, &json!({ "anyOf": [{ "const": call }] })), |input| {
+            input.set_tool_choice(v1::ToolChoice::Required);
+            input.parallel_tool_calls = parallel;
+        })
+    };
+    let (first, mut several) = (format!("<tool_call>{call}</tool_call><tool_call>"), request(None));
+    for seed in 0..8 {
+        let response = node.generate(v1::ShardGenerateRequest { seed, ..several.clone() }).await.unwrap();
+        assert_eq!(parts(&response)[2], "f {}", "{:?}", response.text(0));
+    }
+    several.sampling.get_or_insert_default().max_tokens =
+        Some((first.len() + call.to_string().len() + 3) as u32);
+    assert_eq!(parts(&after(&node, &several, tokens(&first)).await)[2], "f {}");
+    assert_eq!(parts(&node.generate(request(Some(false))).await.unwrap()), ["", "", "f {}"]);
+}

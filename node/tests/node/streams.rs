@@ -148,7 +148,7 @@ async fn a_slow_client_delays_no_other_and_gets_its_whole_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tools_of_a_long_chat_are_rendered() {
-    let template = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}{{ messages[0].content }}";
+    let template = "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}{{ messages[0].content }}{# <tool_call> #}";
     let node = TestNode::start(model::writer(template).to_bytes(), model::LAYERS).await;
     node.coordinator.wait_for_phase(ShardPhase::Ready).await;
     let prompt_hash = async |prompt| {

@@ -18,6 +18,7 @@ mod first_bytes;
 mod framing;
 mod gguf;
 mod hugging_face;
+mod infill;
 mod neighbours;
 mod pipeline;
 mod pre_tokenizer;
@@ -36,7 +37,7 @@ pub use answer::{
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,
     RenderOptions, RenderTime, Rendering, TemplateInterpreter, TemplateJob, TemplateRunner, TemplateSource,
-    TemplateSupport,
+    TemplateSupport, with_printable_tools,
 };
 pub use detokenize::{Detokenizer, TextDelta};
 pub use encoding::{EncodeError, MAX_TEXT_BYTES, Proceed};

@@ -16,7 +16,7 @@ pub struct LaunchOptions {
 
 impl LaunchOptions {
     /// The values of [`Self::tool_call_parser`].
-    pub const TOOL_CALL_PARSERS: [&str; 15] = [
+    pub const TOOL_CALL_PARSERS: [&str; 16] = [
         "deepseek-dsml",
         "deepseek-r1",
         "deepseek-v3.1",
@@ -30,6 +30,7 @@ impl LaunchOptions {
         "minimax-m2",
         "minimax-m3",
         "mistral",
+        "python",
         "qwen-xml",
         "seed",
     ];

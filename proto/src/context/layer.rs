@@ -130,26 +130,19 @@ fn secret(headers: &HeaderMap) -> Option<&str> {
     Some(bearer.map_or("", |(_, secret)| secret.trim()))
 }
 
-/// Returns who makes a call. A proxy on this machine does not lend its own permissions to the clients that it forwards.
+/// Returns who makes a call. A local call needs a key like any other if a proxy on this machine forwards it, or if it names this machine
+/// otherwise than by a loopback address or `localhost`, as a container does. A web page can let its own name lead here (DNS
+/// rebinding), and its visitor's browser would lend it the permissions of a local program.
 fn caller(peer: Peer, headers: &HeaderMap) -> Peer {
-    let is_forwarded =
-        matches!(peer, Peer::Local { .. }) && FORWARDING.iter().any(|name| headers.contains_key(*name));
-    if is_forwarded { Peer::Anonymous } else { peer }
+    let is_foreign = || FORWARDING.iter().any(|name| headers.contains_key(*name)) || !names_loopback(headers);
+    if matches!(peer, Peer::Local { .. }) && is_foreign() { Peer::Anonymous } else { peer }
 }
 
-/// Refuses a local call that names this machine otherwise than by a loopback address or `localhost`. A web page can let its own name
-/// lead here (DNS rebinding), and its visitor's browser would lend it the permissions of a program on this machine.
-fn check_host(headers: &HeaderMap, peer: &Peer) -> Result<(), Status> {
-    let (Peer::Local { .. }, Some(host)) = (peer, headers.get(HOST)) else { return Ok(()) };
+fn names_loopback(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(HOST) else { return true };
     let authority = Authority::try_from(host.as_bytes()).ok();
     let name = authority.as_ref().map_or("", |authority| authority.host().trim_matches(['[', ']']));
-    if name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
-        return Ok(());
-    }
-    Err(status(
-        Reason::NotAllowed,
-        "without TLS, local clients must use the host name `localhost` or 127.0.0.1",
-    ))
+    name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 impl<S> Layer<S> for ContextLayer {
@@ -241,9 +234,7 @@ where
         context.peer =
             caller(request.extensions().get().cloned().unwrap_or(Peer::Unencrypted), request.headers());
         context.address = request.extensions().get().copied();
-        let credential = check_host(request.headers(), &context.peer)
-            .and_then(|()| self.layer.credential(request.headers(), &context.peer));
-        let client = match credential {
+        let client = match self.layer.credential(request.headers(), &context.peer) {
             Ok(Some(Credential::Pending(client))) => {
                 // The clone was not asked whether it is ready, so it stays here.
                 let clone = self.clone();
@@ -290,20 +281,18 @@ mod tests {
     }
 
     #[test]
-    fn a_local_caller_must_name_this_machine_by_a_loopback_address() {
-        let may = |peer: &Peer, host: &'static str| {
-            check_host(&HeaderMap::from_iter([(HOST, HeaderValue::from_static(host))]), peer).is_ok()
-        };
+    fn a_local_caller_needs_a_key_unless_it_names_this_machine_by_a_loopback_address() {
         let local = Peer::Local { same_user: true };
+        let with =
+            |host| caller(local.clone(), &HeaderMap::from_iter([(HOST, HeaderValue::from_static(host))]));
         for host in ["127.0.0.1:8000", "localhost:8000", "LOCALHOST", "[::1]:8000", "127.9.9.9"] {
-            assert!(may(&local, host), "{host}");
+            assert_eq!(with(host), local, "{host}");
         }
         for host in
             ["attacker.example:8000", "127.0.0.1.example", "localhost.example", "192.0.2.1", "", "a b"]
         {
-            assert!(!may(&local, host), "{host}");
-            assert!(may(&Peer::Anonymous, host), "{host}: with TLS, the browser checks the name");
+            assert_eq!(with(host), Peer::Anonymous, "{host}");
         }
-        assert!(check_host(&HeaderMap::new(), &local).is_ok(), "browsers always send the header");
+        assert_eq!(caller(local.clone(), &HeaderMap::new()), local, "browsers always send the header");
     }
 }

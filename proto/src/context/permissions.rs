@@ -150,7 +150,7 @@ pub(super) fn is_for_clients(path: &str) -> bool {
 
 /// Returns who may call a method; `None` for one that does not exist.
 fn callers(path: &str) -> Option<&'static [Caller]> {
-    if ["/", "/openapi.json"].contains(&path) {
+    if ["/", "/openapi.json", "/health", "/v1/health"].contains(&path) {
         return Some(ANYBODY);
     }
     if ["/rerank", "/v2/rerank", "/tokenize", "/detokenize"].contains(&path) {

@@ -2,6 +2,7 @@
 //!
 //! Each module has `exercise`, which must not panic, hang or exhaust the memory for any input, and valid `seeds` to start from.
 
+pub mod answers;
 pub mod gguf;
 mod model;
 pub mod safetensors;

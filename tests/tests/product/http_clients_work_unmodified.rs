@@ -177,7 +177,7 @@ fn a_client_with_an_api_key_calls_with_tls() -> Result<()> {
 
 /// A template of the kind that knows tools.
 const TEMPLATE: &str = "{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}{% for message in messages %}\
-    {{ message.role }}: {{ message.content }}{% for call in message.tool_calls %}{{ call.function.arguments.city }}{% endfor %}\n\
+    {{ message.role }}: {{ message.content }}{% for call in message.tool_calls %}{{ call.function | tojson }}{% endfor %}\n\
     {% endfor %}assistant:";
 
 /// Adds the model `caller`: the default one's template knows no tools. This one has random weights, and writes what it must.
@@ -230,7 +230,7 @@ fn models_call_tools_and_answer_in_the_form_of_a_schema() -> Result<()> {
         [("auto", 400, "does not support tools"), ("required", 200, r#""name":"clock""#)]
     {
         let messages = [json!({ "role": "user", "content": "What time is it?" })];
-        let request = json!({ "model": MODEL, "messages": messages, "tools": [tool], "tool_choice": choice });
+        let request = json!({ "model": MODEL, "messages": messages, "tools": [tool], "tool_choice": choice, "max_tokens": 40 });
         let (status, answer) = http::post_json(&api()?, "/v1/chat/completions", &request.to_string())?;
         assert!(status == code && answer.contains(expected), "{choice}: {status} {answer}");
     }

@@ -7,6 +7,7 @@ mod a_cut_off_coordinator_serves_current_replicas;
 mod a_deaf_leader_gives_no_node_up;
 mod a_disconnected_client_frees_its_sequence;
 mod a_local_cluster_answers;
+mod a_real_model_calls_tools;
 mod a_saturated_cluster_holds_no_election;
 mod a_tenant_is_exported_and_erased;
 mod an_idle_cluster_uses_no_cpu;

@@ -27,7 +27,8 @@ const STRICT_CALL: &str = r#"{"name":"depth","arguments":{"berth":7}}"#;
 /// Returns the cluster, and the folder of its engines.
 fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
     let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
-    let script = json!({ STRICT_CALL: "</tool_call>", "harbour": ANSWER, "plain": "No." });
+    let script =
+        json!({ STRICT_CALL: "</tool_call>", "The</think>": "Nine.", "harbour": ANSWER, "plain": "No." });
     fs::write(folder.path().join("script"), script.to_string())?;
     fs::write(folder.path().join("constrained"), STRICT_CALL)?;
     let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
@@ -93,6 +94,8 @@ fn check_schemas(cluster: &TestCluster) -> Result<()> {
         let message = ask(question, "response_format", format.clone())?;
         assert_eq!((&message["reasoning_content"], &message["content"]), (&reasoning, &json!("\"yes\"")));
     }
+    let message = ask("harbour", "thinking_token_budget", json!(4))?;
+    assert_eq!([&message["reasoning_content"], &message["content"]], ["The", "Nine."]);
     let message = ask(
         "harbour",
         "tools",
@@ -101,6 +104,20 @@ fn check_schemas(cluster: &TestCluster) -> Result<()> {
     assert_eq!(
         [&message["content"], &message["tool_calls"][0]["function"]["arguments"]],
         ["Let me look.", r#"{"berth":7}"#]
+    );
+    Ok(())
+}
+
+/// The node begins the call itself if the model writes text instead.
+fn check_required_call(cluster: &TestCluster) -> Result<()> {
+    let request = json!({
+        "messages": [{ "role": "user", "content": "plain" }], "tools": [{ "type": "function", "function": { "name": "depth" } }],
+        "tool_choice": "required",
+    });
+    let message = post(cluster, "/v1/chat/completions", request)?["choices"][0]["message"].take();
+    assert_eq!(
+        [&message["content"], &message["tool_calls"][0]["function"]["arguments"]],
+        [&json!(null), &json!(r#"{"berth":7}"#)]
     );
     Ok(())
 }
@@ -122,6 +139,7 @@ fn check_tokens(cluster: &TestCluster) -> Result<()> {
 async fn an_attached_engine_serves_schemas_after_reasoning_tokens_and_native_calls() -> Result<()> {
     let (cluster, _folder) = start("1")?;
     check_schemas(&cluster)?;
+    check_required_call(&cluster)?;
     check_tokens(&cluster)?;
 
     let printed = cluster.run(&["chat", "harbour"])?;

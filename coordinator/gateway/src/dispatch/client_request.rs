@@ -51,6 +51,9 @@ pub(crate) fn prefix_hashes(model: &ModelId, context: &CallContext, prompt: &Pro
     let mut hashes = PrefixHashes::new(model, context.tenant.as_str(), context.session.as_deref());
     match prompt {
         Prompt::Text(text) => hashes.push(text.as_bytes()),
+        Prompt::Infill(texts) => {
+            [&texts.prefix, &texts.suffix].into_iter().for_each(|text| hashes.push(text.as_bytes()));
+        }
         Prompt::ChatInput(chat) => {
             let tools = chat.tools.iter().flat_map(|tool| [&tool.name, tool.description(), &tool.parameters]);
             tools.for_each(|text| hashes.push(text.as_bytes()));

@@ -43,6 +43,8 @@ use crate::request::error::RequestError;
 const MAX_LOSSES: usize = 2;
 /// The limit for nodes that fall silent. No request causes that, but an overloaded network or gateway makes one node after another look so.
 const MAX_SILENCES: usize = 10;
+/// The limit for a whole stream. An engine that fails after every token would otherwise get the prompt again for each of them.
+const MAX_TOTAL_LOSSES: usize = 100;
 /// Stalled engines that a stream may leave. It ends with the next one, since it may be the cause.
 const MAX_STALLS: usize = 1;
 /// The trailers of a stream that has moved: how often, and which nodes it has left.
@@ -116,18 +118,20 @@ enum Restart {
     BeforeEnd,
 }
 
-/// The replicas that a stream has lost since the last message for its client.
+/// The replicas that a stream has lost since the last message for its client, and in all.
 #[derive(Default)]
 struct Losses {
     failed: usize,
     silent: usize,
+    total: usize,
 }
 
 impl Losses {
     /// Counts one more. Returns whether the stream may go on.
     const fn add(&mut self, is_silent: bool) -> bool {
         *(if is_silent { &mut self.silent } else { &mut self.failed }) += 1;
-        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES
+        self.total += 1;
+        self.failed <= MAX_LOSSES && self.silent <= MAX_SILENCES && self.total <= MAX_TOTAL_LOSSES
     }
 }
 
@@ -499,7 +503,7 @@ impl Stream for Relay {
         while !self.is_finished {
             match self.poll_step(cx) {
                 Poll::Ready(Ok(Some(mut message))) => {
-                    self.losses = Losses::default();
+                    self.losses = Losses { total: self.losses.total, ..Losses::default() };
                     self.record(&mut message);
                     if !matches!(message.event, Some(Event::End(_))) {
                         return Poll::Ready(Some(Ok(message)));

@@ -282,6 +282,7 @@ fn prompt_tokens(prompt: Option<&Prompt>) -> u32 {
         // The largest request has fewer.
         Some(Prompt::Tokens(tokens)) => u32::try_from(tokens.ids.len()).unwrap_or(u32::MAX),
         Some(Prompt::Text(text)) => text_tokens(text),
+        Some(Prompt::Infill(texts)) => text_tokens(&texts.prefix).saturating_add(text_tokens(&texts.suffix)),
         Some(Prompt::ChatInput(chat)) => chat.estimated_tokens(),
         _ => 0,
     }

@@ -1,7 +1,8 @@
 //! Tests of reasoning and tool calls in the chat APIs.
 
 use helixflow_proto::v1::chat_delta::Kind;
-use helixflow_proto::v1::{PromptEnding, ToolCallStart};
+use helixflow_proto::v1::shard_generate_request::Prompt;
+use helixflow_proto::v1::{InfillPrompt, PromptEnding, ToolCallStart};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -142,4 +143,43 @@ async fn a_last_message_of_the_assistant_is_continued_if_its_api_says_so() {
         let (status, body) = gateway.call_http(CHAT, Some(request(members))).await;
         assert_eq!((status, &body["error"]["param"]), (StatusCode::BAD_REQUEST, &json!(field)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_with_a_broken_call_is_not_to_be_run_but_a_whole_response_keeps_the_others() {
+    let broken = |index| [call(index, "f", &["{"]), vec![Kind::MalformedCall(true), text("<f>{")]].concat();
+    for deltas in [[broken(0), call(1, "f", &["{}"])], [call(0, "f", &["{}"]), broken(1)]] {
+        let gateway = TestGateway::start([Behavior::CompleteDeltas(deltas.concat())]).await;
+        assert_eq!(streamed(&gateway, MESSAGES, "/delta/stop_reason").await, json!(["end_turn"]));
+        let choice = whole(&gateway, CHAT, json!({})).await["choices"][0].take();
+        assert_eq!(choice["finish_reason"], "tool_calls");
+        assert_eq!(choice["message"]["tool_calls"].as_array().unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_spelling_of_the_thinking_budget_reaches_the_node() {
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    for (path, members, budget) in [
+        (CHAT, json!({"thinking_token_budget": 0}), Some(0)),
+        (RESPONSES, json!({"reasoning": {"max_tokens": 5}}), Some(5)),
+        (MESSAGES, json!({"thinking": {"type": "enabled", "budget_tokens": 1024}}), Some(1024)),
+        (MESSAGES, json!({"thinking": {"type": "enabled", "budget_tokens": -1}}), None),
+    ] {
+        whole(&gateway, path, members.clone()).await;
+        assert_eq!(last_chat(&gateway).thinking_budget, budget, "{members}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suffix_reaches_the_node_beside_its_prompt() {
+    let gateway = TestGateway::start([Behavior::Answer(&["a"])]).await;
+    let complete = async |prompt: Value, echo: bool| {
+        let request = json!({ "model": "m", "prompt": prompt, "suffix": "end", "echo": echo });
+        gateway.call_http("/v1/completions", Some(request)).await.1["error"]["param"].take()
+    };
+    assert_eq!(complete(json!(""), false).await, Value::Null);
+    let texts = InfillPrompt { prefix: String::new(), suffix: "end".to_owned() };
+    assert_eq!(gateway.nodes[0].requests()[0].0.prompt, Some(Prompt::Infill(texts)));
+    assert_eq!([complete(json!([1]), false).await, complete(json!("x"), true).await], ["suffix"; 2]);
 }

@@ -43,7 +43,7 @@ enum Kind {
 }
 
 #[rustfmt::skip]
-const TABLE: [(&str, Kind, &[&str]); 22] = [
+const TABLE: [(&str, Kind, &[&str]); 23] = [
     ("POST ", Kind::Work, &[
         "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/messages/count_tokens", "/v1/responses", "/v1/embeddings",
         "/v1/audio/transcriptions", "/v1/rerank", "/tokenize", "/detokenize",
@@ -73,9 +73,12 @@ const TABLE: [(&str, Kind, &[&str]); 22] = [
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "DescribeStorage", "ListUnreadyModels"]),
     ("/helixflow.v1.TelemetryService/", Kind::Cluster, &["Report"]),
     ("POST ", Kind::Work, &ALIASES),
+    ("GET ", Kind::Public, &PROBES),
 ];
 /// Further paths of `/v1/rerank`, which the document does not repeat.
 const ALIASES: [&str; 2] = ["/rerank", "/v2/rerank"];
+/// The health routes, which generated clients do not need.
+const PROBES: [&str; 2] = ["/health", "/v1/health"];
 /// The tenants that may use the model: one without limits, one of another region, and one at its rate limit.
 const ALLOWED: [&str; 3] = ["acme", "abroad", "limited"];
 const OTHER: &str = "other";
@@ -142,6 +145,7 @@ async fn every_route_has_a_row_and_each_of_its_guards() {
     let mut published = gateway.http_routes().await;
     published.extend(gateway.grpc_routes().await.into_iter().map(|(path, _)| path));
     published.extend(ALIASES.map(|path| format!("POST {path}")));
+    published.extend(PROBES.map(|path| format!("GET {path}")));
     let rows = table().into_keys().collect();
     assert_eq!(
         Vec::from_iter(published.symmetric_difference(&rows)),

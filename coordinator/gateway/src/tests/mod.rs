@@ -300,8 +300,14 @@ fn quotas_without_shares(state: &watch::Receiver<Arc<ClusterState>>, env: &Env) 
 fn http_router(gateway: &Gateway, env: &Env) -> Router {
     let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
     let cluster = ClusterServiceClient::new(Routes::default());
-    HttpApi::new(native, Arc::clone(&gateway.current), Arc::clone(&gateway.responses), cluster)
-        .router(&Default::default())
+    HttpApi::new(
+        native,
+        Arc::clone(&gateway.current),
+        Arc::clone(&gateway.responses),
+        cluster,
+        gateway.health.subscribe(),
+    )
+    .router(&Default::default())
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {

@@ -338,3 +338,12 @@ async fn a_stopping_coordinator_keeps_the_stream_of_an_attached_engine_although_
     let ended = begun.next().await.expect_err("an end");
     assert_eq!(code_and_reason(&ended), (Code::Unavailable, "DRAINING".to_owned()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_whose_replica_fails_after_every_token_ends() {
+    let gateway = TestGateway::start([Behavior::BreakOffEachToken]).await;
+    let request = serde_json::json!({ "model": "m", "prompt": "x", "max_tokens": 200, "stream": true });
+    let (_, body) = gateway.exchange("/v1/completions", Some(request)).await;
+    assert!(body.contains("event: error"), "{body}");
+    assert_eq!(gateway.request_count(), 101);
+}

@@ -50,6 +50,8 @@ pub(super) enum Behavior {
     Answer(&'static [&'static str]),
     /// Streams a token for each of these deltas and finishes.
     Deltas(Vec<Kind>),
+    /// The same, but the model ends its turn before the limit does.
+    CompleteDeltas(Vec<Kind>),
     /// The same as `Answer` after ten seconds.
     AnswerLate(&'static [&'static str]),
     /// The same at the pace of [`TOKEN_TIME`]. The first token of its first answer takes ten times as long.
@@ -66,6 +68,8 @@ pub(super) enum Behavior {
     EndAtOnce,
     /// Streams these tokens and ends without the last message.
     BreakOffAfter(&'static [&'static str]),
+    /// The same after one new token.
+    BreakOffEachToken,
     /// Streams these tokens, and then only heartbeats.
     StallAfter(&'static [&'static str]),
     /// Streams these tokens, and then not even heartbeats.
@@ -249,10 +253,8 @@ impl ShardService for Service {
                 return Err(status(reason, format!("{} for the test", reason.as_str())));
             }
             Behavior::Fail(reason) => {
-                return Ok(fail_after(
-                    started(&[]),
-                    status(reason, format!("{} for the test", reason.as_str())),
-                ));
+                let error = status(reason, format!("{} for the test", reason.as_str()));
+                return Ok(fail_after(started(&[]), error));
             }
             Behavior::EngineStalls => {
                 return Ok(fail_after(started(&["a"]), stall_status(Reason::NoReplica, "stalled")));
@@ -260,9 +262,9 @@ impl ShardService for Service {
             Behavior::TransportError(text) => return Err(Status::unknown(text)),
             Behavior::EndAtOnce => stream::empty().boxed(),
             Behavior::Answer(texts) => started(texts).chain(stream::iter(last_events()).map(Some)).boxed(),
-            Behavior::Deltas(kinds) => {
-                let chunks = (0..).zip(kinds).map(|(index, kind)| token(index, 0, "", Some(kind)));
-                started(&[]).chain(stream::iter(chunks.chain(last_events())).map(Some)).boxed()
+            Behavior::Deltas(kinds) => started(&[]).chain(deltas(kinds, FinishReason::Length)).boxed(),
+            Behavior::CompleteDeltas(kinds) => {
+                started(&[]).chain(deltas(kinds, FinishReason::EndOfSequence)).boxed()
             }
             Behavior::AnswerLate(texts) => {
                 tokio::time::sleep(Duration::from_secs(10)).await;
@@ -277,6 +279,7 @@ impl ShardService for Service {
                 started(&[]).chain(paced).chain(stream::iter(last_events()).map(Some)).boxed()
             }
             Behavior::BreakOffAfter(texts) => started(texts).boxed(),
+            Behavior::BreakOffEachToken => started(&["a"; 200]).take(2).boxed(),
             Behavior::FreezeAfter(texts) => started(texts).chain(stream::pending()).boxed(),
             Behavior::StallAfter(texts) => {
                 let beats = stream::unfold((), |()| async {
@@ -383,9 +386,18 @@ fn token(index: u32, text_offset: usize, text: &str, kind: Option<Kind>) -> Even
 }
 
 fn last_events() -> [Event; 2] {
+    events_for(FinishReason::Length)
+}
+
+fn deltas(kinds: Vec<Kind>, reason: FinishReason) -> BoxStream<'static, Option<Event>> {
+    let chunks = (0..).zip(kinds).map(|(index, kind)| token(index, 0, "", Some(kind)));
+    stream::iter(chunks.chain(events_for(reason))).map(Some).boxed()
+}
+
+fn events_for(reason: FinishReason) -> [Event; 2] {
     let usage = Usage { prompt_tokens: 5, generated_tokens: 2, ..Default::default() };
     [
-        Event::ChoiceEnd(ChoiceEnd { reason: FinishReason::Length.into(), ..Default::default() }),
+        Event::ChoiceEnd(ChoiceEnd { reason: reason.into(), ..Default::default() }),
         Event::End(StreamEnd { usage: Some(usage) }),
     ]
 }

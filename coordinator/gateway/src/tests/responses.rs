@@ -210,7 +210,7 @@ async fn a_stream_that_fails_ends_with_an_error_and_a_failed_response() {
     assert_eq!(names(&events), "created in_progress error failed");
     assert_eq!(
         (&events[2]["error"]["code"], &events[3]["response"]["error"]["code"]),
-        (&json!("INTERNAL"), &json!("INTERNAL"))
+        (&json!("INTERNAL"), &json!("server_error"))
     );
 }
 

@@ -44,6 +44,8 @@ const GPU_SIZING: FeatureLevel = STREAM_FAILOVER;
 const GROUPS: FeatureLevel = STREAM_FAILOVER;
 /// Profiles have inactive weights, and can require a CPU. The same release has this too.
 const EXPERTS: FeatureLevel = STREAM_FAILOVER;
+/// Deployments can name the parser of Python calls. The same release has this too.
+const PYTHON_CALLS: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -60,6 +62,7 @@ impl Command {
             Self::AddVersion { spec, .. } if spec.parallelism.is_some() => GROUPS,
             Self::ApplyDeployments { changes, .. } if changes.values().any(describes_experts) => EXPERTS,
             Self::AddVersion { spec, .. } if has_expert_fields(spec) => EXPERTS,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_python_calls) => PYTHON_CALLS,
             Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -145,6 +148,10 @@ fn describes_experts(change: &DeploymentChange) -> bool {
 
 fn has_expert_fields(spec: &ModelSpec) -> bool {
     spec.profile.is_some_and(|profile| profile.needs_cpu || profile.inactive_weights.0 > 0)
+}
+
+fn has_python_calls(change: &DeploymentChange) -> bool {
+    change.spec.template.launch.tool_call_parser.as_deref() == Some("python")
 }
 
 fn runs_ranks(inventory: &NodeInventory) -> bool {

@@ -10,6 +10,8 @@ use super::envelope::EnvelopeReader;
 use super::formats::{ArgumentSyntax, Marker};
 use super::json::{JsonReader, Progress};
 use super::markers::{AnswerFormat, Lexeme};
+use super::mending::ArgumentMender;
+use super::python::{KeywordReader, is_name_character};
 use super::tags::TagReader;
 
 /// The schemas of the tools' arguments, by the tools' names.
@@ -17,6 +19,11 @@ pub(super) type Tools = BTreeMap<String, Value>;
 
 /// Stands for a control token in the header of a call or a message.
 pub(super) const SEPARATOR: char = '\0';
+
+/// Maximum length of a name that is not one of the request's tools.
+pub(super) const MAX_NAME_BYTES: usize = 128;
+/// Characters that may follow the name in the header of a call.
+const AFTER_NAME: [char; 4] = [SEPARATOR, '"', ':', '['];
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct CallParts {
@@ -38,52 +45,57 @@ enum Body {
     Json(JsonReader),
     Tags(TagReader),
     Elements(ElementReader),
+    Keywords(KeywordReader),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct CallReader {
     parts: CallParts,
     body: Body,
+    mender: ArgumentMender,
     is_announced: bool,
 }
 
 impl CallReader {
     /// Begins after the opening brace of `{"name": …, "arguments": …}`.
     pub(super) fn envelope(is_marked: bool) -> Self {
-        Self {
-            parts: CallParts::default(),
-            body: Body::Envelope(EnvelopeReader::new(is_marked)),
-            is_announced: false,
-        }
+        Self::new(None, Body::Envelope(EnvelopeReader::new(is_marked)))
     }
 
-    /// Begins after a header that starts with a tool's name. Returns `None` if it names none of the tools.
-    pub(super) fn named(header: &str, format: &AnswerFormat, tools: &Tools) -> Option<Self> {
+    fn new(name: Option<String>, body: Body) -> Self {
+        let parts = CallParts { name, ..CallParts::default() };
+        Self { parts, body, mender: ArgumentMender::default(), is_announced: false }
+    }
+
+    /// Begins after a header that starts with a tool's name; `None` if it does not. After a marker, any name counts: only a client that
+    /// gets the call can tell the model of its mistake.
+    pub(super) fn named(header: &str, format: &AnswerFormat, tools: &Tools, is_marked: bool) -> Option<Self> {
         let header = header.trim();
-        let ends_name = |rest: &str| rest.is_empty() || rest.starts_with([SEPARATOR, '"', ':', '[']);
+        let ends_name = |rest: &str| rest.is_empty() || rest.starts_with(AFTER_NAME);
         let find = |header: &str| {
             // Of two matching names, the longer one sorts last.
-            tools.keys().rfind(|name| header.strip_prefix(name.as_str()).is_some_and(ends_name))
+            tools.keys().map(String::as_str).rfind(|name| header.strip_prefix(name).is_some_and(ends_name))
         };
-        let name = header.strip_prefix(format.calls.name_prefix).and_then(find).or_else(|| find(header))?;
+        let bare = header.strip_prefix(format.calls.name_prefix).unwrap_or(header).trim_start_matches(':');
+        let unknown = bare.split(AFTER_NAME).next().filter(|name| {
+            is_marked && (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_name_character)
+        });
+        let name = find(bare).or_else(|| find(header)).or(unknown)?;
         let body = match format.calls.arguments {
             ArgumentSyntax::Envelope | ArgumentSyntax::Json => Body::Json(JsonReader::default()),
             ArgumentSyntax::Elements => Body::Elements(ElementReader::new()),
+            ArgumentSyntax::Python => Body::Keywords(KeywordReader::new()),
             syntax => {
                 Body::Tags(TagReader::new(format.has(Marker::ValueOpen), syntax == ArgumentSyntax::TagLines))
             }
         };
-        Some(Self {
-            parts: CallParts { name: Some(name.clone()), ..CallParts::default() },
-            body,
-            is_announced: false,
-        })
+        Some(Self::new(Some(name.to_owned()), body))
     }
 
     /// The markers that can come next.
     pub(super) const fn markers(&self) -> &'static [Marker] {
         match &self.body {
-            Body::Envelope(_) => &[],
+            Body::Envelope(_) | Body::Keywords(_) => &[],
             Body::Json(_) => &[Marker::Quote],
             Body::Tags(reader) => reader.markers(),
             Body::Elements(_) => &[Marker::Element],
@@ -112,20 +124,21 @@ impl CallReader {
             (Body::Json(reader), _) => reader.push(lexeme, arguments),
             (Body::Tags(reader), _) => reader.push(lexeme, schema, arguments),
             (Body::Elements(reader), _) => reader.push(lexeme, schema, arguments),
+            (Body::Keywords(reader), _) => reader.push(lexeme, arguments),
         };
-        self.send(progress, deltas);
+        self.send(progress, tools, deltas);
         progress
     }
 
     /// Handles the end of an answer that the model has chosen to end inside the call.
-    pub(super) fn finish(&mut self, deltas: &mut DeltaBuffer) {
+    pub(super) fn finish(&mut self, tools: &Tools, deltas: &mut DeltaBuffer) {
         if let Body::Tags(reader) = &self.body {
             let progress = reader.finish(&mut self.parts.arguments);
-            self.send(progress, deltas);
+            self.send(progress, tools, deltas);
         }
     }
 
-    fn send(&mut self, progress: Progress, deltas: &mut DeltaBuffer) {
+    fn send(&mut self, progress: Progress, tools: &Tools, deltas: &mut DeltaBuffer) {
         self.parts.has_all_arguments |= progress == Progress::Done;
         let CallParts { name: Some(name), arguments, .. } = &mut self.parts else { return };
         if arguments.is_empty() || progress == Progress::Invalid {
@@ -134,7 +147,9 @@ impl CallReader {
         if !std::mem::replace(&mut self.is_announced, true) {
             deltas.call(name);
         }
-        deltas.arguments(arguments);
+        let mut mended = String::new();
+        self.mender.push(arguments, tools.get(name).unwrap_or(&Value::Null), &mut mended);
+        deltas.arguments(&mended);
         arguments.clear();
     }
 }

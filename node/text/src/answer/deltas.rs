@@ -25,10 +25,13 @@ pub enum AnswerDelta {
 pub(super) struct DeltaBuffer {
     deltas: Vec<AnswerDelta>,
     calls: u32,
+    /// Whether there has been text, reasoning or a malformed call.
+    has_others: bool,
 }
 
 impl DeltaBuffer {
     pub(super) fn text(&mut self, text: &str) {
+        self.has_others |= !text.is_empty();
         match self.deltas.last_mut() {
             Some(AnswerDelta::Text(last)) => last.push_str(text),
             _ if text.is_empty() => {}
@@ -37,6 +40,7 @@ impl DeltaBuffer {
     }
 
     pub(super) fn reasoning(&mut self, text: &str) {
+        self.has_others = true;
         match self.deltas.last_mut() {
             Some(AnswerDelta::Reasoning(last)) => last.push_str(text),
             _ => self.deltas.push(AnswerDelta::Reasoning(text.to_owned())),
@@ -46,6 +50,7 @@ impl DeltaBuffer {
     pub(super) fn arguments(&mut self, text: &str) {
         match self.deltas.last_mut() {
             Some(AnswerDelta::Arguments(last)) => last.push_str(text),
+            _ if text.is_empty() => {}
             _ => self.deltas.push(AnswerDelta::Arguments(text.to_owned())),
         }
     }
@@ -56,7 +61,12 @@ impl DeltaBuffer {
     }
 
     pub(super) fn malformed_call(&mut self) {
+        self.has_others = true;
         self.deltas.push(AnswerDelta::MalformedCall);
+    }
+
+    pub(super) const fn has_only_calls(&self) -> bool {
+        !self.has_others
     }
 
     pub(super) fn take(&mut self) -> Vec<AnswerDelta> {

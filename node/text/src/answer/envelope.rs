@@ -1,6 +1,6 @@
 //! Reads a call of the form `{"name": …, "arguments": …}`, with its members in any order.
 
-use super::call::{CallParts, Tools};
+use super::call::{CallParts, MAX_NAME_BYTES, Tools};
 use super::json::{JsonReader, Progress, normalize};
 use super::markers::Lexeme;
 
@@ -92,7 +92,11 @@ impl EnvelopeReader {
             return Some(());
         };
         match member {
-            Member::Name => call.name = Some(text.filter(|name| tools.contains_key(name))?),
+            Member::Name => {
+                let may_be_unknown =
+                    |name: &str| self.is_marked && (1..=MAX_NAME_BYTES).contains(&name.len());
+                call.name = Some(text.filter(|name| tools.contains_key(name) || may_be_unknown(name))?);
+            }
             Member::QuotedArguments => {
                 call.arguments = normalize(&text?).filter(|json| json.starts_with('{'))?;
             }

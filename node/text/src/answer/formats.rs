@@ -9,7 +9,7 @@ use Marker::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Marker {
     ReasoningOpen,
-    /// A `ReasoningOpen` with a control token. No text is mistaken for it, so it also counts in the middle of an answer.
+    /// A `ReasoningOpen` with a control token, or that looks like one. No text is mistaken for it, so it also counts in the middle of an answer.
     LateReasoningOpen,
     ReasoningClose,
     /// Surrounds calls. Models sometimes leave it out.
@@ -43,6 +43,8 @@ pub(super) enum ArgumentSyntax {
     /// Tags with each value on lines of its own.
     TagLines,
     Elements,
+    /// Keyword arguments in parentheses, in a list of calls.
+    Python,
 }
 
 /// The format of tool calls.
@@ -83,7 +85,7 @@ pub(super) const REASONING: [(&str, &str, &str); 6] = [
     ("seed", "<seed:think>", "</seed:think>"),
 ];
 
-/// Qwen 2.5 and 3, Hermes, Mistral Nemo, Granite, Nemotron Nano 2, MiniMax M1, and any template that matches no other format.
+/// Qwen 2.5 and 3, Hermes, Mistral Nemo, Granite, Nemotron Nano 2, MiniMax M1, and the first guess for any other template.
 #[rustfmt::skip]
 pub(super) static JSON: CallFormat = format("json", &[], ArgumentSyntax::Envelope, &[
     (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"), (CallOpen, "<tool_calls>"), (CallClose, "</tool_calls>"),
@@ -93,7 +95,7 @@ pub(super) static JSON: CallFormat = format("json", &[], ArgumentSyntax::Envelop
 
 /// The first format whose signs match applies.
 #[rustfmt::skip]
-pub(super) static FORMATS: [CallFormat; 14] = [
+pub(super) static FORMATS: [CallFormat; 15] = [
     CallFormat { name_prefix: "functions.", ..format(HARMONY, &["<|channel|>", "<|message|>"], ArgumentSyntax::Json, &[
         (HeaderEnd, "<|message|>"), (MessageEnd, "<|end|>"), (MessageEnd, "<|call|>"), (MessageEnd, "<|return|>"),
     ])},
@@ -115,6 +117,11 @@ pub(super) static FORMATS: [CallFormat; 14] = [
         (SectionOpen, "<｜DSML｜tool_calls>"), (SectionClose, "</｜DSML｜tool_calls>"),
         (CallOpen, "<｜DSML｜invoke name=\""), (NameEnd, ">"), (CallClose, "</｜DSML｜invoke>"),
         (KeyOpen, "<｜DSML｜parameter name=\""), (KeyClose, "\""), (ValueOpen, ">"), (ValueClose, "</｜DSML｜parameter>"),
+        // V4.1 writes a space in each tag.
+        (SectionOpen, "<｜DSML｜ calls>"), (SectionClose, "</｜DSML｜ calls>"),
+        (SectionOpen, "<｜DSML｜ tool_calls>"), (SectionClose, "</｜DSML｜ tool_calls>"),
+        (CallOpen, "<｜DSML｜ invoke name=\""), (CallClose, "</｜DSML｜ invoke>"),
+        (KeyOpen, "<｜DSML｜ parameter name=\""), (ValueClose, "</｜DSML｜ parameter>"),
     ]),
     format(DEEPSEEK_R1, &["<｜tool▁sep｜>", "```json"], ArgumentSyntax::Json, &[
         (SectionOpen, "<｜tool▁calls▁begin｜>"), (SectionClose, "<｜tool▁calls▁end｜>"),
@@ -148,6 +155,10 @@ pub(super) static FORMATS: [CallFormat; 14] = [
         (KeyOpen, "<arg_key>"), (KeyClose, "</arg_key>"), (ValueOpen, "<arg_value>"), (ValueClose, "</arg_value>"),
     ]),
     format("mistral", &["[TOOL_CALLS]", "[ARGS]"], ArgumentSyntax::Json, &[(CallOpen, "[TOOL_CALLS]"), (NameEnd, "[ARGS]")]),
+    CallFormat { has_bare_calls: true, ..format("python", &["<|tool_call_start|>"], ArgumentSyntax::Python, &[
+        (SectionOpen, "<|tool_call_start|>"), (SectionClose, "<|tool_call_end|>"), (NameEnd, "("),
+        (SectionOpen, "<|python_start|>"), (SectionClose, "<|python_end|>"), (SectionOpen, "<|python_tag|>"),
+    ])},
     CallFormat { has_bare_calls: true, ..format("llama", &["ipython", "header_"], ArgumentSyntax::Json, &[
         (CallOpen, "<|python_tag|>"), (CallOpen, "<function="), (NameEnd, ">"), (CallClose, "</function>"),
         (CallOpen, "<tool_call>"), (CallClose, "</tool_call>"),

@@ -13,7 +13,12 @@ use super::formats::{ArgumentSyntax, Marker};
 use super::json::Progress;
 use super::markers::{Lexeme, Symbol};
 use super::parser::{AnswerOptions, Opening, SchemaScope};
+use super::python::is_name_character;
 use super::tags::MAX_TAG_BYTES;
+use super::tentative::TentativeCalls;
+
+/// Recipients of a Harmony message that are not tools.
+const PERSONS: [&str; 4] = ["all", "assistant", "self", "user"];
 
 #[derive(Clone, Debug)]
 pub(super) enum State {
@@ -48,7 +53,15 @@ pub(super) enum Constraint {
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     pub(super) options: Arc<AnswerOptions>,
+    /// The scope of the options; none for tentative calls.
+    schema: SchemaScope,
     pub(super) state: State,
+    /// The calls with which the reasoning ends so far.
+    pub(super) tentative: Option<Box<TentativeCalls>>,
+    /// Whether this machine reads such calls for another one.
+    is_tentative: bool,
+    /// Whether a marker has announced the calls that follow.
+    is_marked: bool,
     pub(super) constraint: Constraint,
     /// Symbols that may begin a marker.
     pub(super) pending: VecDeque<Symbol>,
@@ -76,7 +89,11 @@ impl Machine {
         let is_free = may_reason || matches!(state, State::Reasoning { .. } | State::Header(_));
         let is_constrained = *schema == SchemaScope::Answer && !is_free;
         Self {
+            schema: *schema,
             state,
+            tentative: None,
+            is_tentative: false,
+            is_marked: false,
             constraint: if is_constrained { Constraint::Active } else { Constraint::Inactive },
             pending: VecDeque::new(),
             spaces: String::new(),
@@ -89,6 +106,9 @@ impl Machine {
     }
 
     pub(super) fn push(&mut self, symbol: Symbol) {
+        if self.tentative.as_mut().is_some_and(|calls| !calls.push(symbol)) {
+            self.reject_tentative_calls();
+        }
         self.pending.push_back(symbol);
         self.read_pending(false);
     }
@@ -102,10 +122,13 @@ impl Machine {
     /// Releases all that is held back. `is_cut` tells that a limit has ended the answer, and not the model.
     pub(super) fn finish(&mut self, is_cut: bool) {
         self.read_pending(true);
+        if let Some(calls) = self.tentative.take() {
+            calls.finish(is_cut, &mut self.deltas);
+        }
         match &mut self.state {
             State::Call(call) => {
                 if !is_cut {
-                    call.finish(&mut self.deltas);
+                    call.finish(&self.options.tools, &mut self.deltas);
                 }
                 self.leave_call();
             }
@@ -146,18 +169,26 @@ impl Machine {
             (State::Text, true) => &[LateReasoningOpen, Ignored, MessageEnd],
             (State::Text, false) => &[LateReasoningOpen, Ignored, MessageEnd, SectionOpen, CallOpen],
             (State::Header(_), _) => &[HeaderEnd],
+            (State::Reasoning { is_begun: false }, false) if !self.is_tentative => {
+                &[ReasoningOpen, ReasoningClose, MessageEnd, SectionOpen, CallOpen]
+            }
+            (State::Reasoning { .. }, false) if !self.is_tentative => {
+                &[ReasoningClose, MessageEnd, SectionOpen, CallOpen]
+            }
             (State::Reasoning { is_begun: false }, _) => &[ReasoningOpen, ReasoningClose, MessageEnd],
             (State::Reasoning { .. }, _) => &[ReasoningClose, MessageEnd],
             (State::Calls(_), _) => {
                 &[SectionOpen, SectionClose, CallOpen, CallClose, LateReasoningOpen, Ignored, MessageEnd]
             }
-            (State::Name(_), _) => &[NameEnd, KeyOpen, CallClose],
+            (State::Name(_), _) => &[NameEnd, KeyOpen, CallClose, CallOpen],
             (State::Call(call), _) => call.markers(),
             (State::Verbatim | State::Done, _) => &[],
         }
     }
 
     fn read(&mut self, lexeme: Lexeme) {
+        let ends_python_name =
+            self.is_python() && matches!(lexeme, Lexeme::Char(next) if !is_name_character(next));
         match (&mut self.state, lexeme) {
             (State::Call(_), _) => self.read_call(lexeme),
             (State::Header(_), Lexeme::Marker(..)) => self.end_header(),
@@ -166,8 +197,14 @@ impl Machine {
                 self.release_source();
                 self.read(lexeme);
             }
-            (State::Name(_), Lexeme::Marker(marker, text)) => self.end_name(marker, text),
-            (State::Name(name), _) if name.len() >= MAX_TAG_BYTES => {
+            (State::Name(_), Lexeme::Marker(marker, text)) if marker != CallOpen => {
+                self.end_name(marker, text);
+            }
+            (State::Name(name), _) if name.len() >= MAX_TAG_BYTES || ends_python_name => {
+                self.release_source();
+                self.read(lexeme);
+            }
+            (State::Name(_), Lexeme::Marker(..)) => {
                 self.release_source();
                 self.read(lexeme);
             }
@@ -178,14 +215,17 @@ impl Machine {
                 self.source.push(character);
             }
             (State::Done, _) | (_, Lexeme::Control) => {}
+            (State::Reasoning { is_begun }, Lexeme::Marker(marker @ (SectionOpen | CallOpen), text)) => {
+                *is_begun = true;
+                self.begin_tentative_calls(marker, text);
+            }
             (_, Lexeme::Marker(marker, text)) => self.read_marker(marker, text),
             (State::Start, Lexeme::Char(character)) => self.read_first(character),
             (State::Reasoning { is_begun }, Lexeme::Char(character)) => {
                 *is_begun |= !character.is_whitespace();
                 self.spaces.extend(is_begun.then_some(character));
                 if !character.is_whitespace() {
-                    self.deltas.reasoning(&self.spaces);
-                    self.spaces.clear();
+                    self.release_reasoning();
                 }
             }
             (State::Text, Lexeme::Char(character)) => self.push_text(character),
@@ -199,13 +239,47 @@ impl Machine {
         }
     }
 
+    fn is_python(&self) -> bool {
+        self.options.format.calls.arguments == ArgumentSyntax::Python
+    }
+
+    /// Writes the reasoning in `spaces`, unless it may be a part of a call.
+    fn release_reasoning(&mut self) {
+        match &mut self.tentative {
+            Some(calls) => calls.reasoning.push_str(&self.spaces),
+            None => self.deltas.reasoning(&self.spaces),
+        }
+        self.spaces.clear();
+    }
+
+    fn begin_tentative_calls(&mut self, marker: Marker, text: &str) {
+        if self.tentative.is_none() {
+            let (schema, constraint) = (SchemaScope::Nothing, Constraint::Inactive);
+            let mut machine =
+                Self { schema, constraint, is_tentative: true, ..Self::new(Arc::clone(&self.options)) };
+            machine.read_marker(marker, text);
+            self.pending.iter().for_each(|symbol| machine.push(*symbol));
+            self.tentative = Some(Box::new(TentativeCalls::new(machine)));
+        }
+        self.spaces.push_str(text);
+        self.release_reasoning();
+    }
+
+    fn reject_tentative_calls(&mut self) {
+        if let Some(calls) = self.tentative.take() {
+            self.deltas.reasoning(&calls.reasoning);
+        }
+    }
+
     fn read_marker(&mut self, marker: Marker, text: &str) {
+        self.reject_tentative_calls();
+        self.is_marked = matches!(marker, SectionOpen | CallOpen);
         let is_in_attempt = matches!(self.state, State::Calls(_)) && !self.source.is_empty();
         match marker {
             SectionOpen | CallOpen => {
                 self.source.push_str(text);
                 self.state = State::Calls(Some(marker));
-                self.request_schema(self.options.schema != SchemaScope::Nothing);
+                self.request_schema(self.schema != SchemaScope::Nothing);
                 return;
             }
             SectionClose | CallClose if is_in_attempt => {
@@ -223,7 +297,7 @@ impl Machine {
             ReasoningClose => State::Start,
             _ => State::Reasoning { is_begun: false },
         };
-        self.request_schema(marker == ReasoningClose && self.options.schema == SchemaScope::Answer);
+        self.request_schema(marker == ReasoningClose && self.schema == SchemaScope::Answer);
     }
 
     /// Lets the schema apply from the next token on.
@@ -235,7 +309,7 @@ impl Machine {
     }
 
     fn read_first(&mut self, character: char) {
-        let schema = self.options.schema;
+        let schema = self.schema;
         if character.is_whitespace() {
             return self.spaces.push(character);
         }
@@ -248,9 +322,13 @@ impl Machine {
             }
             self.constraint = Constraint::Active;
         }
-        let is_json = character == '{' || (character == '[' && schema == SchemaScope::Nothing);
-        if is_json && self.allows_bare_call() {
-            if schema == SchemaScope::Calls {
+        let may_be_list = match schema {
+            SchemaScope::Nothing => true,
+            SchemaScope::Calls => self.is_python(),
+            SchemaScope::Answer => self.options.is_call_list,
+        };
+        if (character == '{' || (character == '[' && may_be_list)) && self.allows_bare_call() {
+            if schema == SchemaScope::Calls && character == '{' {
                 self.constraint = Constraint::Active;
             }
             self.state = State::Calls(None);
@@ -264,8 +342,8 @@ impl Machine {
         if self.trims_text && !self.has_text {
             self.spaces.clear();
         }
-        self.state = State::Text;
-        match self.options.schema {
+        (self.state, self.is_marked) = (State::Text, false);
+        match self.schema {
             SchemaScope::Answer if self.constraint == Constraint::Active => self.state = State::Verbatim,
             SchemaScope::Calls => self.constraint = Constraint::Inactive,
             SchemaScope::Answer | SchemaScope::Nothing => {}
@@ -283,23 +361,22 @@ impl Machine {
 
     fn read_between_calls(&mut self, opened: Option<Marker>, character: char) {
         let is_after_call = opened.is_none() && self.source.is_empty();
-        let may_be_json =
-            self.options.schema == SchemaScope::Nothing || self.constraint == Constraint::Active;
+        let may_be_json = self.schema == SchemaScope::Nothing || self.constraint == Constraint::Active;
         match character {
-            ',' | ';' | ']' if is_after_call => {}
+            ']' if is_after_call && self.schema == SchemaScope::Answer => self.state = State::Done,
+            ']' if is_after_call => self.is_marked = false,
+            ',' | ';' if is_after_call => {}
             _ if is_after_call && character.is_whitespace() => {
                 self.spaces.extend(self.spaces.is_empty().then_some(character));
             }
             '{' if may_be_json => {
                 self.source.push(character);
-                self.state = State::Call(Box::new(CallReader::envelope(opened.is_some())));
+                self.state = State::Call(Box::new(CallReader::envelope(self.is_marked)));
             }
-            _ if character.is_whitespace() || (character == '[' && may_be_json) => {
+            _ if character.is_whitespace() || (character == '[' && (may_be_json || self.is_python())) => {
                 self.source.push(character);
             }
-            _ if opened == Some(CallOpen)
-                && self.options.format.calls.arguments != ArgumentSyntax::Envelope =>
-            {
+            _ if self.expects_name(opened) => {
                 self.state = State::Name(String::new());
                 self.read(Lexeme::Char(character));
             }
@@ -310,12 +387,23 @@ impl Machine {
         }
     }
 
+    fn expects_name(&self, opened: Option<Marker>) -> bool {
+        match self.options.format.calls.arguments {
+            ArgumentSyntax::Envelope => false,
+            ArgumentSyntax::Python => self.is_marked || self.source.trim_end().ends_with('['),
+            _ => opened == Some(CallOpen),
+        }
+    }
+
     fn end_name(&mut self, marker: Marker, text: &'static str) {
         let State::Name(name) = &self.state else { return };
-        let Some(call) = CallReader::named(name, &self.options.format, &self.options.tools) else {
+        let Some(call) = CallReader::named(name, &self.options.format, &self.options.tools, self.is_marked)
+        else {
             self.source.push_str(text);
             return self.release_source();
         };
+        // A known call marks the rest of its list.
+        self.is_marked = true;
         self.state = State::Call(Box::new(call));
         match (marker, text) {
             // In these formats, only the beginning of the arguments ends the name.
@@ -332,8 +420,9 @@ impl Machine {
         let mut words =
             header.split(|character: char| character.is_whitespace() || "\0<|>".contains(character));
         let recipient = words.clone().find_map(|word| word.strip_prefix("to="));
-        let call = recipient.and_then(|name| CallReader::named(name, format, tools));
-        self.trims_text = true;
+        let may_be_unknown = |name| !tools.is_empty() && !PERSONS.contains(&name);
+        let call = recipient.and_then(|name| CallReader::named(name, format, tools, may_be_unknown(name)));
+        (self.trims_text, self.is_marked) = (true, call.is_some());
         match (call, *schema) {
             (None, _) if words.any(|word| word == "analysis") => {
                 self.state = State::Reasoning { is_begun: false }
@@ -364,6 +453,10 @@ impl Machine {
         }
         if progress != Progress::More {
             self.leave_call();
+            // The next call has ended one that lacks its last tags.
+            if matches!(lexeme, Lexeme::Marker(CallOpen, _)) && progress == Progress::Done {
+                self.read(lexeme);
+            }
         }
     }
 
@@ -377,10 +470,11 @@ impl Machine {
         }
         self.source.clear();
         self.trims_text = true;
-        if self.options.schema == SchemaScope::Calls {
+        if self.schema == SchemaScope::Calls {
             self.constraint = Constraint::Inactive;
         }
-        if !self.options.parallel_calls || self.options.schema == SchemaScope::Answer {
+        let is_only_call = self.schema == SchemaScope::Answer && !self.options.is_call_list;
+        if (!self.options.parallel_calls && !self.is_tentative) || is_only_call {
             self.state = State::Done;
         }
     }

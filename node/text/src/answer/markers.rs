@@ -9,7 +9,7 @@ use helixflow_base::TokenId;
 
 use super::ParserOverrides;
 use super::formats::{
-    CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
+    ArgumentSyntax, CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
 };
 use super::parser::Opening;
 use crate::tokenizer::Tokenizer;
@@ -42,6 +42,10 @@ pub struct AnswerFormat {
     pub(super) calls: &'static CallFormat,
     reasoning: Vec<(&'static str, &'static str)>,
     markers: Vec<SpelledMarker>,
+    /// The marker with which the template begins calls; `None` if they usually have none.
+    pub(crate) call_start: Option<&'static str>,
+    /// Whether the template writes the JSON of a call on a line of its own.
+    pub(super) has_call_lines: bool,
 }
 
 impl AnswerFormat {
@@ -59,19 +63,26 @@ impl AnswerFormat {
             .iter()
             .filter(|(name, open, close)| is_chosen(parsers.reasoning, name, has(open) || has(close)));
         let reasoning: Vec<_> = reasoning.map(|(_, open, close)| (*open, *close)).collect();
-        let is_control = |(id, text): &(TokenId, &str)| {
-            text.len() > 1 && tokenizer.token_bytes(*id).is_ok_and(<[u8]>::is_empty)
-        };
-        let controls: Vec<_> =
-            (0..).map(TokenId).zip(tokenizer.texts.iter().map(String::as_str)).filter(is_control).collect();
+        let controls = controls(tokenizer);
         let spell = |(marker, text)| SpelledMarker { marker, text, symbols: spell(text, &controls) };
         let mut markers: Vec<_> = calls.markers.iter().copied().map(spell).collect();
         for (open, close) in &reasoning {
             let late = spell((Marker::LateReasoningOpen, open));
-            markers.extend(matches!(late.symbols.first(), Some(Symbol::Control(_))).then_some(late));
+            let is_unmistakable =
+                open.starts_with("<|") || matches!(late.symbols.first(), Some(Symbol::Control(_)));
+            markers.extend(is_unmistakable.then_some(late));
             markers.extend([(Marker::ReasoningOpen, *open), (Marker::ReasoningClose, *close)].map(spell));
+            // Comes last, so that it matches only where no reasoning can end.
+            markers.extend(is_unmistakable.then(|| spell((Marker::Ignored, close))));
         }
-        Self { calls, reasoning, markers }
+        let opens = calls
+            .markers
+            .iter()
+            .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
+        let call_start = opens.map(|(_, text)| *text).find(has).filter(|_| !calls.has_bare_calls);
+        let has_call_lines = calls.arguments == ArgumentSyntax::Envelope
+            && call_start.is_some_and(|marker| template_text.contains(&format!("{marker}\n{{")));
+        Self { calls, reasoning, markers, call_start, has_call_lines }
     }
 
     /// Returns the name of the format of calls, such as `qwen-xml`.
@@ -79,9 +90,24 @@ impl AnswerFormat {
         self.calls.name
     }
 
-    /// Whether no other format than the default one matches the template.
-    pub(crate) fn is_fallback(&self) -> bool {
-        self.calls.name == JSON.name
+    /// Whether a text has a marker that begins calls.
+    pub(crate) fn is_named_in(&self, text: &str) -> bool {
+        let opens =
+            |marker: &Marker| matches!(marker, Marker::SectionOpen | Marker::CallOpen | Marker::HeaderEnd);
+        self.calls.markers.iter().any(|(marker, spelling)| opens(marker) && text.contains(spelling))
+    }
+
+    /// Returns a prompt without the markers of reasoning at its end.
+    pub(crate) fn without_reasoning<'a>(&self, mut prompt: &'a str) -> &'a str {
+        for (open, close) in &self.reasoning {
+            prompt = prompt.trim_end().trim_end_matches(close).trim_end().trim_end_matches(open);
+        }
+        prompt.trim_end()
+    }
+
+    /// Returns the marker that ends reasoning; `None` if the model does not reason.
+    pub(super) fn reasoning_end(&self) -> Option<&'static str> {
+        if self.is_harmony() { Some("<|end|>") } else { self.reasoning.last().map(|(_, close)| *close) }
     }
 
     /// Whether an answer consists of messages with headers.
@@ -164,7 +190,15 @@ impl AnswerFormat {
     }
 }
 
-fn spell(mut text: &str, controls: &[(TokenId, &str)]) -> Vec<Symbol> {
+/// Returns the control tokens of a vocabulary.
+pub(super) fn controls(tokenizer: &Tokenizer) -> Vec<(TokenId, &str)> {
+    let is_control = |(id, text): &(TokenId, &str)| {
+        text.len() > 1 && tokenizer.token_bytes(*id).is_ok_and(<[u8]>::is_empty)
+    };
+    (0..).map(TokenId).zip(tokenizer.texts.iter().map(String::as_str)).filter(is_control).collect()
+}
+
+pub(super) fn spell(mut text: &str, controls: &[(TokenId, &str)]) -> Vec<Symbol> {
     let controls: Vec<_> = controls.iter().filter(|(_, control)| text.contains(control)).collect();
     let mut symbols = Vec::new();
     while let Some(first) = text.chars().next() {

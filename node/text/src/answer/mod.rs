@@ -8,13 +8,16 @@
 //! markers        finds them among characters and control tokens
 //! parser         feeds tokens to the state machine in the order of the text
 //! machine        the state machine: reasoning, text, and the beginning and end of calls
-//! call           one call, read by one of the next four
+//! tentative      calls inside reasoning, which count only if the turn ends with them
+//! call           one call, read by one of the next five
 //! envelope       {"name": …, "arguments": …}
 //! json           JSON, and its dialects of Python and Gemma 4
 //! tags           one tag for each argument
 //! elements       nested XML elements
+//! python         keyword arguments
 //! typed_value    converts an unquoted value to the type that the tool's schema gives it
-//! guide          tells an engine where the request's JSON schema applies
+//! mending        corrects arguments whose types contradict that schema
+//! guide          tells an engine where the request's JSON schema applies, and where the reasoning must end
 //! ```
 
 mod call;
@@ -26,12 +29,16 @@ mod guide;
 mod json;
 mod machine;
 mod markers;
+mod mending;
 mod parser;
+mod python;
 mod tags;
+mod tentative;
 mod typed_value;
 
 pub use deltas::AnswerDelta;
 pub use formats::ParserOverrides;
 pub use guide::{Guidance, SchemaGuide};
 pub use markers::AnswerFormat;
+pub(crate) use parser::parse_whole;
 pub use parser::{AnswerOptions, AnswerParser, Opening, SchemaScope};

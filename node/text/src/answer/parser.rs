@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::deltas::AnswerDelta;
 use super::machine::{Machine, State};
-use super::markers::{AnswerFormat, Symbol};
+use super::markers::{AnswerFormat, Symbol, controls, spell};
 use crate::detokenize::TextDelta;
 use crate::tokenizer::Tokenizer;
 
@@ -33,23 +33,59 @@ pub enum SchemaScope {
     Nothing,
     /// Each call that the model decides to make.
     Calls,
-    /// Everything after the reasoning: one call, or a JSON text.
+    /// Everything after the reasoning: a call, a list of calls, or a JSON text.
     Answer,
 }
 
-/// What a parser knows about its request.
+/// The parts of a request that its parser needs.
 #[derive(Debug)]
 pub struct AnswerOptions {
     /// The model's format.
     pub format: Arc<AnswerFormat>,
     /// Where the prompt ends.
     pub opening: Opening,
-    /// The schemas of the tools' arguments, by the tools' names. A call of another tool is text.
+    /// The schemas of the tools' arguments, by the tools' names. A call of another tool needs the format's marker.
     pub tools: BTreeMap<String, Value>,
     /// If false, the first call ends the answer.
     pub parallel_calls: bool,
     /// What the request's schema constrains.
     pub schema: SchemaScope,
+    /// Whether the schema makes the answer a JSON array of calls.
+    pub is_call_list: bool,
+    /// With [`SchemaScope::Calls`]: whether the format's marker for calls must follow the reasoning.
+    pub requires_call: bool,
+    /// The number of tokens after which the reasoning is closed.
+    pub thinking_budget: Option<u32>,
+}
+
+impl AnswerOptions {
+    /// Returns the options of a free answer at the beginning of a turn, without tools.
+    pub const fn new(format: Arc<AnswerFormat>) -> Self {
+        Self {
+            format,
+            opening: Opening::Turn,
+            tools: BTreeMap::new(),
+            parallel_calls: true,
+            schema: SchemaScope::Nothing,
+            is_call_list: false,
+            requires_call: false,
+            thinking_budget: None,
+        }
+    }
+
+    /// Whether some tokens of the answer are constrained, so that its engine needs a [`super::SchemaGuide`].
+    pub fn needs_guide(&self) -> bool {
+        self.schema != SchemaScope::Nothing
+            || (self.thinking_budget.is_some() && self.format.reasoning_end().is_some())
+    }
+}
+
+/// Parses a text as if the model had written it, with control tokens wherever the vocabulary has them.
+pub(crate) fn parse_whole(text: &str, tokenizer: &Tokenizer, options: AnswerOptions) -> Vec<AnswerDelta> {
+    let mut machine = Machine::new(Arc::new(options));
+    spell(text, &controls(tokenizer)).into_iter().for_each(|symbol| machine.push(symbol));
+    machine.finish(false);
+    machine.deltas.take()
 }
 
 /// Parses the answer of one choice.

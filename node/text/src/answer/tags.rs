@@ -1,5 +1,7 @@
 //! Reads arguments that have one tag each, such as `<parameter=KEY>VALUE</parameter>`.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::formats::Marker;
@@ -19,10 +21,11 @@ enum State {
         attributes: String,
     },
     Value(ValueText),
-    /// Values have no escapes, so a closing tag counts only if another argument or the end of the call follows. `held` is
-    /// the text from the tag on.
-    AfterValue {
+    /// Values have no escapes, so a tag ends one only if the right syntax follows. Otherwise the tag and `held` belong to the value.
+    AfterTag {
         value: ValueText,
+        marker: Marker,
+        tag: &'static str,
         held: String,
     },
 }
@@ -39,11 +42,23 @@ struct ValueText {
 impl ValueText {
     fn push(&mut self, character: char, out: &mut String) -> Progress {
         let is_first = !std::mem::replace(&mut self.is_begun, true);
-        let is_break = self.has_own_lines && character == '\n';
-        if std::mem::replace(&mut self.holds_line_break, is_break && !is_first) {
+        self.release_line_break(out);
+        if character != '\n' {
+            return self.value.push(character, out);
+        }
+        self.holds_line_break = !(is_first && self.has_own_lines);
+        Progress::More
+    }
+
+    fn release_line_break(&mut self, out: &mut String) {
+        if std::mem::take(&mut self.holds_line_break) {
             self.value.push('\n', out);
         }
-        if is_break { Progress::More } else { self.value.push(character, out) }
+    }
+
+    fn push_text(&mut self, text: &str, out: &mut String) -> Progress {
+        let is_valid = text.chars().all(|character| self.push(character, out) != Progress::Invalid);
+        if is_valid { Progress::More } else { Progress::Invalid }
     }
 }
 
@@ -52,12 +67,12 @@ pub(super) struct TagReader {
     state: State,
     has_attributes: bool,
     has_own_lines: bool,
-    has_arguments: bool,
+    keys: BTreeSet<String>,
 }
 
 impl TagReader {
     pub(super) const fn new(has_attributes: bool, has_own_lines: bool) -> Self {
-        Self { state: State::Start, has_attributes, has_own_lines, has_arguments: false }
+        Self { state: State::Start, has_attributes, has_own_lines, keys: BTreeSet::new() }
     }
 
     pub(super) const fn markers(&self) -> &'static [Marker] {
@@ -65,10 +80,17 @@ impl TagReader {
             State::Start => &[Marker::KeyOpen, Marker::CallClose, Marker::SectionClose],
             State::Key(_) => &[Marker::KeyClose],
             State::Attributes { .. } => &[Marker::ValueOpen],
-            State::Value(_) => &[Marker::ValueClose],
-            State::AfterValue { .. } => {
-                &[Marker::KeyOpen, Marker::CallClose, Marker::SectionClose, Marker::ValueClose]
+            State::Value(_) => &[Marker::ValueClose, Marker::KeyOpen, Marker::CallClose],
+            State::AfterTag { marker: Marker::KeyOpen, .. } => {
+                &[Marker::KeyClose, Marker::ValueClose, Marker::KeyOpen, Marker::CallClose]
             }
+            State::AfterTag { .. } => &[
+                Marker::ValueClose,
+                Marker::KeyOpen,
+                Marker::CallClose,
+                Marker::SectionClose,
+                Marker::CallOpen,
+            ],
         }
     }
 
@@ -82,23 +104,9 @@ impl TagReader {
         match (&mut self.state, lexeme) {
             (_, Lexeme::Control) => {}
             (State::Start, Lexeme::Char(character)) if character.is_whitespace() => {}
-            (State::AfterValue { held, .. }, Lexeme::Char(character)) if character.is_whitespace() => {
-                held.push(character);
-            }
-            (State::AfterValue { value, held }, Lexeme::Char(_) | Lexeme::Marker(Marker::ValueClose, _)) => {
-                if held.chars().any(|character| value.push(character, out) == Progress::Invalid) {
-                    return Progress::Invalid;
-                }
-                self.state = State::Value(std::mem::take(value));
-                return self.push(lexeme, schema, out);
-            }
-            (State::Start | State::AfterValue { .. }, Lexeme::Marker(Marker::KeyOpen, _)) => {
-                if !self.end_value(out) {
-                    return Progress::Invalid;
-                }
-                self.state = State::Key(String::new());
-            }
-            (State::Start | State::AfterValue { .. }, Lexeme::Marker(..)) => return self.close(out),
+            (State::Start, Lexeme::Marker(Marker::KeyOpen, _)) => self.state = State::Key(String::new()),
+            (State::Start, Lexeme::Marker(..)) => return self.close(out),
+            (State::AfterTag { .. }, _) => return self.push_after_tag(lexeme, schema, out),
             (State::Key(text) | State::Attributes { attributes: text, .. }, Lexeme::Char(character))
                 if text.len() < MAX_TAG_BYTES =>
             {
@@ -120,9 +128,17 @@ impl TagReader {
                 );
             }
             (State::Value(value), Lexeme::Char(character)) => return value.push(character, out),
-            (State::Value(value), Lexeme::Marker(_, text)) => {
-                self.state = State::AfterValue { value: std::mem::take(value), held: text.to_owned() };
+            (
+                State::Value(value),
+                Lexeme::Marker(marker @ (Marker::ValueClose | Marker::KeyOpen | Marker::CallClose), tag),
+            ) => {
+                if marker == Marker::ValueClose && !self.has_own_lines {
+                    value.release_line_break(out);
+                }
+                self.state =
+                    State::AfterTag { value: std::mem::take(value), marker, tag, held: String::new() };
             }
+            (State::Value(value), Lexeme::Marker(_, text)) => return value.push_text(text, out),
             (State::Start | State::Key(_) | State::Attributes { .. }, Lexeme::Char(_)) => {
                 return Progress::Invalid;
             }
@@ -130,13 +146,61 @@ impl TagReader {
         Progress::More
     }
 
-    /// Ends a call that lacks only its last tag.
+    /// A value whose closing tag is missing ends at another argument of the tool, or where both the call and its section end.
+    fn push_after_tag<'a>(
+        &mut self,
+        lexeme: Lexeme,
+        schema: impl Fn() -> &'a Value,
+        out: &mut String,
+    ) -> Progress {
+        let State::AfterTag { value, marker, tag, held } = &mut self.state else { return Progress::Invalid };
+        let is_new_key = |key: &str| schema()["properties"].get(key).is_some() && !self.keys.contains(key);
+        let key = match (*marker, lexeme) {
+            (_, Lexeme::Char(character))
+                if held.len() < MAX_TAG_BYTES
+                    && (character.is_whitespace() || *marker == Marker::KeyOpen) =>
+            {
+                held.push(character);
+                return Progress::More;
+            }
+            (Marker::ValueClose, Lexeme::Marker(Marker::CallClose, _))
+            | (
+                Marker::ValueClose | Marker::CallClose,
+                Lexeme::Marker(Marker::SectionClose | Marker::CallOpen, _),
+            ) => {
+                return self.close(out);
+            }
+            (Marker::ValueClose, Lexeme::Marker(Marker::KeyOpen, _)) => None,
+            (Marker::KeyOpen, Lexeme::Marker(Marker::KeyClose, _)) if is_new_key(held.trim()) => {
+                Some(std::mem::take(held))
+            }
+            _ => {
+                if value.push_text(&format!("{tag}{held}"), out) == Progress::Invalid {
+                    return Progress::Invalid;
+                }
+                self.state = State::Value(std::mem::take(value));
+                return self.push(lexeme, schema, out);
+            }
+        };
+        if !self.end_value(out) {
+            return Progress::Invalid;
+        }
+        let has_key = key.is_some();
+        self.state = State::Key(key.unwrap_or_default());
+        if has_key { self.push(lexeme, schema, out) } else { Progress::More }
+    }
+
+    /// Ends a call that lacks only the closing tag of its last value, or its own.
     pub(super) fn finish(&self, out: &mut String) -> Progress {
-        if matches!(self.state, State::AfterValue { .. }) { self.close(out) } else { Progress::Invalid }
+        match self.state {
+            State::AfterTag { marker: Marker::ValueClose | Marker::CallClose, .. } => self.close(out),
+            _ => Progress::Invalid,
+        }
     }
 
     fn begin_value(&mut self, key: &str, types: Types, out: &mut String) {
-        out.push(if std::mem::replace(&mut self.has_arguments, true) { ',' } else { '{' });
+        out.push(if self.keys.is_empty() { '{' } else { ',' });
+        self.keys.insert(key.to_owned());
         push_string(key, out);
         out.push(':');
         let (value, has_own_lines) = (TypedValue::new(types, out), self.has_own_lines);
@@ -144,14 +208,14 @@ impl TagReader {
     }
 
     fn end_value(&self, out: &mut String) -> bool {
-        if let State::AfterValue { value, .. } = &self.state { value.value.finish(out) } else { true }
+        if let State::AfterTag { value, .. } = &self.state { value.value.finish(out) } else { true }
     }
 
     fn close(&self, out: &mut String) -> Progress {
         if !self.end_value(out) {
             return Progress::Invalid;
         }
-        out.push_str(if self.has_arguments { "}" } else { "{}" });
+        out.push_str(if self.keys.is_empty() { "{}" } else { "}" });
         Progress::Done
     }
 }

@@ -67,6 +67,18 @@ impl Types {
         }
     }
 
+    /// Returns the type of the JSON value that has this first character.
+    pub(super) const fn starting_with(first: char) -> Self {
+        match first {
+            '"' => Self::STRING,
+            '[' => Self::ARRAY,
+            '{' => Self::OBJECT,
+            't' | 'f' => Self::BOOLEAN,
+            'n' => Self::NULL,
+            _ => Self::NUMBER,
+        }
+    }
+
     pub(super) const fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::prompt::{Conversation, Message, visit_texts};
 
 /// Texts that a template must write to pass a probe.
-const MARKERS: [&str; 2] = ["probe7first", "probe7second"];
+pub(super) const MARKERS: [&str; 2] = ["probe7first", "probe7second"];
 const CALL_IDS: [&str; 2] = ["call00001", "call00002"];
 
 /// Something that some published templates reject, or silently leave out.

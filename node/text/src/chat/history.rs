@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use super::prompt::{CONTENT, Conversation, Message};
 
 const REASONING: &str = "reasoning_content";
-const PROBE_TEXT: &str = "probe7reasoning";
+pub(super) const PROBE_REASONING: &str = "probe7reasoning";
 
-/// Where a template looks for the reasoning of a message.
+/// The member of a message in which a template looks for its reasoning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReasoningField {
     ReasoningContent,
@@ -26,11 +26,7 @@ impl ReasoningField {
         let is_written = |field: &Self| {
             let mut probe = probe();
             field.apply(&mut probe.messages);
-            // A template that knows no blocks would print them.
-            let is_printed = |prompt: &str| {
-                ['"', '\''].iter().any(|quote| prompt.contains(&format!("{PROBE_TEXT}{quote}")))
-            };
-            render(&probe).is_some_and(|prompt| prompt.contains(PROBE_TEXT) && !is_printed(&prompt))
+            render(&probe).is_some_and(|prompt| prompt.contains(PROBE_REASONING) && !is_printed(&prompt))
         };
         let fields = [Self::ReasoningContent, Self::Reasoning, Self::Thinking, Self::ContentBlock];
         fields.into_iter().find(is_written).unwrap_or(Self::ReasoningContent)
@@ -57,11 +53,16 @@ impl ReasoningField {
     }
 }
 
+/// Whether a template has printed the probe's reasoning as a part of a data structure that it does not know.
+pub(super) fn is_printed(prompt: &str) -> bool {
+    ['"', '\''].iter().any(|quote| prompt.contains(&format!("{PROBE_REASONING}{quote}")))
+}
+
 /// A conversation in which templates write reasoning and a call.
 pub(super) fn probe() -> Conversation {
     let mut probe = super::capabilities::Capability::Calls.probe();
     for message in probe.messages.iter_mut().filter(|message| message.role == "assistant") {
-        message.members.insert(REASONING.to_owned(), json!(PROBE_TEXT));
+        message.members.insert(REASONING.to_owned(), json!(PROBE_REASONING));
     }
     probe
 }

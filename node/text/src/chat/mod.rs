@@ -17,6 +17,7 @@ mod prompt;
 mod sorting;
 mod support;
 mod template;
+mod tool_schemas;
 mod values;
 
 pub use error::ChatError;
@@ -25,3 +26,4 @@ pub use options::{Ending, RenderOptions};
 pub use prompt::{ChatPrompt, Conversation, Message, RenderTime};
 pub use support::TemplateSupport;
 pub use template::{ChatTemplate, MAX_MESSAGES, MAX_TEMPLATE_BYTES};
+pub use tool_schemas::with_printable_tools;

@@ -14,7 +14,7 @@ use super::interpreter::{Rendering, TemplateInterpreter, TemplateJob, TemplateRu
 use super::options::{Ending, RenderOptions};
 use super::polyfills;
 use super::prompt::{CONTENT, ChatPrompt, Conversation, Message};
-use super::support::TemplateSupport;
+use super::support::{ReadBack, TemplateSupport};
 use crate::ParserOverrides;
 use crate::answer::{AnswerFormat, Opening};
 use crate::tokenizer::Tokenizer;
@@ -81,13 +81,11 @@ impl ChatTemplate {
             }
         };
         let probe = |conversation: &Conversation| try_probe(conversation).ok();
-        // Some templates assemble their markers from parts, and others name them only in their instructions.
-        let written = probe(&history::probe()).unwrap_or_default() + source;
-        let format = AnswerFormat::detect(&written, tokenizer, parsers);
-        let support =
-            TemplateSupport::detect(try_probe, parsers.tool_calls.is_some() || !format.is_fallback());
         let (capabilities, reasoning) = (Capability::detect(probe), ReasoningField::detect(probe));
-        let template = Self { runner, format: Arc::new(format), support, capabilities, reasoning };
+        let lists_tools = capabilities.contains(&Capability::Tools);
+        let (format, support) =
+            ReadBack { render: &try_probe, source, tokenizer, parsers, reasoning, lists_tools }.detect();
+        let template = Self { runner, format, support, capabilities, reasoning };
         fatal.take().map_or(Ok(template), Err)
     }
 
@@ -99,6 +97,13 @@ impl ChatTemplate {
     /// Returns which chats this crate can render and parse with the template.
     pub const fn support(&self) -> TemplateSupport {
         self.support
+    }
+
+    /// Whether the model knows its tools, and begins its calls with a known marker.
+    pub fn marks_calls(&self) -> bool {
+        self.support == TemplateSupport::Full
+            && self.capabilities.contains(&Capability::Tools)
+            && self.format.call_start.is_some()
     }
 
     /// Rewrites what the template would reject or leave out, such as a system message in the middle of a chat. If a JSON schema

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use helixflow_base::TokenId;
 use helixflow_text::{
-    AnswerDelta, AnswerOptions, AnswerParser, ChatTemplate, Opening, SchemaScope, TextDelta, TokenType,
-    Tokenizer,
+    AnswerDelta, AnswerOptions, AnswerParser, ChatTemplate, TextDelta, TokenType, Tokenizer,
 };
 use serde_json::{Map, Value, json};
 
@@ -75,7 +74,7 @@ const fn family(
 }
 
 #[rustfmt::skip]
-pub(crate) const FAMILIES: [Family; 17] = [
+pub(crate) const FAMILIES: [Family; 19] = [
     family("json", ("\n", ""), "\n", |name, arguments| format!("<tool_call>\n{:#}\n</tool_call>", json!({ "name": name, "arguments": arguments }))),
     family("json", ("[TOOL_CALLS][", "]"), ", ", |name, arguments| json!({ "arguments": arguments, "name": name, "id": 7 }).to_string()),
     family("llama", ("<|python_tag|>", ""), "; ", |name, arguments| json!({ "type": "function", "name": name, "parameters": arguments }).to_string()),
@@ -103,6 +102,15 @@ pub(crate) const FAMILIES: [Family; 17] = [
             format!("<｜DSML｜parameter name=\"{key}\" string=\"{}\">{text}</｜DSML｜parameter>\n", value.is_string())
         });
         format!("<｜DSML｜invoke name=\"{name}\">\n{arguments}</｜DSML｜invoke>")
+    }),
+    family("deepseek-dsml", ("\n\n<｜DSML｜ calls>\n", "\n</｜DSML｜ calls>"), "\n", |name, arguments| {
+        let arguments = each(arguments, |key, value, text| {
+            format!("<｜DSML｜ parameter name=\"{key}\" string=\"{}\">{text}</｜DSML｜ parameter>\n", value.is_string())
+        });
+        format!("<｜DSML｜ invoke name=\"{name}\">\n{arguments}</｜DSML｜ invoke>")
+    }),
+    family("python", ("<|tool_call_start|>[", "]<|tool_call_end|>"), ", ", |name, arguments| {
+        format!("{name}({})", each(arguments, |key, value, _| format!("{key}={value}, ")).trim_end_matches(", "))
     }),
     family("kimi-k2", ("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"), "", |name, arguments| {
         format!("<|tool_call_begin|>functions.{name}:0<|tool_call_argument_begin|>{}<|tool_call_end|>", json!(arguments))
@@ -215,11 +223,8 @@ impl Model {
 
     pub(crate) fn options(&self, tools: impl IntoIterator<Item = (String, Value)>) -> AnswerOptions {
         AnswerOptions {
-            format: Arc::clone(self.template.answer_format()),
-            opening: Opening::Turn,
             tools: tools.into_iter().collect(),
-            parallel_calls: true,
-            schema: SchemaScope::Nothing,
+            ..AnswerOptions::new(Arc::clone(self.template.answer_format()))
         }
     }
 
@@ -227,8 +232,23 @@ impl Model {
     pub(crate) fn stream(
         &self,
         options: AnswerOptions,
+        text: &str,
+        lengths: &[usize],
+    ) -> Vec<Vec<AnswerDelta>> {
+        self.stream_until(options, text, lengths, false)
+    }
+
+    /// Reads an answer that a limit has ended.
+    pub(crate) fn read_cut(&self, options: AnswerOptions, text: &str) -> Answer {
+        Answer::of(self.stream_until(options, text, &[3], true).concat())
+    }
+
+    fn stream_until(
+        &self,
+        options: AnswerOptions,
         mut text: &str,
         lengths: &[usize],
+        is_cut: bool,
     ) -> Vec<Vec<AnswerDelta>> {
         const ORDINARY: TokenId = TokenId(100);
         let mut parser = AnswerParser::new(Arc::clone(&self.tokenizer), Arc::new(options));
@@ -251,7 +271,7 @@ impl Model {
             );
             (text, offset) = (&text[length..], offset + piece.len());
         }
-        deltas.push(parser.finish(&TextDelta { offset, ..TextDelta::default() }, false));
+        deltas.push(parser.finish(&TextDelta { offset, ..TextDelta::default() }, is_cut));
         deltas
     }
 

@@ -15,13 +15,13 @@ use crate::answer_formats::{Answer, FAMILIES, Family, Model};
 use crate::support::encode;
 
 /// Each family with and without control tokens.
-static MODELS: LazyLock<Vec<(&Family, Model)>> = LazyLock::new(|| {
+pub(crate) static MODELS: LazyLock<Vec<(&Family, Model)>> = LazyLock::new(|| {
     FAMILIES.iter().flat_map(|family| [true, false].map(|control| (family, family.model(control)))).collect()
 });
 
-const CALL: &str = r#"{"name": "f", "arguments": {"a": "x"}}"#;
+pub(crate) const CALL: &str = r#"{"name": "f", "arguments": {"a": "x"}}"#;
 
-fn tools() -> [(String, Value); 1] {
+pub(crate) fn tools() -> [(String, Value); 1] {
     let optional = json!({ "anyOf": [{ "type": "string" }, { "type": "null" }] });
     let properties = json!({ "a": { "type": "string" }, "n": { "$ref": "#/$defs/N" }, "o": optional, "l": { "type": "array" } });
     [(
@@ -30,12 +30,12 @@ fn tools() -> [(String, Value); 1] {
     )]
 }
 
-fn read(family: &str, text: &str) -> Answer {
+pub(crate) fn read(family: &str, text: &str) -> Answer {
     let model = Family::named(family).model(true);
     model.read(model.options(tools()), text, &[1])
 }
 
-fn answer(reasoning: &str, text: &str, arguments: &[Value]) -> Answer {
+pub(crate) fn answer(reasoning: &str, text: &str, arguments: &[Value]) -> Answer {
     let calls = arguments.iter().map(|arguments| ("f".to_owned(), arguments.clone())).collect();
     Answer { reasoning: reasoning.to_owned(), text: text.to_owned(), calls }
 }
@@ -231,7 +231,7 @@ fn common_slips_of_models_are_still_calls() {
         ("mistral", CALL, json!({ "a": "x" })),
         ("qwen-xml", &format!("<tool_call>{CALL}</tool_call>"), json!({ "a": "x" })),
         ("json", r#"<tool_call>{"name": "f", "arguments": {"a": "x"}</tool_call>"#, json!({ "a": "x" })),
-        ("json", r#"<tool_call>{"name": "f", "arguments": "{\"a\": 1}"}"#, json!({ "a": 1 })),
+        ("json", r#"<tool_call>{"name": "f", "arguments": "{\"n\": 3}"}"#, json!({ "n": 3 })),
         ("json", r#"<tool_call>{"name": "f"}</tool_call>"#, json!({})),
         (
             "json",
@@ -245,10 +245,12 @@ fn common_slips_of_models_are_still_calls() {
 }
 
 #[test]
-fn malformed_calls_and_unknown_tools_are_text() {
+fn malformed_calls_and_unmarked_calls_of_unknown_tools_are_text() {
     for (family, text) in [
         ("json", r#"See <tool_call>{"name": "f", "arguments": {"a": x y}}</tool_call>"#),
-        ("json", r#"<tool_call>{"name": "g", "arguments": {}}</tool_call>"#),
+        ("json", r#"{"name": "g", "arguments": {}}"#),
+        ("python", "[g(a='x')]"),
+        ("python", "[f](url) and [f(x)]"),
         ("json", r#"{"name": "f", "age": 3}"#),
         ("json", &format!("<tool_call>{{\"name\": \"f\", \"arguments\": {{\"a\": {}", "[".repeat(5000))),
         ("qwen-xml", "<tool_call>\n<function=f>\n<parameter=l>\n[1 2]\n</parameter>\n</function>"),

@@ -39,6 +39,11 @@ pub(crate) fn is_serving(statuses: &Statuses) -> bool {
     statuses.get("") == Some(&ServingStatus::Serving)
 }
 
+/// Whether the process is not shutting down.
+pub(crate) fn is_live(statuses: &Statuses) -> bool {
+    statuses.get("liveness") == Some(&ServingStatus::Serving)
+}
+
 /// Serves Check and Watch from the latest statuses.
 #[derive(Clone, Debug)]
 pub(crate) struct HealthService {

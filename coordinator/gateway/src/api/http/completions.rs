@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream, select_all};
 use futures::{StreamExt, TryStreamExt};
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
-use helixflow_proto::v1::{GenerateResponse, TokenIds};
+use helixflow_proto::v1::{GenerateResponse, InfillPrompt, TokenIds};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -39,6 +39,9 @@ pub(super) struct CompletionRequest {
     /// The id or an alias of a served model.
     model: String,
     prompt: Prompts,
+    /// The text that follows the answer, for a model that can fill in the middle.
+    #[serde(default)]
+    suffix: Option<String>,
     /// Sends the answer in pieces, as server-sent events.
     #[serde(default)]
     stream: Option<bool>,
@@ -65,11 +68,28 @@ pub(super) enum Prompts {
 }
 
 impl Prompts {
-    fn into_list(self) -> Result<Vec<Prompt>, RequestError> {
+    fn into_list(self, suffix: &str) -> Result<Vec<Prompt>, RequestError> {
+        let text = |prefix| {
+            if suffix.is_empty() {
+                Prompt::Text(prefix)
+            } else {
+                Prompt::Infill(InfillPrompt { prefix, suffix: suffix.to_owned() })
+            }
+        };
         let tokens = |ids| Prompt::Tokens(TokenIds { ids });
         let prompts: Vec<_> = match self {
-            Self::Text(text) => vec![Prompt::Text(text)],
-            Self::Texts(texts) => texts.into_iter().map(Prompt::Text).collect(),
+            Self::Text(prompt) => vec![text(prompt)],
+            Self::Texts(prompts) => {
+                // Each prompt gets a copy.
+                check_length("suffix", suffix.len(), MAX_REQUEST / prompts.len().max(1))?;
+                prompts.into_iter().map(text).collect()
+            }
+            _ if !suffix.is_empty() => {
+                return Err(RequestError::invalid(
+                    "suffix",
+                    "suffix needs a prompt of text: send that instead of token ids",
+                ));
+            }
             Self::Tokens(ids) => vec![tokens(ids)],
             Self::Lists(lists) => lists.into_iter().map(tokens).collect(),
         };
@@ -117,7 +137,14 @@ impl CompletionRequest {
             sampling.prompt_logprobs = self.logprobs;
             sampling.max_tokens = sampling.max_tokens.max(Some(1));
         }
-        let prompts = self.prompt.into_list()?;
+        let suffix = self.suffix.unwrap_or_default();
+        if echo.is_some() && !suffix.is_empty() {
+            return Err(RequestError::invalid(
+                "suffix",
+                "suffix cannot be combined with echo: leave one of them out",
+            ));
+        }
+        let prompts = self.prompt.into_list(&suffix)?;
         // Each prompt gets a copy of both.
         check_sampling(sampling.clone())?;
         check_length("response_format", schema.json.len(), MAX_REQUEST / prompts.len())?;

@@ -32,7 +32,7 @@ pub(super) enum ChatEvent {
     End(ChatUsage),
 }
 
-/// Why a choice has ended.
+/// The end of a choice.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Finish {
     pub(super) reason: FinishReason,
@@ -40,6 +40,8 @@ pub(super) struct Finish {
     pub(super) stop: Option<String>,
     /// Whether the client is to run its calls.
     pub(super) has_calls: bool,
+    /// The same for a whole response, which has no broken calls.
+    has_complete_calls: bool,
     /// The number of tokens before an inexact continuation.
     pub(super) other_numerics_from: Option<u32>,
 }
@@ -51,11 +53,11 @@ pub(super) struct ChatUsage {
     pub(super) reasoning_tokens: u32,
 }
 
-/// What a choice has had so far.
+/// The counts of a choice so far.
 #[derive(Debug, Default)]
 struct Tally {
     calls: u32,
-    is_last_call_malformed: bool,
+    has_malformed_call: bool,
     /// The tokens since the last delta.
     silent_tokens: u32,
 }
@@ -102,9 +104,9 @@ impl EventReader {
             let tokens = std::mem::take(&mut tally.silent_tokens);
             match kind {
                 Kind::Reasoning(_) => self.reasoning_tokens += tokens,
-                Kind::Call(_) => (tally.calls, tally.is_last_call_malformed) = (tally.calls + 1, false),
+                Kind::Call(_) => tally.calls += 1,
                 Kind::MalformedCall(_) => {
-                    (tally.calls, tally.is_last_call_malformed) = (tally.calls.saturating_sub(1), true);
+                    (tally.calls, tally.has_malformed_call) = (tally.calls.saturating_sub(1), true);
                 }
                 Kind::Text(_) | Kind::Arguments(_) => {}
             }
@@ -122,10 +124,18 @@ impl EventReader {
         let (choice, reason) = (end.choice, end.reason());
         let mut events = self.deltas(choice, end.deltas, Vec::new());
         let tally = self.tallies.remove(&choice).unwrap_or_default();
+        // A stream has sent the beginning of a broken call, which its client would run with the others.
+        let has_calls = tally.calls > 0 && !tally.has_malformed_call;
         // The client must learn that the limit has cut a call off.
-        let has_calls = tally.calls > 0 && !(tally.is_last_call_malformed && reason == FinishReason::Length);
+        let has_complete_calls = has_calls || (tally.calls > 0 && reason != FinishReason::Length);
         let stop = Some(end.stop).filter(|stop| !stop.is_empty());
-        let finish = Finish { reason, stop, has_calls, other_numerics_from: end.other_numerics_from };
+        let finish = Finish {
+            reason,
+            stop,
+            has_calls,
+            has_complete_calls,
+            other_numerics_from: end.other_numerics_from,
+        };
         events.push(ChatEvent::Finish { choice, finish });
         events
     }
@@ -167,7 +177,10 @@ impl ChatAnswer {
                 choice.logprobs.extend(logprobs);
                 kind.into_iter().for_each(|kind| choice.add(kind));
             }
-            ChatEvent::Finish { choice, finish } => self.choices.entry(choice).or_default().finish = finish,
+            ChatEvent::Finish { choice, finish } => {
+                self.choices.entry(choice).or_default().finish =
+                    Finish { has_calls: finish.has_complete_calls, ..finish };
+            }
             ChatEvent::End(usage) => self.usage = usage,
         }
     }

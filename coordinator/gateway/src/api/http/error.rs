@@ -81,6 +81,16 @@ impl ApiError {
         self.name
     }
 
+    /// Returns the code of a failed response. OpenAI's SDKs accept only a few, and Codex needs the one for a context overflow.
+    pub(super) fn failure_code(&self) -> &'static str {
+        match self.code {
+            _ if self.name == CONTEXT_OVERFLOW => CONTEXT_OVERFLOW,
+            StatusCode::TOO_MANY_REQUESTS => "rate_limit_exceeded",
+            StatusCode::BAD_REQUEST => INVALID_PROMPT,
+            _ => "server_error",
+        }
+    }
+
     pub(super) fn body(&self) -> ErrorBody {
         let RequestError { reason, message, .. } = &self.error;
         let message = match reason {

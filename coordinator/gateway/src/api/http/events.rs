@@ -30,7 +30,15 @@ const NO_BUFFERING: (HeaderName, HeaderValue) =
 
 /// Turns a stream of items into the events of one API.
 pub(super) trait Convert<Item>: Send + 'static {
+    /// Whether its clients need [`Self::keep_alive`], because they do not count comments as a sign of life.
+    const HAS_KEEP_ALIVE: bool = false;
+
     fn next(&mut self, item: Item) -> Vec<Event>;
+
+    /// Returns the events for a pause without items.
+    fn keep_alive(&mut self) -> Vec<Event> {
+        Vec::new()
+    }
 
     /// Returns the events after the last item.
     fn end(&mut self) -> Vec<Event> {
@@ -64,13 +72,16 @@ pub(super) async fn start<Item: Send + 'static>(
 }
 
 /// Answers with the events of a stream.
-pub(super) fn respond<Item: Send + 'static>(
+pub(super) fn respond<Item: Send + 'static, C: Convert<Item>>(
     items: impl Stream<Item = Result<Item, RequestError>> + Send + Unpin + 'static,
-    convert: impl Convert<Item>,
+    convert: C,
 ) -> Response {
     let batches = stream::unfold(Some((items, convert)), |state| async move {
         let (mut items, mut convert) = state?;
-        Some(match items.next().await {
+        let item =
+            if C::HAS_KEEP_ALIVE { timeout(KEEP_ALIVE, items.next()).await } else { Ok(items.next().await) };
+        let Ok(item) = item else { return Some((convert.keep_alive(), Some((items, convert)))) };
+        Some(match item {
             Some(Ok(item)) => (convert.next(item), Some((items, convert))),
             Some(Err(error)) => (convert.fail(error), None),
             None => (convert.end(), None),

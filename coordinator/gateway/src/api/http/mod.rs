@@ -8,7 +8,7 @@
 //! transcriptions                speech to text
 //! truncation                    what these two do with a text that is too long
 //! models                        what is served
-//! status                        the cluster, for operators
+//! health, status                this process for proxies, and the cluster for operators
 //! page                          shows it to people, and lets them chat
 //! intake                        admits a request, and records its refusal
 //! body, json_body, surrogates   read and parse it within bounds
@@ -39,6 +39,7 @@ mod echo;
 mod embeddings;
 mod error;
 mod events;
+mod health;
 mod ignored;
 mod intake;
 mod json_body;
@@ -76,11 +77,13 @@ use axum::{Json, Router};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::service::Routes;
 
 use self::cors::CorsConfig;
 use self::stored_responses::ResponseFinder;
+use crate::api::grpc::health::Statuses;
 use crate::inference::Inference;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
@@ -89,13 +92,14 @@ use error::ApiError;
 /// The header by which a client names its request, and learns its name.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// What the handlers share.
+/// The shared state of the handlers.
 #[derive(Clone)]
 pub(crate) struct HttpApi {
     inference: Inference,
     current: Arc<CurrentSnapshot>,
     responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
+    health: watch::Receiver<Statuses>,
 }
 
 impl HttpApi {
@@ -104,8 +108,9 @@ impl HttpApi {
         current: Arc<CurrentSnapshot>,
         responses: Arc<ResponseFinder>,
         cluster: ClusterServiceClient<Routes>,
+        health: watch::Receiver<Statuses>,
     ) -> Self {
-        Self { inference, current, responses, cluster }
+        Self { inference, current, responses, cluster, health }
     }
 
     pub(crate) fn router(self, cors: &CorsConfig) -> Router {
@@ -128,6 +133,8 @@ impl HttpApi {
             .route("/v1/models", get(models::list))
             .route("/openapi.json", get(async || Json(openapi::document())))
             .route("/v1/models/{*id}", get(models::find))
+            .route("/health", get(health::check))
+            .route("/v1/health", get(health::check))
             .route("/v1/status", get(status::show))
             .merge(page::router())
             .fallback(async |request: Request| unknown_path(request.uri().path()))

@@ -17,7 +17,7 @@ use crate::dispatch::model_name::ModelName;
 use crate::nodes::snapshot::Snapshot;
 use crate::request::error::RequestError;
 
-/// A served model.
+/// A served model, with the fields that both OpenAI's and Anthropic's clients expect.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ModelObject {
     id: String,
@@ -34,12 +34,24 @@ pub(super) struct ModelObject {
     task: Option<ModelTask>,
     /// Other names by which it can be requested.
     aliases: Vec<String>,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The same as `id`.
+    display_name: String,
+    /// The same as `created`.
+    created_at: &'static str,
+    /// Always `active`.
+    lifecycle: &'static str,
+    /// The same as `max_model_len`.
+    max_input_tokens: Option<u32>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ModelList {
     object: &'static str,
     data: Vec<ModelObject>,
+    /// Always false: the list has one page.
+    has_more: bool,
 }
 
 pub(super) async fn list(
@@ -47,7 +59,7 @@ pub(super) async fn list(
     Extension(context): Extension<CallContext>,
 ) -> Json<ModelList> {
     let data = models(&api.current.load(), &context.tenant, None).into_values().collect();
-    Json(ModelList { object: "list", data })
+    Json(ModelList { object: "list", data, has_more: false })
 }
 
 pub(super) async fn find(
@@ -87,6 +99,11 @@ fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTre
             architecture: spec.map(|spec| spec.architecture.to_string()),
             task: spec.map(ModelSpec::task),
             aliases: Vec::new(),
+            kind: "model",
+            display_name: id.to_string(),
+            created_at: "1970-01-01T00:00:00Z",
+            lifecycle: "active",
+            max_input_tokens: spec.map(|spec| spec.context),
         });
         // Those of older versions work as long as these are served.
         let of_deployment =

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::request::error::RequestError;
 
-/// What the chat template gets besides messages and tools.
+/// The options of a chat besides messages and tools.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 pub(super) struct TemplateOptions {
     /// `none` switches reasoning off; `minimal`, `low`, `medium`, `high`, `xhigh` and `max` switch it on.
@@ -21,6 +21,8 @@ pub(super) struct TemplateOptions {
     thinking: Option<Value>,
     /// Switches reasoning on or off.
     enable_thinking: Option<bool>,
+    /// The number of tokens after which the reasoning is closed.
+    thinking_token_budget: Option<u32>,
     /// Further variables of the chat template, such as `enable_thinking`.
     chat_template_kwargs: Option<Map<String, Value>>,
     /// Continues the text of the last message instead of answering it.
@@ -34,6 +36,8 @@ struct ReasoningOptions {
     /// As `reasoning_effort`.
     effort: Option<String>,
     enabled: Option<bool>,
+    /// As `thinking_token_budget`.
+    max_tokens: Option<u32>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -41,18 +45,23 @@ struct ThinkingOptions {
     /// `enabled`, `adaptive` or `disabled`.
     #[serde(rename = "type")]
     kind: String,
+    /// As `thinking_token_budget`. A negative number sets no limit.
+    budget_tokens: Option<i64>,
 }
 
 impl TemplateOptions {
     pub(super) fn apply(self, input: &mut ChatInput) -> Result<(), RequestError> {
         let reasoning = match self.reasoning {
-            Some(Value::Bool(enabled)) => ReasoningOptions { enabled: Some(enabled), effort: None },
+            Some(Value::Bool(enabled)) => ReasoningOptions { enabled: Some(enabled), ..Default::default() },
             other => parse("reasoning", other)?.unwrap_or_default(),
         };
-        let thinking = match self.thinking {
-            Some(Value::Bool(enabled)) => Some(enabled),
-            other => parse::<ThinkingOptions>("thinking", other)?.map(|thinking| thinking.kind != "disabled"),
+        let (thinking, budget) = match self.thinking {
+            Some(Value::Bool(enabled)) => (Some(enabled), None),
+            other => parse::<ThinkingOptions>("thinking", other)?
+                .map_or((None, None), |thinking| (Some(thinking.kind != "disabled"), thinking.budget_tokens)),
         };
+        let budget = budget.and_then(|tokens| u32::try_from(tokens).ok());
+        input.thinking_budget = self.thinking_token_budget.or(budget).or(reasoning.max_tokens);
         input.thinking = thinking.or(self.enable_thinking).or(reasoning.enabled);
         let effort = self.reasoning_effort.or(reasoning.effort);
         input.reasoning_effort =

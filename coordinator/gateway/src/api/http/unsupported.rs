@@ -56,7 +56,7 @@ const GENERATION: &[Parameter] = &[
     ("skip_special_tokens", "true", OMIT),
     ("stop_sequences", "null", "use stop"),
     ("structured_outputs", "null", USE_SCHEMA),
-    ("suffix", "null", "write the model's fill-in-the-middle tokens into the prompt"),
+    ("suffix", "null", "use /v1/completions"),
     ("system", "null", USE_SYSTEM_MESSAGE),
     ("tfs_z", "1", OMIT),
     ("tools", "null", USE_TOOLS),

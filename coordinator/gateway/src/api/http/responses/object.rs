@@ -243,9 +243,11 @@ impl ResponseObject {
         Self { object: "response", settings, unused, ..Self::default() }
     }
 
-    /// `id` is that of a stored response.
+    /// `id` is that of a stored response. A response that has begun before its stream keeps its id.
     pub(super) fn begin(&mut self, start: StreamStart, id: Option<String>) {
-        self.id = id.unwrap_or_else(|| format!("resp_{}", start.stream_id));
+        if self.id.is_empty() {
+            self.id = id.unwrap_or_else(|| format!("resp_{}", start.stream_id));
+        }
         (self.created_at, self.model) = (start.render_time_unix_ms / 1000, start.model);
         self.cached = start.cached.then_some(true);
         self.settings.set_sampling(&start.default_sampling.unwrap_or_default());

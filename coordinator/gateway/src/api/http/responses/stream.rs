@@ -67,6 +67,8 @@ pub(super) struct ResponsesAdapter {
     /// The events that have not been taken yet.
     events: Vec<Event>,
     sequence_number: u64,
+    /// The id and the model of a response that must begin before its stream has started.
+    early_names: Option<(String, String)>,
     /// For the settings of the response.
     _memory: MemoryPermit,
 }
@@ -77,6 +79,7 @@ impl ResponsesAdapter {
         tools: ToolSet,
         pending: Option<PendingResponse>,
         memory: MemoryPermit,
+        early_names: (String, String),
     ) -> Self {
         Self {
             response: ResponseObject::new(settings),
@@ -85,6 +88,7 @@ impl ResponsesAdapter {
             open: None,
             events: Vec::new(),
             sequence_number: 0,
+            early_names: Some(early_names),
             _memory: memory,
         }
     }
@@ -248,11 +252,34 @@ impl ResponsesAdapter {
 }
 
 impl Convert<ChatEvent> for ResponsesAdapter {
+    const HAS_KEEP_ALIVE: bool = true;
+
+    /// Inside an item it is an empty delta, since SDKs replace their copy of the response with that of `response.in_progress`.
+    fn keep_alive(&mut self) -> Vec<Event> {
+        if let Some((stream_id, model)) = self.early_names.take() {
+            self.begin(StreamStart { stream_id, model, ..StreamStart::default() });
+            self.emit_response("response.created");
+        }
+        match &self.open {
+            None => self.emit_response("response.in_progress"),
+            Some(OpenItem::Message(_)) => self.add_text("", Vec::new()),
+            Some(OpenItem::Reasoning(_)) => self.add_reasoning(""),
+            Some(OpenItem::Call(call)) => {
+                let (kind, data) =
+                    (format!("{}.delta", call.names().0), json!({ "item_id": call.head.id, "delta": "" }));
+                self.emit_item(&kind, data);
+            }
+        }
+        std::mem::take(&mut self.events)
+    }
+
     fn next(&mut self, event: ChatEvent) -> Vec<Event> {
         match event {
             ChatEvent::Start(start) => {
                 self.begin(*start);
-                self.emit_response("response.created");
+                if self.early_names.take().is_some() {
+                    self.emit_response("response.created");
+                }
                 self.emit_response("response.in_progress");
             }
             ChatEvent::Delta { kind, logprobs, .. } => self.add(kind, logprobs),
@@ -265,7 +292,8 @@ impl Convert<ChatEvent> for ResponsesAdapter {
     fn fail(&mut self, error: RequestError) -> Vec<Event> {
         self.close_item(ResponseStatus::Incomplete);
         let error = ApiError::from(error).for_responses();
-        let (code, error) = (error.name(), json!(error.body())["error"].take());
+        let (code, failure, error) =
+            (error.name(), error.failure_code(), json!(error.body())["error"].take());
         let message = error["message"].as_str().unwrap_or_default().to_owned();
         // OpenAI's SDKs raise the nested object, its reference has the flat fields, and Codex reads only the last event.
         self.emit(
@@ -273,7 +301,7 @@ impl Convert<ChatEvent> for ResponsesAdapter {
             json!({ "code": code, "message": message, "param": error["param"], "error": error }),
         );
         (self.response.status, self.response.error) =
-            (ResponseStatus::Failed, Some(ResponseError { code, message }));
+            (ResponseStatus::Failed, Some(ResponseError { code: failure, message }));
         self.emit_response("response.failed");
         std::mem::take(&mut self.events)
     }
