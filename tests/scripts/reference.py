@@ -232,7 +232,8 @@ def reasons() -> Iterator[list[str]]:
 
 def troubleshooting() -> str:
     phases = [[f"`{phase.name.lower()}`", phase.doc] for phase in item("ShardPhase").members]
-    messages = [shortfall.attributes.split('"')[1] for shortfall in item("ShortfallReason").members]
+    quoted = [re.split(r'(?<!\\)"', shortfall.attributes)[1] for shortfall in item("ShortfallReason").members]
+    messages = [text.replace('\\"', '"') for text in quoted]
     return TROUBLESHOOTING.format(
         phases=table(["phase", "meaning"], phases),
         shortfalls="\n".join("- " + re.sub(r"\{\w*\}", "…", re.sub(r"\\\s+", "", text)) for text in messages),

@@ -66,7 +66,7 @@ fn only_pages_of_an_allowed_origin_may_call_from_a_browser() -> Result<()> {
             "access-control-allow-headers: authorization",
         ),
         ("GET", "Host: localhost\r\n".to_owned(), " 200 ", "access-control-expose-headers: *"),
-        ("GET", "Host: a.example\r\n".to_owned(), " 403 ", "vary: "),
+        ("GET", "Host: a.example\r\n".to_owned(), " 401 ", "vary: "),
     ] {
         let allowed = head(&allowing, method, PAGE, &rest)?;
         let expected = [status, header, &format!("access-control-allow-origin: {PAGE}")];
@@ -142,6 +142,6 @@ async fn only_operators_get_the_status_and_everybody_the_page() -> Result<()> {
 fn a_web_page_with_a_name_of_its_own_has_no_rights_here() -> Result<()> {
     let request = "GET /v1/status HTTP/1.0\r\nHost: page.example\r\n\r\n";
     let (head, body) = exchange(&address()?, request)?;
-    assert!(head.starts_with("HTTP/1.0 403") && body.contains("localhost"), "{head}\n{body}");
+    assert!(head.starts_with("HTTP/1.0 401") && body.contains("API key"), "{head}\n{body}");
     Ok(())
 }
