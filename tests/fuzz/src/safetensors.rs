@@ -1,6 +1,6 @@
 //! Fuzzes the readers of safetensors files and their configuration.
 //!
-//! An input is the JSON header of a file, followed by the texts of [`SMALL_FILES`], each after a zero byte. Tensors without
+//! An input is the JSON header of a file, followed by the texts of `SMALL_FILES`, each after a zero byte. Tensors without
 //! `data_offsets` get consecutive ones: otherwise nearly every mutation of a shape would stop at the check of its size.
 
 use std::collections::BTreeMap;
