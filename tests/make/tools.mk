@@ -115,6 +115,14 @@ $(NODE)/installed $(SCHEMAS)/installed $(NODE_CLIENTS)/installed:
 	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund
 	touch $@
 
+CODING_AGENTS := $(TOOLS)/coding-agents
+
+# Two of the agents have a script that links the binary for this platform.
+$(CODING_AGENTS)/installed: tests/scripts/agent_packages/package-lock.json
+	mkdir -p $(@D) && cp $(<D)/package.json $(<D)/package-lock.json $(@D)
+	cd $(@D) && npm ci --no-audit --no-fund
+	touch $@
+
 # From Debian, unless the machine has them. The target is the last of the programs.
 FROM_DEBIAN := tests/scripts/from_debian.sh $(TOOLS)
 

@@ -172,7 +172,7 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(VLLM)/installed ## Serve text, images, speech, a reranker and a group with the real vLLM on the CPU, of which six gigabytes are installed
+verify-vllm: build model $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker and a group with the real vLLM on the CPU, of which six gigabytes are installed
 	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 # The binary that the next two verify, and that of the previous release. Neither name may come from the environment.
@@ -211,8 +211,8 @@ verify-page: build model $(BROWSER)/installed ## Use the page of a coordinator i
 	mkdir -p $(PICTURES)
 	$(PRODUCT_TESTS) the_page_works_in_a_browser:: -- --ignored --nocapture
 
-verify-clients: build model $(CLIENTS)/installed $(NODE_CLIENTS)/installed ## Call a cluster with the libraries of docs/clients.md, each in its default way
-	$(PRODUCT_TESTS) client_libraries_work:: -- --ignored --nocapture
+verify-clients: build $(addsuffix /installed,$(VENV) $(CLIENTS) $(NODE_CLIENTS) $(CODING_AGENTS)) ## Run the libraries and coding agents of docs/clients.md; downloads seven gigabytes of weights
+	$(PRODUCT_TESTS) -- client_libraries_work:: coding_agents_work:: --ignored --nocapture --test-threads 1
 
 verify-aiperf: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-aiperf: export HELIXFLOW_TEST_AIPERF := $(AIPERF)/bin/aiperf

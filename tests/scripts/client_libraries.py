@@ -1,9 +1,9 @@
 """Calls a cluster with popular Python libraries, each in its default way, and checks what they return.
 
-    python client_libraries.py HOST:PORT MODEL AGENT
+    python client_libraries.py HOST:PORT MODEL
 
-MODEL is a real model. AGENT calls the tool `weather` for Oslo, and then repeats the tool's result. The libraries learn
-the address from their usual environment variables, and are pinned in client_requirements.txt.
+The model must be trained to call tools. The libraries learn the address from their usual environment variables, and
+are pinned in client_requirements.txt.
 """
 
 import os
@@ -26,16 +26,17 @@ from llama_index.core.llms import ChatMessage
 from llama_index.core.tools import FunctionTool
 from llama_index.llms.openai_like import OpenAILike
 
-ADDRESS, MODEL, AGENT = sys.argv[1:]
+ADDRESS, MODEL = sys.argv[1:]
 QUESTION = "What color is the sky? Answer in one sentence."
-TASK = "How is the weather in Oslo?"
-RESULT = "rain in Oslo"
+TASK = "What is the temperature in Oslo?"
+# Only the tool knows this number.
+RESULT = "17"
 Sky = pydantic.create_model("Sky", color=(Literal["blue", "grey"], ...), is_clear=(bool, ...))
 
 
 def weather(city: str) -> str:
-    """Returns the weather in a city."""
-    return f"rain in {city}"
+    """Returns the current temperature in a city."""
+    return f"It is {RESULT} degrees in {city}."
 
 
 def try_openai() -> None:
@@ -51,13 +52,13 @@ def try_anthropic() -> None:
     assert client.messages.create(model=MODEL, max_tokens=100, messages=messages).content[0].text
     assert client.messages.parse(model=MODEL, max_tokens=100, messages=messages, output_format=Sky).parsed_output.color
     task, tools = [{"role": "user", "content": TASK}], [anthropic.beta_tool(weather)]
-    runner = client.beta.messages.tool_runner(model=AGENT, max_tokens=100, messages=task, tools=tools)
+    runner = client.beta.messages.tool_runner(model=MODEL, max_tokens=100, messages=task, tools=tools)
     assert RESULT in runner.until_done().content[0].text
 
 
 def try_langchain() -> None:
     for make in [ChatOpenAI, lambda model: ChatOpenAI(model=model, use_responses_api=True), ChatAnthropic]:
-        chat, agent = make(model=MODEL), make(model=AGENT).bind_tools([weather])
+        chat, agent = make(model=MODEL), make(model=MODEL).bind_tools([weather])
         assert "".join(piece.text for piece in chat.stream(QUESTION))
         assert chat.with_structured_output(Sky).invoke(QUESTION).color
         called = agent.invoke(TASK)
@@ -74,13 +75,13 @@ def try_pydantic_ai() -> None:
     for provider in ["openai", "openai-chat", "anthropic"]:
         assert pydantic_ai.Agent(f"{provider}:{MODEL}", instructions="Be brief.").run_sync(QUESTION).output
         assert pydantic_ai.Agent(f"{provider}:{MODEL}", output_type=Sky).run_sync(QUESTION).output.color
-        assert RESULT in pydantic_ai.Agent(f"{provider}:{AGENT}", tools=[weather]).run_sync(TASK).output
+        assert RESULT in pydantic_ai.Agent(f"{provider}:{MODEL}", tools=[weather]).run_sync(TASK).output
 
 
 def try_agents_sdk() -> None:
     assert agents.Runner.run_sync(agents.Agent(name="Assistant", model=MODEL), QUESTION).final_output
     assert agents.Runner.run_sync(agents.Agent(name="Judge", model=MODEL, output_type=Sky), QUESTION).final_output.color
-    agent = agents.Agent(name="Forecaster", model=AGENT, tools=[agents.function_tool(weather)])
+    agent = agents.Agent(name="Forecaster", model=MODEL, tools=[agents.function_tool(weather)])
     assert RESULT in agents.Runner.run_sync(agent, TASK).final_output
 
 
@@ -92,11 +93,11 @@ def try_instructor() -> None:
 
 def try_llama_index() -> None:
     options = {"api_base": os.environ["OPENAI_BASE_URL"], "is_chat_model": True, "is_function_calling_model": True}
-    chat, agent = OpenAILike(model=MODEL, **options), OpenAILike(model=AGENT, **options)
+    chat = OpenAILike(model=MODEL, **options)
     assert chat.complete(QUESTION).text
     assert list(chat.stream_chat([ChatMessage(role="user", content=QUESTION)]))[-1].message.content
     assert chat.as_structured_llm(Sky).complete(QUESTION).raw.color
-    assert RESULT in str(agent.predict_and_call([FunctionTool.from_defaults(weather)], TASK))
+    assert RESULT in str(chat.predict_and_call([FunctionTool.from_defaults(weather)], TASK))
 
 
 def works(attempt: Callable[[], None]) -> bool:

@@ -14,7 +14,7 @@ with `--fail` it fails every request for more tokens than a health probe asks fo
 
 The file `start-s` makes a start take that many seconds, in which the engine logs; with `fail-late` it then runs out of
 memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
-grows. A prompt with the word `poison` wedges the engine.
+grows. A prompt with the word `poison` wedges the engine. With the file `speculative`, it refuses a logit bias.
 
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`. After each hold, its
@@ -117,7 +117,7 @@ def byte_steps(text: bytes) -> list[Step]:
 
 def biased(chosen: int, request: dict[str, Any]) -> int:
     bias = {int(one): value for one, value in request.get("logit_bias", {}).items()}
-    forced = [one for one, value in bias.items() if value >= 100]
+    forced = request.get("allowed_token_ids") or [one for one, value in bias.items() if value >= 100]
     if forced:
         return chosen if chosen in forced else max(forced)
     while bias.get(chosen, 0) <= -100:
@@ -172,6 +172,8 @@ def refusal(request: dict[str, Any]) -> str | None:
     limited = "repetition_penalty" if IS_SGLANG else "temperature"
     if request[limited] > 2:
         return f"{limited} must be in [0, 2], got {request[limited]}."
+    if "logit_bias" in request and (FOLDER / "speculative").exists():
+        return "logit_bias is not supported with speculative decoding."
     if IS_SGLANG and len(request["prompt"]) + request["max_tokens"] > SGLANG_TOKENS:
         return "Requested token count exceeds the model's maximum context length."
     return None
@@ -264,6 +266,9 @@ class Handler(BaseHTTPRequestHandler):
         messages = json.dumps(request["messages"])
         if "overflow" in messages or request.get("max_tokens", 0) > CHAT_ROOM:
             return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
+        if "thinking_token_budget" in request and "--reasoning-parser" not in sys.argv:
+            (FOLDER / "refused-budget").write_text(str(request["thinking_token_budget"]))
+            return self.answer(400, {"error": {"message": "thinking_token_budget needs --reasoning-parser."}})
         scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
         steps = parsed_steps() or byte_steps("".join(scripted[:1]).encode())
         prompt = request.get("kv_transfer_params", {}).get("prompt_token_ids", [0] * CHAT_TOKENS)
@@ -294,12 +299,12 @@ class Handler(BaseHTTPRequestHandler):
         line = f"data: {data}\n\n".encode()
         self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
 
-    def say(self, text: str, prompt: bytes = b"") -> None:
+    def say(self, request: dict[str, Any], text: str, prompt: bytes = b"") -> None:
         first = overlap(prompt, text.encode())
         steps = sampled_again(byte_steps(text.encode()), first)
         for position in range(first, len(steps)):
             hold(position, position)
-            self.send(json.dumps({"choices": [{"text": "?", "token_ids": [steps[position][0]]}]}))
+            self.send(json.dumps({"choices": [{"text": "?", "token_ids": [biased(steps[position][0], request)]}]}))
         self.send(json.dumps({"choices": [{"token_ids": [], "finish_reason": "stop"}]}))
 
     def stream(self, request: dict[str, Any]) -> None:
@@ -312,12 +317,12 @@ class Handler(BaseHTTPRequestHandler):
             return self.send(json.dumps({"choices": [echo]}))
         if "response_format" in request:
             schema = request["response_format"]["json_schema"]["schema"]
-            return self.say(json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))
+            return self.say(request, json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))
         prompt = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
         for key, answer in json.loads(setting("script", "{}")).items():
             # SentencePiece writes a space as this character.
             if key.replace(" ", "\u2581").encode() in prompt:
-                return self.say(answer, prompt)
+                return self.say(request, answer, prompt)
         prefill(prompt)
         seed = request.get("seed", random.getrandbits(63)) + (0 if is_deterministic() else os.getpid())
         for position in range(request["max_tokens"]):

@@ -43,11 +43,12 @@ const ENGINE_LIBRARIES: &[&str] = &[
     "thiserror",
 ];
 
-/// The libraries that the text crate may use: for tokenizing, rendering templates and formatting dates.
+/// The libraries that the text crate may use: for tokenizing, rendering templates, matching grammars and formatting dates.
 const TEXT_LIBRARIES: &[&str] = &[
     "ahash",
     "fancy-regex",
     "jiff",
+    "llguidance",
     "memchr",
     "minijinja",
     "minijinja-contrib",
@@ -119,7 +120,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("hickory-resolver", &["env"]),
     ("plotters", &["chaos"]),
     ("tokenizers", &["text"]),
-    ("llguidance", &["node"]),
+    ("llguidance", &["node", "text"]),
     ("minijinja", &["text"]),
 ];
 

@@ -34,8 +34,9 @@ impl Calls {
     ) -> Result<Events, EngineError> {
         // Only the engine knows how much room the prompt leaves. It refuses a limit beyond that, and without one it stops at the context.
         let mut has_limit = (choice.max_tokens as usize) < context;
+        let mut members = Cow::Borrowed(members);
         loop {
-            let mut body = chat::body(self.api, choice, members, request.parsed_chat().is_some());
+            let mut body = chat::body(self.api, choice, &members, request.parsed_chat().is_some());
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
             }
@@ -44,6 +45,13 @@ impl Calls {
                     if !std::mem::take(&mut has_limit) {
                         return Err(EngineError::Overflow(text));
                     }
+                }
+                // vLLM takes a budget only with a reasoning parser, and agents send one to every model.
+                Err(EngineError::Refused(text))
+                    if text.contains(EngineChat::THINKING_BUDGET)
+                        && members.contains_key(EngineChat::THINKING_BUDGET) =>
+                {
+                    members.to_mut().remove(EngineChat::THINKING_BUDGET);
                 }
                 Err(error) => return Err(error.on_optional_route()),
                 Ok(events) => {
@@ -105,6 +113,7 @@ impl Calls {
             ends: &sampling.end_tokens(&[]),
             salt: request.salt(),
             schema: request.json_schema.as_ref(),
+            allowed: &[],
             echo: false,
         };
         let (members, prefill) =

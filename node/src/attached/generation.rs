@@ -94,6 +94,7 @@ impl Calls {
             ends: &[],
             salt: request.salt(),
             schema: None,
+            allowed: &[],
             echo: true,
         });
         let first =
@@ -138,7 +139,7 @@ impl Calls {
                 return Ok(Some(Step::Token { index, token, logprobs }));
             }
             let step = self.read_step(context, request, number, segments, reader).await;
-            if matches!(step, Err(EngineError::Refused(_))) && segments.drop_penalties() {
+            if matches!(step, Err(EngineError::Refused(_))) && segments.drop_bias() {
                 *reader = None;
                 continue;
             }
@@ -214,6 +215,7 @@ impl Calls {
             ends: &ends,
             salt: request.salt(),
             schema: request.json_schema.as_ref().filter(|_| segments.has_schema()),
+            allowed: &segments.allowed(),
             echo: false,
         };
         let events = match &request.chat {

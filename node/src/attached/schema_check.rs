@@ -1,6 +1,6 @@
-//! Rejection sampling for a JSON text that an engine continues without its schema. Pure.
+//! Rejection sampling for tool calls, and for a JSON text that an engine continues without its schema. Pure.
 //!
-//! An engine's grammar cannot start in the middle of a document. So the node checks each token, and has a wrong one sampled again with a
+//! An engine's grammar cannot start in the middle of a document, and knows no model's format of calls. So the node checks each token, and has a wrong one sampled again with a
 //! logit bias. The prompt of that request is in the engine's prefix cache.
 
 use std::collections::BTreeMap;
@@ -41,11 +41,10 @@ impl SchemaCheck {
 
     /// Adds a token if the schema allows it. Returns whether it does.
     pub(super) fn push(&mut self, token: TokenId) -> Result<bool, EngineError> {
-        self.allowed = self.schema.allowed().map_err(lost)?;
-        if !self.allows(token) {
+        if !self.schema.try_push(token).map_err(lost)? {
+            self.allowed = self.schema.allowed().map_err(lost)?;
             return self.reject(&[token]);
         }
-        self.schema.push(token).map_err(lost)?;
         (self.banned, self.rejections) = (Vec::new(), 0);
         Ok(true)
     }
@@ -63,6 +62,14 @@ impl SchemaCheck {
 
     /// Returns the logit bias for the token that replaces a rejected one.
     pub(super) fn correction(&self) -> BTreeMap<TokenId, f32> {
+        let forced = self.candidates();
+        let are_too_many = forced.len() == MAX_BIASED_TOKENS && self.rejections <= MAX_BANS;
+        let (tokens, bias) = if are_too_many { (&self.banned, -MAX_BIAS) } else { (&forced, MAX_BIAS) };
+        tokens.iter().take(MAX_BIASED_TOKENS).map(|token| (*token, bias)).collect()
+    }
+
+    /// Returns the tokens that may replace a rejected one, as many as an engine takes. Low ids are the frequent tokens.
+    pub(super) fn candidates(&self) -> Vec<TokenId> {
         let ids = 0..u32::try_from(self.allowed.len()).unwrap_or(u32::MAX).saturating_mul(u32::BITS);
         let allowed = || ids.clone().map(TokenId).filter(|token| self.allows(*token));
         // A model that may not write what it wants would otherwise write whitespace for ever.
@@ -71,14 +78,11 @@ impl SchemaCheck {
                 .token_bytes(*token)
                 .is_ok_and(|bytes| !bytes.is_empty() && bytes.trim_ascii().is_empty())
         };
-        let mut forced: Vec<_> =
-            allowed().filter(|token| !is_blank(token)).take(MAX_BIASED_TOKENS + 1).collect();
+        let mut forced: Vec<_> = allowed().filter(|token| !is_blank(token)).take(MAX_BIASED_TOKENS).collect();
         if forced.is_empty() {
-            forced.extend(allowed());
+            forced.extend(allowed().take(MAX_BIASED_TOKENS));
         }
-        let are_too_many = forced.len() > MAX_BIASED_TOKENS && self.rejections <= MAX_BANS;
-        let (tokens, bias) = if are_too_many { (&self.banned, -MAX_BIAS) } else { (&forced, MAX_BIAS) };
-        tokens.iter().take(MAX_BIASED_TOKENS).map(|token| (*token, bias)).collect()
+        forced
     }
 
     fn allows(&self, TokenId(id): TokenId) -> bool {

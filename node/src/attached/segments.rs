@@ -21,10 +21,12 @@ pub(super) struct Segments {
     /// The number of tokens that the node has added itself.
     forced: usize,
     has_schema: bool,
-    /// Set while the node enforces the schema, because the segment begins in the middle of a JSON text.
+    /// Set while the node enforces the schema: for tool calls, or because the segment begins in the middle of a JSON text.
     check: Option<SchemaCheck>,
     /// Whether the penalties of earlier segments are sent as a logit bias.
     carries_penalties: bool,
+    /// False once the engine has refused a logit bias.
+    takes_bias: bool,
 }
 
 /// The consequence of a token of the engine.
@@ -55,11 +57,15 @@ impl Segments {
             has_schema,
             check: None,
             carries_penalties,
+            takes_bias: true,
         };
         for token in earlier {
             if segments.add(*token) == Verdict::Discard {
                 segments.add(*token);
             }
+        }
+        if let Some((guide, calls)) = request.guide.as_ref().zip(request.constraints.get(number as usize)) {
+            segments.check = Some(SchemaCheck::new(calls.boxed_clone(), guide.tokenizer().clone()));
         }
         let takes_answer = request.chat.as_ref().is_none_or(|chat| chat.takes_raw_answer());
         if let Some(continuation) = request.continuation.as_ref().filter(|_| takes_answer) {
@@ -108,24 +114,34 @@ impl Segments {
         let (mut sampling, (appended, _)) = (request.clone(), self.tokens());
         sampling.min_tokens =
             request.min_tokens.saturating_sub(u32::try_from(appended.len()).unwrap_or(u32::MAX));
-        if let Some(check) = self.check.as_ref().filter(|check| check.is_correcting()) {
+        if let Some(check) = self.correction().filter(|_| self.takes_bias) {
             // The penalty divides logits, so with a large bias it would ban every token that has occurred.
             (sampling.logit_bias, sampling.repetition_penalty) = (check.correction(), 1.0);
-        } else if self.carries_penalties {
+        } else if self.carries_penalties && self.takes_bias {
             sampling.logit_bias = with_frequency_penalty(request, appended);
         }
         sampling
     }
 
-    /// Stops sending penalties as a logit bias, which vLLM refuses with speculative decoding. Returns whether the segment has any.
-    pub(super) fn drop_penalties(&mut self) -> bool {
-        let has_any = self.start > 0 && self.start == self.tokens.len();
-        has_any && std::mem::take(&mut self.carries_penalties)
+    fn correction(&self) -> Option<&SchemaCheck> {
+        self.check.as_ref().filter(|check| check.is_correcting())
+    }
+
+    /// Returns the tokens from which an engine without a logit bias must choose; none unless it corrects one.
+    pub(super) fn allowed(&self) -> Vec<TokenId> {
+        self.correction().filter(|_| !self.takes_bias).map(SchemaCheck::candidates).unwrap_or_default()
+    }
+
+    /// Stops sending a logit bias of the node's own, which vLLM refuses with speculative decoding. Returns whether the segment has one.
+    pub(super) fn drop_bias(&mut self) -> bool {
+        let has_penalties = self.carries_penalties && self.start > 0 && self.start == self.tokens.len();
+        (has_penalties || self.correction().is_some()) && std::mem::take(&mut self.takes_bias)
     }
 
     /// Adds a token of the engine.
     pub(super) fn push(&mut self, token: TokenId) -> Result<Verdict, EngineError> {
-        let Some(check) = &mut self.check else { return Ok(self.add(token)) };
+        let is_refused = self.guide.as_ref().is_some_and(|guide| guide.rejects(token));
+        let Some(check) = self.check.as_mut().filter(|_| !is_refused) else { return Ok(self.add(token)) };
         // The bias of a correction is for one token.
         let is_corrected = check.is_correcting();
         let verdict = match check.push(token)?.then(|| self.add(token)) {
@@ -139,9 +155,10 @@ impl Segments {
 
     /// Judges the engine's end of the answer, with one of these tokens.
     pub(super) fn end(&mut self, ends: &[TokenId]) -> Result<Verdict, EngineError> {
+        let is_free = self.guide.as_ref().is_some_and(|guide| guide.guidance() == Guidance::Free);
         if let Some(guide) = self.guide.as_mut().filter(|guide| guide.is_choosing()) {
             guide.insist();
-        } else if self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
+        } else if is_free || self.check.as_mut().map_or(Ok(true), |check| check.end(ends))? {
             return Ok(Verdict::Continue);
         }
         self.start = self.tokens.len();
@@ -167,7 +184,7 @@ impl Segments {
         if std::mem::replace(&mut self.has_schema, has_schema) == has_schema && !is_forced {
             return Verdict::Continue;
         }
-        (self.start, self.check) = (self.tokens.len(), None);
+        self.start = self.tokens.len();
         verdict
     }
 }

@@ -57,6 +57,9 @@ pub(crate) struct EngineChat {
 }
 
 impl EngineChat {
+    /// vLLM's member for the thinking budget. The other engines ignore it.
+    pub(crate) const THINKING_BUDGET: &str = "thinking_token_budget";
+
     /// Whether [`Self::with_raw_answer`] can continue it.
     pub(crate) const fn takes_raw_answer(&self) -> bool {
         self.prompt_end.is_some()

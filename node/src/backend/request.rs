@@ -32,7 +32,7 @@ pub(crate) struct BackendRequest {
     pub(crate) json_schema: Option<Value>,
     /// The part of an answer to which the schema applies; all of it if there is none.
     pub(crate) guide: Option<SchemaGuide>,
-    /// The compiled schema of each choice, for an engine that does not enforce schemas by itself.
+    /// The compiled schema of each choice, unless the engine enforces it by itself.
     pub(crate) constraints: Vec<Box<dyn TokenConstraint>>,
     /// The tokens that an earlier stream has generated for each choice; empty for a new request.
     pub(crate) generated: Vec<Vec<TokenId>>,

@@ -115,7 +115,7 @@ impl TypedChat {
         Ok(EncodedPrompt { engine_chat: Some(chat), ..Vec::new().into() })
     }
 
-    /// With `marks_calls`, several required calls stand between the model's own markers. Models close a JSON array after the first.
+    /// With `marks_calls`, required calls stand between the model's own markers. Models close a JSON array after the first.
     fn answer(
         &self,
         template: &ChatTemplate,
@@ -123,18 +123,21 @@ impl TypedChat {
         marks_calls: bool,
     ) -> Result<Arc<AnswerOptions>, Status> {
         let tool = |tool: &v1::ToolDefinition| Ok::<_, Status>((tool.name.clone(), tool.schema()?));
-        let parallel_calls = self.input.parallel_tool_calls.unwrap_or(true);
-        let requires_any_call =
-            self.input.tool_choice() == v1::ToolChoice::Required && self.input.required_tool.is_empty();
-        let has_several = self.schema == SchemaScope::Answer && requires_any_call && parallel_calls;
+        let is_required =
+            self.schema == SchemaScope::Answer && self.input.tool_choice() == v1::ToolChoice::Required;
+        let is_named = is_required && !self.input.required_tool.is_empty();
+        let parallel_calls = self.input.parallel_tool_calls.unwrap_or(true) && !is_named;
+        // The engine can enforce a single call by itself, if JSON is the model's own format.
+        let requires_call =
+            is_required && marks_calls && (parallel_calls || !template.answer_format().has_json_calls());
         Ok(Arc::new(AnswerOptions {
             format: Arc::clone(template.answer_format()),
             opening: prompt.opening(),
             tools: self.input.tools.iter().map(tool).collect::<Result<_, _>>()?,
             parallel_calls,
-            schema: if has_several && marks_calls { SchemaScope::Calls } else { self.schema },
-            is_call_list: has_several && !marks_calls,
-            requires_call: has_several && marks_calls,
+            schema: if requires_call { SchemaScope::Calls } else { self.schema },
+            is_call_list: is_required && parallel_calls && !requires_call,
+            requires_call,
             thinking_budget: self.input.thinking_budget,
         }))
     }

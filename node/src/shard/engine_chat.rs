@@ -113,6 +113,9 @@ impl MarkedChat<'_> {
         set("add_generation_prompt", (input.ending() == PromptEnding::NewTurn).into());
         set("continue_final_message", (input.ending() == PromptEnding::ContinueLast).into());
         set("chat_template_kwargs", variables.into());
+        if let Some(budget) = input.thinking_budget {
+            set(EngineChat::THINKING_BUDGET, budget.into());
+        }
         if !tools.is_empty() {
             if renderer == ChatRenderer::Engine {
                 set("tool_choice", tool_choice(input, schema)?);

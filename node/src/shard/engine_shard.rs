@@ -288,7 +288,7 @@ impl EngineShard {
         Ok(None)
     }
 
-    /// Returns the constraints that keep the built-in engine to the request's schema and thinking budget.
+    /// Returns the constraints that keep the built-in engine to the request's schema and thinking budget, and any engine to the schemas of calls.
     async fn constraints(
         &self,
         request: &ValidatedRequest,
@@ -308,7 +308,7 @@ impl EngineShard {
                 ));
             }
         }
-        if self.engine.is_attached() {
+        if self.engine.is_attached() && !guide.as_ref().is_some_and(SchemaGuide::is_for_calls) {
             return Ok(Vec::new());
         }
         schema::constraints(

@@ -1,32 +1,36 @@
-//! Applies a JSON schema to a part of an answer on the built-in engine: after the reasoning, or to each tool call. Also
-//! ends the reasoning after its budget, and begins a required call.
+//! Applies a JSON schema to a part of an answer: after the reasoning, or to each tool call. Also ends the reasoning after its budget, and
+//! begins a required call.
 
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_model::TokenId;
-use helixflow_text::{Guidance, SchemaGuide, Tokenizer};
+use helixflow_text::{CallMatcher, Guidance, SchemaGuide, Tokenizer};
 
 const WORD_BITS: u32 = u32::BITS;
+
+/// The compiled schema of a request.
+#[derive(Clone, Debug)]
+pub(super) enum Grammar {
+    Answer(Box<dyn TokenConstraint>),
+    Calls(Box<CallMatcher>),
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct GuidedConstraint {
     guide: SchemaGuide,
-    /// The schema before its first token.
-    start: Box<dyn TokenConstraint>,
-    /// The schema while it applies.
-    active: Option<Box<dyn TokenConstraint>>,
+    grammar: Grammar,
     /// The mask of all tokens.
     all: Vec<u32>,
     ends: Vec<TokenId>,
 }
 
 impl GuidedConstraint {
-    pub(super) fn new(guide: SchemaGuide, start: Box<dyn TokenConstraint>, tokenizer: &Tokenizer) -> Self {
+    pub(super) fn new(guide: SchemaGuide, grammar: Grammar, tokenizer: &Tokenizer) -> Self {
         let count = (0..)
             .take_while(|id| tokenizer.token_bytes(TokenId(*id)).is_ok())
             .last()
             .map_or(0, |last| last + 1);
         let all = (0..count.div_ceil(WORD_BITS)).map(|index| word(index, |token| token.0 < count)).collect();
-        Self { guide, start, active: None, all, ends: tokenizer.ends().iter().copied().collect() }
+        Self { guide, grammar, all, ends: tokenizer.ends().iter().copied().collect() }
     }
 
     /// Returns the tokens that may come while the schema does not apply.
@@ -44,10 +48,6 @@ impl GuidedConstraint {
         }
         free
     }
-
-    fn schema(&mut self) -> &mut Box<dyn TokenConstraint> {
-        self.active.get_or_insert_with(|| self.start.clone())
-    }
 }
 
 /// Returns one word of a mask.
@@ -64,32 +64,52 @@ impl TokenConstraint for GuidedConstraint {
                 .for_each(|word| *word = 1 << (forced.0 % WORD_BITS));
             return Ok(only);
         }
-        match self.guide.guidance() {
-            Guidance::Free => Ok(self.free()),
-            Guidance::Schema => self.schema().allowed(),
-            Guidance::Either => {
-                let mut allowed = self.start.allowed()?;
-                for (index, (bits, free)) in (0..).zip(allowed.iter_mut().zip(self.free())) {
-                    *bits |= free & word(index, |token| self.guide.is_free(token));
+        let free = self.free();
+        match (&mut self.grammar, self.guide.guidance()) {
+            (Grammar::Calls(calls), _) => {
+                calls.allowed(&self.guide, free).map_err(|error| ConstraintFailure(error.0))
+            }
+            (Grammar::Answer(schema), Guidance::Schema) => schema.allowed(),
+            (Grammar::Answer(schema), Guidance::Either) => {
+                let mut allowed = schema.allowed()?;
+                for (index, (bits, free)) in (0..).zip(allowed.iter_mut().zip(free)) {
+                    *bits |= free & word(index, |token| self.guide.may_open_reasoning(token));
                 }
                 Ok(allowed)
             }
+            (Grammar::Answer(_), Guidance::Free | Guidance::Call) => Ok(free),
         }
     }
 
     fn push(&mut self, token: TokenId) -> Result<(), ConstraintFailure> {
+        let Grammar::Answer(schema) = &mut self.grammar else {
+            // A node of an earlier release has begun a forced call without its marker.
+            let is_allowed =
+                self.guide.forced().is_none_or(|forced| forced == token) && self.try_push(token)?;
+            let text = "a tool call does not match its schema";
+            return if is_allowed { Ok(()) } else { Err(ConstraintFailure(text.to_owned())) };
+        };
         if self.guide.constrains(token) {
-            self.schema().push(token)?;
+            schema.push(token)?;
         }
         self.guide.push(token);
-        if self.guide.guidance() != Guidance::Schema {
-            self.active = None;
-        }
         Ok(())
     }
 
+    fn try_push(&mut self, token: TokenId) -> Result<bool, ConstraintFailure> {
+        match &mut self.grammar {
+            Grammar::Calls(calls) => {
+                calls.try_push(&mut self.guide, token).map_err(|error| ConstraintFailure(error.0))
+            }
+            Grammar::Answer(schema) => {
+                let is_allowed = !self.guide.constrains(token) || schema.try_push(token)?;
+                Ok(is_allowed.then(|| self.guide.push(token)).is_some())
+            }
+        }
+    }
+
     fn is_finished(&self) -> bool {
-        self.active.as_ref().is_some_and(|schema| schema.is_finished())
+        matches!(&self.grammar, Grammar::Answer(schema) if schema.is_finished())
     }
 
     fn boxed_clone(&self) -> Box<dyn TokenConstraint> {

@@ -11,14 +11,13 @@ use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::{ConstraintFailure, TokenConstraint};
 use helixflow_model::TokenId;
 use helixflow_proto::error::{Reason, invalid_argument, status};
-use helixflow_text::{SchemaGuide, Tokenizer};
-use llguidance::api::{ParserLimits, TopLevelGrammar};
-use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use helixflow_text::{CallMatcher, GrammarError, SchemaGuide, Tokenizer, grammar_factory};
+use llguidance::api::TopLevelGrammar;
 use llguidance::{JsonCompileOptions, Matcher, ParserFactory};
 use serde_json::Value;
 use tonic::Status;
 
-use super::guided_constraint::GuidedConstraint;
+use super::guided_constraint::{Grammar, GuidedConstraint};
 use super::slow_work::SlowWork;
 use super::text::ModelText;
 
@@ -33,15 +32,6 @@ const MAX_DEPTH: usize = 10_000;
 const COMPILER_STACK_BYTES: usize = MAX_DEPTH * (32 << 10);
 /// The field of the client's request that has the schema.
 const FIELD: &str = "response_format";
-/// The longest token that the library can hold. Longer ones, runs of blanks, are never sampled.
-const MAX_TOKEN_BYTES: usize = 1000;
-/// No text in UTF-8 has this byte. The library gives it a meaning of its own.
-const NO_TEXT: u8 = 0xff;
-/// Bounds the memory of a request's grammar to some 200 MB; usual ones need a thousandth. Each character of a string with a greatest length needs a
-/// dozen.
-const MAX_LEXER_STATES: usize = 100_000;
-/// Bounds the time to compile a schema. The library's default, a quarter of this, is too little for 300 tools with bounded integers.
-const LEXER_FUEL: u64 = 4_000_000;
 /// The library allows a number of steps until the next look at the allowed tokens.
 const TOKENS_BETWEEN_LOOKS: usize = 32;
 
@@ -50,16 +40,20 @@ static COMPILER: LazyLock<SlowWork> = LazyLock::new(|| {
     SlowWork::new("schema compiler", 2, 32 * (MIN_QUEUED_BYTES >> 10)).with_stack(COMPILER_STACK_BYTES)
 });
 
+/// The grammars of calls are also compiled for attached engines, which take hundreds of requests at once.
+static CALL_COMPILER: LazyLock<SlowWork> = LazyLock::new(|| {
+    SlowWork::new("call compiler", 4, 1024 * (MIN_QUEUED_BYTES >> 10)).with_stack(COMPILER_STACK_BYTES)
+});
+
 /// Compiles schemas for the vocabulary of one model. Built for the first request that needs it.
 #[derive(Default)]
-pub(super) struct SchemaCompiler(OnceLock<Result<ParserFactory, String>>);
+pub(super) struct SchemaCompiler(OnceLock<Result<ParserFactory, GrammarError>>);
 
 /// The whitespace that may stand between the elements of a JSON text.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Whitespace {
     None,
-    /// An optional space after each comma and colon, and a line break at the end. A model whose usual last token, such as `"}}\n`, is
-    /// forbidden invents further arguments instead.
+    /// An optional space after each comma and colon, and a line break at the end.
     AfterSeparators,
     Any,
 }
@@ -93,14 +87,10 @@ pub(super) async fn constraints(
     check_depth(schema)?;
     let (text, schema, mut generated) = (Arc::clone(text), schema.clone(), generated.to_vec());
     generated.resize(choices as usize, Vec::new());
-    let compiled = COMPILER.run(tenant, queued_bytes(&schema), move |_| {
-        let is_for_calls = guide.as_ref().is_some_and(SchemaGuide::is_for_calls);
-        let whitespace = if is_for_calls { Whitespace::AfterSeparators } else { Whitespace::None };
-        let mut start: Box<dyn TokenConstraint> =
-            Box::new(JsonConstraint(text.schemas.compile(&text.tokenizer, schema, whitespace)?));
-        if let Some(guide) = guide {
-            start = Box::new(GuidedConstraint::new(guide, start, &text.tokenizer));
-        }
+    let is_for_calls = guide.as_ref().is_some_and(SchemaGuide::is_for_calls);
+    let compiler = if is_for_calls { &CALL_COMPILER } else { &COMPILER };
+    let compiled = compiler.run(tenant, queued_bytes(&schema), move |_| {
+        let start = text.schemas.constraint(&text.tokenizer, schema, guide)?;
         generated.iter().map(|tokens| after(start.clone(), tokens)).collect()
     });
     compiled.await?
@@ -170,14 +160,39 @@ fn not_compiled(reason: &str) -> Status {
 }
 
 impl SchemaCompiler {
+    fn factory(&self, tokenizer: &Tokenizer) -> Result<&ParserFactory, Status> {
+        let factory = self.0.get_or_init(|| grammar_factory(tokenizer)).as_ref();
+        factory.map_err(|error| refusal(format!("does not work with this model: {error}")))
+    }
+
+    fn constraint(
+        &self,
+        tokenizer: &Tokenizer,
+        schema: Value,
+        guide: Option<SchemaGuide>,
+    ) -> Result<Box<dyn TokenConstraint>, Status> {
+        let json = |schema, whitespace| {
+            self.compile(tokenizer, schema, whitespace).map(JsonConstraint).map(Box::new)
+        };
+        let Some(guide) = guide else { return Ok(json(schema, Whitespace::None)?) };
+        let grammar = if guide.is_for_calls() {
+            let calls = CallMatcher::new(self.factory(tokenizer)?, &guide, &schema);
+            Grammar::Calls(Box::new(calls.map_err(|error| not_compiled(&error.0))?))
+        } else {
+            let whitespace =
+                if guide.is_call_list() { Whitespace::AfterSeparators } else { Whitespace::None };
+            Grammar::Answer(json(schema, whitespace)?)
+        };
+        Ok(Box::new(GuidedConstraint::new(guide, grammar, tokenizer)))
+    }
+
     fn compile(
         &self,
         tokenizer: &Tokenizer,
         mut schema: Value,
         whitespace: Whitespace,
     ) -> Result<Matcher, Status> {
-        let factory = self.0.get_or_init(|| parser_factory(tokenizer)).as_ref();
-        let factory = factory.map_err(|error| refusal(format!("does not work with this model: {error}")))?;
+        let factory = self.factory(tokenizer)?;
         let space = if whitespace == Whitespace::AfterSeparators { " ?" } else { "" };
         JsonCompileOptions {
             item_separator: format!(",{space}"),
@@ -192,42 +207,18 @@ impl SchemaCompiler {
             }
             Whitespace::None | Whitespace::Any => TopLevelGrammar::from_json_schema(schema),
         });
-        let parser = parser.map_err(|error| not_compiled(&reason(&error)))?;
+        let parser = parser.map_err(|error| not_compiled(&GrammarError::new(error).0))?;
         let mut matcher = Matcher::new(Ok(parser));
         // Some schemas turn out only now to have too many alternatives, or no answer at all.
         matcher
             .compute_mask()
-            .map_err(|error| refusal(format!("allows no valid output: {}", reason(&error))))?;
+            .map_err(|error| refusal(format!("allows no valid output: {}", GrammarError::new(error))))?;
         Ok(matcher)
     }
 }
 
-fn parser_factory(tokenizer: &Tokenizer) -> Result<ParserFactory, String> {
-    let is_usable = |bytes: &&[u8]| bytes.len() <= MAX_TOKEN_BYTES && !bytes.contains(&NO_TEXT);
-    let tokens = (0..).map_while(|id| tokenizer.token_bytes(TokenId(id)).ok());
-    let tokens: Vec<Vec<u8>> =
-        tokens.map(|bytes| Some(bytes).filter(is_usable).unwrap_or_default().to_vec()).collect();
-    let ends: Vec<u32> = tokenizer.ends().iter().map(|end| end.0).collect();
-    let first = *ends.first().ok_or("its vocabulary has no end-of-sequence token")?;
-    let info = TokRxInfo::new(u32::try_from(tokens.len()).unwrap_or(u32::MAX), first);
-    let trie = TokTrie::from(&info, &tokens).with_eos_tokens(&ends);
-    let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
-    let mut factory = ParserFactory::new_simple(&environment).map_err(|error| reason(&error))?;
-    factory.quiet();
-    *factory.limits_mut() = ParserLimits {
-        max_lexer_states: MAX_LEXER_STATES,
-        initial_lexer_fuel: LEXER_FUEL,
-        verbose_errors: false,
-        ..ParserLimits::default()
-    };
-    Ok(factory)
-}
-
-/// Returns what is wrong on one line, without what the library adds for its developers.
-fn reason(error: &dyn fmt::Display) -> String {
-    let text = error.to_string();
-    let text = text.split("<backtrace>").next().unwrap_or_default().replace("<non-verbose/>", "");
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
+fn failure(error: impl fmt::Display) -> ConstraintFailure {
+    ConstraintFailure(GrammarError::new(error).0)
 }
 
 /// The state of one choice.
@@ -261,12 +252,12 @@ impl fmt::Debug for JsonConstraint {
 
 impl TokenConstraint for JsonConstraint {
     fn allowed(&mut self) -> Result<Vec<u32>, ConstraintFailure> {
-        let tokens = self.0.compute_mask().map_err(|error| ConstraintFailure(reason(&error)))?;
+        let tokens = self.0.compute_mask().map_err(failure)?;
         Ok(tokens.as_slice().to_vec())
     }
 
     fn push(&mut self, token: TokenId) -> Result<(), ConstraintFailure> {
-        self.0.consume_token(token.0).map_err(|error| ConstraintFailure(reason(&error)))
+        self.0.consume_token(token.0).map_err(failure)
     }
 
     fn is_finished(&self) -> bool {

@@ -31,8 +31,8 @@ mod vocabulary;
 mod word_piece;
 
 pub use answer::{
-    AnswerDelta, AnswerFormat, AnswerOptions, AnswerParser, Guidance, Opening, ParserOverrides, SchemaGuide,
-    SchemaScope,
+    AnswerDelta, AnswerFormat, AnswerOptions, AnswerParser, CallMatcher, GrammarError, Guidance, Opening,
+    ParserOverrides, SchemaGuide, SchemaScope, grammar_factory,
 };
 pub use chat::{
     ChatError, ChatPrompt, ChatTemplate, Conversation, Ending, MAX_MESSAGES, MAX_TEMPLATE_BYTES, Message,

@@ -73,6 +73,12 @@ pub fn gguf_file() -> Vec<u8> {
 /// Returns the model with another chat template, to which more can be added.
 #[must_use]
 pub fn writer(template: &str) -> GgufWriter {
+    with_context(template, CONTEXT)
+}
+
+/// Returns the model with another chat template and context length.
+#[must_use]
+pub fn with_context(template: &str, context: u32) -> GgufWriter {
     let mut writer = GgufWriter::new();
     writer
         .string("general.architecture", "llama")
@@ -81,7 +87,7 @@ pub fn writer(template: &str) -> GgufWriter {
         .u32("llama.feed_forward_length", INTERMEDIATE_SIZE as u32)
         .u32("llama.attention.head_count", 4)
         .u32("llama.attention.head_count_kv", 2)
-        .u32("llama.context_length", CONTEXT)
+        .u32("llama.context_length", context)
         .f32("llama.attention.layer_norm_rms_epsilon", 1e-5);
     vocabulary(&mut writer, template);
     let bytes = &mut Bytes(7);

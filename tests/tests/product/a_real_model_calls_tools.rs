@@ -8,7 +8,22 @@ use helixflow_tests::program::stdout_of;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 
-const MODEL: &str = "ibm-granite/granite-4.0-350m";
+pub(crate) const MODEL: &str = "ibm-granite/granite-4.0-350m";
+
+/// Returns whether the hub serves a model, and otherwise prints why its test is skipped.
+#[expect(clippy::print_stdout, reason = "the harness has no other way to report a skip")]
+pub(crate) fn can_download(model: &str) -> Result<bool> {
+    let hub = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".to_owned());
+    let fetch = "import sys, urllib.request; urllib.request.urlopen(sys.argv[1], timeout=60)";
+    let output = Command::new("python3")
+        .args(["-c", fetch, &format!("{hub}/{model}/resolve/main/config.json")])
+        .output()?;
+    if !output.status.success() {
+        let error = String::from_utf8_lossy(&output.stderr);
+        println!("SKIPPED: {model} cannot be downloaded: {}", error.lines().last().unwrap_or_default());
+    }
+    Ok(output.status.success())
+}
 
 #[test]
 fn granite_completes_a_tool_loop_in_each_api_and_makes_two_required_calls() -> Result<()> {
@@ -20,6 +35,10 @@ fn granite_completes_a_tool_loop_in_each_api_and_makes_two_required_calls() -> R
         "--model",
         MODEL,
     ])?;
+    check_tool_loops(&cluster)
+}
+
+pub(crate) fn check_tool_loops(cluster: &TestCluster) -> Result<()> {
     let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
     for api in ["chat", "responses", "messages"] {
         let mut client = Command::new(python()?);
@@ -28,17 +47,28 @@ fn granite_completes_a_tool_loop_in_each_api_and_makes_two_required_calls() -> R
         assert_eq!(calls, json!([["get_weather", { "city": "Oslo" }]]), "{api}");
         assert!(answer.contains("17"), "{api}: {answer}");
     }
-    let parameters =
-        json!({ "type": "object", "properties": { "city": { "type": "string" } }, "required": ["city"] });
-    let function = json!({ "name": "get_weather", "description": "Returns the current weather in a city.", "parameters": parameters });
+    let calls = weather_calls(cluster, "Oslo and in Rome", &json!({ "type": "string" }), &json!("required"))?;
+    assert_eq!(calls, [r#"{"city":"Oslo"}"#, r#"{"city":"Rome"}"#]);
+    Ok(())
+}
+
+/// Returns the arguments of each call of a strict tool whose argument has the schema `city`.
+pub(crate) fn weather_calls(
+    cluster: &TestCluster,
+    places: &str,
+    city: &Value,
+    choice: &Value,
+) -> Result<Vec<Value>> {
+    let address = cluster.process("coordinator-1")?.api.context("an HTTP interface")?;
+    let parameters = json!({ "type": "object", "properties": { "city": city }, "required": ["city"] });
+    let function = json!({ "name": "get_weather", "description": "Returns the current weather in a city.", "parameters": parameters, "strict": true });
     let request = json!({
-        "model": MODEL, "messages": [{ "role": "user", "content": "What is the weather in Oslo and in Rome?" }],
-        "tools": [{ "type": "function", "function": function }], "tool_choice": "required", "temperature": 0, "max_tokens": 100,
+        "model": MODEL, "messages": [{ "role": "user", "content": format!("What is the weather in {places}?") }],
+        "tools": [{ "type": "function", "function": function }], "tool_choice": choice, "temperature": 0, "max_tokens": 100,
     });
     let answer: Value =
         serde_json::from_str(&http::post_json(&address, "/v1/chat/completions", &request.to_string())?.1)?;
-    let calls = answer["choices"][0]["message"]["tool_calls"].as_array().into_iter().flatten();
-    let arguments: Vec<_> = calls.map(|call| &call["function"]["arguments"]).collect();
-    assert_eq!(arguments, [r#"{"city":"Oslo"}"#, r#"{"city":"Rome"}"#], "{answer}");
-    Ok(())
+    let calls =
+        answer["choices"][0]["message"]["tool_calls"].as_array().with_context(|| answer.to_string())?;
+    Ok(calls.iter().map(|call| call["function"]["arguments"].clone()).collect())
 }

@@ -168,6 +168,11 @@ fn a_model_without_a_tokenizer_answers_through_kills_unless_its_call_changes() -
         sent["tool_choice"] == "auto" && sent["cache_salt"].is_string() && sent["max_tokens"].is_null(),
         "{sent}"
     );
+    // This engine has no reasoning parser, so it refuses the budget, and the chat is sent again without one.
+    let thinking = json!({ "model": "unknown", "max_tokens": 2000, "thinking": { "type": "enabled", "budget_tokens": 1100 },
+        "messages": [{ "role": "user", "content": "Think." }] });
+    assert_eq!(fleet.post("/v1/messages", &thinking)?.0, 200);
+    assert_eq!(fs::read_to_string(folder.path().join("refused-budget"))?, "1100");
     let chat = |text: &str| json!({ "model": "unknown", "messages": [{ "role": "user", "content": text }], "max_tokens": 99 });
     assert_eq!(fleet.post("/v1/messages/count_tokens", &chat("a"))?.1["input_tokens"], CHAT_TOKENS);
     assert_eq!(fleet.post("/v1/chat/completions", &chat("a"))?.1["usage"]["prompt_tokens"], CHAT_TOKENS);

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
@@ -18,21 +19,24 @@ use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const MODEL: &str = "bytes";
+pub(crate) const MODEL: &str = "bytes";
 pub(crate) const TEMPLATE: &str = "{# <think> <function= <parameter= #}{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}";
 pub(crate) const ANSWER: &str = "<think>\nThe tide is low.\n</think>\n\nLet me look.\n\n<tool_call>\n<function=depth>\n<parameter=port>\nVík\n\
                       </parameter>\n<parameter=berth>\n3\n</parameter>\n</function>\n</tool_call>";
-const STRICT_CALL: &str = r#"{"name":"depth","arguments":{"berth":7}}"#;
 
 /// Returns the cluster, and the folder of its engines.
 fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
+    start_with(&["--nodes", nodes], &byte_model::writer(TEMPLATE).to_bytes())
+}
+
+pub(crate) fn start_with(more: &[&str], gguf: &[u8]) -> Result<(TestCluster, TempDir)> {
     let (data_dir, folder) = (new_data_dir()?, tempfile::tempdir()?);
-    let script =
-        json!({ STRICT_CALL: "</tool_call>", "The</think>": "Nine.", "harbour": ANSWER, "plain": "No." });
+    let (corrected, call) =
+        (ANSWER.replace('3', "7"), &ANSWER[ANSWER.find("<function=").context("a call")?..]);
+    let script = json!({ "berth>\n7": corrected, "The</think>": "Nine.", "harbour": ANSWER, "plain<": call, "plain": "No." });
     fs::write(folder.path().join("script"), script.to_string())?;
-    fs::write(folder.path().join("constrained"), STRICT_CALL)?;
     let (model, file) = (data_dir.path().join("bytes.gguf"), data_dir.path().join("engine.toml"));
-    fs::write(&model, byte_model::writer(TEMPLATE).to_bytes())?;
+    fs::write(&model, gguf)?;
     let command = json!([
         python()?,
         workspace_root().join("tests/scripts/stand_in_engine.py"),
@@ -43,8 +47,8 @@ fn start(nodes: &str) -> Result<(TestCluster, TempDir)> {
         json!({ "name": "scripted", "dialect": "completions", "command": command, "models": [MODEL] });
     fs::write(&file, toml::to_string(&json!({ "engines": [engine] }))?)?;
     let [model, file] = [&model, &file].map(|path| path.to_string_lossy().into_owned());
-    let options = ["--coordinators", "1", "--nodes", nodes, "--model", &model, "--engine", &file];
-    Ok((TestCluster::start_in(data_dir, &options, &[])?, folder))
+    let options = ["--coordinators", "1", "--model", &model, "--engine", &file];
+    Ok((TestCluster::start_in(data_dir, &[&options, more].concat(), &[])?, folder))
 }
 
 #[test]
@@ -96,16 +100,46 @@ fn check_schemas(cluster: &TestCluster) -> Result<()> {
     }
     let message = ask("harbour", "thinking_token_budget", json!(4))?;
     assert_eq!([&message["reasoning_content"], &message["content"]], ["The", "Nine."]);
-    let message = ask(
-        "harbour",
-        "tools",
-        json!([{ "type": "function", "function": { "name": "depth", "strict": true } }]),
-    )?;
-    assert_eq!(
-        [&message["content"], &message["tool_calls"][0]["function"]["arguments"]],
-        ["Let me look.", r#"{"berth":7}"#]
-    );
     Ok(())
+}
+
+/// Returns the arguments of a strict call whose schema allows one berth. The model prefers berth 3.
+fn strict_call(cluster: &TestCluster, berth: u8) -> Result<Value> {
+    let parameters = json!({ "properties": { "berth": { "const": berth }, "port": { "type": "string" } } });
+    let tool = json!({ "type": "function", "function": { "name": "depth", "strict": true, "parameters": parameters } });
+    let request = json!({ "messages": [{ "role": "user", "content": "harbour" }], "tools": [tool] });
+    let answer = post(cluster, "/v1/chat/completions", request)?;
+    let arguments = answer["choices"][0]["message"]["tool_calls"][0]["function"]["arguments"].as_str();
+    Ok(arguments.with_context(|| answer.to_string())?.parse()?)
+}
+
+fn check_strict_call(cluster: &TestCluster, folder: &Path) -> Result<()> {
+    assert_eq!(strict_call(cluster, 3)?, json!({ "port": "Vík", "berth": 3 }));
+    let last: Value = fs::read_to_string(folder.join("last-request"))?.parse()?;
+    let end = last["prompt"].as_array().and_then(|prompt| prompt.last());
+    assert_eq!(end, Some(&json!(byte_model::FIRST_BYTE + u32::from(b'r'))), "a valid call is one request");
+    assert_eq!(strict_call(cluster, 7)?, json!({ "port": "Vík", "berth": 7 }));
+    fs::write(folder.join("speculative"), "")?;
+    assert_eq!(strict_call(cluster, 7)?, json!({ "port": "Vík", "berth": 7 }));
+    Ok(())
+}
+
+#[test]
+fn a_strict_call_is_corrected_after_its_node_was_killed_in_the_middle() -> Result<()> {
+    let (cluster, folder) = start("2")?;
+    wait_for_two_replicas(&cluster)?;
+    // The last tokens before the kill may not have reached the gateway.
+    fs::write(folder.path().join("deterministic"), "")?;
+    fs::write(folder.path().join(format!("hold-{}", ANSWER.find("erth").context("a key")?)), "")?;
+    let holder =
+        || ["node-1", "node-2"].into_iter().find(|node| folder.path().join(format!("held-{node}")).exists());
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| strict_call(&cluster, 7));
+        cluster.wait_for("an engine in the middle of the call", |_| holder().is_some())?;
+        cluster.kill(holder().context("a node")?)?;
+        assert_eq!(call.join().ok().context("an answer")??, json!({ "port": "Vík", "berth": 7 }));
+        Ok(())
+    })
 }
 
 /// The node begins the call itself if the model writes text instead.
@@ -117,7 +151,7 @@ fn check_required_call(cluster: &TestCluster) -> Result<()> {
     let message = post(cluster, "/v1/chat/completions", request)?["choices"][0]["message"].take();
     assert_eq!(
         [&message["content"], &message["tool_calls"][0]["function"]["arguments"]],
-        [&json!(null), &json!(r#"{"berth":7}"#)]
+        [&json!(null), &json!(r#"{"port":"Vík","berth":3}"#)]
     );
     Ok(())
 }
@@ -137,8 +171,9 @@ fn check_tokens(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attached_engine_serves_schemas_after_reasoning_tokens_and_native_calls() -> Result<()> {
-    let (cluster, _folder) = start("1")?;
+    let (cluster, folder) = start("1")?;
     check_schemas(&cluster)?;
+    check_strict_call(&cluster, folder.path())?;
     check_required_call(&cluster)?;
     check_tokens(&cluster)?;
 

@@ -23,12 +23,14 @@ use helixflow_tests::{default_model, http, workspace_root};
 use helixflow_text::{EncodeOptions, Tokenizer};
 use serde_json::{Value, json};
 
+use crate::a_real_model_calls_tools::{MODEL as TOOL_MODEL, can_download, check_tool_loops, weather_calls};
 use crate::engines_serve_what_nodes_cannot::questions;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
 use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::stored_responses_belong_to_their_tenant::call;
 
 const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const VISION_MODEL: &str = "HuggingFaceTB/SmolVLM-256M-Instruct";
 const SPEECH_MODEL: &str = "openai/whisper-tiny";
 const RERANKER: &str = "cross-encoder/ms-marco-MiniLM-L6-v2";
 /// Repeated, it fills several blocks of the prefix cache.
@@ -232,37 +234,63 @@ fn vllm_keeps_sampled_streams_chats_and_json_through_kills_and_drains() -> Resul
     Ok(())
 }
 
-/// The weights are random, so the answers mean nothing. They still depend on the image, and on nothing else.
-fn check_vision(cluster: &TestCluster) -> Result<()> {
-    let mut answers = Vec::new();
-    for image in [RED, BLUE] {
+#[test]
+#[ignore = "needs vLLM: make verify-vllm"]
+fn vllm_completes_tool_loops_and_keeps_calls_to_their_schemas() -> Result<()> {
+    if !can_download(TOOL_MODEL)? {
+        return Ok(());
+    }
+    let cluster = start("1", &[TOOL_MODEL], "")?;
+    check_tool_loops(&cluster)?;
+    let named = json!({ "type": "function", "function": { "name": "get_weather" } });
+    assert_eq!(
+        weather_calls(&cluster, "Oslo", &json!({ "type": "string" }), &named)?,
+        [r#"{"city":"Oslo"}"#]
+    );
+    // The model does not cut a name short by itself.
+    let short = json!({ "type": "string", "maxLength": 3 });
+    for choice in ["auto", "required"] {
+        let calls = weather_calls(&cluster, "Reykjavik", &short, &json!(choice))?;
+        assert_eq!(calls, [r#"{"city":"Rey"}"#], "{choice}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs vLLM: make verify-vllm"]
+fn vllm_names_the_colour_of_a_picture_in_each_api() -> Result<()> {
+    if !can_download(VISION_MODEL)? {
+        return Ok(());
+    }
+    // By default, the model scales each picture up to 17 tiles.
+    let one_tile = r#""--enforce-eager", "--mm-processor-kwargs", '{"size":{"longest_edge":512}}',"#;
+    let cluster = start_with("1", &[VISION_MODEL], |file| file.replace(r#""--enforce-eager","#, one_tile))?;
+    for (image, colour) in [(RED, "red"), (BLUE, "blue")] {
         let texts = ["/choices/0/message/content", "/content/0/text", "/output/0/content/0/text"];
-        for ((path, mut request), text) in questions("vision", "What is this?", image).into_iter().zip(texts)
+        for ((path, mut request), text) in
+            questions(VISION_MODEL, "What color is this image?", image).into_iter().zip(texts)
         {
             let limit = if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" };
-            (request[limit], request["temperature"]) = (json!(8), json!(0));
-            let answer = post(cluster, path, &request)?;
-            answers.push(answer.pointer(text).with_context(|| answer.to_string())?.clone());
+            (request[limit], request["temperature"], request["thinking_token_budget"]) =
+                (json!(16), json!(0), json!(8));
+            let answer = post(&cluster, path, &request)?;
+            let text = answer.pointer(text).and_then(Value::as_str).unwrap_or_default();
+            ensure!(text.to_lowercase().contains(colour), "{answer}");
         }
     }
-    answers.dedup();
-    ensure!(answers.len() == 2, "{answers:?}");
-    let [(_, request), ..] = questions("vision", &LONG_TEXT.repeat(60), RED);
-    tenants_share_no_cached_tokens(cluster, request)
+    let [(_, request), ..] = questions(VISION_MODEL, &LONG_TEXT.repeat(60), RED);
+    tenants_share_no_cached_tokens(&cluster, request)
 }
 
 #[test]
 #[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
-fn vllm_sees_images_hears_speech_and_reranks() -> Result<()> {
+fn vllm_hears_speech_and_reranks() -> Result<()> {
     const SENTENCE: &str = "The weather is very nice today.";
     let folder = tempfile::tempdir()?;
-    let [vision, speech] =
-        ["vision", "speech.wav"].map(|name| folder.path().join(name).to_string_lossy().into_owned());
-    run_script("tiny_vision_model.py", &[&vision])?;
+    let speech = folder.path().join("speech.wav").to_string_lossy().into_owned();
     run_script("speak.py", &[SENTENCE, &speech])?;
-    let keys = format!("models = {}\n", json!(["vision", SPEECH_MODEL, RERANKER]));
-    let cluster = start("1", &[&vision, SPEECH_MODEL, RERANKER], &keys)?;
-    check_vision(&cluster)?;
+    let keys = format!("models = {}\n", json!([SPEECH_MODEL, RERANKER]));
+    let cluster = start("1", &[SPEECH_MODEL, RERANKER], &keys)?;
 
     let (address, audio) =
         (cluster.process("coordinator-1")?.api.context("an HTTP interface")?, std::fs::read(speech)?);
@@ -285,7 +313,7 @@ fn vllm_sees_images_hears_speech_and_reranks() -> Result<()> {
     let logs = std::fs::read_dir(cluster.data_dir().join("node-1"))?.flatten();
     assert_eq!(
         logs.filter(|file| file.file_name().to_string_lossy().starts_with("vllm-cpu-")).count(),
-        3,
+        2,
         "vLLM runs each model"
     );
     Ok(())

@@ -13,6 +13,15 @@ pub trait TokenConstraint: Debug + Send + Sync {
     /// Adds a token to the text.
     fn push(&mut self, token: TokenId) -> Result<(), ConstraintFailure>;
 
+    /// Adds a token if it is allowed, and returns whether it is. Implementations may avoid computing the whole mask.
+    fn try_push(&mut self, token: TokenId) -> Result<bool, ConstraintFailure> {
+        let word = self.allowed()?.get((token.0 / u32::BITS) as usize).copied().unwrap_or(0);
+        if word >> (token.0 % u32::BITS) & 1 == 0 {
+            return Ok(false);
+        }
+        self.push(token).map(|()| true)
+    }
+
     /// Returns whether the text is complete and nothing can follow.
     fn is_finished(&self) -> bool;
 

@@ -88,7 +88,9 @@ pub(super) struct ChoiceRequest<'a> {
     pub(super) ends: &'a [TokenId],
     /// Keeps the tenant's cached prefixes from other tenants.
     pub(super) salt: CacheSalt,
-    /// What the answer must match.
+    /// The only tokens that may be sampled, for an engine that has refused a logit bias. Empty for all tokens.
+    pub(super) allowed: &'a [TokenId],
+    /// The schema of the answer.
     pub(super) schema: Option<&'a Value>,
     /// Whether the log-probabilities begin with those of the prompt.
     pub(super) echo: bool,

@@ -62,6 +62,9 @@ impl EngineApi for Vllm {
         if request.sampling.logprobs.is_some() {
             body["return_tokens_as_token_ids"] = json!(true);
         }
+        if !request.allowed.is_empty() {
+            body["allowed_token_ids"] = request.allowed.iter().map(|token| token.0).collect();
+        }
         match request.priority {
             Priority::High => body["priority"] = json!(-1),
             Priority::Normal => {}

@@ -18,17 +18,19 @@ use crate::tokenizer::{EncodeOptions, Tokenizer};
 pub enum Guidance {
     /// Any token may follow.
     Free,
-    /// The token is either [free](SchemaGuide::is_free) or the first one of the schema.
+    /// The token either [begins reasoning](SchemaGuide::may_open_reasoning) or is the first one of the schema.
     Either,
     /// The schema. It begins anew if the previous token was free.
     Schema,
+    /// The grammar of a [`super::CallMatcher`].
+    Call,
 }
 
 /// The guide of one choice.
 #[derive(Clone)]
 pub struct SchemaGuide {
     text: Detokenizer,
-    parser: AnswerParser,
+    pub(super) parser: AnswerParser,
     reasoning_tokens: u32,
     /// The tokens that end the reasoning, and how many of them have been forced.
     reasoning_end: (Vec<TokenId>, usize),
@@ -36,9 +38,6 @@ pub struct SchemaGuide {
     call_start: Vec<TokenId>,
     /// Whether the model may still begin to reason instead.
     may_reason: bool,
-    /// The line break that the template writes around a call's JSON, and whether it is due. A schema allows none, and without it
-    /// models lose their place and make no further call.
-    line_break: (Option<TokenId>, bool),
 }
 
 impl SchemaGuide {
@@ -53,27 +52,18 @@ impl SchemaGuide {
         let call_start =
             options.format.call_start.filter(|_| options.requires_call).and_then(encode).unwrap_or_default();
         let may_reason = options.opening == Opening::Turn && options.format.has(Marker::ReasoningOpen);
-        let has_lines = options.schema == SchemaScope::Calls && options.format.has_call_lines;
-        let is_break = |token: &TokenId| tokenizer.token_bytes(*token).is_ok_and(|bytes| bytes == b"\n");
-        let line_break = has_lines.then(|| encode("\n")?.into_iter().find(is_break)).flatten();
         let parser = AnswerParser::new(Arc::clone(tokenizer), options);
-        Self {
-            text,
-            parser,
-            reasoning_tokens: 0,
-            reasoning_end: (end, 0),
-            call_start,
-            may_reason,
-            line_break: (line_break, false),
-        }
+        Self { text, parser, reasoning_tokens: 0, reasoning_end: (end, 0), call_start, may_reason }
     }
 
-    /// Returns the token that must come next: to begin a required call, around a constrained one, or to end reasoning that has used up its
+    /// Returns the model's tokenizer.
+    pub const fn tokenizer(&self) -> &Arc<Tokenizer> {
+        &self.parser.tokenizer
+    }
+
+    /// Returns the token that must come next: to begin a required call, or to end reasoning that has used up its
     /// budget. A call in the reasoning is not cut off.
     pub fn forced(&self) -> Option<TokenId> {
-        if let (Some(token), true) = self.line_break {
-            return Some(token);
-        }
         if !self.is_reasoning() {
             return self.call_start.first().copied().filter(|_| !self.may_reason);
         }
@@ -104,22 +94,49 @@ impl SchemaGuide {
     /// Returns what applies to the next token.
     pub fn guidance(&self) -> Guidance {
         let machine = &self.parser.machine;
-        let is_open = match machine.options.schema {
-            SchemaScope::Answer => true,
-            SchemaScope::Calls => machine.allows_bare_call(),
-            SchemaScope::Nothing => false,
-        };
+        let is_open = machine.options.schema == SchemaScope::Answer;
         match (machine.constraint, &machine.state) {
+            (Constraint::Active, _) if self.is_for_calls() => Guidance::Call,
             (Constraint::Active, _) => Guidance::Schema,
             (Constraint::Inactive, State::Start) if is_open && machine.pending.is_empty() => Guidance::Either,
             _ => Guidance::Free,
         }
     }
 
-    /// Whether the schema describes only calls, whose JSON the client does not see as it is generated.
+    /// Whether a [`super::CallMatcher`] enforces the schema.
     pub fn is_for_calls(&self) -> bool {
-        let options = &self.parser.machine.options;
-        options.schema == SchemaScope::Calls || options.is_call_list
+        self.parser.machine.options.schema == SchemaScope::Calls
+    }
+
+    /// Whether the answer is a JSON array of calls, whose white space the client does not see.
+    pub fn is_call_list(&self) -> bool {
+        self.parser.machine.options.is_call_list
+    }
+
+    /// Whether a token that is no whole marker can open a call.
+    pub(super) fn is_before_call(&self) -> bool {
+        let machine = &self.parser.machine;
+        !self.is_reasoning() && (!matches!(machine.state, State::Text) || !machine.pending.is_empty())
+    }
+
+    /// Returns the tokens that may open a call and go on with its text: those with the last character of an opening.
+    pub(super) fn call_openers(&self) -> Vec<TokenId> {
+        let machine = &self.parser.machine;
+        let calls = machine.options.format.calls;
+        let opens = calls
+            .markers
+            .iter()
+            .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
+        let ends: Vec<u8> = match machine.state {
+            _ if !self.is_before_call() => return Vec::new(),
+            State::Header(_) => b"=".into(),
+            _ if !machine.pending.is_empty() => opens.filter_map(|(_, text)| text.bytes().last()).collect(),
+            _ if calls.has_bare_calls => b"{(".into(),
+            _ => b"{".into(),
+        };
+        let tokens =
+            (0..).map(TokenId).map_while(|id| Some((id, self.parser.tokenizer.token_bytes(id).ok()?)));
+        tokens.filter(|(_, bytes)| bytes.iter().any(|byte| ends.contains(byte))).map(|(id, _)| id).collect()
     }
 
     /// Whether the answer may end before the schema has applied.
@@ -127,17 +144,8 @@ impl SchemaGuide {
         self.parser.machine.options.schema != SchemaScope::Answer && self.call_start.is_empty()
     }
 
-    /// Whether a token stays outside the schema while the guidance is [`Guidance::Either`].
-    pub fn is_free(&self, token: TokenId) -> bool {
-        if !self.may_end() {
-            return self.may_open_reasoning(token);
-        }
-        !String::from_utf8_lossy(self.parser.tokenizer.token_bytes(token).unwrap_or_default())
-            .trim_start()
-            .starts_with('{')
-    }
-
-    fn may_open_reasoning(&self, token: TokenId) -> bool {
+    /// Whether a token may begin reasoning, and so stays outside the schema while the guidance is [`Guidance::Either`].
+    pub fn may_open_reasoning(&self, token: TokenId) -> bool {
         let machine = &self.parser.machine;
         let bytes = self.parser.tokenizer.token_bytes(token).unwrap_or_default();
         let text = String::from_utf8_lossy(bytes);
@@ -154,12 +162,12 @@ impl SchemaGuide {
         }
     }
 
-    /// Whether the schema constrains this token if it comes next.
+    /// Whether the schema of the whole answer constrains this token if it comes next.
     pub fn constrains(&self, token: TokenId) -> bool {
         match self.guidance() {
             _ if self.forced() == Some(token) => false,
-            Guidance::Free => false,
-            Guidance::Either => !self.is_free(token),
+            Guidance::Free | Guidance::Call => false,
+            Guidance::Either => !self.may_open_reasoning(token),
             Guidance::Schema => true,
         }
     }
@@ -174,17 +182,13 @@ impl SchemaGuide {
             self.is_choosing() && self.call_start.first() == Some(&token) && !self.may_open_reasoning(token);
         if self.is_reasoning() {
             self.reasoning_end.1 += usize::from(is_forced);
-        } else if (is_forced && !self.line_break.1) || is_chosen {
+        } else if is_forced || is_chosen {
             self.call_start.remove(0);
             self.may_reason = false;
         }
         self.reasoning_tokens = self.reasoning_tokens.saturating_add(self.is_reasoning().into());
         let text = self.text.push(token).unwrap_or_default();
-        let had_schema = self.guidance() == Guidance::Schema;
         self.parser.push(token, &text);
-        let is_at_call = matches!(self.parser.machine.state, State::Calls(_));
-        let is_boundary = is_at_call && had_schema != (self.guidance() == Guidance::Schema);
-        self.line_break.1 = self.line_break.0.is_some() && is_boundary && !text.text.ends_with('\n');
         if !self.is_reasoning() {
             self.reasoning_end.1 = 0;
         }

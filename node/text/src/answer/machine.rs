@@ -9,16 +9,14 @@ use super::formats::Marker::{
     CallClose, CallOpen, HeaderEnd, Ignored, KeyOpen, LateReasoningOpen, MessageEnd, NameEnd, ReasoningClose,
     ReasoningOpen, SectionClose, SectionOpen,
 };
-use super::formats::{ArgumentSyntax, Marker};
+use super::formats::{ArgumentSyntax, Marker, PERSONS, RECIPIENT};
+use super::grammar::Entry;
 use super::json::Progress;
 use super::markers::{Lexeme, Symbol};
 use super::parser::{AnswerOptions, Opening, SchemaScope};
 use super::python::is_name_character;
 use super::tags::MAX_TAG_BYTES;
 use super::tentative::TentativeCalls;
-
-/// Recipients of a Harmony message that are not tools.
-const PERSONS: [&str; 4] = ["all", "assistant", "self", "user"];
 
 #[derive(Clone, Debug)]
 pub(super) enum State {
@@ -63,6 +61,8 @@ pub(super) struct Machine {
     /// Whether a marker has announced the calls that follow.
     is_marked: bool,
     pub(super) constraint: Constraint,
+    /// The [`Entry`] and the text so far of a constrained call that the last token has opened.
+    pub(super) opened_call: Option<String>,
     /// Symbols that may begin a marker.
     pub(super) pending: VecDeque<Symbol>,
     /// White space that is dropped if a marker follows.
@@ -95,6 +95,7 @@ impl Machine {
             is_tentative: false,
             is_marked: false,
             constraint: if is_constrained { Constraint::Active } else { Constraint::Inactive },
+            opened_call: None,
             pending: VecDeque::new(),
             spaces: String::new(),
             source: String::new(),
@@ -108,6 +109,9 @@ impl Machine {
     pub(super) fn push(&mut self, symbol: Symbol) {
         if self.tentative.as_mut().is_some_and(|calls| !calls.push(symbol)) {
             self.reject_tentative_calls();
+        }
+        if let (Some(text), Symbol::Char(character)) = (&mut self.opened_call, symbol) {
+            text.push(character);
         }
         self.pending.push_back(symbol);
         self.read_pending(false);
@@ -145,7 +149,7 @@ impl Machine {
     }
 
     /// Whether a call may begin at the start of the answer without a marker.
-    pub(super) fn allows_bare_call(&self) -> bool {
+    fn allows_bare_call(&self) -> bool {
         let AnswerOptions { format, tools, schema, .. } = &*self.options;
         // The schema for calls would turn each JSON answer into one.
         !tools.is_empty() && (*schema != SchemaScope::Calls || format.calls.has_bare_calls)
@@ -209,7 +213,12 @@ impl Machine {
                 self.read(lexeme);
             }
             (State::Header(text) | State::Name(text), Lexeme::Control) => text.push(SEPARATOR),
-            (State::Header(header), Lexeme::Char(character)) => header.push(character),
+            (State::Header(header), Lexeme::Char(character)) => {
+                header.push(character);
+                if header.ends_with(RECIPIENT) {
+                    self.constrain_call(Entry::Call, "");
+                }
+            }
             (State::Name(name), Lexeme::Char(character)) => {
                 name.push(character);
                 self.source.push(character);
@@ -279,7 +288,8 @@ impl Machine {
             SectionOpen | CallOpen => {
                 self.source.push_str(text);
                 self.state = State::Calls(Some(marker));
-                self.request_schema(self.schema != SchemaScope::Nothing);
+                self.request_schema(self.schema == SchemaScope::Answer);
+                self.constrain_call(if marker == SectionOpen { Entry::Section } else { Entry::Call }, "");
                 return;
             }
             SectionClose | CallClose if is_in_attempt => {
@@ -308,6 +318,14 @@ impl Machine {
         }
     }
 
+    /// Lets the grammar of calls apply from here on. `text` is the part of the call that has been read.
+    fn constrain_call(&mut self, entry: Entry, text: &str) {
+        if self.schema == SchemaScope::Calls && self.constraint == Constraint::Inactive {
+            self.constraint = Constraint::Active;
+            self.opened_call = Some(format!("{}{text}", entry.letter()));
+        }
+    }
+
     fn read_first(&mut self, character: char) {
         let schema = self.schema;
         if character.is_whitespace() {
@@ -328,9 +346,6 @@ impl Machine {
             SchemaScope::Answer => self.options.is_call_list,
         };
         if (character == '{' || (character == '[' && may_be_list)) && self.allows_bare_call() {
-            if schema == SchemaScope::Calls && character == '{' {
-                self.constraint = Constraint::Active;
-            }
             self.state = State::Calls(None);
             return self.read_between_calls(None, character);
         }
@@ -361,7 +376,13 @@ impl Machine {
 
     fn read_between_calls(&mut self, opened: Option<Marker>, character: char) {
         let is_after_call = opened.is_none() && self.source.is_empty();
-        let may_be_json = self.schema == SchemaScope::Nothing || self.constraint == Constraint::Active;
+        let calls = self.options.format.calls;
+        let may_be_json = self.constraint == Constraint::Active
+            || match self.schema {
+                SchemaScope::Nothing => true,
+                SchemaScope::Calls => calls.takes_envelopes() && (self.is_marked || calls.has_bare_calls),
+                SchemaScope::Answer => false,
+            };
         match character {
             ']' if is_after_call && self.schema == SchemaScope::Answer => self.state = State::Done,
             ']' if is_after_call => self.is_marked = false,
@@ -370,6 +391,7 @@ impl Machine {
                 self.spaces.extend(self.spaces.is_empty().then_some(character));
             }
             '{' if may_be_json => {
+                self.constrain_call(Entry::Call, "{");
                 self.source.push(character);
                 self.state = State::Call(Box::new(CallReader::envelope(self.is_marked)));
             }
@@ -402,6 +424,7 @@ impl Machine {
             self.source.push_str(text);
             return self.release_source();
         };
+        self.constrain_call(Entry::Unmarked, &format!("{name}{text}"));
         // A known call marks the rest of its list.
         self.is_marked = true;
         self.state = State::Call(Box::new(call));
@@ -419,20 +442,20 @@ impl Machine {
         let AnswerOptions { format, tools, schema, .. } = &*self.options;
         let mut words =
             header.split(|character: char| character.is_whitespace() || "\0<|>".contains(character));
-        let recipient = words.clone().find_map(|word| word.strip_prefix("to="));
+        let recipient = words.clone().find_map(|word| word.strip_prefix(RECIPIENT));
         let may_be_unknown = |name| !tools.is_empty() && !PERSONS.contains(&name);
         let call = recipient.and_then(|name| CallReader::named(name, format, tools, may_be_unknown(name)));
         (self.trims_text, self.is_marked) = (true, call.is_some());
+        if *schema == SchemaScope::Calls && call.is_none() && recipient != Some("") {
+            self.constraint = Constraint::Inactive;
+        }
         match (call, *schema) {
+            (None, SchemaScope::Calls) if recipient == Some("") => self.state = State::Calls(Some(CallOpen)),
             (None, _) if words.any(|word| word == "analysis") => {
                 self.state = State::Reasoning { is_begun: false }
             }
             (_, SchemaScope::Answer) => self.request_schema(true),
-            (Some(_), SchemaScope::Calls) => {
-                self.state = State::Calls(Some(CallOpen));
-                self.request_schema(true);
-            }
-            (Some(call), SchemaScope::Nothing) => self.state = State::Call(Box::new(call)),
+            (Some(call), _) => self.state = State::Call(Box::new(call)),
             // Separates the text of a preamble from that of the final message.
             (None, _) if self.has_text => self.spaces = "\n".to_owned(),
             (None, _) => {}

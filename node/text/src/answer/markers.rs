@@ -9,7 +9,7 @@ use helixflow_base::TokenId;
 
 use super::ParserOverrides;
 use super::formats::{
-    ArgumentSyntax, CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
+    CallFormat, DEEPSEEK_R1, DEEPSEEK_V3, FORMATS, HARMONY, JSON, KIMI_K2, Marker, REASONING,
 };
 use super::parser::Opening;
 use crate::tokenizer::Tokenizer;
@@ -44,8 +44,6 @@ pub struct AnswerFormat {
     markers: Vec<SpelledMarker>,
     /// The marker with which the template begins calls; `None` if they usually have none.
     pub(crate) call_start: Option<&'static str>,
-    /// Whether the template writes the JSON of a call on a line of its own.
-    pub(super) has_call_lines: bool,
 }
 
 impl AnswerFormat {
@@ -80,14 +78,24 @@ impl AnswerFormat {
             .iter()
             .filter(|(marker, _)| matches!(marker, Marker::SectionOpen | Marker::CallOpen));
         let call_start = opens.map(|(_, text)| *text).find(has).filter(|_| !calls.has_bare_calls);
-        let has_call_lines = calls.arguments == ArgumentSyntax::Envelope
-            && call_start.is_some_and(|marker| template_text.contains(&format!("{marker}\n{{")));
-        Self { calls, reasoning, markers, call_start, has_call_lines }
+        Self { calls, reasoning, markers, call_start }
     }
 
     /// Returns the name of the format of calls, such as `qwen-xml`.
     pub const fn name(&self) -> &'static str {
         self.calls.name
+    }
+
+    /// Whether the model writes a call as `{"name": …, "arguments": …}`.
+    pub fn has_json_calls(&self) -> bool {
+        self.calls.takes_envelopes()
+    }
+
+    pub(super) fn spellings(&self, marker: Marker) -> impl Iterator<Item = &[Symbol]> {
+        self.markers
+            .iter()
+            .filter(move |spelled| spelled.marker == marker)
+            .map(|spelled| &spelled.symbols[..])
     }
 
     /// Whether a text has a marker that begins calls.

@@ -18,6 +18,7 @@
 //! typed_value    converts an unquoted value to the type that the tool's schema gives it
 //! mending        corrects arguments whose types contradict that schema
 //! guide          tells an engine where the request's JSON schema applies, and where the reasoning must end
+//! grammar        keeps strict and required calls to their schemas
 //! ```
 
 mod call;
@@ -25,6 +26,7 @@ mod deltas;
 mod elements;
 mod envelope;
 mod formats;
+mod grammar;
 mod guide;
 mod json;
 mod machine;
@@ -38,6 +40,7 @@ mod typed_value;
 
 pub use deltas::AnswerDelta;
 pub use formats::ParserOverrides;
+pub use grammar::{CallMatcher, GrammarError, grammar_factory};
 pub use guide::{Guidance, SchemaGuide};
 pub use markers::AnswerFormat;
 pub(crate) use parser::parse_whole;

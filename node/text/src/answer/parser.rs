@@ -25,15 +25,14 @@ pub enum Opening {
     Text,
 }
 
-/// The part of an answer that the request's JSON schema constrains. Under a schema, every format writes a call as
-/// `{"name": …, "arguments": …}`, because all engines can enforce JSON.
+/// The part of an answer that the request's JSON schema constrains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SchemaScope {
     /// The request has no schema.
     Nothing,
-    /// Each call that the model decides to make.
+    /// Each call that the model makes, in its own format.
     Calls,
-    /// Everything after the reasoning: a call, a list of calls, or a JSON text.
+    /// Everything after the reasoning: a JSON text, which may be a call as `{"name": …, "arguments": …}` or a list of them.
     Answer,
 }
 
@@ -105,6 +104,7 @@ impl AnswerParser {
 
     /// Adds a token, with the text that the detokenizer has released for it.
     pub fn push(&mut self, token: TokenId, text: &TextDelta) -> Vec<AnswerDelta> {
+        self.machine.opened_call = None;
         self.unread.push_back((text.offset + text.text.len() + text.held_back, token));
         self.read(text);
         self.machine.deltas.take()

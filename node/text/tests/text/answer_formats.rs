@@ -20,6 +20,9 @@ const CONTROL: [&str; 30] = [
     "<|return|>",
 ];
 
+/// Tokens that span the beginning or the end of a call. No merge leads to them, so only sampling does.
+const SPANNING: [&str; 9] = ["=plan", "=other", ">Ċ", ">x", "\"plan", "{\"", "{'", "}}Ċ", "(x"];
+
 type Arguments = Map<String, Value>;
 
 pub(crate) struct Family {
@@ -193,6 +196,8 @@ impl Family {
             .tokens
             .extend(CONTROL.iter().filter(|_| has_control_tokens).map(|text| (*text).to_owned()));
         vocabulary.token_types.resize(vocabulary.tokens.len(), TokenType::Control);
+        vocabulary.tokens.extend(SPANNING.map(str::to_owned));
+        vocabulary.token_types.resize(vocabulary.tokens.len(), TokenType::Normal);
         let tokenizer = tokenizer(&vocabulary);
         let calls = vec![("f".to_owned(), json!({ "a": 1 }))];
         let sample = self.write(&Answer { reasoning: "r".to_owned(), text: "t".to_owned(), calls });

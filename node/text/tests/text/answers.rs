@@ -297,7 +297,7 @@ fn guided(family: &str, schema: SchemaScope, text: &str) -> (String, Answer) {
     for token in
         encode(&model.tokenizer, text, EncodeOptions { parse_special: true, add_special: false }).unwrap()
     {
-        let is_constrained = guide.constrains(token);
+        let is_constrained = guide.constrains(token) || guide.guidance() == helixflow_text::Guidance::Call;
         shown.extend((is_constrained != was_constrained).then_some(if is_constrained { '«' } else { '»' }));
         let bytes = Some(model.tokenizer.token_bytes(token).unwrap()).filter(|bytes| !bytes.is_empty());
         shown.push_str(
@@ -335,11 +335,11 @@ fn a_schema_applies_after_the_reasoning_or_to_each_call() {
             answer("", "{", &[one[0].clone(), one[0].clone()]),
         ),
         ("json", SchemaScope::Calls, "CALL", answer("", CALL, &[])),
-        ("llama", SchemaScope::Calls, "«CALL", answer("", "", &one)),
+        ("llama", SchemaScope::Calls, r#"{«"name":"f","parameters":{"a":"x"}}"#, answer("", "", &one)),
         (
             "harmony",
             SchemaScope::Calls,
-            "<|channel|>commentary to=functions.f<|message|>«CALL",
+            r#"<|channel|>commentary to=«functions.f<|message|>{"a":"x"}"#,
             answer("", "", &one),
         ),
     ] {

@@ -56,11 +56,10 @@ fn reasoning_is_closed_after_its_budget_but_not_inside_a_call() {
 }
 
 #[test]
-fn a_required_call_and_the_next_one_stand_on_lines_between_the_models_markers() {
+fn a_required_call_begins_with_the_models_marker() {
     let model = Family::named("json").model(true);
     let options = AnswerOptions { schema: SchemaScope::Calls, requires_call: true, ..model.options(tools()) };
-    let expected =
-        format!("<think>Hm</think>«<tool_call>\n»{CALL}«\n»</tool_call><tool_call>«\n»{CALL}«\n»<");
+    let expected = format!("<think>Hm</think>«<tool_call>»\n{CALL}\n</tool_call><tool_call>\n{CALL}\n<");
     assert_eq!(
         with_forced(&model, options, &expected.split(['«', '»']).step_by(2).collect::<String>()),
         expected

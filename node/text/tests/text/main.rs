@@ -6,6 +6,7 @@ mod answer_formats;
 mod answers;
 mod bad_vocabularies;
 mod byte_level_bpe;
+mod call_grammars;
 mod chat;
 mod constraints;
 mod detokenizer;
