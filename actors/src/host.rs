@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-use helixflow_control::{DesiredShard, RetryPolicy};
-use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass};
+use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
+use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass, StandbyReport};
 use tokio::sync::watch;
 
 use crate::gpu::GpuWatch;
@@ -31,6 +31,23 @@ pub trait ShardHost: Send + Sync + 'static {
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> impl Future<Output = Result<Self::RunningShard, ShardError>> + Send;
+
+    /// Receives a shard that has drained, just before it is dropped. The host may keep its engine.
+    fn retire(&self, _: &Self::RunningShard, _: &GpuWatch) {}
+
+    /// Returns the channels for its cached weights and sleeping engines.
+    fn standby(&self) -> StandbyLink {
+        StandbyLink::default()
+    }
+}
+
+/// The latest standby orders for a host, and its latest report.
+#[derive(Clone, Debug, Default)]
+pub struct StandbyLink {
+    /// The orders. They arrive before the desired state that they belong to is applied.
+    pub orders: watch::Sender<StandbyOrders>,
+    /// The report; `None` for a host that keeps nothing.
+    pub report: watch::Sender<Option<StandbyReport>>,
 }
 
 /// A shard that serves. Dropping it ends what it still runs.
@@ -49,6 +66,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns the GPUs that the shard computes on; an empty list means all of the node's.
     fn gpus(&self) -> Vec<GpuId> {
         Vec::new()
+    }
+
+    /// Returns whether its engine was woken from sleep.
+    fn was_woken(&self) -> bool {
+        false
     }
 
     /// Returns a receiver that changes with each request.

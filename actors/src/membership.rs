@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use helixflow_control::StandbyOrders;
 use helixflow_env::Env;
 use helixflow_model::NodeId;
 use helixflow_proto::error::Reason;
@@ -47,6 +48,7 @@ pub(crate) struct Membership {
     pub(crate) draining: watch::Sender<bool>,
     /// The cluster's refusal while another process is the same node.
     pub(crate) conflict: watch::Sender<Option<String>>,
+    pub(crate) standby: watch::Sender<StandbyOrders>,
     pub(crate) started_unix_ms: u64,
     pub(crate) supervisor: Mailbox<MembershipEvent>,
     pub(crate) env: Env,
@@ -135,11 +137,15 @@ impl Membership {
     }
 
     async fn forward(&self, mut updates: Streaming<v1::NodePart>) -> Result<(), Status> {
-        while let Some(update) = updates.message().await? {
+        while let Some(mut update) = updates.message().await? {
             self.draining
                 .send_if_modified(|known| std::mem::replace(known, update.draining) != update.draining);
+            let standby = update.standby.take();
             match node_update::decode(update) {
-                Ok(update) => self.supervisor.send(MembershipEvent::Updated(update)),
+                Ok(update) => {
+                    self.standby.send_replace(node_update::standby_orders(standby, &update.desired));
+                    self.supervisor.send(MembershipEvent::Updated(update));
+                }
                 Err(error) => {
                     tracing::error!(%error, "invalid desired state ignored; upgrade the older of node and coordinator");
                 }

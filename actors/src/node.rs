@@ -102,6 +102,7 @@ impl<H: ShardHost> NodeActors<H> {
         let (draining, draining_watch) = watch::channel(false);
         let (conflict, conflict_watch) = watch::channel(None);
         let services = Services {
+            standby: host.standby(),
             process: NodeProcess::start(&env, folder),
             conflict,
             identity,

@@ -1,8 +1,8 @@
 //! Decodes what a coordinator sends to this node: its desired state, and the coordinators.
 
-use helixflow_control::{DesiredShard, DesiredState};
+use helixflow_control::{DesiredShard, DesiredState, StandbyOrders};
 use helixflow_env::net::check_address;
-use helixflow_model::{Epoch, Incarnation};
+use helixflow_model::{Epoch, Incarnation, WeightsId};
 use helixflow_proto::convert::{InvalidMessage, model_from_wire};
 use helixflow_proto::v1;
 
@@ -32,7 +32,16 @@ fn is_valid(address: &str) -> bool {
     outcome.is_ok()
 }
 
-fn decode_shard(wire: v1::Assignment) -> Result<DesiredShard, InvalidMessage> {
+/// Decodes the standby orders that have come with a desired state.
+pub(crate) fn standby_orders(wire: Option<v1::StandbyOrders>, desired: &DesiredState) -> StandbyOrders {
+    let deployed = wire.as_ref().map(|wire| wire.deployed_weights.iter().copied().map(WeightsId).collect());
+    let v1::StandbyOrders { may_sleep, prefetches, .. } = wire.unwrap_or_default();
+    let prefetches = prefetches.into_iter().filter_map(|shard| decode_shard(shard).ok()).collect();
+    StandbyOrders { assigned: desired.shards.clone(), prefetches, deployed, may_sleep }
+}
+
+/// Decodes an assignment with its model.
+pub fn decode_shard(wire: v1::Assignment) -> Result<DesiredShard, InvalidMessage> {
     let replica = (&wire).try_into()?;
     let spec = model_from_wire(wire.model, wire.details)?;
     Ok(DesiredShard { replica, spec })

@@ -125,7 +125,7 @@ impl<H: ShardHost> ShardState<H> {
         };
         tokio::select! {
             biased;
-            () = shard.wait_until_idle() => {}
+            () = shard.wait_until_idle() => self.host.retire(shard, &self.gpus),
             error = failure => tracing::warn!(replica = %self.desired.fence().replica, %error, "shard failed while it drained"),
         }
     }

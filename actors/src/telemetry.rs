@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
-use helixflow_model::{Fence, GpuReport, NodeId, NodeReport, ShardReport};
+use helixflow_model::{Fence, GpuReport, NodeId, NodeReport, ShardReport, StandbyReport};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -47,6 +47,7 @@ pub(crate) enum TelemetryMessage {
 pub(crate) struct TelemetryState<R> {
     pub(crate) identity: NodeIdentity,
     pub(crate) process: NodeProcess,
+    pub(crate) standby: watch::Receiver<Option<StandbyReport>>,
     pub(crate) node: Option<NodeId>,
     pub(crate) readings: watch::Receiver<Readings>,
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
@@ -104,6 +105,7 @@ impl<R: RunningShard> TelemetryState<R> {
         let is_due = self.reports.borrow().as_ref().is_none_or(|TimedReport { report, at }| {
             now.saturating_duration_since(*at) >= REPORT_INTERVAL
                 || !are_same(&report.gpus, &gpus)
+                || report.standby != *self.standby.borrow()
                 || !are_same_shards(&report.replicas, &replicas)
         });
         if !(is_urgent || is_due) {
@@ -126,6 +128,7 @@ impl<R: RunningShard> TelemetryState<R> {
                 gpus,
                 replicas,
                 process,
+                standby: self.standby.borrow().clone(),
             };
             *latest = Some(TimedReport { report, at: now });
         });

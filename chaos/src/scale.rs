@@ -2,6 +2,7 @@
 //! synthetic demand or on a trace. The simulation is in `helixflow-simulator`.
 
 use helixflow_model::InvalidName;
+pub use helixflow_simulator::StartTimes;
 use helixflow_simulator::{
     DemandPattern, ModelRequest, ScaleOutcome, Scaler, SimulatedRequest, TracedRequest, compare_scalers,
 };
@@ -18,7 +19,7 @@ pub struct ScaleOptions {
     /// The seeds of the runs.
     pub seeds: Vec<u64>,
     /// The time from placing a replica until it is ready.
-    pub start_seconds: u32,
+    pub start: StartTimes,
     /// The number of threads.
     pub threads: usize,
 }
@@ -62,13 +63,12 @@ pub fn scale_study(
     options: &ScaleOptions,
     on_progress: &mut dyn FnMut(ExperimentProgress),
 ) -> Result<Vec<ScaleResults>, InvalidName> {
-    let ScaleOptions { hours, seeds, start_seconds, threads } = options;
+    let ScaleOptions { hours, seeds, start, threads } = options;
     let jobs: Vec<_> = DemandPattern::ALL
         .into_iter()
         .flat_map(|pattern| seeds.iter().map(move |seed| (pattern, *seed)))
         .collect();
-    let simulate =
-        |(pattern, seed): &(DemandPattern, u64)| run(&pattern.requests(*hours, *seed), *start_seconds);
+    let simulate = |(pattern, seed): &(DemandPattern, u64)| run(&pattern.requests(*hours, *seed), *start);
     let mut done = 0;
     let runs = run_parallel(&jobs, *threads, simulate, &mut |(pattern, _)| {
         done += 1;
@@ -83,17 +83,17 @@ pub fn scale_study(
 ///
 /// # Errors
 /// Never: the names in the simulated fleet are valid.
-pub fn scale_trace(trace: &[TracedRequest], start_seconds: u32) -> Result<ScaleResults, InvalidName> {
+pub fn scale_trace(trace: &[TracedRequest], start: StartTimes) -> Result<ScaleResults, InvalidName> {
     let first = trace.first().map_or(0.0, |request| request.arrival);
     let convert = |&TracedRequest { arrival, prompt, answer, .. }: &TracedRequest| ModelRequest {
         model: 0,
         request: SimulatedRequest { arrival: arrival - first, prompt, answer, ..SimulatedRequest::default() },
     };
-    Ok(summarize("trace", &[run(&trace.iter().map(convert).collect::<Vec<_>>(), start_seconds)?]))
+    Ok(summarize("trace", &[run(&trace.iter().map(convert).collect::<Vec<_>>(), start)?]))
 }
 
-fn run(requests: &[ModelRequest], start_seconds: u32) -> Result<Run, InvalidName> {
-    Ok((requests.len() as u64, compare_scalers(requests, start_seconds)?))
+fn run(requests: &[ModelRequest], start: StartTimes) -> Result<Run, InvalidName> {
+    Ok((requests.len() as u64, compare_scalers(requests, start)?))
 }
 
 fn summarize(workload: &'static str, runs: &[Run]) -> ScaleResults {

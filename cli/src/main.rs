@@ -112,6 +112,11 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
+    /// List, prefetch and delete the model weights on the disks of nodes
+    Weights {
+        #[command(subcommand)]
+        command: commands::weights::Command,
+    },
     /// Show the logs of the attached engines of a model or a node
     Logs(logs::Args),
     /// List what the cluster did, and why
@@ -199,6 +204,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     }
     match command {
         Command::Up(args) => up::run(args),
+        Command::Weights { command } => commands::weights::run(command),
         Command::Logs(args) => logs::run(&args),
         Command::Events(args) => events::run(&args),
         Command::Check(args) => check::run(&args),

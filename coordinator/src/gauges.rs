@@ -174,6 +174,8 @@ fn set_models(state: &ClusterState, table: &RoutingTable) {
 
 fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
     let reason = match reason {
+        // The old replicas serve meanwhile, so a long download must not raise an alert.
+        ShortfallReason::AwaitsWeights => return,
         ShortfallReason::NoLiveNode => "no-live-node",
         ShortfallReason::OutsideRegions => "outside-regions",
         ShortfallReason::WrongLabels => "wrong-labels",

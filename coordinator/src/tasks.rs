@@ -496,8 +496,13 @@ impl Tasks {
         let hello = Hello::new(self.config.cluster.clone());
         let storage = StorageMonitor::new(&self.config, self.env.clone(), self.recorder.clone());
         self.run_until_stopped(storage.clone().run(self.raft.state(), hello.clone()));
+        let weights = operations::WeightsRelay {
+            raft: self.raft.clone(),
+            network: Arc::clone(&self.env.network),
+            hello: hello.clone(),
+        };
         let logs = LogRelay::new(self.raft.state(), Arc::clone(&self.env.network), hello, self.stop.clone());
-        operations::Service { raft: self.raft.clone(), routing, logs, storage }
+        operations::Service { raft: self.raft.clone(), routing, logs, storage, weights }
     }
 
     fn model_service(&self) -> models::Service {

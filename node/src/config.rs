@@ -63,10 +63,20 @@ pub struct NodeConfig {
     /// The directory of model files, which nodes on one machine may share. The default is `weights` in `data_dir`.
     #[serde(default, deserialize_with = "config::path")]
     pub weights_dir: Option<PathBuf>,
-    /// The maximum size of `weights_dir`. The least recently used files are evicted first. The default is the size of the
-    /// disk.
+    /// The maximum size of `weights_dir`. The files of removed models are evicted first, and those of assigned ones last. The default is the
+    /// size of the disk.
     #[serde(default)]
     pub weights_limit: Option<Bytes>,
+    /// The percentage of the disk that downloads must leave free. By default, the node evicts unassigned weights to keep 12 % free, but
+    /// refuses no download for that.
+    #[serde(default)]
+    pub weights_reserve_percent: Option<u8>,
+    /// The host memory for the weights of sleeping engines. The default is half of the machine's memory, and 0 lets no engine sleep.
+    #[serde(default)]
+    pub sleep_memory: Option<Bytes>,
+    /// Seconds after which a sleeping engine is stopped.
+    #[serde(default = "default_sleep_timeout")]
+    pub sleep_timeout_s: u32,
     /// A file with the access token for Hugging Face, in place of `HF_TOKEN`. It is read for each download.
     #[serde(default, deserialize_with = "config::path")]
     pub hf_token_file: Option<PathBuf>,
@@ -130,6 +140,11 @@ pub struct NodeConfig {
     pub simulated: SimulatedConfig,
 }
 
+/// Three days outlast a weekend.
+const fn default_sleep_timeout() -> u32 {
+    259_200
+}
+
 const fn default_drain_timeout() -> u32 {
     DEFAULT_DRAIN_TIMEOUT_S
 }
@@ -163,6 +178,9 @@ impl NodeConfig {
                     "must be greater than 0: set a number of bytes, or remove the key".to_owned(),
                 );
             }
+        }
+        if let Some(percent @ 100..) = self.weights_reserve_percent {
+            return value("weights_reserve_percent", format!("{percent} is not in the range 0 to 99"));
         }
         check_labels(&self.labels).map_err(|problem| ConfigError::Value { key: "labels", problem })?;
         self.consul.iter().try_for_each(ConsulConfig::check)?;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use helixflow_actors::{CertificateKeeper, NodeActors, NodeIdentity, NodePlan, store_first_certificate};
+use helixflow_actors::{
+    CertificateKeeper, NodeActors, NodeIdentity, NodePlan, StandbyLink, store_first_certificate,
+};
 use helixflow_engine::compute::cpu;
 use helixflow_env::consul::{self, ServiceInstance};
 use helixflow_env::disk::Lock;
@@ -35,8 +37,8 @@ use crate::gauges::HELP;
 use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
-use crate::shard::{ShardDevices, ShardLoader};
-use crate::weights::WeightCache;
+use crate::shard::{ShardDevices, ShardLoader, Sleepers, WeightKeeper};
+use crate::weights::{CacheDirectory, DownloadBoard, WeightCache};
 use crate::{background, device, grpc, http, identity};
 
 /// How long the servers may take to close their connections after the drain.
@@ -90,11 +92,14 @@ async fn run_until(
     let identity = node_identity(&config, uuid, config.grpc.advertised(grpc.local_addr()), &gpus).await?;
     tracing::info!(grpc = %grpc.local_addr(), http = %http.local_addr(), advertise = identity.advertise, memory = identity.memory.0, "listening");
     let plan = node_plan(&config, &env, identity, &gpus);
-    let ShardLoader { weights, engines, gpu_memory, .. } = plan.host.as_ref();
-    let inspection = InspectionGrpcService::new(weights.settings.clone(), Arc::clone(engines), *gpu_memory);
+    let ShardLoader { weights, engines, gpu_memory, sleepers, .. } = &*Arc::clone(&plan.host);
+    let inspection =
+        InspectionGrpcService::new(weights.cache.settings.clone(), Arc::clone(engines), *gpu_memory);
     let mut actors = NodeActors::start(plan).await?;
     let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
     let registered = register(&config, &env, &grpc, &http, actors.draining(), leaving.clone());
+    let _keeper =
+        AbortOnDropHandle::new(tokio::spawn(Arc::clone(weights).run(leaving.clone().cancelled_owned())));
     let mut servers = JoinSet::from_iter(registered);
     let exposition = Exposition::new(&env, &config.data_dir, tls.clone(), HELP);
     let rejoin = actors.rejoin_probe(env.clone(), config.cluster.clone());
@@ -102,13 +107,8 @@ async fn run_until(
     let _certificate = keep_certificate(tls, &env, &actors, own, first_certificate);
     let server = http::serve(http, shown, device::simulated_router(gpus.simulated), stop.clone());
     servers.spawn(async { ("http", server.await.map_err(Into::into)) });
-    let services = NodeServices {
-        region: config.region.clone(),
-        weights_dir: config.weights_dir(),
-        roster: actors.shards(),
-        gpus: actors.gpus(),
-        inspection,
-    };
+    let keeper = Arc::clone(weights);
+    let services = NodeServices { keeper, roster: actors.shards(), gpus: actors.gpus(), inspection };
     let server = grpc::serve(grpc, config.cluster.clone(), env, services, stop.clone());
     servers.spawn(async { ("grpc", server.await.map_err(Into::into)) });
 
@@ -125,6 +125,7 @@ async fn run_until(
     };
     service::stopping(config.drain_timeout());
     leaving.cancel();
+    sleepers.close();
     if !matches!(outcome, Err(NodeError::Actors)) {
         tracing::info!("draining");
         actors.shut_down();
@@ -350,24 +351,37 @@ fn node_plan(
     identity: NodeIdentity,
     gpus: &NodeGpus,
 ) -> NodePlan<ShardLoader> {
-    let loader = ShardLoader {
-        weights: WeightCache {
-            dir: config.weights_dir(),
+    let (engines, standby) = (Arc::new(AttachedEngines::new(config, env.clone())), StandbyLink::default());
+    let cache = WeightCache {
+        directory: CacheDirectory {
+            path: config.weights_dir(),
             limit: config.weights_limit,
-            settings: config.fetch_settings(),
-            peers: PeerNetwork {
-                region: config.region.clone(),
-                network: Arc::clone(&env.network),
-                hello: Hello::new(config.cluster.clone()),
-            },
+            reserve_percent: config.weights_reserve_percent,
+            standby: standby.clone(),
         },
+        board: Arc::new(DownloadBoard::new(env.random.next_u64())),
+        settings: config.fetch_settings(),
+        peers: PeerNetwork {
+            region: config.region.clone(),
+            network: Arc::clone(&env.network),
+            hello: Hello::new(config.cluster.clone()),
+        },
+    };
+    let sleep_memory = config.sleep_memory.unwrap_or_else(|| Bytes(device::machine_memory().0 / 2));
+    let loader = ShardLoader {
+        weights: Arc::new(WeightKeeper::new(cache, Arc::clone(&engines))),
+        sleepers: Arc::new(Sleepers::new(
+            sleep_memory,
+            Duration::from_secs(config.sleep_timeout_s.into()),
+            standby,
+        )),
         processor: config.processor,
         threads: config.threads(),
         queue_length: config.queue_length,
         speculation: config.speculation.unwrap_or(true),
         gpu_memory: Bytes(identity.memory.0 / gpus.all.len().max(1) as u64),
         kv_memory: config.kv_memory,
-        engines: Arc::new(AttachedEngines::new(config, env.clone())),
+        engines,
         gpus: gpus.allocator().with_drain_timeout(config.drain_timeout()),
         inventory: identity.inventory.clone(),
     };

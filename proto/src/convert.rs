@@ -52,6 +52,7 @@ mod replay;
 mod report;
 mod requirements;
 mod sampling;
+mod standby;
 
 pub use chat::{BYTES_PER_TOKEN, ImageInQuestion, ONLY_TEXT, TOKENS_PER_IMAGE, append_part, omission_note};
 pub use deployment::{deployment_from_wire, deployment_to_wire};

@@ -79,6 +79,10 @@ pub struct ShownNode {
     pub operator_duty: &'static str,
     /// The free space in its data directory; null if it is unknown.
     pub disk_free_bytes: Option<u64>,
+    /// Its sleeping engines.
+    pub sleepers: Vec<helixflow_model::Sleeper>,
+    /// Its downloads of weights for which it has no replica yet.
+    pub prefetches: Vec<helixflow_model::Prefetch>,
     #[serde(rename = "boards")]
     pub gpus: Vec<ShownGpu>,
     pub replicas: Vec<ShownReplica>,
@@ -226,6 +230,8 @@ impl From<v1::NodeStatus> for ShownNode {
     fn from(wire: v1::NodeStatus) -> Self {
         let data_age_ms = wire.report_age_ms.map(|age| age.saturating_add(wire.report_own_age_ms));
         let operator_duty = SchedulingState::try_from(wire.set_duty()).unwrap_or_default().as_str();
+        let standby: helixflow_model::StandbyReport =
+            wire.standby.and_then(|report| report.try_into().ok()).unwrap_or_default();
         Self {
             id: wire.node,
             host: Some(wire.host).filter(|host| !host.is_empty()),
@@ -237,6 +243,8 @@ impl From<v1::NodeStatus> for ShownNode {
             data_age_ms,
             operator_duty,
             disk_free_bytes: wire.disk_free_bytes,
+            sleepers: standby.sleepers,
+            prefetches: standby.prefetches,
             recorded_heat: wire.heat.map(Into::into),
             gpus: wire.boards.into_iter().map(|gpu| ShownGpu::from_report(gpu, data_age_ms)).collect(),
             replicas: wire.replicas.into_iter().map(Into::into).collect(),

@@ -1,7 +1,7 @@
 # Benchmarks and studies. PROFILE=dist measures the build of the Debian package.
 
 .PHONY: bench-gpu heat route scale bench-simulator bench-engine bench-raft bench-router bench-attached bench-tls bench-records \
-        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry bench-failover bench-agents
+        bench-speculation bench-start bench-placement bench-pipeline bench-telemetry bench-failover bench-agents bench-download
 
 BENCH := $(CARGO_TARGET_DIR)/bench
 BENCH_WORK := $(BENCH)/work
@@ -50,6 +50,11 @@ $(BENCH_WORK)/%.gguf:
 
 bench-start: release $(VENV)/installed $(BENCH_WORK)/1b-16-q4_k_m.gguf ## Compare the time to the first token and the peak memory with llama.cpp
 	$(PYTHON) tests/scripts/bench_start.py $(RELEASE) $(BENCH_WORK)/1b-16-q4_k_m.gguf
+
+# Hashing and the kernel take most of the time, so the debug binary does.
+bench-download: build $(DEPLOYMENT)/installed $(HF_CLI)/installed ## Compare a download of 4 GB with `hf download`, and share it among five nodes; needs 25 GB of disk
+	mkdir -p $(BENCH_WORK)
+	PYTHONPATH=tests/deployment $(DEPLOYMENT)/bin/python -B tests/scripts/bench_download.py $(DEBUG) $(HF_CLI)/bin/hf --work $(BENCH_WORK) $(ARGS)
 
 bench-raft: release ## Compare writes on three coordinators with etcd; also writes target/bench/raft.json
 	@$(MAKE) --no-print-directory --keep-going $(BIN)/strace $(ETCD) || \

@@ -15,6 +15,7 @@ PYTHON        := $(VENV)/bin/python
 DEPLOYMENT    := $(TOOLS)/deployment
 LITELLM       := $(TOOLS)/litellm
 SMG           := $(TOOLS)/smg
+HF_CLI        := $(TOOLS)/hf
 BROWSER       := $(TOOLS)/browser
 AIPERF        := $(TOOLS)/aiperf
 SDK_GENERATOR := $(TOOLS)/sdk
@@ -64,10 +65,11 @@ $(VENV)/installed: tests/scripts/requirements.txt
 $(DEPLOYMENT)/installed: tests/deployment/requirements.txt
 $(LITELLM)/installed: tests/scripts/litellm_requirements.txt
 $(SMG)/installed: tests/scripts/smg_requirements.txt
+$(HF_CLI)/installed: tests/scripts/hf_requirements.txt
 $(BROWSER)/installed: tests/scripts/page_requirements.txt
 $(AIPERF)/installed: tests/scripts/aiperf_requirements.txt
 $(SDK_GENERATOR)/installed: tests/sdk/requirements.txt
-$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(BROWSER) $(AIPERF) $(SDK_GENERATOR)):
+$(addsuffix /installed,$(VENV) $(DEPLOYMENT) $(LITELLM) $(SMG) $(HF_CLI) $(BROWSER) $(AIPERF) $(SDK_GENERATOR)):
 	python3 -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --no-deps --only-binary :all: --require-hashes -r $<
 	touch $@

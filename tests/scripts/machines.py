@@ -90,15 +90,15 @@ class Machine:
 
 
 class Machines:
-    """Three coordinators and two nodes, which are stopped when `lifetime` ends."""
+    """Three coordinators and some nodes, which are stopped when `lifetime` ends."""
 
-    def __init__(self, binary: Path, folder: Path, lifetime: ExitStack, node_tables: str = "") -> None:
+    def __init__(self, binary: Path, folder: Path, lifetime: ExitStack, node_tables: str = "", nodes: int = 2) -> None:
         self.binary, self.folder, self.node_tables = binary, folder, node_tables
         # `init` writes the admin's identity into the home directory, which must not be the user's.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("HELIXFLOW_", "XDG_"))}
         self.environment = inherited | {"HOME": str(folder)}
         self.coordinators = [Machine("coordinator", number, binary, folder) for number in (1, 2, 3)]
-        self.nodes = [Machine("node", number, binary, folder) for number in (1, 2)]
+        self.nodes = [Machine("node", number, binary, folder) for number in range(1, nodes + 1)]
         self.all = self.coordinators + self.nodes
         for machine in self.all:
             lifetime.push(machine.lifetime)

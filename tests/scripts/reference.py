@@ -19,7 +19,7 @@ MEMBER = re.compile(
 )
 SCALARS = {
     "string": ["String", "ClusterId", "Region", "Zone", "ModelId", "TenantId"],
-    "integer": ["u16", "u32", "NonZeroU16", "NonZeroU32", "u64", "usize", "CoordinatorId", "Duration"],
+    "integer": ["u8", "u16", "u32", "NonZeroU16", "NonZeroU32", "u64", "usize", "CoordinatorId", "Duration"],
     "number": ["f32", "f64"],
     "boolean": ["bool"],
     "path": ["PathBuf"],

@@ -16,6 +16,9 @@ The file `start-s` makes a start take that many seconds, in which the engine log
 memory. The file `prefill-s` makes a long prompt take that many seconds, in which nothing else runs and the KV usage
 grows. A prompt with the word `poison` wedges the engine. With the file `speculative`, it refuses a logit bias.
 
+Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
+`no-wake`.
+
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`. After each hold, its
 events have more tokens. A document's score is its length, and a transcription repeats the text in its file.
@@ -41,7 +44,7 @@ from typing import Any, NoReturn
 
 PORT, FOLDER = int(sys.argv[1]), Path(sys.argv[2])
 SEQUENCES = sys.argv[3] if sys.argv[3:] else "1"
-IS_SGLANG = sys.argv[4:] == ["sglang"]
+IS_SGLANG = sys.argv[4:5] == ["sglang"]
 # What SGLang's KV cache holds, which is less than the model's context.
 SGLANG_TOKENS = 64
 # The length of every chat, and the most tokens that its answer may be allowed.
@@ -53,7 +56,11 @@ FIRST_BYTE = 3
 LETTER_A = FIRST_BYTE + ord("a")
 # The shortest prompt to which `prefill-s` applies.
 LONG_PROMPT = 400
-wedged, slow = threading.Event(), threading.Event()
+wedged, slow, asleep = threading.Event(), threading.Event(), threading.Event()
+SLEEP, WAKE = (
+    ("/release_memory_occupation", "/resume_memory_occupation") if IS_SGLANG else ("/sleep?level=1", "/wake_up")
+)
+gpu_locks = list[int]()
 # The lock of a long prefill, and the time at which that began.
 batch, prefill_began = threading.Lock(), list[float]()
 # A token's id, kind and text.
@@ -199,6 +206,28 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(data)
 
+    def parse_request(self) -> bool:
+        is_valid = super().parse_request()
+        if asleep.is_set() and self.path != WAKE:
+            (FOLDER / "conflict-asleep").write_text(self.path)
+            time.sleep(600)
+        return is_valid
+
+    def switch_sleep(self) -> None:
+        if not IS_SGLANG and "VLLM_SERVER_DEV_MODE" not in os.environ:
+            return self.answer(404, {})
+        if has_fault("no-sleep" if self.path == SLEEP else "no-wake"):
+            return self.answer(500, {"error": "CUDA out of memory"})
+        if self.path == SLEEP:
+            asleep.set()
+            time.sleep(0.5)
+            while gpu_locks and "--enable-sleep-mode" in sys.argv:
+                os.close(gpu_locks.pop())
+        else:
+            lock_gpus()
+            asleep.clear()
+        self.answer(200, "")
+
     def is_authorized(self) -> bool:
         key = setting("key", os.environ.get("VLLM_API_KEY", ""))
         return not key or not self.path.startswith("/v1") or self.headers["Authorization"] == f"Bearer {key}"
@@ -222,6 +251,8 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         if not self.is_authorized():
             return self.answer(401, {"error": "Unauthorized"})
+        if self.path in (SLEEP, WAKE):
+            return self.switch_sleep()
         if self.path == "/v1/audio/transcriptions":
             return self.answer(200, transcription(body))
         request = json.loads(body)
@@ -347,16 +378,22 @@ class Handler(BaseHTTPRequestHandler):
         self.send(json.dumps({"choices": [], "usage": {"prompt_tokens": len(request["prompt"])}}))
 
 
-def own_gpus() -> None:
-    """Locks each visible GPU until this process has exited, and notes a GPU that another engine of the node holds."""
+def lock_gpus() -> list[str]:
+    """Locks each visible GPU until it sleeps or exits, and notes a GPU that another engine of the node holds."""
     node = node_name()
     gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     mode = fcntl.LOCK_SH if "--fraction" in sys.argv else fcntl.LOCK_EX
     for gpu in gpus:
         try:
-            fcntl.flock(os.open(FOLDER / f"lock-{node}-{gpu}", os.O_CREAT | os.O_RDWR), mode | fcntl.LOCK_NB)
+            gpu_locks.append(os.open(FOLDER / f"lock-{node}-{gpu}", os.O_CREAT | os.O_RDWR))
+            fcntl.flock(gpu_locks[-1], mode | fcntl.LOCK_NB)
         except BlockingIOError:
             (FOLDER / f"conflict-{node}-{gpu}").touch()
+    return gpus
+
+
+def own_gpus() -> None:
+    node, gpus = node_name(), lock_gpus()
     with open(FOLDER / f"start-{node}-{gpus[0]}", "w") as start:
         try:
             fcntl.flock(start, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -11,6 +11,7 @@ mod block_index;
 mod condition_timer;
 mod desired_state;
 mod engine_queue;
+mod eviction;
 mod faults;
 mod gpu;
 mod group;
@@ -20,6 +21,8 @@ mod prefix_log;
 mod rank_picker;
 mod rejoin;
 mod restart;
+mod shared_download;
+mod standby;
 mod start_timeout;
 mod thermal;
 
@@ -27,6 +30,7 @@ pub use backoff::Backoff;
 pub use block_index::{BlockIndex, KvEvent};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
+pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse};
 pub use faults::{Consequence, xid};
 pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,
@@ -39,5 +43,7 @@ pub use prefix_log::PrefixLog;
 pub use rank_picker::{PromptBlock, RankPicker};
 pub use rejoin::{RejoinGate, UnreadyReplicas};
 pub use restart::{Restart, RestartBudget, RestartPolicy};
+pub use shared_download::{CopyFailure, FileState, Origin, PeerFiles, SharedDownload};
+pub use standby::{StandbyOrders, sleepers_to_stop, wakes};
 pub use start_timeout::{StartLimit, StartTimeout};
 pub use thermal::ClockOrder;

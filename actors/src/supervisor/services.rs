@@ -67,6 +67,7 @@ pub(crate) struct Services<R> {
     pub(crate) draining: watch::Sender<bool>,
     pub(crate) conflict: watch::Sender<Option<String>>,
     pub(crate) process: NodeProcess,
+    pub(crate) standby: crate::StandbyLink,
     pub(crate) env: Env,
     pub(crate) clocks: Vec<Arc<Clock>>,
     pub(crate) readings: watch::Sender<Readings>,
@@ -137,6 +138,7 @@ impl<R: RunningShard> Services<R> {
         let state = TelemetryState {
             identity: self.identity.clone(),
             process: self.process.clone(),
+            standby: self.standby.report.subscribe(),
             node,
             readings: self.readings.subscribe(),
             shards: self.shards.clone(),
@@ -177,6 +179,7 @@ impl<R: RunningShard> Services<R> {
             coordinators: self.coordinators.subscribe(),
             draining: self.draining.clone(),
             conflict: self.conflict.clone(),
+            standby: self.standby.orders.clone(),
             started_unix_ms: self.process.started_unix_ms,
             supervisor: Mailbox::new(myself, &self.supervisor_depth(), SupervisorMessage::Membership),
             env: self.env.clone(),

@@ -27,7 +27,7 @@ pub use route::{
     AGENTS, Balancer, CHATS, CODING_AGENTS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS,
     TracedRequest, ideal_hit_ratio, route, shared_hit_ratio, unrelated,
 };
-pub use scale::{DemandPattern, ModelRequest, ScaleOutcome, Scaler, compare_scalers};
+pub use scale::{DemandPattern, ModelRequest, ScaleOutcome, Scaler, StartTimes, compare_scalers};
 pub use scenario::{
     FanFailure, Inlet, InvalidScenario, Lengths, OfferedLoad, Peak, ProductName, Requests, Scenario,
     WarmerRows,

@@ -74,7 +74,16 @@ impl Scaler {
     }
 }
 
-/// What a rule achieves and costs.
+/// The seconds from placing a replica until it is ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StartTimes {
+    /// The time of a cold start.
+    pub cold: u32,
+    /// The time on a GPU where an engine of the model sleeps; `None` without sleep. It applies under every rule.
+    pub wake: Option<u32>,
+}
+
+/// The results and the costs of a rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScaleOutcome {
     /// The requests that got their first token within the target.
@@ -85,25 +94,22 @@ pub struct ScaleOutcome {
     pub starts: u64,
 }
 
-/// Simulates requests, which are in order of arrival from second 0, under each of [`Scaler::ALL`]. A replica takes `start_seconds` until
-/// it is ready. Each model begins with the replicas that its first minutes need.
+/// Simulates requests, which are in order of arrival from second 0, under each of [`Scaler::ALL`].
+/// Each model begins with the replicas that its first minutes need.
 ///
 /// # Errors
 /// Never: the names in the simulated fleet are valid.
 pub fn compare_scalers(
     requests: &[ModelRequest],
-    start_seconds: u32,
+    start: StartTimes,
 ) -> Result<Vec<ScaleOutcome>, InvalidName> {
     let spec = Serving::engine(ProductName::H100);
     let models = requests.iter().map(|one| one.model + 1).max().unwrap_or(0);
     let of_model =
         |model| requests.iter().filter(|one| one.model == model).map(|one| one.request).collect::<Vec<_>>();
     let schedules: Vec<_> =
-        (0..models).map(|model| Schedule::of(&of_model(model), &spec, start_seconds)).collect();
-    Scaler::ALL
-        .into_iter()
-        .map(|scaler| simulate(requests, scaler, &schedules, &spec, start_seconds))
-        .collect()
+        (0..models).map(|model| Schedule::of(&of_model(model), &spec, start.cold)).collect();
+    Scaler::ALL.into_iter().map(|scaler| simulate(requests, scaler, &schedules, &spec, start)).collect()
 }
 
 fn simulate(
@@ -111,7 +117,7 @@ fn simulate(
     scaler: Scaler,
     schedules: &[Schedule],
     spec: &EngineSpec,
-    start_seconds: u32,
+    start: StartTimes,
 ) -> Result<ScaleOutcome, InvalidName> {
     let most: Vec<u32> = schedules.iter().map(|schedule| schedule.peak() * MAX_FACTOR).collect();
     let first = |schedule: &Schedule| if scaler == Scaler::Peak { schedule.peak() } else { schedule.at(0) };
@@ -119,7 +125,7 @@ fn simulate(
         schedules.iter().map(first).zip(most.iter().copied()),
         scaler == Scaler::HelixFlow,
     )?;
-    let mut fleet = ElasticFleet::new(spec, &leader, start_seconds);
+    let mut fleet = ElasticFleet::new(spec, &leader, start);
     let mut peers: Vec<_> = schedules.iter().map(|_| (Hpa::default(), Knative::default())).collect();
     let end = requests.last().map_or(0, |last| last.request.arrival as u32 + 1);
     let (mut rest, mut second) = (requests, 0);
@@ -139,7 +145,7 @@ fn simulate(
             leader.scale(model, wanted.min(most[model]));
         }
         let demand = fleet.take_demand(&leader, second);
-        leader.run_round(fleet.reports(), demand, Duration::from_secs(second.into()));
+        leader.run_round(fleet.reports(), &fleet.standby, demand, Duration::from_secs(second.into()));
     }
     Ok(fleet.outcome)
 }

@@ -1,11 +1,28 @@
 //! HelixFlow's autoscaler is never worse than the HPA or Knative in both latency and cost.
 
 use helixflow_chaos::route::read_trace;
-use helixflow_chaos::scale::{ScaleOptions, scale_study, scale_trace};
+use helixflow_chaos::scale::{ScaleOptions, StartTimes, scale_study, scale_trace};
+
+const COLD: StartTimes = StartTimes { cold: 60, wake: None };
+
+#[test]
+fn sleep_shortens_the_wait_after_a_pause() {
+    let line = |second: u32| {
+        format!(
+            "{{\"timestamp\": {}, \"input_length\": 100, \"output_length\": 10, \"hash_ids\": []}}\n",
+            second * 1000
+        )
+    };
+    let trace: String = (0..100).chain(2000..2100).map(line).collect();
+    let trace = read_trace(trace.as_bytes(), 1.0).unwrap();
+    let [cold, woken] = [None, Some(5)]
+        .map(|wake| scale_trace(&trace, StartTimes { wake, ..COLD }).unwrap().rules[0].within_target);
+    assert!(cold < 0.75 && woken > 0.95, "{cold} {woken}");
+}
 
 #[test]
 fn no_peer_has_more_requests_within_target_with_fewer_gpu_hours() {
-    let options = ScaleOptions { hours: 2.0, seeds: vec![1], start_seconds: 60, threads: 2 };
+    let options = ScaleOptions { hours: 2.0, seeds: vec![1], start: COLD, threads: 2 };
     let study = scale_study(&options, &mut |_| {}).unwrap();
     for results in &study {
         let [ours, peak, _, _, oracle] = &results.rules[..] else { panic!("{results:?}") };
@@ -27,7 +44,7 @@ fn a_trace_with_calendar_times_a_long_pause_and_an_overlong_prompt_is_replayed()
         )
     };
     let trace = [(0, 100), (1, 9_000_000), (2, 100), (3600, 100)].map(line).join("\n");
-    let results = scale_trace(&read_trace(trace.as_bytes(), 1.0).unwrap(), 60).unwrap();
+    let results = scale_trace(&read_trace(trace.as_bytes(), 1.0).unwrap(), COLD).unwrap();
     let figures: Vec<_> = results.rules.iter().map(|one| (one.rule, one.within_target, one.starts)).collect();
     let expected = [
         ("helixflow", 0.5, 1.0),

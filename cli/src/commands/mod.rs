@@ -4,7 +4,7 @@
 //! - Set-up: `up`, `install`, `check`, `init`, `join`, `completion`.
 //! - Inference: `generate`, `chat`, `model`, `deployment`.
 //! - Monitoring: `status`, `top`, `logs`, `events`, `plan`, `explain`, `records`.
-//! - Operations: `cluster`, `coordinator`, `node`, `region`, `database`.
+//! - Operations: `cluster`, `coordinator`, `node`, `region`, `weights`, `database`.
 //! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
 //! - Testing: `bench`, `chaos`.
 
@@ -39,6 +39,7 @@ pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod up;
+pub(crate) mod weights;
 
 /// Declares the module of a command whose Cargo feature this build may lack. The command then says so, whatever its arguments are.
 macro_rules! unless_feature {

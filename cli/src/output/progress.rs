@@ -91,7 +91,7 @@ fn stage_name(stage: FetchStage) -> Cow<'static, str> {
     let name = match stage {
         FetchStage::Pausing(pause) => return format!("waiting {} s", pause.as_secs()).into(),
         FetchStage::Starting => "starting",
-        FetchStage::Waiting => "waiting",
+        FetchStage::Waiting | FetchStage::AwaitingSpace | FetchStage::AwaitingPeers => "waiting",
         FetchStage::Checking => "checking",
         FetchStage::Downloading => "downloading",
         FetchStage::Unpacking => "unpacking",

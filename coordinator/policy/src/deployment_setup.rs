@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helixflow_model::{InvalidSetting, ModelId, ModelSource, ModelSpec, ReplicaTemplate};
+use helixflow_model::{InvalidSetting, ModelId, ModelSource, ModelSpec, ModelTask, ReplicaTemplate};
 
 use crate::model_setup::ModelChoices;
 use crate::state::{ClusterState, ModelKey, is_same_model};
@@ -27,6 +27,28 @@ pub fn check_names(state: &ClusterState, template: &ReplicaTemplate) -> Result<(
     let label = |(key, value): (&String, &String)| format!("{key}={value}");
     let labels = nodes().flat_map(|node| &node.inventory.labels).map(label);
     check_known("node_selector", "no node has the label", template.node_selector.iter().map(label), labels)
+}
+
+/// Checks the fallback of a deployment in a state that has all changes of its file.
+pub fn check_fallback(state: &ClusterState, name: &ModelId) -> Result<(), InvalidSetting> {
+    let Some(spec) = state.deployments().get(name).map(|known| &known.spec) else { return Ok(()) };
+    let Some(fallback) = &spec.fallback else { return Ok(()) };
+    let generates = |model| {
+        state.versions(model).first().is_some_and(|(_, version)| version.task() == ModelTask::Generate)
+    };
+    let own = &spec.template.regions;
+    let problem = match state.deployment(fallback).map(|other| other.spec.template.regions) {
+        _ if fallback == name => "a model cannot stand in for itself: name another one".to_owned(),
+        None => format!("{fallback} is not served: deploy it, and use its name and not an alias"),
+        Some(_) if !generates(name) || !generates(fallback) => {
+            "both models must generate text: remove this key".to_owned()
+        }
+        Some(regions) if !own.is_empty() && (regions.is_empty() || !regions.is_subset(own)) => {
+            format!("{fallback} may run outside the regions of {name}: give it the same `regions`")
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(InvalidSetting::new("fallback", problem))
 }
 
 fn check_known(

@@ -26,4 +26,5 @@ pub(crate) use deployments::Deployments;
 pub(crate) use freshness::confirm_state;
 pub(crate) use leader_plan::LeaderPlan;
 pub(crate) use service::Service;
+pub(crate) use watch::prefetch_order;
 pub(crate) use writes::{check_outcome, context, refusal_status, unexpected_outcome};

@@ -90,6 +90,12 @@ impl Sources<'_> {
             replicas,
             heat: Some(heat(node.heat)),
             report_own_age_ms: age_ms,
+            standby: self
+                .reports
+                .get(id)
+                .filter(|_| !is_silent)
+                .and_then(|received| received.report.standby.clone())
+                .map(Into::into),
             disk_free_bytes: process.and_then(|process| process.disk_free_bytes),
             set_duty: Duty::from(self.reading.state.set_by_operator(id)).into(),
         }

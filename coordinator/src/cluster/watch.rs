@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use helixflow_model::{NodeId, SchedulingState, ShardAssignment};
+use helixflow_model::{NodeId, SchedulingState, ShardAssignment, WeightsId};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
 use helixflow_proto::convert::model_to_wire;
-use helixflow_proto::v1::{Assignment, NodePart};
+use helixflow_proto::v1::{Assignment, NodePart, StandbyOrders};
 use helixflow_raft::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -44,7 +44,7 @@ pub(super) fn desired_states(
         let has_changed = sent.as_ref().is_none_or(|sent| differs(sent, &desired));
         let complete = has_changed.then(|| {
             sent = Some(desired);
-            desired_state(&state, node, |shard| state.add_file(node, shard))
+            desired_state(&state, node, |shard| add_sources(&state, node, shard))
         });
         std::future::ready(complete)
     })
@@ -57,25 +57,45 @@ fn differs(sent: &NodePart, now: &NodePart) -> bool {
         let assignments: Vec<_> = desired.assignments.iter().map(strip).collect();
         (desired.incarnation, assignments, desired.coordinators.clone(), desired.draining)
     };
-    without_epochs(sent) != without_epochs(now)
+    without_epochs(sent) != without_epochs(now) || sent.standby != now.standby
 }
 
 /// Returns the shards that a node is to run, each completed by `complete`, and the coordinators that it reports to.
 fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut ShardAssignment)) -> NodePart {
+    let completed = |mut assignment| {
+        complete(&mut assignment);
+        to_wire(state, assignment)
+    };
+    let prefetches = state.prefetches(node).into_iter().filter_map(|key| state.prefetch_assignment(key));
+    let standby = StandbyOrders {
+        deployed_weights: state.models().values().map(|spec| WeightsId::of(spec).0).collect(),
+        may_sleep: state
+            .may_sleep(node)
+            .into_iter()
+            .map(|(model, version)| (model.to_string(), version))
+            .collect(),
+        prefetches: prefetches.filter_map(completed).collect(),
+    };
     NodePart {
+        standby: Some(standby),
         epoch: state.epoch().0,
         incarnation: state.identity().map_or(0, |identity| identity.incarnation.0),
-        assignments: state
-            .assignments(node)
-            .into_iter()
-            .filter_map(|mut assignment| {
-                complete(&mut assignment);
-                to_wire(state, assignment)
-            })
-            .collect(),
+        assignments: state.assignments(node).into_iter().filter_map(completed).collect(),
         coordinators: coordinators(state, node),
         draining: state.node_setting(node) == SchedulingState::Draining,
     }
+}
+
+fn add_sources(state: &ClusterState, node: NodeId, shard: &mut ShardAssignment) {
+    state.add_file(node, shard);
+    state.add_neighbours(node, shard);
+}
+
+/// Returns the order with which a node downloads the weights of a version.
+pub(crate) fn prefetch_order(state: &ClusterState, node: NodeId, key: &ModelKey) -> Option<Assignment> {
+    let mut assignment = state.prefetch_assignment(key)?;
+    add_sources(state, node, &mut assignment);
+    to_wire(state, assignment)
 }
 
 /// Returns the addresses that the node reports to.

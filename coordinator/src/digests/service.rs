@@ -163,6 +163,7 @@ mod tests {
             sequences: 256,
         };
         ShardReport {
+            was_woken: false,
             fence: Fence { replica: ReplicaId(number), generation: Generation(u64::from(u32::MAX)) },
             epoch: Epoch(u64::from(u32::MAX)),
             model: ModelId::new("a-model-with-a-name-of-thirty-2b").expect("a valid name"),
@@ -186,6 +187,7 @@ mod tests {
     fn a_digest_of_the_largest_cluster_is_within_the_message_limit() {
         let each = (MAX_REPLICAS / MAX_NODES) as u64;
         let report = NodeReport {
+            standby: None,
             zone: None,
             weight_rate: Bytes(1 << 44),
             node: NodeId(u64::from(u32::MAX)),

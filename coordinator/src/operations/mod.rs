@@ -1,7 +1,8 @@
-//! `OperationsService`: events, engine logs, the removal of nodes, unready models, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, cached weights, the removal of nodes, unready models, and the state of the coordinators' disks.
 
 mod logs;
 pub(crate) mod storage;
+mod weights;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +16,15 @@ use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     ClusterEvent, CoordinatorStorage, DescribeStorageRequest, ListEventsRequest, ListEventsResponse,
     ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest, RemoveNodeRequest,
-    RemoveNodeResponse, UnreadyModel,
+    RemoveNodeResponse, UnreadyModel, WeightsRequest, WeightsResponse,
 };
 use helixflow_raft::Handle;
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::logs::LogRelay;
 pub(crate) use self::storage::StorageMonitor;
+use self::weights::CacheAction;
+pub(crate) use self::weights::WeightsRelay;
 use crate::cluster::{check_outcome, context};
 
 /// Serves admins, nodes and other coordinators.
@@ -30,6 +33,7 @@ pub(crate) struct Service {
     pub(crate) routing: RoutingView,
     pub(crate) logs: LogRelay,
     pub(crate) storage: StorageMonitor,
+    pub(crate) weights: WeightsRelay,
 }
 
 #[tonic::async_trait]
@@ -50,6 +54,27 @@ impl OperationsService for Service {
     async fn read_logs(&self, request: Request<ReadLogsRequest>) -> Result<Response<logs::Batches>, Status> {
         let context = CallContext::of(&request)?.clone();
         self.logs.read(request.into_inner(), context).map(Response::new)
+    }
+
+    async fn list_weights(
+        &self,
+        request: Request<WeightsRequest>,
+    ) -> Result<Response<WeightsResponse>, Status> {
+        self.weights.relay(CacheAction::List, request).await.map(Response::new)
+    }
+
+    async fn fetch_weights(
+        &self,
+        request: Request<WeightsRequest>,
+    ) -> Result<Response<WeightsResponse>, Status> {
+        self.weights.relay(CacheAction::Fetch, request).await.map(Response::new)
+    }
+
+    async fn prune_weights(
+        &self,
+        request: Request<WeightsRequest>,
+    ) -> Result<Response<WeightsResponse>, Status> {
+        self.weights.relay(CacheAction::Prune, request).await.map(Response::new)
     }
 
     async fn remove_node(

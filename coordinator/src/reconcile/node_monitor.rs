@@ -146,6 +146,10 @@ impl NodeMonitor {
             gpus: reports.iter().flat_map(|(_, received)| shard_gpus(&received.report)).collect(),
             gpu_heat: reports.iter().map(|(id, received)| (id, gpu_heat(&received.report))).collect(),
             running_on: reports.iter().flat_map(|(_, received)| running_on(&received.report)).collect(),
+            standby: reports
+                .iter()
+                .filter_map(|(id, received)| Some((id, received.report.standby.clone()?)))
+                .collect(),
             ..PlacementInputs::default()
         }
     }

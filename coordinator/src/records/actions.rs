@@ -52,6 +52,8 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
     "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
+    "FetchWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>() }));
+    "PruneWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>(), "all": r.all }));
     "ReadLogs", r: ReadLogsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "node": r.node }));
     "SetRegionStatus", r: SetRegionStatusRequest => Action::new(json!({ "region": r.region, "status": short(r.status().as_str_name(), "REGION_STATUS_") })).numbered(r.write);
     "PutTenant", r: PutTenantRequest => Action::new(json!({ "display_name": r.display_name })).of(r.tenant).numbered(r.write);
@@ -146,8 +148,9 @@ mod tests {
     use super::*;
 
     /// What changes nothing, and what nodes and coordinators call by themselves.
-    const NO_ACTIONS: [&str; 18] = [
+    const NO_ACTIONS: [&str; 19] = [
         "ListEvents",
+        "ListWeights",
         "ListUnreadyModels",
         "DescribeStorage",
         "ListDeployments",

@@ -125,6 +125,11 @@ impl EngineClient {
         self.upload(path, JSON, serialize(body).await).await
     }
 
+    /// Calls a route that has neither arguments nor a result.
+    pub(super) async fn command(&self, path: &str) -> Result<(), EngineError> {
+        self.post(path, JSON, Bytes::from_static(b"{}")).await.map(drop)
+    }
+
     /// Sends a body of any type and returns the JSON of the answer.
     pub(super) async fn upload(
         &self,

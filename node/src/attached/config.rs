@@ -79,6 +79,9 @@ pub struct EngineConfig {
     /// `{kv_events_port}`. They are left out if the command has their first flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kv_events_arguments: Vec<String>,
+    /// Arguments that are appended to the command for a deployment with `sleep`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sleep_arguments: Vec<String>,
     /// The flags that the `engine_args` of a deployment may append to the command. List none that reads files or loads code.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_flags: Vec<String>,

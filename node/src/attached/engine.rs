@@ -264,12 +264,19 @@ fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
 }
 
 /// Starts to read the KV cache usage and the queue of each data-parallel rank.
-pub(super) fn read_metrics(ranks: Vec<Calls>) -> AbortOnDropHandle<()> {
+pub(super) fn read_metrics(
+    ranks: Vec<Calls>,
+    is_asleep: Arc<tokio::sync::Mutex<bool>>,
+) -> AbortOnDropHandle<()> {
     let task = tokio::spawn(async move {
         let Some(first) = ranks.first() else { return };
         let mut ticks = tokio::time::interval(METRICS_INTERVAL);
         loop {
             ticks.tick().await;
+            let is_asleep = is_asleep.lock().await;
+            if *is_asleep {
+                continue;
+            }
             let metrics = first.client.get("/metrics").await.unwrap_or_default();
             let metrics = String::from_utf8_lossy(&metrics);
             for (rank, calls) in ranks.iter().enumerate() {

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::BlockIndex;
+use helixflow_control::{BlockIndex, KvEvent};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_env::net::{Connection, Listener, Network};
 use helixflow_model::{CacheLosses, TokenId};
@@ -62,6 +62,14 @@ impl KvCache {
     /// Records the end of a request with this prompt.
     pub(super) fn release(&self, salt: CacheSalt, prompt: &[TokenId]) {
         self.index.lock().release(salt.0, prompt, self.origin.elapsed());
+    }
+
+    /// Records that the cache is empty. The engine's own event comes only with its next step, if it sends any.
+    pub(super) fn clear(&self) {
+        let mut index = self.index.lock();
+        if index.losses(Duration::ZERO).has_events {
+            index.apply(&KvEvent::Cleared, self.origin.elapsed());
+        }
     }
 
     pub(super) fn losses(&self) -> CacheLosses {

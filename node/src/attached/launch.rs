@@ -37,6 +37,7 @@ use super::rank::EngineRank;
 use super::readiness::StartupProbe;
 use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
+use super::sleep::SleepSwitch;
 use super::start_turns::StartTurns;
 use super::token_names::TokenNames;
 use super::traffic::Traffic;
@@ -46,6 +47,7 @@ use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
+use crate::weights::EngineAccess;
 
 /// The engines that this node can attach.
 pub(crate) struct AttachedEngines {
@@ -71,7 +73,7 @@ pub(crate) struct AttachedEngines {
 /// An engine that has generated, or a follower of one.
 pub(crate) enum Launched {
     /// It takes requests; with its rank if it is the head of a group.
-    Engine(Arc<dyn Backend>, Option<EngineRank>),
+    Engine(Arc<dyn Backend>, Option<EngineRank>, Option<SleepSwitch>),
     Follower(EngineRank),
 }
 
@@ -125,6 +127,12 @@ impl AttachedEngines {
             return Ok(None);
         }
         selection::select(&self.engines, &shard.spec).map_err(ShardError::permanent)
+    }
+
+    /// Returns an engine's access to files, unless it runs as the node's user.
+    pub(crate) fn access(&self, config: &EngineConfig) -> Option<EngineAccess> {
+        let user = EngineUser::find(self.user.as_deref().filter(|_| config.address.is_none())?).ok()?;
+        Some(user.into_access(config.image.is_some()))
     }
 
     /// Starts the engine and waits until it, or the head of its group, has generated a token.
@@ -246,9 +254,11 @@ impl AttachedEngines {
         let takes_images = info.takes_images.unwrap_or(shard.input.takes_images);
         let sizes = shard.spec.parallelism.map(|sizes| sizes.to_string());
         let arguments: Vec<String> = shard.spec.launch.engine_args.iter().cloned().chain(sizes).collect();
+        let is_asleep = Arc::default();
+        let switch = process.as_ref().and_then(|process| sleep_switch(start, process, &ranks, &is_asleep));
         let engine = AttachedEngine {
             chat_route: parsers::chat_route(config, calls.api, shard.spec, takes_images),
-            _metrics: Arc::new(read_metrics(ranks.clone())),
+            _metrics: Arc::new(read_metrics(ranks.clone(), is_asleep)),
             calls: ranks.first().cloned().unwrap_or(calls),
             process,
             context: usable_context(shard.spec.context, &info),
@@ -265,10 +275,10 @@ impl AttachedEngines {
             head.serve(ranks.iter().map(|calls| Arc::clone(&calls.traffic)).collect());
         }
         if ranks.len() == 1 {
-            return Ok(Launched::Engine(Arc::new(engine), rank));
+            return Ok(Launched::Engine(Arc::new(engine), rank, switch));
         }
         let ranks = ranks.into_iter().map(|calls| AttachedEngine { calls, ..engine.clone() }).collect();
-        Ok(Launched::Engine(Arc::new(DataParallelEngine::new(engine, ranks)), rank))
+        Ok(Launched::Engine(Arc::new(DataParallelEngine::new(engine, ranks)), rank, switch))
     }
 
     /// Returns the port for the engine's KV events and the cache of each data-parallel rank, if it is to publish them.
@@ -398,7 +408,11 @@ impl AttachedEngines {
             };
         let name = self.log_names.take(&log_stem, shard.spec.id.clone(), key.clone());
         let log = self.data_dir.join(&name.file);
-        let held = Held { _log: name, _gpus: shard.gpu.and_then(DeviceAllocation::lease), container };
+        let held = Held {
+            _log: name,
+            gpus: Arc::new(shard.gpu.and_then(DeviceAllocation::lease).into()),
+            container,
+        };
         let guard = DriverProgram::this_binary(&guard.iter().map(String::as_str).collect::<Vec<_>>())?;
         EngineProcess::start(
             &guard,
@@ -412,6 +426,22 @@ impl AttachedEngines {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         Ok(self.env.network.bind(any).await?.local_addr().port())
     }
+}
+
+fn sleep_switch(
+    start: &Start<'_>,
+    process: &Arc<EngineProcess>,
+    ranks: &[Calls],
+    is_asleep: &Arc<tokio::sync::Mutex<bool>>,
+) -> Option<SleepSwitch> {
+    Some(SleepSwitch {
+        routes: start.config.sleep_routes().filter(|_| start.shard.spec.launch.sleep)?,
+        client: ranks.first()?.client.clone(),
+        limit: start.config.stall_limit(),
+        process: Arc::clone(process),
+        traffic: ranks.iter().map(|calls| Arc::clone(&calls.traffic)).collect(),
+        is_asleep: Arc::clone(is_asleep),
+    })
 }
 
 fn data_parallel_size(start: &Start<'_>) -> u32 {

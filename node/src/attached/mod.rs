@@ -39,6 +39,7 @@
 //! interface  the network interface for a group
 //! data_parallel  the backend of a replica with several data-parallel ranks
 //! numerics   the numerics class of an engine; pure
+//! sleep      puts an engine to sleep, and wakes it
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
 //! start_turns     one start at a time on a shared GPU
@@ -92,6 +93,7 @@ mod segments;
 mod selection;
 mod served_model;
 mod sizing;
+mod sleep;
 mod start_progress;
 mod start_turns;
 mod token_names;
@@ -111,4 +113,5 @@ pub(crate) use log_reader::LogReader;
 pub(crate) use plan::{InputTraits, LaunchRequest};
 pub(crate) use rank::EngineRank;
 pub(crate) use selection::EngineChoice;
+pub(crate) use sleep::SleepSwitch;
 pub use user::{DEFAULT_ENGINE_USER, EngineUser};

@@ -13,6 +13,7 @@ use super::config::EngineConfig;
 use super::interface::Interface;
 use super::parsers;
 use super::placeholders::{Placeholders, served_name};
+use super::sleep::VLLM_ROUTES;
 use crate::device::DeviceAllocation;
 
 /// The replica for which an engine starts.
@@ -117,6 +118,9 @@ pub(super) fn plan(
     };
     let mut arguments = config.command(spec.task(), &values)?;
     arguments.extend(parsers::arguments(config, spec, &shard.input));
+    arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
+    let sleep = (spec.launch.sleep && !config.is_sglang())
+        .then(|| (VLLM_ROUTES.0.to_owned(), VLLM_ROUTES.1.to_owned()));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     let interface = resources.place.and_then(|place| place.interface.as_ref());
@@ -125,7 +129,11 @@ pub(super) fn plan(
     Ok(LaunchPlan {
         arguments,
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
-        environment: network.chain(config.environment.clone()).chain(resources.key.variables()).collect(),
+        environment: network
+            .chain(sleep)
+            .chain(config.environment.clone())
+            .chain(resources.key.variables())
+            .collect(),
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })

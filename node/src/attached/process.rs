@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use helixflow_actors::GpuLease;
 use helixflow_env::disk;
+use parking_lot::Mutex;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +27,9 @@ const LOG_CHECK: Duration = Duration::from_secs(10);
 /// Signals have exit codes from here on.
 const SIGNAL_CODES: i32 = 128;
 
+/// The lease of an engine's GPUs; none while it sleeps.
+type SharedLease = Arc<Mutex<Option<Arc<GpuLease>>>>;
+
 /// The program to start.
 pub(super) struct EngineCommand {
     pub(super) arguments: Vec<String>,
@@ -40,7 +44,7 @@ pub(super) struct EngineCommand {
 /// The resources of a running engine.
 pub(super) struct Held {
     pub(super) _log: LogName,
-    pub(super) _gpus: Option<Arc<GpuLease>>,
+    pub(super) gpus: SharedLease,
     pub(super) container: Option<LabelledContainers>,
 }
 
@@ -62,7 +66,8 @@ pub(super) struct EngineProcess {
     pub(super) guard: Option<i32>,
     log: PathBuf,
     stop: CancellationToken,
-    stopping: Stopping,
+    pub(super) stopping: Stopping,
+    gpus: SharedLease,
 }
 
 /// Counts engines that were told to end but still run. They may hold the memory that the next one needs.
@@ -103,7 +108,7 @@ impl EngineProcess {
             .spawn()?;
         let (stop, (reason, ended)) = (CancellationToken::new(), watch::channel(None));
         let guard = child.id().and_then(|id| i32::try_from(id).ok());
-        let has_served = Arc::default();
+        let (has_served, gpus) = (Arc::default(), Arc::clone(&held.gpus));
         tokio::spawn(supervise(
             child,
             run_log,
@@ -113,7 +118,11 @@ impl EngineProcess {
             reason,
             stopping.clone(),
         ));
-        Ok(Self { ended, has_served, guard, log, stop, stopping })
+        Ok(Self { ended, has_served, guard, log, stop, stopping, gpus })
+    }
+
+    pub(super) fn set_lease(&self, lease: Option<Arc<GpuLease>>) {
+        *self.gpus.lock() = lease;
     }
 
     /// Begins to observe the progress of its start.

@@ -40,6 +40,8 @@ pub(super) enum EngineRefusal {
     LacksArguments(String, &'static str),
     #[error("SGLang runs data-parallel ranks only within one node: use more replicas in their place")]
     DataAcrossNodes,
+    #[error("only a vLLM or SGLang that the node starts can sleep, and only on one node: remove `sleep`")]
+    CannotSleep,
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -114,6 +116,8 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         Err(EngineRefusal::Quantization(engine.name.clone()))
     } else if weight_format(spec) == WeightFormat::Safetensors && !engine.profile().accepts_safetensors {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
+    } else if spec.launch.sleep && (engine.sleep_routes().is_none() || spec.group_size().is_some()) {
+        Err(EngineRefusal::CannotSleep)
     } else {
         spec.parallelism.map_or(Ok(()), |sizes| check_sizes(engine, sizes))?;
         check_arguments(engine, spec)

@@ -222,6 +222,12 @@ impl Traffic {
         self.state.lock().is_draining = true;
     }
 
+    /// Admits requests again after a sleep, which has emptied the prefix cache.
+    pub(super) fn reopen(&self) {
+        self.queue.cache.clear();
+        self.state.lock().is_draining = false;
+    }
+
     pub(super) fn progress(&self) -> EngineProgress {
         let state = self.state.lock();
         EngineProgress { steps: state.tokens + state.prefill_steps, tokens: state.tokens }

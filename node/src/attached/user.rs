@@ -5,9 +5,12 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+use crate::weights::EngineAccess;
 
 /// The user that the package and `helixflow install` create.
 pub const DEFAULT_ENGINE_USER: &str = "helixflow-engine";
@@ -90,6 +93,16 @@ impl EngineUser {
                 .spawn_scoped(scope, || self.switch_thread().and_then(|()| work()))?;
             thread.join().map_err(|_| io::Error::other("the thread of the engine's user has panicked"))?
         })
+    }
+
+    /// A container gets each file as a mount, so the directories above it do not matter.
+    pub(super) fn into_access(self, is_in_container: bool) -> EngineAccess {
+        let gid = self.gid;
+        let can_read = move |path: &Path| {
+            (is_in_container && path.metadata().is_ok_and(|file| file.mode() & OTHERS_READ != 0))
+                || self.run(|| fs::File::options().read(true).open(path)).is_ok()
+        };
+        EngineAccess { gid, can_read: Arc::new(can_read) }
     }
 
     fn switch_thread(&self) -> io::Result<()> {

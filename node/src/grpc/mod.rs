@@ -1,15 +1,15 @@
 //! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers, to lead groups and to read
-//! model files; coordinators call it to inspect models and to read engine logs.
+//! model files; coordinators call it to inspect models, to read engine logs and to manage cached weights.
 
 mod counted;
 mod inspection;
 mod logs;
 mod pipeline;
 mod service;
+mod weight_cache;
 mod weights;
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
@@ -26,6 +26,7 @@ use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
+use helixflow_proto::v1::weight_cache_service_server::WeightCacheServiceServer;
 use helixflow_proto::v1::weight_service_server::WeightServiceServer;
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 use tokio::sync::watch;
@@ -33,11 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 
-use crate::shard::{MAX_BATCH_BYTES, NodeShard};
+use crate::shard::{MAX_BATCH_BYTES, NodeShard, WeightKeeper};
 pub(crate) use inspection::InspectionGrpcService;
 use logs::LogGrpcService;
 use pipeline::PipelineGrpcService;
 use service::ShardGrpcService;
+use weight_cache::WeightCacheGrpcService;
 use weights::WeightGrpcService;
 
 /// Maximum size of a message in bytes: the largest request that a gateway sends.
@@ -47,10 +49,9 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 /// One of them passes on tens of thousands of tokens a second.
 const MAX_THREADS: usize = 4;
 
-/// What a node's services answer from.
+/// The state behind a node's services.
 pub(crate) struct NodeServices {
-    pub(crate) weights_dir: PathBuf,
-    pub(crate) region: helixflow_model::Region,
+    pub(crate) keeper: Arc<WeightKeeper>,
     pub(crate) roster: watch::Receiver<ShardTable<NodeShard>>,
     pub(crate) gpus: GpuWatch,
     pub(crate) inspection: InspectionGrpcService,
@@ -75,8 +76,8 @@ pub(crate) async fn serve(
     services: NodeServices,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let NodeServices { weights_dir, region, roster, gpus, inspection } = services;
-    let weights = WeightGrpcService::new(weights_dir, region, roster.clone());
+    let NodeServices { keeper, roster, gpus, inspection } = services;
+    let weights = WeightGrpcService::new(&keeper.cache, roster.clone());
     let pipeline = PipelineGrpcService { roster: roster.clone(), gpus: gpus.clone() };
     let pipeline = PipelineServiceServer::new(pipeline)
         .max_decoding_message_size(MAX_BATCH_BYTES)
@@ -94,6 +95,7 @@ pub(crate) async fn serve(
         .add_service(pipeline)
         .add_service(GroupServiceServer::new(groups))
         .add_service(WeightServiceServer::new(weights))
+        .add_service(WeightCacheServiceServer::new(WeightCacheGrpcService(keeper)))
         .add_service(InspectionServiceServer::new(inspection))
         .add_service(EngineLogServiceServer::new(logs));
     let threads = threads()?;

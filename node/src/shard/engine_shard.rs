@@ -1,7 +1,7 @@
 //! A shard that the engine runs: the loaded model, its tokenizer, its health check and its requests.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use helixflow_actors::{RunningShard, ShardError};
@@ -33,11 +33,12 @@ use super::prompt_hash::PromptHash;
 use super::replica_metrics::ReplicaMetrics;
 use super::schema;
 use super::sink::ChunkSink;
+use super::sleepers::RetiredEngine;
 use super::stream::ResponseStream;
 use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
 use super::used_prefixes::UsedPrefixes;
-use crate::attached::EngineRank;
+use crate::attached::{EngineRank, SleepSwitch};
 use crate::backend::{Backend, BackendRequest, CacheHint, Continuation, EngineChat, wrong_task};
 use crate::device::DeviceAllocation;
 
@@ -62,6 +63,11 @@ pub(crate) struct EngineShard {
     request_notifier: watch::Sender<()>,
     /// Present on the head of a group.
     rank: Option<EngineRank>,
+    /// Present if the engine can sleep.
+    pub(super) switch: Option<Arc<SleepSwitch>>,
+    pub(super) was_woken: bool,
+    /// Whether the engine outlives this shard.
+    is_retired: AtomicBool,
 }
 
 /// A validated generate request.
@@ -96,7 +102,7 @@ impl EngineShard {
     pub(super) async fn start(
         assignment: DesiredShard,
         engine: Arc<dyn Backend>,
-        input: ModelInput,
+        input: Arc<ModelInput>,
         gpu: Option<DeviceAllocation>,
     ) -> Result<Self, ShardError> {
         let health_check =
@@ -105,13 +111,16 @@ impl EngineShard {
         Ok(Self {
             assignment,
             engine,
-            input: Arc::new(input),
+            input,
             health_check,
             metrics,
             prefixes: UsedPrefixes::new(),
             gpu,
             request_notifier: watch::Sender::default(),
             rank: None,
+            switch: None,
+            was_woken: false,
+            is_retired: AtomicBool::new(false),
         })
     }
 
@@ -119,6 +128,16 @@ impl EngineShard {
     pub(super) fn in_group(mut self, rank: Option<EngineRank>) -> Self {
         self.rank = rank;
         self
+    }
+
+    /// Hands over the engine of a drained shard, if it can sleep.
+    pub(super) fn retire(&self) -> Option<(&DesiredShard, RetiredEngine)> {
+        let switch = self.switch.clone().filter(|_| self.engine.failure().is_none())?;
+        self.is_retired.store(true, SeqCst);
+        Some((
+            &self.assignment,
+            RetiredEngine { engine: Arc::clone(&self.engine), input: Arc::clone(&self.input), switch },
+        ))
     }
 
     /// Returns the model's tokenizer and chat template, unless only its engine has them.
@@ -420,7 +439,7 @@ impl RunningShard for EngineShard {
 impl Drop for EngineShard {
     /// Stops the engine on a separate thread, because it finishes the current step first.
     fn drop(&mut self) {
-        if tokio::runtime::Handle::try_current().is_ok() {
+        if tokio::runtime::Handle::try_current().is_ok() && !self.is_retired.load(SeqCst) {
             let engine = Arc::clone(&self.engine);
             #[expect(
                 clippy::disallowed_methods,

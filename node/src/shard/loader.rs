@@ -3,14 +3,13 @@
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText};
-use helixflow_control::DesiredShard;
+use helixflow_actors::{GpuWatch, ShardError, ShardHost, ShardStatusText, StandbyLink};
+use helixflow_control::{DesiredShard, WeightUse};
 use helixflow_engine::compute::cpu::{CpuModel, CpuOptions, Encoder};
 use helixflow_engine::compute::{Compute, Hyperparameters, LocalLayers, OutputLayer};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_engine::{Embedder, Engine, EngineOptions, EngineStartError, KernelSet};
 use helixflow_model::{Bytes, GpuUse, LaunchOptions, LayerRange, ModelSpec, ModelTask, NodeInventory};
-use tokio::sync::watch;
 
 use super::engine_shard::EngineShard;
 use super::follower_shard::FollowerShard;
@@ -19,24 +18,25 @@ use super::layer_shard::LayerShard;
 use super::load_error::ModelLoadError;
 use super::model_input::ModelInput;
 use super::node_shard::NodeShard;
+use super::prefetch::{WeightKeeper, verify};
+use super::sleepers::Sleepers;
 use super::text::ModelText;
 use crate::attached::{AttachedEngines, EngineConfig, LaunchRequest, Launched};
 use crate::background;
 use crate::config::Processor;
 use crate::device::{DeviceAllocation, DeviceAllocator};
-use crate::weights::{
-    FetchError, FetchProgress, FetchStage, FolderCheck, OpenModel, ShardFiles, WeightCache, run_on_thread,
-};
+use crate::weights::{OpenModel, ShardFiles, WeightsPin};
 
 /// Loads shards with the resources that this machine gives them.
 pub(crate) struct ShardLoader {
-    pub(crate) weights: WeightCache,
+    pub(crate) weights: Arc<WeightKeeper>,
+    pub(crate) sleepers: Arc<Sleepers>,
     pub(crate) processor: Processor,
     pub(crate) threads: usize,
     pub(crate) speculation: bool,
     /// `None` for the engine's default.
     pub(crate) queue_length: Option<NonZeroU16>,
-    /// What each GPU offers.
+    /// The memory that each GPU offers.
     pub(crate) gpu_memory: Bytes,
     /// `None` for the size in the model's description.
     pub(crate) kv_memory: Option<Bytes>,
@@ -48,33 +48,49 @@ pub(crate) struct ShardLoader {
 }
 
 impl ShardHost for ShardLoader {
-    type Weights = ShardFiles;
+    type Weights = (ShardFiles, Option<WeightsPin>);
     type RunningShard = NodeShard;
 
     async fn fetch(
         &self,
         assignment: &DesiredShard,
         notes: &ShardStatusText,
-    ) -> Result<ShardFiles, ShardError> {
-        let (progress, latest) = watch::channel(FetchProgress::default());
-        let mut assignment = assignment.clone();
-        if self.engines.find(&assignment)?.is_some() {
-            // An attached engine reads the whole file.
-            assignment.replica.chunks.clear();
+    ) -> Result<Self::Weights, ShardError> {
+        self.weights.fetch(assignment, WeightUse::Assigned, |text| notes.set(text)).await
+    }
+
+    fn retire(&self, shard: &NodeShard, gpus: &GpuWatch) {
+        if let NodeShard::Engine(shard) = shard {
+            self.sleepers.admit(shard, gpus);
         }
-        with_progress(self.weights.fetch(&assignment, &progress), latest, notes).await
+    }
+
+    fn standby(&self) -> StandbyLink {
+        self.weights.link().clone()
     }
 
     async fn load(
         &self,
         assignment: &DesiredShard,
-        mut weights: ShardFiles,
+        (mut weights, _pin): Self::Weights,
         gpus: &GpuWatch,
         notes: &ShardStatusText,
     ) -> Result<NodeShard, ShardError> {
         let engine = self.engines.find(assignment)?;
-        let gpu = self.allocate(assignment, engine, gpus, notes).await?;
-        let verified = verify(weights.take_check(), notes);
+        let mut gpu = self.allocate(assignment, engine, gpus, notes).await?;
+        if let Some(sleeper) =
+            self.sleepers.take_for(assignment, &gpu.as_ref().map(DeviceAllocation::gpus).unwrap_or_default())
+        {
+            notes.set("waking the engine");
+            match sleeper.wake(assignment, gpu).await {
+                Ok(shard) => return Ok(NodeShard::Engine(Box::new(shard))),
+                Err(error) => {
+                    tracing::warn!(model = %assignment.spec.id, %error, "engine did not wake; starting a new one");
+                }
+            }
+            gpu = self.allocate(assignment, engine, gpus, notes).await?;
+        }
+        let verified = verify(weights.take_check(), |text| notes.set(text));
         if let Some(config) = engine {
             verified.await?;
             return self.attach(config, assignment, weights, gpu, gpus, notes).await;
@@ -87,7 +103,7 @@ impl ShardHost for ShardLoader {
             let (encoder, text) = verified.and(loaded.map_err(ShardError::from))?;
             let engine = Embedder::start(encoder, context, pace);
             let engine = Arc::new(engine.map_err(EngineStartError::Thread).map_err(ModelLoadError::from)?);
-            let shard = EngineShard::start(assignment.clone(), engine, text.into(), gpu).await?;
+            let shard = EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?;
             return Ok(NodeShard::Engine(Box::new(shard)));
         }
         let devices = ShardDevices::of(self.processor, gpu.as_ref()).map_err(ShardError::permanent)?;
@@ -101,7 +117,7 @@ impl ShardHost for ShardLoader {
         let model: Box<dyn Compute> = if assignment.replica.layers.end == assignment.spec.layers {
             model
         } else {
-            Box::new(self.weights.peers.join(model, assignment, notes).await?)
+            Box::new(self.weights.cache.peers.join(model, assignment, notes).await?)
         };
         notes.set("starting the engine");
         let engine = match pace {
@@ -110,7 +126,7 @@ impl ShardHost for ShardLoader {
         };
         let engine = Arc::new(engine.map_err(ModelLoadError::from)?);
         Ok(NodeShard::Engine(Box::new(
-            EngineShard::start(assignment.clone(), engine, text.into(), gpu).await?,
+            EngineShard::start(assignment.clone(), engine, Arc::new(text.into()), gpu).await?,
         )))
     }
 }
@@ -165,10 +181,11 @@ impl ShardLoader {
             LaunchRequest { spec: &assignment.spec, model, input: input.traits(), gpu: gpu.as_ref() };
         match self.engines.launch(config, request, &assignment.replica, gpus, notes).await? {
             Launched::Follower(rank) => Ok(NodeShard::Follower(Box::new(FollowerShard::new(rank, gpu)))),
-            Launched::Engine(engine, rank) => {
-                let shard = EngineShard::start(assignment.clone(), engine, input, gpu).await;
-                let shard = shard
+            Launched::Engine(engine, rank, switch) => {
+                let shard = EngineShard::start(assignment.clone(), engine, Arc::new(input), gpu).await;
+                let mut shard = shard
                     .map_err(|error| rank.as_ref().and_then(|rank| rank.link.failure()).unwrap_or(error))?;
+                shard.switch = switch.map(Arc::new);
                 Ok(NodeShard::Engine(Box::new(shard.in_group(rank))))
             }
         }
@@ -199,51 +216,6 @@ impl ShardLoader {
             load(&weights, &assignment, devices.as_ref(), threads, kv_memory, &notes)
         });
         load_task.await.ok_or(ModelLoadError::Panicked)?
-    }
-}
-
-/// Runs the verification that a fetch has left for later.
-async fn verify(check: Option<FolderCheck>, notes: &ShardStatusText) -> Result<(), ShardError> {
-    let Some(check) = check else { return Ok(()) };
-    let (progress, latest) = watch::channel(FetchProgress::default());
-    with_progress(
-        run_on_thread(&progress, Bytes(0), async move |reporter| check.run(&reporter)),
-        latest,
-        notes,
-    )
-    .await
-}
-
-async fn with_progress<T>(
-    work: impl Future<Output = Result<T, FetchError>>,
-    latest: watch::Receiver<FetchProgress>,
-    notes: &ShardStatusText,
-) -> Result<T, ShardError> {
-    tokio::select! {
-        outcome = work => outcome.map_err(|error| {
-            if error.is_lasting() { ShardError::lasting(error) } else { ShardError::transient(error) }
-        }),
-        () = report_progress(latest, notes) => std::future::pending().await,
-    }
-}
-
-/// Writes the progress of the fetch into the shard's status text.
-async fn report_progress(mut latest: watch::Receiver<FetchProgress>, notes: &ShardStatusText) {
-    while latest.changed().await.is_ok() {
-        let FetchProgress { stage, done, total } = *latest.borrow_and_update();
-        let activity = match stage {
-            FetchStage::Starting | FetchStage::Ready => continue,
-            FetchStage::Pausing(pause) => {
-                notes.set(format!("waiting for {} s, because of the server's rate limit", pause.as_secs()));
-                continue;
-            }
-            FetchStage::Waiting => "waiting for another process that downloads the weights",
-            FetchStage::Checking => "checking the weights",
-            FetchStage::Downloading => "downloading the weights",
-            FetchStage::Unpacking => "unpacking the weights",
-            FetchStage::Copying | FetchStage::Uploading => "copying the weights",
-        };
-        notes.set(format!("{activity}: {done} of {total}"));
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! ```text
 //! loader             fetches weights, loads them and probes the engine
+//! prefetch           fetches weights for shards and ahead of them, and reports the cached ones
+//! fetch_status       the progress of a fetch as text
+//! sleepers           the sleeping engines of removed replicas
 //! load_error         why a model could not be loaded
 //! engine_shard       a loaded model: engine, tokenizer, health check
 //! built_in           the built-in engine as a backend
@@ -38,6 +41,7 @@ mod embedding;
 mod embedding_input;
 mod engine_chat;
 mod engine_shard;
+mod fetch_status;
 mod follower_shard;
 mod gpu;
 mod guided_constraint;
@@ -49,12 +53,14 @@ mod loader;
 mod model_input;
 mod node_shard;
 mod pipeline_parallel;
+mod prefetch;
 mod prompt;
 mod prompt_hash;
 mod renderer;
 mod replica_metrics;
 mod schema;
 mod sink;
+mod sleepers;
 mod slow_work;
 mod stream;
 mod template_process;
@@ -72,10 +78,12 @@ pub(crate) use loader::ShardLoader;
 pub(crate) use model_input::ModelInput;
 pub(crate) use node_shard::NodeShard;
 pub(crate) use pipeline_parallel::MAX_BATCH_BYTES;
+pub(crate) use prefetch::WeightKeeper;
 pub(crate) use prompt::Prompt;
 #[cfg(test)]
 pub(crate) use replica_metrics::record_everything;
 pub(crate) use schema::read_schema;
+pub(crate) use sleepers::Sleepers;
 pub(crate) use stream::ResponseStream;
 pub use template_process::{isolate_templates, serve_template};
 pub(crate) use transcription::TranscriptionStream;

@@ -80,6 +80,10 @@ impl RunningShard for NodeShard {
         }
     }
 
+    fn was_woken(&self) -> bool {
+        matches!(self, Self::Engine(shard) if shard.was_woken)
+    }
+
     fn requests(&self) -> watch::Receiver<()> {
         match self {
             Self::Engine(shard) => shard.requests(),

@@ -1,33 +1,48 @@
-//! Fetches several files or chunks of one model at the same time, after making room for them.
+//! Fetches several files or chunks of one model at the same time, after reserving their space.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use helixflow_control::WeightUse;
 use helixflow_model::Bytes;
+use tokio::time::{Instant, sleep};
 
-use super::cache::make_room;
+use super::cache::CacheDirectory;
 use super::error::FetchError;
 use super::fetch::Fetcher;
-use super::files;
+use super::manifest::{FileSpace, WeightsPin};
 use super::partial_file::FetchJob;
-use super::progress::ProgressReporter;
+use super::progress::{FetchStage, HASHING_THREADS, ProgressReporter};
+use super::swarm::Swarm;
 
-/// One connection to the hub does not fill the link of a data centre. More than four would outrun the thread that hashes.
-const CONCURRENT_DOWNLOADS: usize = 4;
+/// The longest wait for space that other starting models take.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(7200);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The downloads of one shard.
 pub(super) struct Downloads {
-    /// The size limit of the weights directory.
-    limit: Option<Bytes>,
-    /// The hashes of the shard's files, which are not evicted for its other ones.
-    pub(super) kept: BTreeSet<String>,
+    pub(super) cache: CacheDirectory,
+    pub(super) pin: Option<WeightsPin>,
+    /// The highest need of the files that are evicted for these.
+    pub(super) may_evict: WeightUse,
+    /// The shard's files so far.
+    pub(super) files: FileSpace,
+    pub(super) swarm: Swarm,
     pub(super) reporter: ProgressReporter,
 }
 
 impl Downloads {
-    pub(super) const fn new(limit: Option<Bytes>, reporter: ProgressReporter) -> Self {
-        Self { limit, kept: BTreeSet::new(), reporter }
+    /// Prepares downloads without peers.
+    pub(super) fn new(cache: CacheDirectory, reporter: ProgressReporter) -> Self {
+        Self {
+            cache,
+            pin: None,
+            may_evict: WeightUse::Deployed,
+            files: FileSpace::new(),
+            swarm: Swarm::default(),
+            reporter,
+        }
     }
 
     /// Ensures that the directory holds one file or chunk, and returns its path.
@@ -40,22 +55,43 @@ impl Downloads {
         &mut self,
         jobs: Vec<(&Fetcher, FetchJob)>,
     ) -> Result<Vec<PathBuf>, FetchError> {
-        let Some((first, _)) = jobs.first() else { return Ok(Vec::new()) };
-        self.kept.extend(jobs.iter().map(|(_, job)| job.sha256.clone()));
-        let missing = jobs.iter().map(|(fetcher, job)| missing_bytes(fetcher, job));
-        make_room(&first.dir, missing.fold(0, u64::saturating_add), self.limit, &self.kept)?;
+        self.files.extend(jobs.iter().map(|(fetcher, job)| (job.sha256.clone(), fetcher.space_of(job))));
+        self.reserve().await?;
         let group =
             self.reporter.group(Bytes(jobs.iter().map(|(_, job)| job.size).fold(0, u64::saturating_add)));
-        let fetches =
-            jobs.into_iter().map(|(fetcher, job)| fetcher.fetch(FetchJob { reporter: group.part(), ..job }));
-        stream::iter(fetches).buffered(CONCURRENT_DOWNLOADS).try_collect().await
+        let paths = jobs.iter().map(|(_, job)| job.paths.complete.clone()).collect();
+        let check = |(fetcher, job): (&Fetcher, FetchJob)| {
+            let (fetcher, part) = (fetcher.clone(), group.part());
+            part.clone().on_thread(async move |reporter| {
+                let job = FetchJob { reporter, ..job };
+                Ok::<_, FetchError>(
+                    (!fetcher.find_local(&job).await?)
+                        .then_some((fetcher, FetchJob { reporter: part, ..job })),
+                )
+            })
+        };
+        let missing: Vec<_> =
+            stream::iter(jobs).map(check).buffer_unordered(HASHING_THREADS).try_collect().await?;
+        let missing: Vec<_> = missing.into_iter().flatten().collect();
+        // Bytes from another node could not be verified without a hash.
+        if missing.iter().any(|(_, job)| job.is_range) {
+            Swarm::default().fetch(&missing).await?;
+        } else {
+            self.swarm.fetch(&missing).await?;
+        }
+        Ok(paths)
     }
-}
 
-/// Returns the disk space that a file still needs.
-fn missing_bytes(fetcher: &Fetcher, job: &FetchJob) -> u64 {
-    if files::size(&job.paths.complete) == Some(job.size) || !job.is_chunk() && fetcher.has_whole_file() {
-        return 0;
+    async fn reserve(&mut self) -> Result<(), FetchError> {
+        let start = Instant::now();
+        loop {
+            match self.cache.reserve(&self.files, self.pin.as_mut(), self.may_evict).await {
+                Err(FetchError::SpaceReserved) if start.elapsed() < SPACE_TIMEOUT => {
+                    self.reporter.report(FetchStage::AwaitingSpace, 0);
+                    sleep(SPACE_POLL_INTERVAL).await;
+                }
+                outcome => return outcome,
+            }
+        }
     }
-    job.size.saturating_sub(files::size(&job.paths.partial).unwrap_or(0))
 }

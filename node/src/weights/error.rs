@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helixflow_actors::with_causes;
 use helixflow_checkpoints::StoreError;
+use helixflow_control::CopyFailure;
 use helixflow_engine::gguf::GgufError;
 use helixflow_engine::safetensors::SafetensorsError;
 use helixflow_model::{Bytes, ModelId};
@@ -255,6 +256,21 @@ pub enum FetchError {
         /// What all files that cannot be removed need.
         needed: Bytes,
     },
+    /// The files would leave less of the disk free than the node's configuration demands.
+    #[error(
+        "the weights would leave less than {percent} % of the disk free; free {needed}, or lower weights_reserve_percent"
+    )]
+    BelowReserve {
+        /// The reserve.
+        percent: u8,
+        /// The missing space.
+        needed: Bytes,
+    },
+    /// The files fit only once other models have loaded.
+    #[error(
+        "other models that are starting take the space for the weights; wait for them, or give the weights more space"
+    )]
+    SpaceReserved,
     /// The fetch was cancelled, or the process is shutting down.
     #[error("the fetch was cancelled; start again to resume it")]
     Cancelled,
@@ -330,11 +346,13 @@ impl FetchError {
         }
     }
 
-    /// Returns whether a node did not answer at all.
-    pub(super) fn is_silence(&self) -> bool {
-        let code = |status: &tonic::Status| status.code();
-        matches!(self, Self::Holder { source, .. }
-            if matches!(code(source), Code::Unavailable | Code::DeadlineExceeded))
+    /// Classifies the failure of a copy from another node.
+    pub(super) fn copy_failure(&self) -> CopyFailure {
+        match self {
+            Self::Holder { source, .. } if source.code() == Code::NotFound => CopyFailure::Missing,
+            Self::Holder { source, .. } if source.code() == Code::ResourceExhausted => CopyFailure::Busy,
+            _ => CopyFailure::Faulty,
+        }
     }
 
     /// Returns whether every other source would fail with the same error.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_model::{Bytes, FolderFile, LayerRange, ModelSource, ModelSpec, WeightFormat};
 
 use super::checksums::ChecksumCache;
@@ -15,7 +16,7 @@ use super::error::FetchError;
 use super::fetch::{Fetcher, ModelFile};
 use super::files;
 use super::folder::{ModelFolder, header_size, is_weights};
-use super::progress::ProgressReporter;
+use super::progress::{HASHING_THREADS, ProgressReporter};
 use super::repository::join;
 use super::shard_files::{FileRanges, FolderFiles, ShardFiles};
 use super::source::is_path;
@@ -47,7 +48,7 @@ pub(super) async fn fetch_folder(
     model: &Fetcher,
     spec: &ModelSpec,
     layers: Option<LayerRange>,
-    downloads: Downloads,
+    downloads: &mut Downloads,
 ) -> Result<ShardFiles, FetchError> {
     let (path, quantization) = (folder_path(model), spec.quantization.unwrap_or_default());
     let folder =
@@ -63,7 +64,7 @@ pub(super) async fn fetch_folder(
             if spec.has_safetensors() {
                 fetch.folder.check = Some(check);
             } else {
-                check.run(&fetch.downloads.reporter)?;
+                check.run(&fetch.downloads.reporter).await?;
             }
         }
         Some(layers) => fetch.fetch_layers(layers).await?,
@@ -128,14 +129,19 @@ impl FolderCheck {
     }
 
     /// Checks their hashes.
-    pub(crate) fn run(self, reporter: &ProgressReporter) -> Result<(), FetchError> {
+    pub(crate) async fn run(self, reporter: &ProgressReporter) -> Result<(), FetchError> {
         let group = reporter.group(self.size);
-        for (path, sha256) in self.files {
-            if self.checksums.sha256(&path, &group.part())? != sha256 {
-                return Err(FetchError::FolderChanged { path });
-            }
-        }
-        Ok(())
+        let check = |(path, sha256): (PathBuf, String)| {
+            let checksums = self.checksums.clone();
+            group.part().on_thread(async move |reporter| {
+                if checksums.sha256(&path, &reporter)? == sha256 {
+                    Ok(())
+                } else {
+                    Err(FetchError::FolderChanged { path })
+                }
+            })
+        };
+        stream::iter(self.files).map(check).buffer_unordered(HASHING_THREADS).try_collect().await
     }
 }
 
@@ -143,7 +149,7 @@ impl FolderCheck {
 async fn fetch_unlisted(
     model: &Fetcher,
     mut folder: FolderFiles,
-    downloads: Downloads,
+    downloads: &mut Downloads,
 ) -> Result<FolderFiles, FetchError> {
     let reporter = downloads.reporter.clone();
     let is_intact = |path: &Path| {
@@ -174,19 +180,19 @@ async fn fetch_unlisted(
 }
 
 /// The download of a folder.
-struct FolderFetch {
+struct FolderFetch<'a> {
     /// For each file, by its path.
     fetchers: BTreeMap<String, Fetcher>,
     folder: FolderFiles,
-    downloads: Downloads,
+    downloads: &'a mut Downloads,
 }
 
-impl FolderFetch {
+impl<'a> FolderFetch<'a> {
     fn new(
         model: &Fetcher,
         manifest: &[FolderFile],
         folder: FolderFiles,
-        downloads: Downloads,
+        downloads: &'a mut Downloads,
     ) -> Result<Self, FetchError> {
         let fetchers = manifest.iter().map(|file| Ok((file.path.clone(), file_fetcher(model, file)?)));
         let folder = FolderFiles { paths: manifest.iter().map(|file| file.path.clone()).collect(), ..folder };

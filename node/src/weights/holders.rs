@@ -3,15 +3,20 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use helixflow_control::{CopyFailure, FileState};
 use helixflow_env::net::grpc::{ChannelOptions, ExpectedServer, KeepAlive, Windows};
 use helixflow_model::Role;
-use helixflow_proto::v1::ReadWeightsRequest;
+use helixflow_proto::hello::HelloClient;
 use helixflow_proto::v1::weight_service_client::WeightServiceClient;
-use tokio::time::timeout;
-use tonic::Status;
+use helixflow_proto::v1::{LocateWeightsRequest, ReadWeightsRequest, WeightFileState};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::catalogue::is_sha256;
 use super::error::{FetchError, InterruptionCause};
@@ -26,6 +31,12 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 /// Some messages are under way while one is written.
 const WINDOW: u32 = 8 << 20;
 
+/// A node that sends less than this in [`RATE_WINDOW`] is slow.
+const MIN_WINDOW_BYTES: u64 = 64 << 20;
+const RATE_WINDOW: Duration = Duration::from_secs(20);
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node whose silence has delayed a round is left out for this many times as long.
+const SILENCE_FACTOR: u32 = 10;
 const OPTIONS: ChannelOptions = ChannelOptions {
     connect_timeout: Some(Duration::from_secs(2)),
     keep_alive: Some(KeepAlive {
@@ -37,42 +48,144 @@ const OPTIONS: ChannelOptions = ChannelOptions {
     server: ExpectedServer::Role(Role::Node),
 };
 
-/// Fetches a file or chunk from another node. What it sends is verified like any other source.
-pub(super) async fn fetch_from(
-    job: &FetchJob,
-    peers: &PeerNetwork,
-    address: &str,
-    limits: &FetchLimits,
-) -> Result<PathBuf, FetchError> {
-    let mut partial = PartialFile::resume(job)?;
-    let failed =
-        |source: Status| FetchError::Holder { address: address.to_owned(), source: Box::new(source) };
-    let silent = |_| failed(Status::deadline_exceeded("no data arrived in time"));
-    let mut client = WeightServiceClient::new(peers.channel(address, &OPTIONS).map_err(failed)?);
-    let request = ReadWeightsRequest { sha256: job.sha256.clone(), offset: partial.written };
-    let response = timeout(limits.response_timeout, client.read(request)).await.map_err(silent)?;
-    let mut messages = response.map_err(failed)?.into_inner();
-    while let Some(message) =
-        timeout(limits.idle_timeout, messages.message()).await.map_err(silent)?.map_err(failed)?
-    {
-        partial.append(&message.data, FetchStage::Downloading)?;
-    }
-    if !partial.is_complete() {
-        let (received, size) = (partial.written, job.size);
-        return Err(FetchError::Interrupted { received, size, source: InterruptionCause::Truncated });
-    }
-    partial.finish()
+/// Another node that may have files.
+pub(super) struct Holder {
+    pub(super) address: String,
+    peers: PeerNetwork,
+    client: WeightServiceClient<HelloClient<Channel>>,
+    silent_until: Mutex<Instant>,
+    has_failed: AtomicBool,
 }
 
-/// Opens a complete file or chunk at an offset; `None` if this node does not have it.
-pub(crate) fn open_stored(dir: &Path, sha256: &str, offset: u64) -> io::Result<Option<File>> {
-    if !is_sha256(sha256) {
-        return Ok(None);
+/// A node's answer about some files.
+pub(super) enum Holdings {
+    /// From a node of this region.
+    Near {
+        ticket: u64,
+        files: Vec<FileState>,
+    },
+    Distant(Vec<FileState>),
+    /// A node of an earlier release cannot be asked.
+    Unknown,
+    Silent,
+}
+
+impl Holdings {
+    pub(super) fn may_have(&self, index: usize) -> bool {
+        match self {
+            Self::Near { files, .. } | Self::Distant(files) => files.get(index) == Some(&FileState::Stored),
+            Self::Unknown => true,
+            Self::Silent => false,
+        }
     }
-    let candidates = [WeightPaths::chunk(dir, sha256), WeightPaths::new(dir, sha256)];
-    let Some(path) = candidates.into_iter().map(|paths| paths.complete).find(|path| path.is_file()) else {
-        return Ok(None);
-    };
+}
+
+impl Holder {
+    pub(super) fn new(peers: &PeerNetwork, address: &str) -> Option<Self> {
+        let client = WeightServiceClient::new(peers.channel(address, &OPTIONS).ok()?);
+        Some(Self {
+            address: address.to_owned(),
+            peers: peers.clone(),
+            client,
+            silent_until: Instant::now().into(),
+            has_failed: false.into(),
+        })
+    }
+
+    /// Returns whether it has been slow, or has sent wrong bytes.
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Relaxed)
+    }
+
+    pub(super) async fn locate(&self, hashes: &[String]) -> Holdings {
+        let start = Instant::now();
+        if start < *self.silent_until.lock() {
+            return Holdings::Silent;
+        }
+        let answer = match timeout(
+            LOCATE_TIMEOUT,
+            self.client.clone().locate(LocateWeightsRequest { sha256: hashes.to_vec() }),
+        )
+        .await
+        {
+            Ok(Ok(answer)) => answer.into_inner(),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => return Holdings::Unknown,
+            _ => {
+                *self.silent_until.lock() = start + start.elapsed() * SILENCE_FACTOR;
+                return Holdings::Silent;
+            }
+        };
+        let files = answer.states().map(|state| match state {
+            WeightFileState::Absent => FileState::Absent,
+            WeightFileState::Wanted => FileState::Wanted,
+            WeightFileState::Claimed => FileState::Claimed,
+            WeightFileState::Downloading => FileState::Downloading,
+            WeightFileState::Stored => FileState::Stored,
+        });
+        if answer.region == self.peers.region.as_str() {
+            Holdings::Near { ticket: answer.ticket, files: files.collect() }
+        } else {
+            Holdings::Distant(files.collect())
+        }
+    }
+
+    /// Copies a file or chunk, which is verified as from any other source. With `needs_speed`, a slow copy is abandoned.
+    pub(super) async fn copy(
+        &self,
+        job: &FetchJob,
+        limits: &FetchLimits,
+        needs_speed: bool,
+    ) -> Result<(), FetchError> {
+        self.read(job, limits, needs_speed).await.inspect_err(|error| {
+            if !error.is_fatal() && error.copy_failure() == CopyFailure::Faulty && !self.has_failed.swap(true, Relaxed) {
+                tracing::warn!(node = self.address, %error, "a node failed to send weights; using other sources");
+            }
+        })
+    }
+
+    async fn read(&self, job: &FetchJob, limits: &FetchLimits, needs_speed: bool) -> Result<(), FetchError> {
+        let mut partial = PartialFile::resume(job)?;
+        let failed =
+            |source: Status| FetchError::Holder { address: self.address.clone(), source: Box::new(source) };
+        let silent = |_| failed(Status::deadline_exceeded("no data arrived in time"));
+        // Each file has its own connection, so that several cores decrypt.
+        let mut client =
+            WeightServiceClient::new(self.peers.channel(&self.address, &OPTIONS).map_err(failed)?);
+        let request = ReadWeightsRequest { sha256: job.sha256.clone(), offset: partial.written };
+        let response = timeout(limits.response_timeout, client.read(request)).await.map_err(silent)?;
+        let mut messages = response.map_err(failed)?.into_inner();
+        // Only the wait counts, since this node's own disk may be the slow part.
+        let (mut waited, mut window_start, mut asked) = (Duration::ZERO, partial.written, Instant::now());
+        while let Some(message) =
+            timeout(limits.idle_timeout, messages.message()).await.map_err(silent)?.map_err(failed)?
+        {
+            waited += asked.elapsed();
+            partial.append(&message.data, FetchStage::Downloading)?;
+            if partial.written - window_start >= if needs_speed { MIN_WINDOW_BYTES } else { 1 } {
+                (waited, window_start) = (Duration::ZERO, partial.written);
+            } else if waited > RATE_WINDOW {
+                return Err(failed(Status::deadline_exceeded("the transfer is too slow")));
+            }
+            asked = Instant::now();
+        }
+        if !partial.is_complete() {
+            let (received, size) = (partial.written, job.size);
+            return Err(FetchError::Interrupted { received, size, source: InterruptionCause::Truncated });
+        }
+        partial.finish().map(drop)
+    }
+}
+
+/// Returns the path of a complete file or chunk; `None` if this node does not have it.
+pub(crate) fn stored_path(dir: &Path, sha256: &str) -> Option<PathBuf> {
+    let candidates =
+        is_sha256(sha256).then(|| [WeightPaths::chunk(dir, sha256), WeightPaths::new(dir, sha256)])?;
+    candidates.into_iter().map(|paths| paths.complete).find(|path| path.is_file())
+}
+
+/// Opens it at an offset.
+pub(crate) fn open_stored(dir: &Path, sha256: &str, offset: u64) -> io::Result<Option<File>> {
+    let Some(path) = stored_path(dir, sha256) else { return Ok(None) };
     let mut file = files::open_plain(&path)?;
     file.seek(SeekFrom::Start(offset))?;
     Ok(Some(file))
@@ -80,7 +193,7 @@ pub(crate) fn open_stored(dir: &Path, sha256: &str, offset: u64) -> io::Result<O
 
 /// Reads the next message; an empty one at the end.
 pub(crate) fn read_message(file: &mut File) -> io::Result<Bytes> {
-    let mut data = Vec::new();
+    let mut data = Vec::with_capacity(MESSAGE_BYTES as usize);
     file.take(MESSAGE_BYTES).read_to_end(&mut data)?;
     Ok(data.into())
 }

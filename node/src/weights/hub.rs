@@ -1,6 +1,7 @@
 //! Downloads a file from the Hugging Face hub or a mirror, and resumes interrupted downloads.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use helixflow_env::net::HttpBody;
 use http::Response;
@@ -13,10 +14,15 @@ use super::http_response::{ResponseAction, next_action};
 use super::hub_client::HubClient;
 use super::partial_file::{FetchJob, PartialFile};
 use super::progress::FetchStage;
+use super::ranges::download_ranges;
 use super::retries::Retries;
 
 /// Downloads the file at `url`. After a failure, a partial file that can be resumed is kept.
-pub(super) async fn fetch_url(job: &FetchJob, hub: &HubClient, url: &str) -> Result<PathBuf, FetchError> {
+pub(super) async fn fetch_url(
+    job: &FetchJob,
+    hub: &Arc<HubClient>,
+    url: &str,
+) -> Result<PathBuf, FetchError> {
     let result = Download { job, hub, url }.run().await;
     let is_unusable = matches!(
         result,
@@ -32,7 +38,7 @@ pub(super) async fn fetch_url(job: &FetchJob, hub: &HubClient, url: &str) -> Res
 /// The download of one file.
 struct Download<'a> {
     job: &'a FetchJob,
-    hub: &'a HubClient,
+    hub: &'a Arc<HubClient>,
     url: &'a str,
 }
 
@@ -53,18 +59,12 @@ impl<'a> Download<'a> {
 
     /// Requests the missing bytes until the file has its full size.
     async fn complete(&self, partial: &mut PartialFile<'a>) -> Result<(), FetchError> {
+        download_ranges(self.job, self.hub, self.url, partial).await?;
+        // A small file is left, or one from a server without ranges.
         let mut retries = Retries::new(partial.written);
         while !partial.is_complete() {
             let Err(error) = self.attempt(partial).await else { continue };
-            let (asked, limits) = (error.requested_pause(), &self.hub.limits);
-            let may_retry = error.is_temporary() && asked <= limits.max_requested_pause;
-            let pause = may_retry.then(|| retries.next(limits, partial.written)).flatten();
-            let Some(pause) = pause.map(|pause| pause.max(asked)) else { return Err(error) };
-            if !asked.is_zero() {
-                self.job.reporter.report(FetchStage::Pausing(asked), partial.written);
-            }
-            tracing::info!(%error, ?pause, "download was interrupted and will be resumed");
-            tokio::time::sleep(pause).await;
+            retries.pause_after(error, &self.hub.limits, partial.written, &self.job.reporter).await?;
         }
         Ok(())
     }

@@ -69,8 +69,18 @@ impl HubClient {
 
     /// Sends a GET request with this `Range` header, and follows redirects.
     pub(super) async fn get(&self, url: &str, range: Option<&str>) -> Result<Response<HttpBody>, FetchError> {
+        Ok(self.get_at(url, None, range).await?.1)
+    }
+
+    /// The same, starting at the target of an earlier request's redirects. Also returns this request's target.
+    pub(super) async fn get_at(
+        &self,
+        url: &str,
+        target: Option<Uri>,
+        range: Option<&str>,
+    ) -> Result<(Uri, Response<HttpBody>), FetchError> {
         let hub: Uri = url.parse().map_err(|_| FetchError::InsecureUrl { url: url.to_owned() })?;
-        let mut uri = hub.clone();
+        let mut uri = target.unwrap_or_else(|| hub.clone());
         for _ in 0..=MAX_REDIRECTS {
             let is_hub = uri.scheme() == hub.scheme() && uri.authority() == hub.authority();
             if !(is_secure(&uri) || is_hub && uri.scheme_str() == Some("http")) {
@@ -81,7 +91,7 @@ impl HubClient {
             // Large files are on other servers, which must not see the token.
             let response = self.send(&uri, range, self.authorization.as_ref().filter(|_| is_hub)).await?;
             if !response.status().is_redirection() {
-                return Ok(response);
+                return Ok((uri, response));
             }
             let location = response.headers().get(LOCATION).and_then(|to| to.to_str().ok());
             let Some(next) = location.and_then(|to| resolve(&uri, to)) else { break };

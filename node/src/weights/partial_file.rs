@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use helixflow_env::Disk;
 use helixflow_env::disk::RealDisk;
@@ -10,7 +11,9 @@ use helixflow_env::disk::RealDisk;
 use super::checksums::{ChecksumCache, FileVersion};
 use super::error::FetchError;
 use super::files::{self, Sha256, WeightPaths};
+use super::in_place::grant_read;
 use super::progress::{FetchStage, ProgressReporter};
+use super::ranges::Connections;
 
 /// The bytes that are copied between two reports of progress.
 const COPY_BYTES: u64 = 32 << 20;
@@ -30,6 +33,9 @@ pub(super) struct FetchJob {
     /// Peak disk usage of the fetch in bytes, reported when the disk is full.
     pub(super) disk_space: u64,
     pub(super) checksums: ChecksumCache,
+    /// The group of the engine's user, if that is not the node's.
+    pub(super) reader_group: Option<u32>,
+    pub(super) connections: Arc<Connections>,
     pub(super) reporter: ProgressReporter,
 }
 
@@ -136,6 +142,8 @@ impl<'j> PartialFile<'j> {
 
     fn commit(&self, sha256: &str) -> Result<PathBuf, FetchError> {
         let FetchJob { paths, disk_space, checksums, .. } = self.job;
+        // If this fails, the engine's start tries again and reports the error.
+        drop(self.job.reader_group.map(|gid| grant_read(&self.file, gid)));
         self.file.sync_all().map_err(|error| FetchError::write(&paths.partial, *disk_space, error))?;
         let renamed = RealDisk.rename_durably(&paths.partial, &paths.complete);
         renamed.map_err(|error| FetchError::file("rename a download to", &paths.complete, error))?;
@@ -183,6 +191,8 @@ mod tests {
             let copy = move |reporter| async move {
                 let (checksums, size) = (ChecksumCache::default(), 5);
                 let job = FetchJob {
+                    connections: Default::default(),
+                    reader_group: Default::default(),
                     paths,
                     sha256,
                     is_range: false,

@@ -13,6 +13,9 @@ use tokio_util::sync::CancellationToken;
 use super::error::FetchError;
 use crate::background;
 
+/// Limit of the files on the disk that are hashed at the same time.
+pub(super) const HASHING_THREADS: usize = 8;
+
 /// The stage of a fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FetchStage {
@@ -21,6 +24,10 @@ pub enum FetchStage {
     Starting,
     /// Waiting for another process on this machine that downloads the same file.
     Waiting,
+    /// Waiting for disk space that other starting models take.
+    AwaitingSpace,
+    /// Waiting for other nodes of the region that download the remaining files.
+    AwaitingPeers,
     /// Verifying the checksum of an existing file.
     Checking,
     /// Downloading.
@@ -71,25 +78,40 @@ where
     E: From<FetchError> + Send + 'static,
     W: Future<Output = Result<T, E>>,
 {
-    let cancellation = CancellationToken::new();
-    let _cancels_work = cancellation.clone().drop_guard();
     let (progress, own, all) = (progress.clone(), Arc::default(), Arc::default());
-    let reporter = ProgressReporter { progress, cancellation: cancellation.clone(), own, all, total };
-    let runtime = Handle::current();
-    let thread = background::run(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                // First, because timers cannot be polled while the runtime shuts down.
-                biased;
-                () = cancellation.cancelled() => Err(FetchError::Cancelled.into()),
-                outcome = work(reporter) => outcome,
-            }
-        })
-    });
-    thread.await.unwrap_or_else(|| Err(FetchError::Cancelled.into()))
+    ProgressReporter { progress, cancellation: CancellationToken::new(), own, all, total }
+        .on_thread(work)
+        .await
 }
 
 impl ProgressReporter {
+    /// Runs a part of the work on a further thread, like [`run_on_thread`].
+    pub(super) async fn on_thread<T, E, W>(
+        self,
+        work: impl FnOnce(Self) -> W + Send + 'static,
+    ) -> Result<T, E>
+    where
+        T: Send + 'static,
+        E: From<FetchError> + Send + 'static,
+        W: Future<Output = Result<T, E>>,
+    {
+        let cancellation = self.cancellation.child_token();
+        let _cancels_work = cancellation.clone().drop_guard();
+        let reporter = Self { cancellation: cancellation.clone(), ..self };
+        let runtime = Handle::current();
+        let thread = background::run(move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    // First, because timers cannot be polled while the runtime shuts down.
+                    biased;
+                    () = cancellation.cancelled() => Err(FetchError::Cancelled.into()),
+                    outcome = work(reporter) => outcome,
+                }
+            })
+        });
+        thread.await.unwrap_or_else(|| Err(FetchError::Cancelled.into()))
+    }
+
     pub(super) fn report(&self, stage: FetchStage, done: u64) {
         let change = done.wrapping_sub(self.own.swap(done, Relaxed));
         let done = Bytes(self.all.fetch_add(change, Relaxed).wrapping_add(change));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::error::FetchError;
+use super::progress::{FetchStage, ProgressReporter};
 use super::settings::FetchLimits;
 
 /// An attempt that downloads this many bytes resets the retries. A server that sends a few bytes per connection still
@@ -19,6 +21,26 @@ impl Retries {
     /// Creates the retries of a download that starts with `received` bytes.
     pub(super) const fn new(received: u64) -> Self {
         Self { failures: 0, received }
+    }
+
+    /// Waits until a failed attempt may be repeated, or returns its error.
+    pub(super) async fn pause_after(
+        &mut self,
+        error: FetchError,
+        limits: &FetchLimits,
+        received: u64,
+        reporter: &ProgressReporter,
+    ) -> Result<(), FetchError> {
+        let asked = error.requested_pause();
+        let may_retry = error.is_temporary() && asked <= limits.max_requested_pause;
+        let pause = may_retry.then(|| self.next(limits, received)).flatten();
+        let Some(pause) = pause.map(|pause| pause.max(asked)) else { return Err(error) };
+        if !asked.is_zero() {
+            reporter.part().report(FetchStage::Pausing(asked), 0);
+        }
+        tracing::info!(%error, ?pause, "download was interrupted and will be resumed");
+        tokio::time::sleep(pause).await;
+        Ok(())
     }
 
     /// Returns the pause before the next attempt, after one that ended with `received` bytes; `None` after the last.

@@ -3,33 +3,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use helixflow_control::DesiredShard;
+use helixflow_control::{DesiredShard, WeightUse};
 use helixflow_engine::compute::reads_tensor;
 use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
-use helixflow_model::{Bytes, LayerRange, ModelSource, Quantization, WeightChunk};
+use helixflow_model::{LayerRange, ModelSource, Quantization, WeightChunk};
 use tokio::sync::watch;
 
+use super::cache::CacheDirectory;
 use super::downloads::Downloads;
 use super::error::FetchError;
-use super::fetch::{Fetcher, Holders};
+use super::fetch::Fetcher;
 use super::files;
 use super::folder::{GGUF_HEADER_SIZES, SmallFiles, is_weights};
 use super::folder_fetch::{FolderCheck, fetch_folder, is_folder};
+use super::in_place::EngineAccess;
 use super::limits::check_file;
+use super::manifest::{Manifests, WeightsPin};
 use super::partial_file::FetchJob;
 use super::progress::{FetchProgress, run_on_thread};
 use super::selection::MAX_SMALL_BYTES;
 use super::settings::FetchSettings;
+use super::swarm::{DownloadBoard, Swarm};
 use crate::peers::PeerNetwork;
 
 /// The weights directory of a node, and what it needs to fill it.
 #[derive(Clone)]
 pub(crate) struct WeightCache {
-    pub(crate) dir: PathBuf,
-    /// The most that its files may use together; the disk's size if `None`.
-    pub(crate) limit: Option<Bytes>,
+    pub(crate) directory: CacheDirectory,
+    pub(crate) board: Arc<DownloadBoard>,
     pub(crate) settings: FetchSettings,
     /// The nodes that may have a file already.
     pub(crate) peers: PeerNetwork,
@@ -141,33 +145,54 @@ impl WeightCache {
     /// from the model's sources.
     pub(crate) async fn fetch(
         &self,
-        shard: &DesiredShard,
+        shard: DesiredShard,
+        access: Option<EngineAccess>,
+        may_evict: WeightUse,
         progress: &watch::Sender<FetchProgress>,
-    ) -> Result<ShardFiles, FetchError> {
-        let (DesiredShard { spec, replica }, limit) = (shard.clone(), self.limit);
-        let holders = Holders::new(self.peers.clone(), replica.holders);
-        let fetcher = Fetcher::new(&spec, &self.dir, &self.settings, Some(holders))?;
-        let (chunks, layers) = (replica.chunks, replica.layers);
-        run_on_thread(progress, spec.size, async move |reporter| {
-            let (whole, mut downloads) =
-                (fetcher.whole_file(reporter.clone()), Downloads::new(limit, reporter));
-            let is_split = layers.count() < spec.layers;
-            if is_folder(&spec) {
-                return fetch_folder(&fetcher, &spec, is_split.then_some(layers), downloads).await;
+    ) -> Result<(ShardFiles, Option<WeightsPin>), FetchError> {
+        let (cache, swarm) = (
+            self.directory.clone(),
+            Swarm::new(Arc::clone(&self.board), &self.peers, &shard.replica.holders),
+        );
+        let fetcher = Fetcher::new(&shard.spec, &cache.path, &self.settings, access)?;
+        run_on_thread(progress, shard.spec.size, async move |reporter| {
+            let pin = Some(Manifests::lock(&cache.path).await?.pin(&shard));
+            let mut downloads = Downloads { pin, may_evict, swarm, ..Downloads::new(cache, reporter) };
+            let files = fetch_shard(&fetcher, &shard, &mut downloads).await?;
+            if let Some(pin) = &mut downloads.pin {
+                pin.manifest.files = downloads.files;
+                pin.manifest.is_whole = shard.replica.layers.count() == shard.spec.layers;
+                Manifests::lock(&fetcher.dir).await?.write(pin);
             }
-            let is_on_hub = spec.sources.iter().all(|source| matches!(source, ModelSource::Hf { .. }));
-            if fetcher.has_whole_file() || chunks.is_empty() && !(is_split && is_on_hub) {
-                return downloads.fetch(&fetcher, whole).await.map(ShardFiles::Whole);
-            }
-            let (start, jobs) = if chunks.is_empty() {
-                fetch_start(&fetcher, &mut downloads).await?
-            } else {
-                fetch_first_chunk(&fetcher, &chunks, &mut downloads).await?
-            };
-            fetch_layers(&fetcher, start, jobs, layers, downloads).await
+            Ok((files, downloads.pin))
         })
         .await
     }
+}
+
+async fn fetch_shard(
+    fetcher: &Fetcher,
+    DesiredShard { spec, replica }: &DesiredShard,
+    downloads: &mut Downloads,
+) -> Result<ShardFiles, FetchError> {
+    let (chunks, layers) = (&replica.chunks, replica.layers);
+    let is_split = layers.count() < spec.layers;
+    if is_folder(spec) {
+        return fetch_folder(fetcher, spec, is_split.then_some(layers), downloads).await;
+    }
+    let is_on_hub = spec.sources.iter().all(|source| matches!(source, ModelSource::Hf { .. }));
+    if fetcher.has_whole_file() || chunks.is_empty() && !(is_split && is_on_hub) {
+        return downloads
+            .fetch(fetcher, fetcher.whole_file(downloads.reporter.clone()))
+            .await
+            .map(ShardFiles::Whole);
+    }
+    let (start, jobs) = if chunks.is_empty() {
+        fetch_start(fetcher, downloads).await?
+    } else {
+        fetch_first_chunk(fetcher, chunks, downloads).await?
+    };
+    fetch_layers(fetcher, start, jobs, layers, downloads).await
 }
 
 /// Fetches the chunk with the header; returns it with the other chunks.
@@ -184,12 +209,7 @@ async fn fetch_first_chunk(
     if end != fetcher.file.size {
         return Err(FetchError::SizeMismatch { expected: fetcher.file.size, actual: end });
     }
-    // Which of them the shard reads is not known yet.
-    downloads.kept = chunks.iter().map(|chunk| chunk.sha256.clone()).collect();
-    let first = jobs.remove(0);
-    let kept = BTreeSet::from([first.sha256.clone()]);
-    let start = downloads.fetch(fetcher, first).await?;
-    downloads.kept = kept;
+    let start = downloads.fetch(fetcher, jobs.remove(0)).await?;
     Ok((start, jobs))
 }
 
@@ -219,7 +239,7 @@ async fn fetch_layers(
     start: PathBuf,
     mut jobs: Vec<FetchJob>,
     layers: LayerRange,
-    mut downloads: Downloads,
+    downloads: &mut Downloads,
 ) -> Result<ShardFiles, FetchError> {
     let size = fetcher.file.size;
     let header = GgufFile::open_start(&start, position(size))?;
@@ -311,8 +331,8 @@ mod tests {
         };
         let hello = Hello::new(ClusterId::new("test").expect("a valid name"));
         let cache = WeightCache {
-            dir: folder.path().join("weights"),
-            limit: None,
+            directory: CacheDirectory { path: folder.path().join("weights"), ..Default::default() },
+            board: Arc::default(),
             settings: FetchSettings { hub, ..FetchSettings::default() },
             peers: PeerNetwork {
                 network: Env::simulated(1).network,
@@ -321,7 +341,10 @@ mod tests {
             },
         };
         let progress = watch::Sender::new(FetchProgress::default());
-        let files = cache.fetch(&DesiredShard { replica, spec }, &progress).await.expect("the layers");
+        let (files, _) = cache
+            .fetch(DesiredShard { replica, spec }, None, WeightUse::Assigned, &progress)
+            .await
+            .expect("the layers");
         let Ok(OpenModel::Gguf(shard)) = files.open() else { panic!("no sound file") };
         assert_eq!(shard.tensor("blk.1.y").expect("its layer").1, [3; 256]);
         assert!(shard.tensor("blk.2.x").is_err());

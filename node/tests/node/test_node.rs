@@ -122,6 +122,9 @@ pub(crate) fn metrics() -> PrometheusHandle {
 
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
+        sleep_memory: Default::default(),
+        sleep_timeout_s: Default::default(),
+        weights_reserve_percent: Default::default(),
         engine_user: None,
         require_gpus: None,
         network_interface: None,

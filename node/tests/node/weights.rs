@@ -14,7 +14,7 @@ use helixflow_node::weights::FetchProgress;
 use helixflow_proto::hello::{Hello, HelloClient, HelloLayer};
 use helixflow_proto::v1::weight_service_client::WeightServiceClient;
 use helixflow_proto::v1::weight_service_server::{WeightService, WeightServiceServer};
-use helixflow_proto::v1::{ReadWeightsRequest, WeightBytes};
+use helixflow_proto::v1::{LocateWeightsRequest, LocateWeightsResponse, ReadWeightsRequest, WeightBytes};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
@@ -31,6 +31,13 @@ struct Holder(BTreeMap<String, Vec<u8>>);
 #[tonic::async_trait]
 impl WeightService for Holder {
     type ReadStream = BoxStream<'static, Result<WeightBytes, Status>>;
+
+    async fn locate(
+        &self,
+        _: Request<LocateWeightsRequest>,
+    ) -> Result<Response<LocateWeightsResponse>, Status> {
+        Err(Status::unimplemented("it stands for a node of an earlier release"))
+    }
 
     async fn read(&self, request: Request<ReadWeightsRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let chunk = self.0.get(&request.get_ref().sha256).ok_or_else(|| Status::not_found("no such file"))?;

@@ -1,10 +1,10 @@
-//! Events, engine logs, forced drains and the removal of nodes.
+//! Events, engine logs, cached weights, forced drains and the removal of nodes.
 
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
-    Duty, ListEventsRequest, ListEventsResponse, LogBatch, ReadLogsRequest, RemoveNodeRequest,
-    SetSchedulingRequest,
+    Duty, ListEventsRequest, ListEventsResponse, LogBatch, NodeWeights, ReadLogsRequest, RemoveNodeRequest,
+    SetSchedulingRequest, WeightsRequest,
 };
 use tonic::Streaming;
 
@@ -23,6 +23,27 @@ impl Client {
         let call = async |channel, request| OperationsServiceClient::new(channel).read_logs(request).await;
         let (batches, endpoint) = self.call(request, CallKind::Download, call).await?;
         Ok(LogStream { batches, endpoint })
+    }
+
+    /// Lists the weights on the disks of nodes.
+    pub async fn list_weights(&self, request: WeightsRequest) -> Result<Vec<NodeWeights>, ClientError> {
+        let call = async |channel, request| OperationsServiceClient::new(channel).list_weights(request).await;
+        Ok(self.call(request, CallKind::ReadOnly, call).await?.0.nodes)
+    }
+
+    /// Starts to download a model's weights. [`Self::list_weights`] shows the progress.
+    pub async fn fetch_weights(&self, request: WeightsRequest) -> Result<Vec<NodeWeights>, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).fetch_weights(request).await;
+        // A repetition joins the running downloads.
+        Ok(self.call(request, CallKind::NumberedWrite, call).await?.0.nodes)
+    }
+
+    /// Deletes weights that no replica of their node uses.
+    pub async fn prune_weights(&self, request: WeightsRequest) -> Result<Vec<NodeWeights>, ClientError> {
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).prune_weights(request).await;
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.nodes)
     }
 
     /// Drains a node even if models are left with fewer replicas than desired; returns the log index of the change.

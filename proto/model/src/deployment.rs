@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    GpuRequest, LaunchOptions, ModelSpec, NodeLabels, ParallelismRequest, Quantization, Region, TenantId,
-    check_labels,
+    GpuRequest, LaunchOptions, ModelId, ModelSpec, NodeLabels, ParallelismRequest, Quantization, Region,
+    TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -39,6 +39,9 @@ pub struct DeploymentSpec {
     /// Whether streams continue inexactly after a loss, unless their requests choose. By default, that depends on the API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub any_numerics: Option<bool>,
+    /// The model that answers while this one has no ready replica, or is overloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<ModelId>,
     /// How a new version replaces the current one.
     pub rollout: RolloutStrategy,
 }
@@ -155,6 +158,17 @@ impl DeploymentSpec {
         require(engine.is_none() || quantize.is_none(), "quantize", problem)?;
         let problem = "the arguments are for an attached engine: name it in `engine`";
         require(engine.is_some() || launch.engine_args.is_empty(), "engine_args", problem)?;
+        require(
+            engine.is_some() || !launch.sleep,
+            "sleep",
+            "only vLLM and SGLang can sleep: name the engine in `engine`",
+        )?;
+        let is_group = parallelism.nodes.is_some_and(|nodes| nodes > 1);
+        require(
+            !(is_group && launch.sleep),
+            "sleep",
+            "a replica on several nodes cannot sleep: remove this key",
+        )?;
         if let Some(key) = parallelism.first_key() {
             let problem =
                 format!("the parallel sizes decide it beside `{key}`: write tensor_parallel_size instead");

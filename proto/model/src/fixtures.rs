@@ -53,6 +53,7 @@ impl ShardReport {
             requests: RequestCounts::default(),
             failures: FailedAttempts::default(),
             rank: None,
+            was_woken: false,
             cache: crate::CacheReport::default(),
         }
     }
@@ -72,6 +73,7 @@ impl NodeReport {
             gpus: Vec::new(),
             replicas: Vec::new(),
             process: ProcessReport::default(),
+            standby: None,
         }
     }
 }

@@ -12,6 +12,9 @@ pub struct LaunchOptions {
     pub tool_call_parser: Option<String>,
     /// The markers around reasoning, in place of those that the chat template implies.
     pub reasoning_parser: Option<String>,
+    /// Whether the engine of a removed replica goes to sleep, from which the next replica wakes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sleep: bool,
 }
 
 impl LaunchOptions {

@@ -20,6 +20,7 @@ mod priority;
 mod region_status;
 mod report;
 mod requirements;
+mod standby;
 
 pub use cache_report::{CacheLosses, CacheReport, Eviction, PromptPrefix, UsedPrefix};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
@@ -48,3 +49,4 @@ pub use report::{
     ShardReport,
 };
 pub use requirements::{GpuTraits, Requirements, engine_feature};
+pub use standby::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::CacheReport;
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
-    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, Zone,
+    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, StandbyReport, Zone,
 };
 
 /// The state of one GPU.
@@ -125,6 +125,9 @@ pub struct ShardReport {
     /// Its place in its group.
     #[serde(default)]
     pub rank: Option<RankReport>,
+    /// Whether its engine was woken, so that its start says nothing about a cold one.
+    #[serde(default)]
+    pub was_woken: bool,
     /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
     #[serde(skip)]
     pub cache: CacheReport,
@@ -188,4 +191,7 @@ pub struct NodeReport {
     /// Its process.
     #[serde(default)]
     pub process: ProcessReport,
+    /// Its cached weights and sleeping engines; `None` for a node of an earlier release.
+    #[serde(default)]
+    pub standby: Option<StandbyReport>,
 }

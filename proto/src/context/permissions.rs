@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 35] = [
+const TABLE: [Row; 36] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -49,7 +49,8 @@ const TABLE: [Row; 35] = [
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
     row("helixflow.v1.GroupService", &[Node], &["Sync"]),
-    row("helixflow.v1.WeightService", &[Node], &["Read"]),
+    row("helixflow.v1.WeightService", &[Node], &["Read", "Locate"]),
+    row("helixflow.v1.WeightCacheService", &[Coordinator], &["List", "Fetch", "Prune"]),
     row("helixflow.v1.TelemetryService", &[Node], &["Report"]),
     row("helixflow.v1.DigestService", &[Coordinator], &["Tell", "ListSilence"]),
     row("helixflow.v1.QuotaService", &[Coordinator], &["ShareQuotas"]),
@@ -65,7 +66,7 @@ const TABLE: [Row; 35] = [
         "Bootstrap", "AddModel", "ScaleModel", "RemoveModel", "SetTraffic", "SetScheduling", "SetRegionStatus", "Plan", "OpenSession",
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
-    row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),

@@ -27,6 +27,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         priority,
         max_staleness_s,
         any_numerics,
+        fallback,
         rollout,
     } = spec;
     let ReplicaTemplate {
@@ -58,6 +59,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         priority,
         max_staleness_s,
         any_numerics,
+        fallback: fallback.map(Into::into).unwrap_or_default(),
         rollout: Some(rollout.into()),
     }
 }
@@ -87,6 +89,10 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         priority: wire.priority,
         max_staleness_s: wire.max_staleness_s,
         any_numerics: wire.any_numerics,
+        fallback: given(wire.fallback)
+            .map(ModelId::new)
+            .transpose()
+            .map_err(|error| InvalidSetting::new("fallback", error.to_string()))?,
         rollout: wire.rollout.unwrap_or_default().into(),
     };
     Ok((name, spec))
@@ -149,23 +155,25 @@ impl TryFrom<v1::Parallelism> for Parallelism {
 }
 
 impl From<LaunchOptions> for v1::LaunchOptions {
-    fn from(LaunchOptions { engine_args, tool_call_parser, reasoning_parser }: LaunchOptions) -> Self {
+    fn from(LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep }: LaunchOptions) -> Self {
         Self {
             engine_args,
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
+            sleep,
         }
     }
 }
 
 impl From<v1::LaunchOptions> for LaunchOptions {
     fn from(
-        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser }: v1::LaunchOptions,
+        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep }: v1::LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
+            sleep,
         }
     }
 }

@@ -25,6 +25,7 @@ impl From<NodeReport> for v1::NodeReport {
             boards: report.gpus.into_iter().map(Into::into).collect(),
             replicas: report.replicas.into_iter().map(Into::into).collect(),
             process: Some(report.process.into()),
+            standby: report.standby.map(Into::into),
         }
     }
 }
@@ -42,6 +43,7 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             age: Duration::from_millis(wire.age_ms),
             weight_rate: Bytes(wire.weight_bytes_per_second),
             process: wire.process.unwrap_or_default().into(),
+            standby: wire.standby.map(TryInto::try_into).transpose()?,
             gpus: wire.boards.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
         })
@@ -60,6 +62,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: true,
+            was_woken: report.was_woken,
             cache: (report.cache != CacheReport::default()).then(|| report.cache.into()),
             rank: report.rank.map(|RankReport { rank, ranks, awaits_generation, blamed }| v1::RankReport {
                 rank,
@@ -86,6 +89,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             version: wire.version,
             phase: ShardPhase::try_from(phase)?,
             detail: wire.detail,
+            was_woken: wire.was_woken,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
             cache: wire.cache.unwrap_or_default().into(),
@@ -171,6 +175,7 @@ convert_structs! {
 #[cfg(test)]
 mod tests {
     use helixflow_model::{Fence, Generation, GpuId, GpuReading, Permille, ReplicaId, SensorValue};
+    use helixflow_model::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
 
     use super::*;
 
@@ -185,7 +190,25 @@ mod tests {
             sequence: 9,
             age: Duration::from_millis(40),
             gpus: Vec::new(),
+            standby: Some(StandbyReport {
+                weights: [WeightsId(7)].into(),
+                prefetches: vec![Prefetch {
+                    weights: WeightsId(8),
+                    model: ModelId::new("m").unwrap(),
+                    phase: PrefetchPhase::Failed,
+                    detail: "full".to_owned(),
+                }],
+                sleepers: vec![Sleeper {
+                    model: ModelId::new("m").unwrap(),
+                    version: "2".to_owned(),
+                    gpus: [gpu_id("g".to_owned()).unwrap()].into(),
+                    host_memory: Bytes(3),
+                    gpu_memory: Sleeper::MAX_GPU_MEMORY,
+                }],
+                free_sleep_memory: Bytes(4),
+            }),
             replicas: vec![ShardReport {
+                was_woken: true,
                 cache: CacheReport {
                     recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
                     working_set: 21,

@@ -19,6 +19,7 @@ const MAX_MARGIN: u32 = 30_000;
 pub(crate) fn report(node: u64, advertise: &str, sequence: u64, ready: Option<Fence>) -> NodeReport {
     let mut noise = Noise(node << 32 | sequence);
     NodeReport {
+        standby: None,
         zone: None,
         node,
         region: REGION.to_owned(),
@@ -41,6 +42,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
+        was_woken: false,
         cache: None,
         rank: None,
         takes_chat_input: true,

@@ -2,13 +2,13 @@
 #![expect(clippy::disallowed_methods, reason = "a test reads the files of real processes")]
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use helixflow_tests::cluster::{TestCluster, write_tiny_model};
 use helixflow_tests::program::stdout_of;
-use helixflow_tests::stand_in_hub::StandInHub;
+use helixflow_tests::stand_in_hub::{COMMIT, StandInHub};
 use helixflow_tests::tiny_repository::tiny_repository;
 use serde_json::json;
 
@@ -53,6 +53,10 @@ fn an_engine_reads_its_model_and_nothing_else_of_the_node() -> Result<()> {
     ];
     // As in the systemd unit. Each test has its own process.
     rustix::process::umask(0o077.into());
+    // Only root can read its cache, so a link to this file would be of no use.
+    let snapshot = Path::new(&cache).join("models--owner--tiny/snapshots").join(COMMIT);
+    fs::create_dir_all(&snapshot)?;
+    fs::write(snapshot.join("config.json"), &tiny_repository()["config.json"])?;
     let cluster = TestCluster::start_in(folder, &options, &variables)?;
     cluster.configure("node-1", "engine_user = \"nobody\"")?;
     assert!(node.join("certificate.pem").is_file());
@@ -61,6 +65,15 @@ fn an_engine_reads_its_model_and_nothing_else_of_the_node() -> Result<()> {
     cluster.wait_for("the node", |cluster| cluster.run(&add).and_then(stdout_of).is_ok())?;
     cluster.wait_for("the engine's output", |_| log(&node).contains("done\n"))?;
     assert_eq!(log(&node).split_inclusive("done\n").next(), Some(EXPECTED));
+    for file in fs::read_dir(root.join(format!("models/owner--tiny@{COMMIT}")))? {
+        let file = file?.path().metadata()?;
+        let checksum =
+            fs::read_to_string(root.join(format!("models/checksums/{}-{}.json", file.dev(), file.ino())))?;
+        assert!(
+            checksum.contains(&format!("{},{}]", file.ctime(), file.ctime_nsec())),
+            "the next start would hash the file again"
+        );
+    }
     Ok(())
 }
 

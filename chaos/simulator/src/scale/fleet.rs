@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helixflow_control::LoadEstimate;
+use helixflow_control::{LoadEstimate, sleepers_to_stop};
 use helixflow_model::{
-    Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, ReplicaId, ShardPhase, ShardReport,
+    Bytes, Fence, LoadReport, ModelId, NodeId, NodeReport, NumericsClass, Permille, ReplicaId, ShardPhase,
+    ShardReport, Sleeper, StandbyReport,
 };
 use helixflow_policy::autoscale::GatewayDemand;
 use helixflow_policy::routing::{InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick};
 use helixflow_policy::state::Replica;
 
 use super::leader::SimulatedLeader;
-use super::{ModelRequest, ScaleOutcome, is_within_target};
+use super::{ModelRequest, ScaleOutcome, StartTimes, is_within_target};
 use crate::random::{Stream, bits};
 use crate::token_rate::TokenRate;
 use crate::{EngineSpec, SimulatedEngine, SimulatedRequest};
@@ -21,6 +22,8 @@ use crate::{EngineSpec, SimulatedEngine, SimulatedRequest};
 /// The replicas that a request tries, and the seconds for which it is held, as in the gateway.
 const MAX_ATTEMPTS: usize = 4;
 const MAX_WAIT: f64 = 600.0;
+/// The sleeping engines that fit beside a running one on a GPU.
+const MAX_SLEEPERS: u64 = 2;
 
 /// The requests of a model, as other autoscalers see them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,13 +48,14 @@ struct Engine {
 
 pub(super) struct ElasticFleet<'a> {
     spec: &'a EngineSpec,
-    start_seconds: u32,
+    start: StartTimes,
     engines: BTreeMap<ReplicaId, Engine>,
     reports: BTreeMap<NodeId, TimedReport>,
     /// For each model: the requests that wait for a replica, and the arrivals that the leader does not know yet.
     held: Vec<VecDeque<SimulatedRequest>>,
     arrived: Vec<u64>,
     picks: u64,
+    pub(super) standby: BTreeMap<NodeId, StandbyReport>,
     pub(super) outcome: ScaleOutcome,
 }
 
@@ -81,6 +85,21 @@ impl Engine {
         }
     }
 
+    fn fall_asleep(self, standby: &mut BTreeMap<NodeId, StandbyReport>) {
+        let (ShardReport { model, version, .. }, sleepers) =
+            (self.shard, &mut standby.entry(self.node).or_default().sleepers);
+        sleepers.insert(
+            0,
+            Sleeper { model, version, gpus: [].into(), host_memory: Bytes(1), gpu_memory: Permille(0) },
+        );
+        for index in sleepers_to_stop(sleepers.iter(), Bytes(MAX_SLEEPERS), |_| Sleeper::MAX_GPU_MEMORY)
+            .into_iter()
+            .rev()
+        {
+            sleepers.remove(index);
+        }
+    }
+
     fn advance(&mut self, spec: &EngineSpec, until: f64, outcome: &mut ScaleOutcome) {
         self.engine.advance(spec, until, 1.0, &mut |one| {
             self.shard.requests.succeeded += 1;
@@ -100,12 +119,13 @@ impl Engine {
 
 impl<'a> ElasticFleet<'a> {
     /// The replicas that are placed already are ready.
-    pub(super) fn new(spec: &'a EngineSpec, leader: &SimulatedLeader, start_seconds: u32) -> Self {
+    pub(super) fn new(spec: &'a EngineSpec, leader: &SimulatedLeader, start: StartTimes) -> Self {
         let engine =
             |(id, replica): (&ReplicaId, &Replica)| (*id, Engine::new(leader, (*id, replica), spec, 0));
         let mut fleet = Self {
             spec,
-            start_seconds,
+            start,
+            standby: BTreeMap::new(),
             engines: leader.state.replicas().iter().map(engine).collect(),
             reports: BTreeMap::new(),
             held: vec![VecDeque::new(); leader.models.len()],
@@ -164,11 +184,25 @@ impl<'a> ElasticFleet<'a> {
         is_measured: bool,
     ) {
         let (placed, now) = (leader.state.replicas(), f64::from(second));
-        self.engines.retain(|id, engine| placed.contains_key(id) || engine.engine.open_requests() > 0);
+        let ended = self
+            .engines
+            .extract_if(.., |id, engine| !placed.contains_key(id) && engine.engine.open_requests() == 0);
+        for (_, engine) in ended.filter(|(_, engine)| self.start.wake.is_some() && engine.ready_at <= second)
+        {
+            engine.fall_asleep(&mut self.standby);
+        }
         for (id, replica) in placed {
             self.engines.entry(*id).or_insert_with(|| {
                 self.outcome.starts += 1;
-                Engine::new(leader, (*id, replica), self.spec, second + self.start_seconds)
+                let node = replica.head().and_then(|node| self.standby.get_mut(&node));
+                let sleeper = node.and_then(|node| {
+                    node.sleepers.extract_if(.., |one| one.model == replica.model.id).next()
+                });
+                let wake = sleeper.and(self.start.wake);
+                let mut engine =
+                    Engine::new(leader, (*id, replica), self.spec, second + wake.unwrap_or(self.start.cold));
+                engine.shard.was_woken = wake.is_some();
+                engine
             });
         }
         self.outcome.gpu_seconds += u64::from(is_measured) * self.engines.len() as u64;

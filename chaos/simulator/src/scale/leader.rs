@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use helixflow_model::{
     Autoscaling, Bytes, ClusterId, CoordinatorId, DeploymentSpec, Epoch, Incarnation, InvalidName, ModelId,
-    ModelSpec, Region, ReplicaTemplate, ShardPhase,
+    ModelSpec, NodeId, Region, ReplicaTemplate, ShardPhase, StandbyReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
@@ -123,6 +123,7 @@ impl SimulatedLeader {
     pub(super) fn run_round<'r>(
         &mut self,
         reports: impl Iterator<Item = &'r TimedReport> + Clone,
+        standby: &BTreeMap<NodeId, StandbyReport>,
         models: BTreeMap<ModelId, GatewayDemand>,
         now: Duration,
     ) {
@@ -141,7 +142,12 @@ impl SimulatedLeader {
             self.state.replicas().values().filter(|replica| replica.model == *key).count() as u32
         };
         let is_settled = self.state.models().iter().all(|(key, spec)| placed(key) == spec.replicas);
-        let plan = if is_settled { PlacementPlan::default() } else { plan(&self.state, &inputs) };
+        let plan = if is_settled {
+            PlacementPlan::default()
+        } else {
+            inputs.standby.clone_from(standby);
+            plan(&self.state, &inputs)
+        };
         let report_of = |node| reports.clone().find(|report| report.node == node);
         let mut steps = self.rollouts.steps(&self.state, (&inputs, &plan), report_of, now);
         steps.extend(self.monitor.steps(&self.state, &plan, now));

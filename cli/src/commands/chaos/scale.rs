@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::ValueHint;
-use helixflow_chaos::scale::{RuleResults, ScaleOptions, ScaleResults, scale_study, scale_trace};
+use helixflow_chaos::scale::{RuleResults, ScaleOptions, ScaleResults, StartTimes, scale_study, scale_trace};
 use helixflow_env::config::expand_path;
 
 use super::route::{load_trace, speed};
@@ -26,6 +26,9 @@ pub(crate) struct ScaleArgs {
     /// Time from placing a replica until it is ready
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=3600))]
     start_time: u32,
+    /// Let the engines of removed replicas sleep, and wake in this time
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=3600))]
+    wake_time: Option<u32>,
     /// Length of each synthetic workload
     #[arg(long, value_name = "N", default_value_t = 24, conflicts_with = "trace",
         value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_HOURS)))]
@@ -39,6 +42,7 @@ pub(crate) struct ScaleArgs {
 }
 
 pub(crate) fn run(args: &ScaleArgs) -> anyhow::Result<ExitCode> {
+    let start = StartTimes { cold: args.start_time, wake: args.wake_time };
     let study = if let Some(path) = &args.trace {
         let trace = load_trace(path, args.speed)?;
         let hours = trace
@@ -49,15 +53,10 @@ pub(crate) fn run(args: &ScaleArgs) -> anyhow::Result<ExitCode> {
             hours <= f64::from(MAX_HOURS),
             "the trace lasts {hours:.0} hours, more than {MAX_HOURS}: check that its timestamps are in milliseconds, or shorten it"
         );
-        vec![scale_trace(&trace, args.start_time)?]
+        vec![scale_trace(&trace, start)?]
     } else {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let options = ScaleOptions {
-            hours: args.hours.into(),
-            seeds: args.seed.clone(),
-            start_seconds: args.start_time,
-            threads,
-        };
+        let options = ScaleOptions { hours: args.hours.into(), seeds: args.seed.clone(), start, threads };
         scale_study(&options, &mut super::show_progress())?
     };
     if args.json {

@@ -57,6 +57,10 @@ pub(super) struct Entry {
     max_staleness_s: Option<u32>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     any_numerics: Option<bool>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    sleep: Option<bool>,
+    #[serde(skip_serializing_if = "is_default")]
+    fallback: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
 }
@@ -147,6 +151,7 @@ impl Entry {
                 engine_args: self.engine_args,
                 tool_call_parser: self.tool_call_parser.unwrap_or_default(),
                 reasoning_parser: self.reasoning_parser.unwrap_or_default(),
+                sleep: self.sleep.unwrap_or_default(),
             }),
             regions: self.regions,
             node_selector: self.node_selector.unwrap_or_default(),
@@ -155,6 +160,7 @@ impl Entry {
             priority: self.priority.unwrap_or_default(),
             max_staleness_s: self.max_staleness_s,
             any_numerics: self.any_numerics,
+            fallback: self.fallback.unwrap_or_default(),
             rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
         })
     }
@@ -179,7 +185,7 @@ impl Entry {
 
 impl From<Deployment> for Entry {
     fn from(deployment: Deployment) -> Self {
-        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser } =
+        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep } =
             deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
             deployment.rollout.unwrap_or_default();
@@ -208,6 +214,8 @@ impl From<Deployment> for Entry {
             priority: unless_default(deployment.priority),
             max_staleness_s: deployment.max_staleness_s,
             any_numerics: deployment.any_numerics,
+            sleep: unless_default(sleep),
+            fallback: unless_default(deployment.fallback),
             rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),
         }
     }

@@ -217,6 +217,7 @@ deployments:
     priority: -2
     max_staleness_s: 0
     any_numerics: false
+    fallback: small
     rollout: {max_unavailable: 0, canary_percent: 10, canary_replicas: 2}
   copy:
     <<: *shared
@@ -331,11 +332,11 @@ deployments:
             ("[acme]", "\n    # - acme", "16: deployments.chat.tenants:", "[_nobody]"),
             ("[acme]", "null", "16: deployments.chat.tenants:", "[_nobody]"),
             ("[acme]", "''", "16: deployments.chat.tenants:", "tenant"),
-            ("percent: 10", "percent: 100", "20: deployments.chat.rollout.canary_percent:", "1 to 99"),
-            ("  copy:", "  a copy:", "21: deployments.a copy.name:", "letters"),
-            ("min: 0", "min: 5", "27: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),
-            ("max: 4", "queue_time_ms: 4", "26: deployments.elastic.autoscaling.max:", "most replicas"),
-            ("elastic:", "elastic:\n    replicas: 2", "26: deployments.elastic.replicas:", "autoscaling"),
+            ("percent: 10", "percent: 100", "21: deployments.chat.rollout.canary_percent:", "1 to 99"),
+            ("  copy:", "  a copy:", "22: deployments.a copy.name:", "letters"),
+            ("min: 0", "min: 5", "28: deployments.elastic.autoscaling.min:", "at most the maximum, 4"),
+            ("max: 4", "queue_time_ms: 4", "27: deployments.elastic.autoscaling.max:", "most replicas"),
+            ("elastic:", "elastic:\n    replicas: 2", "27: deployments.elastic.replicas:", "autoscaling"),
             ("deployments:", "models:", "1: models:", "deployments"),
         ] {
             let error = parse(FULL.replacen(old, new, 1).replace('\n', "\r\n")).unwrap_err().to_string();

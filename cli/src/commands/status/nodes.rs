@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use comfy_table::Table;
+use helixflow_model::PrefetchPhase;
 use helixflow_proto::shown::{RecordedHeat, ShownGpu, ShownNode, ShownStatus};
 
 use crate::output::gpu_cell::{self, LEGEND};
-use crate::output::terminal::table;
+use crate::output::terminal::{escape, table};
 
 const HOST_WIDTH: usize = 18;
 /// A node with more GPUs takes further lines.
@@ -72,7 +73,19 @@ fn node_notes(node: &ShownNode) -> impl Iterator<Item = String> {
     let gpus = gpus.map(|(index, gpu)| format!(" GPU {index}: {}", gpu_state(gpu)));
     let replicas = node.replicas.iter().filter(|replica| replica.phase != "ready");
     let replicas = replicas.map(|replica| format!(": {} {}", replica.title(), replica.progress()));
-    report.into_iter().chain(gpus).chain(replicas).map(|note| format!("node-{}{note}", node.id))
+    let sleepers = node
+        .sleepers
+        .iter()
+        .map(|one| format!(": {} sleeps in {} of host memory", one.model, one.host_memory));
+    let prefetches = node.prefetches.iter().filter(|one| one.phase != PrefetchPhase::Done);
+    let prefetches = prefetches.map(|one| format!(": prefetch of {}: {}", one.model, escape(&one.detail)));
+    report
+        .into_iter()
+        .chain(gpus)
+        .chain(replicas)
+        .chain(sleepers)
+        .chain(prefetches)
+        .map(|note| format!("node-{}{note}", node.id))
 }
 
 /// The GPU's name, with its kind unless the name contains it.

@@ -110,6 +110,7 @@ pub(crate) fn node(
     replicas: Vec<ReplicaReport>,
 ) -> NodeStatus {
     NodeStatus {
+        standby: None,
         disk_free_bytes: None,
         zone: None,
         heat: None,

@@ -142,6 +142,9 @@ spec:
               - /helixflow.v1.OperationsService/ListEvents
               - /helixflow.v1.OperationsService/ReadLogs
               - /helixflow.v1.OperationsService/RemoveNode
+              - /helixflow.v1.OperationsService/ListWeights
+              - /helixflow.v1.OperationsService/FetchWeights
+              - /helixflow.v1.OperationsService/PruneWeights
               - /helixflow.v1.IdentityService/IssueAccessToken
               - /helixflow.v1.IdentityService/RevokeAccessToken
               - /helixflow.v1.RecordService/ReadRecords

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use helixflow_model::{FairLimit, FairPermit, ModelId, TenantId};
 use helixflow_policy::autoscale::GatewayDemand;
+use helixflow_policy::routing::FallbackCause;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
 use parking_lot::Mutex;
@@ -22,6 +23,9 @@ use crate::request::error::RequestError;
 pub(crate) const MAX_HELD: usize = 1024;
 /// Default of `hold_timeout_s`; the SDKs of OpenAI and Anthropic give up after the same time.
 pub const DEFAULT_HOLD_TIMEOUT_S: u32 = 600;
+
+/// A request that a fallback answers counts as held for this long, which outlasts an election and the drain of an idle model.
+const DIVERTED_TIME: Duration = Duration::from_secs(5);
 
 /// The requests of one gateway for the models with autoscaling.
 #[derive(Debug)]
@@ -38,6 +42,8 @@ struct ModelQueue {
     arrived: u64,
     /// When each held request began to wait, by serial number.
     held: BTreeMap<u64, Instant>,
+    /// The times of the first and the last of the recent requests that went to a fallback for lack of a replica.
+    diverted: Option<(Instant, Instant)>,
     /// Why the model cannot start.
     error: Option<String>,
 }
@@ -72,6 +78,20 @@ impl WakeQueue {
         }
     }
 
+    /// Counts a request that a fallback answers, so that its own model starts all the same.
+    pub(crate) fn count_diverted(&self, model: &ModelId, cause: FallbackCause) {
+        if cause == FallbackCause::Overloaded {
+            return self.count_arrival(model);
+        }
+        let (mut models, now) = (self.models.lock(), Instant::now());
+        let queue = models.entry(model.clone()).or_default();
+        if queue.diverted.is_none() {
+            self.has_news.notify_one();
+        }
+        queue.arrived += 1;
+        queue.diverted.get_or_insert((now, now)).1 = now;
+    }
+
     pub(crate) fn hold(
         self: &Arc<Self>,
         model: &ModelId,
@@ -101,11 +121,19 @@ impl WakeQueue {
     /// Returns the held requests, and the arrivals since the last call. Models with neither are absent.
     pub fn take_demand(&self) -> BTreeMap<ModelId, GatewayDemand> {
         let mut models = self.models.lock();
-        models.retain(|_, queue| queue.arrived > 0 || !queue.held.is_empty());
+        models.retain(|_, queue| {
+            queue.diverted.take_if(|(_, last)| last.elapsed() > DIVERTED_TIME);
+            queue.arrived > 0 || !queue.held.is_empty() || queue.diverted.is_some()
+        });
         let demand = |queue: &mut ModelQueue| GatewayDemand {
             arrived: std::mem::take(&mut queue.arrived),
-            held: queue.held.len() as u32,
-            longest_wait: queue.held.values().next().map_or(Duration::ZERO, Instant::elapsed),
+            held: (queue.held.len() as u32).max(queue.diverted.is_some().into()),
+            longest_wait: queue
+                .held
+                .values()
+                .next()
+                .or(queue.diverted.as_ref().map(|(first, _)| first))
+                .map_or(Duration::ZERO, Instant::elapsed),
         };
         models.iter_mut().map(|(model, queue)| (model.clone(), demand(queue))).collect()
     }

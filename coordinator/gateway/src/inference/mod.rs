@@ -1,5 +1,6 @@
 //! The request core: the operations that all APIs share. It resolves and dispatches requests, and leaves tokenizing to the nodes.
 
+mod fallback;
 mod prompt;
 
 use std::sync::Arc;
@@ -77,7 +78,8 @@ impl Inference {
 
     /// Runs a prompt on a replica. What can be checked without the model is checked here.
     pub(crate) async fn run(&self, mut prompt: ClientPrompt, ticket: &Ticket) -> Result<Relay, RequestError> {
-        let (target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        let (mut target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        let diversion = self.divert(&prompt, &mut target, ticket).await?;
         self.load_images(prompt.chat_mut(), &target, ticket, false).await?;
         let (id, seed) = match prompt.idempotency {
             Some(key) => ((key >> 64) as u64, key as u64),
@@ -90,6 +92,7 @@ impl Inference {
             ..Default::default()
         };
         let request = prompt.into_request(target, &stream, context, &self.dispatch)?;
+        diversion.into_iter().for_each(|step| request.record.add(step));
         let choices = request.choices();
         self.dispatch.generate(request, Transcript::new(choices), ticket, Arrival::New).await
     }
@@ -111,7 +114,7 @@ impl Inference {
         if has_tags {
             self.dispatch.wait_for_stream_keys(&ticket.context).await?;
         }
-        let (target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        let (target, context) = (self.resumed_target(&prompt.model, &start, ticket).await?, &ticket.context);
         self.load_images(prompt.chat_mut(), &target, ticket, true).await?;
         // It has just shown that it can resume a stream.
         prompt.native = Some(NativeClient { resumes: true });

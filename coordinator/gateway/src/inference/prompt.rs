@@ -32,6 +32,8 @@ pub(crate) struct ClientPrompt {
     pub(crate) native: Option<NativeClient>,
     /// Stands for the client's idempotency key, and takes the place of random numbers.
     pub(crate) idempotency: Option<u128>,
+    /// Whether the model's fallback may answer. A response to several prompts can name only one model.
+    pub(crate) may_fall_back: bool,
 }
 
 /// A client of the native gRPC API.
@@ -53,6 +55,7 @@ impl ClientPrompt {
             schema: EnforcedSchema::default(),
             native: None,
             idempotency: None,
+            may_fall_back: true,
         }
     }
 

@@ -43,7 +43,7 @@ enum Kind {
 }
 
 #[rustfmt::skip]
-const TABLE: [(&str, Kind, &[&str]); 23] = [
+const TABLE: [(&str, Kind, &[&str]); 24] = [
     ("POST ", Kind::Work, &[
         "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/messages/count_tokens", "/v1/responses", "/v1/embeddings",
         "/v1/audio/transcriptions", "/v1/rerank", "/tokenize", "/detokenize",
@@ -71,6 +71,7 @@ const TABLE: [(&str, Kind, &[&str]); 23] = [
     ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "DescribeStorage", "ListUnreadyModels"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights"]),
     ("/helixflow.v1.TelemetryService/", Kind::Cluster, &["Report"]),
     ("POST ", Kind::Work, &ALIASES),
     ("GET ", Kind::Public, &PROBES),

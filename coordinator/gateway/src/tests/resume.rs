@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use helixflow_model::{Region, RequestId, TenantId};
-use helixflow_policy::state::{ClusterState, Command, TenantSettings};
+use helixflow_model::{Epoch, ModelId, ModelSpec, Region, RequestId, TenantId};
+use helixflow_policy::state::{ClusterState, Command, DeploymentChange, TargetVersion, TenantSettings};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
@@ -19,7 +19,11 @@ const ANSWER: Behavior = Behavior::Answer(&["a", "bc", "d"]);
 
 /// Reads a start and this many tokens, and returns what is needed to go on.
 pub(super) async fn begin(gateway: &TestGateway, tokens: usize) -> ResumeRequest {
-    let mut stream = gateway.client().generate(prompt("x")).await.expect("a stream").into_inner();
+    begin_with(gateway, prompt("x"), tokens).await
+}
+
+async fn begin_with(gateway: &TestGateway, request: GenerateRequest, tokens: usize) -> ResumeRequest {
+    let mut stream = gateway.client().generate(request.clone()).await.expect("a stream").into_inner();
     let (mut start, mut choice) = (None, ReceivedChoice::default());
     for _ in 0..=tokens {
         match stream.message().await.expect("a message").expect("an open stream").event {
@@ -32,7 +36,7 @@ pub(super) async fn begin(gateway: &TestGateway, tokens: usize) -> ResumeRequest
             other => panic!("{other:?}"),
         }
     }
-    ResumeRequest { request: Some(Begun::Generate(prompt("x"))), start, choices: vec![choice] }
+    ResumeRequest { request: Some(Begun::Generate(request)), start, choices: vec![choice] }
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,4 +191,20 @@ async fn another_tenant_cannot_continue_a_stream() {
         let answer = InferenceServiceClient::new(gateway.routes.clone()).resume(request).await;
         assert_eq!(answer.map_or_else(|refusal| refusal.code(), |_| Code::Ok), code);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_a_fallback_has_begun_is_resumed_by_the_fallback() {
+    let (gateway, name) = (TestGateway::start([ANSWER]).await, ModelId::new("large").unwrap());
+    let mut spec = gateway.state.borrow().deployment(&super::spec().id).unwrap().spec;
+    spec.fallback = Some(super::spec().id);
+    let version = TargetVersion::Described {
+        spec: Box::new(ModelSpec { id: name.clone(), ..super::spec() }),
+        chunks: Vec::new(),
+    };
+    let change = DeploymentChange { expected: Epoch(0), spec, version };
+    gateway.apply(Command::ApplyDeployments { changes: [(name, change)].into(), remove: [].into() });
+    let request = begin_with(&gateway, GenerateRequest { model: "large".to_owned(), ..prompt("x") }, 1).await;
+    collect(gateway.client().resume(request).await.unwrap().into_inner()).await.unwrap();
+    assert_eq!(gateway.request_count(), 2);
 }

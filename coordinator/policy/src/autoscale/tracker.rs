@@ -49,6 +49,7 @@ pub(super) struct Sample<'a> {
     /// The requests that each replica has finished.
     finished: BTreeMap<Fence, u64>,
     loading: BTreeSet<Fence>,
+    woken: BTreeSet<Fence>,
     /// The error of a failed replica.
     failure: Option<&'a str>,
 }
@@ -59,6 +60,7 @@ impl<'a> Sample<'a> {
         match shard.phase {
             ShardPhase::Ready | ShardPhase::Draining if is_head => {
                 self.loads.push(shard.load);
+                self.woken.extend(shard.was_woken.then_some(shard.fence));
                 self.busy
                     .extend((shard.load.active > 0 || shard.load.queued > 0).then_some(shard.fence.replica));
                 self.finished.insert(shard.fence, shard.requests.total());
@@ -95,7 +97,10 @@ pub(super) struct Tracker {
     finished: BTreeMap<Fence, u64>,
     /// When each replica was placed; `None` once it is ready, or if it was placed before the observations began.
     starting: BTreeMap<Fence, Option<Duration>>,
+    /// The duration of a cold start. The forecast counts on it, since the next replica may find no sleeper.
     start_time: Option<Duration>,
+    /// The duration of the latest start, if that was a wake.
+    wake_time: Option<Duration>,
     ready_since: Option<Duration>,
     draining_since: BTreeMap<ReplicaId, Duration>,
     blocked_since: Option<Duration>,
@@ -154,8 +159,9 @@ impl Tracker {
             .need()
             .map_or(if is_active { replicas.max(1) } else { 0 }, |need| whole(need.replicas));
         let [shortest, longest] = TURN_RANGE;
-        let turn_ends =
-            self.ready_since.map_or(Duration::MAX, |since| since + start_time.clamp(shortest, longest));
+        let turn_ends = self.ready_since.map_or(Duration::MAX, |since| {
+            since + self.wake_time.unwrap_or(start_time).clamp(shortest, longest)
+        });
         let need = rule.clamp(if need > 1 || is_active { need } else { 0 });
         // Replicas also report the probes of their nodes as load, so only gateways and the counts tell of past requests.
         let has_no_requests = self.regions.is_empty() && sample.held == 0 && sample.busy.is_empty();
@@ -211,8 +217,11 @@ impl Tracker {
         self.starting.retain(|fence, _| sample.placed.contains_key(fence));
         for (fence, Placed { is_ready, .. }) in &sample.placed {
             let placed_at = self.starting.entry(*fence).or_insert(Some(now));
-            self.start_time =
-                placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)).or(self.start_time);
+            match placed_at.take_if(|_| *is_ready).map(|at| now.saturating_sub(at)) {
+                Some(time) if sample.woken.contains(fence) => self.wake_time = Some(time),
+                Some(time) => (self.start_time, self.wake_time) = (Some(time), None),
+                None => {}
+            }
         }
         self.ready_since = sample.is_ready().then(|| self.ready_since.unwrap_or(now));
         let earlier = self.last_failure.take().filter(|_| sample.failures > 0 && !sample.is_ready());
@@ -281,11 +290,13 @@ impl Tracker {
             (None, None) => "its speed is not measured yet".to_owned(),
         };
         let start = self.start_time.map(|time| format!("; a replica starts in {:.1} s", time.as_secs_f64()));
+        let wake = self.wake_time.map(|time| format!("; the last wake took {:.1} s", time.as_secs_f64()));
         format!(
-            "has {replicas} of {} to {} replicas: {demand}{}",
+            "has {replicas} of {} to {} replicas: {demand}{}{}",
             limits.min,
             limits.max,
-            start.unwrap_or_default()
+            start.unwrap_or_default(),
+            wake.unwrap_or_default()
         )
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use helixflow_model::{Bytes, Fence, NodeId, NodeInventory, Region, ReplicaId};
+use helixflow_model::{Bytes, Fence, NodeId, NodeInventory, Region, ReplicaId, StandbyReport};
 
 use super::{ElasticDemand, PlacementInputs, gpu_pool::GpuPool};
 use crate::state::{ClusterState, GpuClaim, GpuSet, Heat, ModelKey, Node, Replica, Shard};
@@ -29,6 +29,7 @@ pub(super) struct NodeCapacity<'a> {
     /// Its index in [`FreeCapacity::inventories`].
     pub(super) inventory: usize,
     pub(super) gpus: GpuPool,
+    pub(super) standby: Option<&'a StandbyReport>,
     /// The number of its shards that use GPUs which are not known yet.
     pub(super) unknown_shards: usize,
     committed: u64,
@@ -128,6 +129,7 @@ impl<'a> FreeCapacity<'a> {
                     .map(|zone| *zones.entry((&node.region, zone)).or_insert(next_zone)),
                 inventory,
                 gpus: GpuPool::new(&node.inventory, observed.gpu_heat.get(id)),
+                standby: observed.standby.get(id),
                 unknown_shards: 0,
                 committed: 0,
             });

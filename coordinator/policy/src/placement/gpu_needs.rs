@@ -122,6 +122,10 @@ impl GpuNeeds {
 }
 
 impl GpuNeed {
+    pub(super) fn within(self, set: GpuSet) -> Self {
+        Self { candidates: self.candidates.within(set), ..self }
+    }
+
     pub(super) const fn with_share(self, share: Permille) -> Self {
         Self { share, ..self }
     }

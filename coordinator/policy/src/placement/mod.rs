@@ -29,6 +29,7 @@ mod room;
 mod search;
 mod sharing;
 mod sizing;
+mod standby;
 
 pub use context_fit::{NoContextFits, longest_context, memory_estimates};
 pub(crate) use context_fit::{gpu_memory_limit, longest_context_within, placeable_replicas};

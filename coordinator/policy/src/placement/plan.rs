@@ -6,7 +6,8 @@ use std::{
 };
 
 use helixflow_model::{
-    Bytes, Epoch, Fence, GpuId, MilliCelsius, ModelId, NodeId, ReplicaId, Requirements, SchedulingState, Zone,
+    Bytes, Epoch, Fence, GpuId, MilliCelsius, ModelId, NodeId, ReplicaId, Requirements, SchedulingState,
+    StandbyReport, Zone,
 };
 
 use super::{ElasticDemand, Obstacle, ShardFailure};
@@ -43,6 +44,8 @@ pub struct PlacementInputs {
     pub demand: BTreeMap<ModelId, ElasticDemand>,
     /// The thermal headroom of the shards of those deployments.
     pub headroom: BTreeMap<(Fence, NodeId), MilliCelsius>,
+    /// The cached weights and the sleeping engines of the nodes that report them.
+    pub standby: BTreeMap<NodeId, StandbyReport>,
 }
 
 impl PlacementInputs {
@@ -246,6 +249,9 @@ pub enum ShortfallReason {
     /// Smaller replicas are moving away.
     #[error("it gets GPUs once smaller replicas have moved to other GPUs")]
     AwaitsRoom,
+    /// The old replicas of its rollout serve until their nodes have its weights.
+    #[error("it gets the GPUs of its old version once their nodes have downloaded the weights")]
+    AwaitsWeights,
     /// The plan or the cluster has reached its maximum size.
     #[error(
         "the maximum size of a plan or of the cluster is reached: a later plan places the rest if the cluster permits it"
@@ -255,7 +261,7 @@ pub enum ShortfallReason {
 
 impl ShortfallReason {
     /// The reasons that end without any action of an admin.
-    pub const TEMPORARY: [Self; 2] = [Self::AwaitsTurn, Self::AwaitsRoom];
+    pub const TEMPORARY: [Self; 3] = [Self::AwaitsWeights, Self::AwaitsTurn, Self::AwaitsRoom];
 
     /// Whether it is one of [`Self::TEMPORARY`].
     pub fn is_temporary(&self) -> bool {

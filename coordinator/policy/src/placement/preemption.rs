@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use helixflow_model::{Fence, NodeId, ReplicaId};
 
-use super::{demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss};
+use super::{ShortfallReason, demand::Demand, planner::Planner, search::Search, sharing::ReplicaLoss};
 use crate::rollout::Availability;
 use crate::state::{MAX_MOVES, MAX_REPLICAS, Move, MoveReason, Replica, RolloutPhase};
 
@@ -38,6 +38,8 @@ struct Victims<'a> {
     /// The most that may be removed of those that are limited.
     limit: usize,
     reason: MoveReason,
+    /// Whether further replicas become candidates once their nodes have the new weights.
+    awaits_weights: bool,
 }
 
 /// The claim of a version to the GPUs of healthy replicas.
@@ -66,6 +68,9 @@ impl<'a> Planner<'a> {
         open.sort_by_key(|index| demands[*index].urgency());
         for index in open {
             let victims = self.victims(demands, index);
+            if victims.awaits_weights {
+                self.turns.awaiting.insert(demands[index].key.clone(), ShortfallReason::AwaitsWeights);
+            }
             let chosen = self
                 .choose(&demands[index], &victims)
                 .map(|chosen| self.with_canaries(demands, chosen, index));
@@ -175,8 +180,10 @@ impl<'a> Planner<'a> {
             if is_paused && old.iter().any(|victim| victim.tier.1 != ReplicaLoss::Share) {
                 old.pop_if(|last| last.tier == (1, ReplicaLoss::Share));
             }
+            let spared =
+                old.extract_if(.., |victim| victim.is_limited && self.awaits_weights(victim.replica)).count();
             candidates.extend(within_limit(old, limit));
-            return Victims { candidates, limit, reason: MoveReason::Superseded };
+            return Victims { candidates, limit, reason: MoveReason::Superseded, awaits_weights: spared > 0 };
         }
         if claim == Claim::OtherModels {
             candidates.extend(
@@ -185,7 +192,7 @@ impl<'a> Planner<'a> {
             candidates.extend(self.shared_replicas(demands, own));
             candidates.sort_by_key(|victim| victim.tier);
         }
-        Victims { candidates, limit: 0, reason: MoveReason::Preempted }
+        Victims { candidates, limit: 0, reason: MoveReason::Preempted, awaits_weights: false }
     }
 
     /// Adds the paused canary of each model that loses its last ready stable replica, since the canary would get all requests.

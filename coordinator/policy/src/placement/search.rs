@@ -2,7 +2,7 @@
 
 use std::{cell::OnceCell, cmp::Reverse, collections::BTreeMap};
 
-use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region};
+use helixflow_model::{Autoscaling, Band, Bytes, Fence, LayerRange, ModelSpec, NodeId, Region, WeightsId};
 
 use super::{
     ElasticDemand, Obstacle, ShortfallReason,
@@ -10,6 +10,7 @@ use super::{
     gpu_needs::GpuNeeds,
     gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
     pipeline::{Candidate, SplitModel, split},
+    standby::{NodeStandby, SleeperEffect},
 };
 use crate::state::{GpuSet, ModelKey, ModelMemory, Shard, VersionSettings};
 
@@ -28,14 +29,20 @@ pub(super) struct Rank {
     /// Shards of the model in the node's region, and in its zone.
     around: (usize, usize),
     has_replica: bool,
+    /// Whether no sleeping engine would be woken.
+    is_cold_start: bool,
     interconnect: Interconnect,
     band: Band,
+    /// Whether some of the model's files are not on the node's disk.
+    is_uncached: bool,
+    sleepers: SleeperEffect,
+    lacks_sleep_memory: bool,
     fragmentation: Fragmentation,
     /// Replicas of the model on the node.
     replicas: usize,
     /// The idle GPUs that would be left: the best fit leaves the fewest.
     left: u32,
-    /// Whether the node would have to fetch the model's file.
+    /// Whether no other replica on the node has or fetches the same files.
     lacks_file: bool,
     /// The share of the node's memory that would be used.
     load: u128,
@@ -46,6 +53,8 @@ pub(super) struct Rank {
 struct Presence {
     gpus: ModelGpus,
     has_file: bool,
+    /// Whether it reports that it has all files.
+    is_cached: bool,
     failures: u32,
     /// Whether the failures rule out the whole node.
     is_ruled_out: bool,
@@ -76,6 +85,10 @@ impl<'a> Search<'a> {
         }
         for index in capacity.with_file(&spec.sha256) {
             presence[index].has_file = true;
+        }
+        let weights = WeightsId::of(spec);
+        for (here, node) in presence.iter_mut().zip(&capacity.nodes) {
+            here.is_cached = node.standby.is_some_and(|report| report.weights.contains(&weights));
         }
         for failure in capacity.observed.failures.iter().filter(|failure| failure.model == *key) {
             let Some(index) = capacity.index_of(failure.node) else { continue };
@@ -188,8 +201,13 @@ impl<'a> Search<'a> {
     pub(super) fn rank(&self, index: usize, choice: GpuChoice) -> Rank {
         let (node, presence, replicas) =
             (&self.capacity.nodes[index], &self.presence[index], self.shards.nodes[index]);
+        let standby = self.standby(node);
+        let sleepers = standby.as_ref().map(|standby| standby.effect(choice.claim.set)).unwrap_or_default();
         Rank {
             is_unsteady: node.is_unsteady,
+            is_cold_start: sleepers != SleeperEffect::Wakes,
+            sleepers,
+            lacks_sleep_memory: standby.is_some_and(|standby| standby.lacks_host_memory()),
             has_failed: presence.failures > 0,
             demand: self.demand_at(node),
             around: self.shards.around(node),
@@ -200,8 +218,13 @@ impl<'a> Search<'a> {
             replicas,
             left: choice.left,
             lacks_file: !presence.has_file,
+            is_uncached: !presence.is_cached,
             load: node.load_with(self.spec.node_memory()),
         }
+    }
+
+    fn standby(&self, node: &NodeCapacity<'a>) -> Option<NodeStandby<'a>> {
+        Some(NodeStandby { report: node.standby?, inventory: &node.node.inventory, spec: self.spec })
     }
 
     fn demand_at(&self, node: &NodeCapacity<'_>) -> Reverse<usize> {
@@ -251,7 +274,11 @@ impl<'a> Search<'a> {
             GpuNeeds::Unmet(obstacle) => Err(*obstacle),
             GpuNeeds::OneOf(_) if node.unknown_shards > 0 => Err(Obstacle::GpusUnknown),
             GpuNeeds::OneOf(needs) => {
-                needs.iter().find_map(|need| node.gpus.choose(need, model)).ok_or_else(|| {
+                let choose = |need| match self.standby(node) {
+                    Some(standby) => standby.choose(&node.gpus, need, model),
+                    None => node.gpus.choose(need, model),
+                };
+                needs.iter().find_map(choose).ok_or_else(|| {
                     needs
                         .iter()
                         .map(|need| node.gpus.obstacle(need, model))

@@ -14,6 +14,7 @@
 //! cache_state   which of these prefixes a replica still has, and how much room its cache has
 //! affinity      the cost of a prompt at each replica
 //! energy        what a replica draws, and the share of each request
+//! fallback      whether another model answers a request
 //! slow_start    lets requests return gradually to a region that was lost
 //! ```
 //!
@@ -46,6 +47,7 @@ mod candidate;
 pub(crate) mod curve;
 mod energy;
 mod estimate;
+mod fallback;
 mod heat;
 mod no_replica;
 mod pick;
@@ -65,6 +67,7 @@ pub use affinity::{ExpectedHit, KnownPrefix};
 pub use candidate::{Candidate, PriorityTier};
 pub use energy::{EnergyCounter, PowerDraw};
 pub use estimate::InFlight;
+pub use fallback::{FallbackCause, FallbackRequest, fallback};
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
 pub use prefix::PrefixHashes;

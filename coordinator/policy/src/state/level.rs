@@ -47,6 +47,9 @@ const EXPERTS: FeatureLevel = STREAM_FAILOVER;
 /// Deployments can name the parser of Python calls. The same release has this too.
 const PYTHON_CALLS: FeatureLevel = STREAM_FAILOVER;
 
+/// Deployments can let their engines sleep, and name a fallback. The same release has this too.
+const STANDBY: FeatureLevel = STREAM_FAILOVER;
+
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
     pub fn level(&self) -> FeatureLevel {
@@ -63,6 +66,8 @@ impl Command {
             Self::ApplyDeployments { changes, .. } if changes.values().any(describes_experts) => EXPERTS,
             Self::AddVersion { spec, .. } if has_expert_fields(spec) => EXPERTS,
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_python_calls) => PYTHON_CALLS,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_standby) => STANDBY,
+            Self::AddVersion { spec, .. } if spec.launch.sleep => STANDBY,
             Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -152,6 +157,10 @@ fn has_expert_fields(spec: &ModelSpec) -> bool {
 
 fn has_python_calls(change: &DeploymentChange) -> bool {
     change.spec.template.launch.tool_call_parser.as_deref() == Some("python")
+}
+
+fn has_standby(change: &DeploymentChange) -> bool {
+    change.spec.template.launch.sleep || change.spec.fallback.is_some()
 }
 
 fn runs_ranks(inventory: &NodeInventory) -> bool {

@@ -27,6 +27,7 @@ mod regions;
 mod scaling;
 mod sessions;
 mod settings;
+mod standby;
 mod stream_keys;
 mod tenants;
 mod trust;

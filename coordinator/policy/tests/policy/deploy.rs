@@ -22,7 +22,11 @@ pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpe
 }
 
 pub(crate) fn change(state: &ClusterState, name: &str, settings: DeploymentSpec) -> DeploymentChange {
-    let version = ModelSpec { gpus: settings.template.gpus, ..spec(name, 1, 0) };
+    let version = ModelSpec {
+        gpus: settings.template.gpus,
+        launch: settings.template.launch.clone(),
+        ..spec(name, 1, 0)
+    };
     let sizes = settings.template.parallelism.nodes.map(|nodes| Parallelism {
         nodes,
         tensor: 1,

@@ -40,6 +40,7 @@ mod scaling;
 mod serving_fleet;
 mod sessions;
 mod settings;
+mod standby;
 mod stream_keys;
 mod support;
 mod tenants;

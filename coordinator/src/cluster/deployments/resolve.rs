@@ -8,7 +8,9 @@ use helixflow_model::{
     DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Quantization,
     WeightChunk,
 };
-use helixflow_policy::deployment_setup::{check_names, choices, name_version, pinned_commit, version_of};
+use helixflow_policy::deployment_setup::{
+    check_fallback, check_names, choices, name_version, pinned_commit, version_of,
+};
 use helixflow_policy::model_setup::{ModelChoices, ModelSetup, set_up};
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
@@ -88,6 +90,9 @@ impl Resolver<'_> {
             preview(&mut draft, [(name.clone(), change.clone())].into(), BTreeSet::new());
             changes.insert(name, change);
         }
+        changes.keys().try_for_each(|name| {
+            check_fallback(&draft, name).map_err(|error| invalid(name.as_str(), &error))
+        })?;
         for one in applied.iter_mut().filter(|_| dry_run) {
             one.estimates = estimates(&draft, one).unwrap_or_default();
         }

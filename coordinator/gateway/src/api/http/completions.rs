@@ -148,7 +148,9 @@ impl CompletionRequest {
         // Each prompt gets a copy of both.
         check_sampling(sampling.clone())?;
         check_length("response_format", schema.json.len(), MAX_REQUEST / prompts.len())?;
+        let may_fall_back = prompts.len() == 1 && echo.is_none();
         let request = |prompt| ClientPrompt {
+            may_fall_back,
             seed,
             schema: schema.clone(),
             ..ClientPrompt::with_model_defaults(self.model.clone(), prompt, sampling.clone())

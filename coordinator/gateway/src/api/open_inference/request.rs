@@ -59,9 +59,16 @@ impl InferRequest {
         let Parameters { sampling, seed, empty_final, .. } = parameters;
         let prompt = Prompt::Text(inputs.text.clone());
         let is_stream = inputs.stream;
-        let mut replies = Replies::new(&model.name, id, inputs, sampling.logprobs.is_some(), empty_final);
+        let (requested, has_logprobs) = (model.clone(), sampling.logprobs.is_some());
         let prompt = ClientPrompt { sampling: Some(sampling), seed, ..ClientPrompt::new(model, prompt) };
         let relay = inference.run(prompt, &ticket).await?;
+        let mut replies = Replies::new(
+            &inference.answering_name(requested, &ticket),
+            id,
+            inputs,
+            has_logprobs,
+            empty_final,
+        );
         let convert = move |message| stream::iter(replies.process(message).into_iter().map(Ok));
         Ok(relay.messages(is_stream).map_ok(convert).try_flatten())
     }

@@ -1,0 +1,85 @@
+//! Standby decisions of a node: how much it needs some weights, and which sleeping engines it keeps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use helixflow_model::{Bytes, GpuId, Permille, Sleeper, WeightsId};
+
+use crate::{DesiredShard, WeightUse};
+
+/// The coordinators' guidance for a node's weights cache and sleeping engines.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StandbyOrders {
+    /// The node's shards.
+    pub assigned: Vec<DesiredShard>,
+    /// The weights to download for rollouts.
+    pub prefetches: Vec<DesiredShard>,
+    /// The weights of all versions in the cluster; `None` until a coordinator has sent them.
+    pub deployed: Option<BTreeSet<WeightsId>>,
+    /// The version of each model whose engines may sleep.
+    pub may_sleep: BTreeMap<String, String>,
+}
+
+impl StandbyOrders {
+    /// Returns the need for weights that nothing loads at the moment.
+    pub fn usage(&self, weights: WeightsId) -> WeightUse {
+        if self.assigned.iter().chain(&self.prefetches).any(|shard| WeightsId::of(&shard.spec) == weights) {
+            WeightUse::Assigned
+        } else if self.deployed.as_ref().is_none_or(|deployed| deployed.contains(&weights)) {
+            WeightUse::Deployed
+        } else {
+            WeightUse::Removed
+        }
+    }
+
+    /// Returns whether a sleeper's version may sleep.
+    pub fn keeps(&self, sleeper: &Sleeper) -> bool {
+        self.may_sleep.get(sleeper.model.as_str()) == Some(&sleeper.version)
+    }
+}
+
+/// Returns whether a shard can wake a sleeper.
+pub fn wakes(shard: &DesiredShard, sleeper: &Sleeper) -> bool {
+    sleeper.runs(&shard.spec) && shard.replica.gpus.iter().all(|gpu| sleeper.gpus.contains(gpu))
+}
+
+/// Returns the indices of the sleepers that exceed the host memory or the allowance of a GPU. Earlier ones take precedence.
+pub fn sleepers_to_stop<'a>(
+    sleepers: impl Iterator<Item = &'a Sleeper>,
+    host_memory: Bytes,
+    allowance: impl Fn(&GpuId) -> Permille,
+) -> Vec<usize> {
+    let (mut free, mut kept, mut stopped) = (host_memory.0, BTreeMap::<&GpuId, u16>::new(), Vec::new());
+    for (index, sleeper) in sleepers.enumerate() {
+        let fits = |gpu| kept.get(gpu).unwrap_or(&0) + sleeper.gpu_memory.0 <= allowance(gpu).0;
+        if sleeper.host_memory.0 <= free && sleeper.gpus.iter().all(fits) {
+            free -= sleeper.host_memory.0;
+            sleeper.gpus.iter().for_each(|gpu| *kept.entry(gpu).or_default() += sleeper.gpu_memory.0);
+        } else {
+            stopped.push(index);
+        }
+    }
+    stopped
+}
+
+#[cfg(test)]
+mod tests {
+    use helixflow_model::ModelId;
+
+    use super::*;
+
+    #[test]
+    fn sleepers_stay_within_the_host_memory_and_the_allowance_of_each_gpu() {
+        let sleepers = [("a", 10), ("a", 10), ("b", 90), ("a", 10), ("b", 10)].map(|(gpu, bytes)| Sleeper {
+            model: ModelId::new("m").unwrap(),
+            version: String::new(),
+            gpus: [GpuId::new(gpu).unwrap()].into(),
+            host_memory: Bytes(bytes),
+            gpu_memory: Permille(30),
+        });
+        let stopped = |bytes, share| sleepers_to_stop(sleepers.iter(), Bytes(bytes), |_| Permille(share));
+        assert!(stopped(130, 90).is_empty());
+        assert_eq!(stopped(100, 90), [2]);
+        assert_eq!(stopped(130, 70), [3]);
+        assert_eq!(stopped(130, 30), [1, 3, 4]);
+    }
+}

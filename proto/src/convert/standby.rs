@@ -1,0 +1,71 @@
+//! Reports of cached weights and sleeping engines.
+
+use helixflow_model::{Bytes, ModelId, Permille, Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
+
+use super::InvalidMessage;
+use super::gpu::gpu_id;
+use crate::v1;
+
+convert_enums! {
+    PrefetchPhase = PrefetchPhase, "phase": Running = Running, Done = Done, Failed = Failed;
+}
+
+impl From<Prefetch> for v1::Prefetch {
+    fn from(Prefetch { weights, model, phase, detail }: Prefetch) -> Self {
+        Self {
+            weights: weights.0,
+            model: model.to_string(),
+            phase: v1::PrefetchPhase::from(phase).into(),
+            detail,
+        }
+    }
+}
+
+impl From<StandbyReport> for v1::StandbyReport {
+    fn from(report: StandbyReport) -> Self {
+        let sleeper = |one: Sleeper| v1::Sleeper {
+            model: one.model.to_string(),
+            version: one.version,
+            gpus: one.gpus.into_iter().map(Into::into).collect(),
+            host_bytes: one.host_memory.0,
+            gpu_permille: one.gpu_memory.0.into(),
+        };
+        Self {
+            weights: report.weights.into_iter().map(|weights| weights.0).collect(),
+            prefetches: report.prefetches.into_iter().map(Into::into).collect(),
+            sleepers: report.sleepers.into_iter().map(sleeper).collect(),
+            free_sleep_bytes: report.free_sleep_memory.0,
+        }
+    }
+}
+
+impl TryFrom<v1::StandbyReport> for StandbyReport {
+    type Error = InvalidMessage;
+
+    fn try_from(wire: v1::StandbyReport) -> Result<Self, InvalidMessage> {
+        let model = |name: String| ModelId::new(name).map_err(|error| InvalidMessage::new("model", error));
+        let prefetch = |one: v1::Prefetch| {
+            Ok(Prefetch {
+                weights: WeightsId(one.weights),
+                phase: one.phase().try_into()?,
+                model: model(one.model)?,
+                detail: one.detail,
+            })
+        };
+        let sleeper = |one: v1::Sleeper| {
+            Ok(Sleeper {
+                model: model(one.model)?,
+                version: one.version,
+                gpus: one.gpus.into_iter().map(gpu_id).collect::<Result<_, _>>()?,
+                host_memory: Bytes(one.host_bytes),
+                gpu_memory: Permille::clamped(one.gpu_permille),
+            })
+        };
+        Ok(Self {
+            weights: wire.weights.into_iter().map(WeightsId).collect(),
+            prefetches: wire.prefetches.into_iter().map(prefetch).collect::<Result<_, InvalidMessage>>()?,
+            sleepers: wire.sleepers.into_iter().map(sleeper).collect::<Result<_, InvalidMessage>>()?,
+            free_sleep_memory: Bytes(wire.free_sleep_bytes),
+        })
+    }
+}

@@ -1,0 +1,129 @@
+//! Idle engines sleep and lend their GPUs, and a fallback answers while a model starts.
+#![expect(clippy::disallowed_methods, reason = "a test starts real processes with real files")]
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use helixflow_tests::cluster::{TIMEOUT, TestCluster, is_alive, write_tiny_model};
+use helixflow_tests::program::stdout_of;
+use helixflow_tests::{http, python, workspace_root};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+struct Fleet {
+    cluster: TestCluster,
+    folder: TempDir,
+    model: String,
+}
+
+impl Fleet {
+    fn start() -> Result<Self> {
+        let (folder, python) = (tempfile::tempdir()?, python()?);
+        let script = workspace_root().join("tests/scripts/stand_in_engine.py");
+        let engines = ["vllm", "sglang"].map(|name| {
+            let command = json!([python, script, "{port}", folder.path(), "2", name, "{gpus}"]);
+            json!({ "name": name, "dialect": name, "command": command, "sleep_arguments": ["--enable-sleep-mode"] })
+        });
+        let file = folder.path().join("engine.toml");
+        fs::write(&file, toml::to_string(&json!({ "engines": engines }))?)?;
+        fs::write(folder.path().join("own-gpus"), "")?;
+        let cluster = TestCluster::start_tiny(&[
+            "--coordinators=1",
+            "--nodes=1",
+            "--gpus=2",
+            &format!("--engine={}", file.display()),
+        ])?;
+        Ok(Self { cluster, model: write_tiny_model(folder.path())?, folder })
+    }
+
+    fn apply(&self, name: &str, mut keys: Value) -> Result<String> {
+        keys["model"] = json!(self.model);
+        keys["autoscaling"] = json!({ "min": 0, "max": 1, "scale_down_delay_s": 1 });
+        stdout_of(self.cluster.run_with_input(
+            &["apply", "-f", "-", "--wait"],
+            &json!({ "deployments": { name: keys } }).to_string(),
+        )?)
+    }
+
+    /// Returns the model that answers.
+    fn ask(&self, model: &str, prompt: &Value) -> Result<Value> {
+        let (api, request) = (
+            self.cluster.process("coordinator-1")?.api.context("an API")?,
+            json!({ "model": model, "prompt": prompt, "max_tokens": 2 }),
+        );
+        let (status, body) = http::post_json_within(TIMEOUT, &api, "/v1/completions", &request.to_string())?;
+        ensure!(status == 200, "{body}");
+        Ok(serde_json::from_str::<Value>(&body)?["model"].take())
+    }
+
+    /// Returns the ends of the names of the engines' notes that begin with a prefix.
+    fn notes(&self, prefix: &str) -> Vec<String> {
+        let files = fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
+        files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix(prefix)?.to_owned())).collect()
+    }
+
+    fn wait_for_engines(&self, count: usize) -> Result<()> {
+        self.cluster.wait_for("the engines", |_| {
+            self.notes("engine-").iter().filter(|pid| pid.parse().is_ok_and(is_alive)).count() == count
+        })
+    }
+}
+
+/// Waits until this many engines of the first node have fallen asleep.
+pub(crate) fn wait_for_sleepers(cluster: &TestCluster, count: usize) -> Result<()> {
+    cluster.wait_for("the sleepers", |cluster| {
+        let status = cluster.status().unwrap_or_default();
+        status["nodes"][0]["sleepers"]
+            .as_array()
+            .is_some_and(|all| all.iter().filter(|one| one["gpu_memory"] != 0).count() == count)
+    })
+}
+
+#[test]
+fn two_models_take_turns_on_the_gpus_without_a_start_and_a_failed_wake_becomes_one() -> Result<()> {
+    let (fleet, text) = (Fleet::start()?, json!("a"));
+    for (count, engine) in (1..).zip(["vllm", "sglang"]) {
+        fleet.apply(engine, json!({ "engine": engine, "gpus": 2, "sleep": true }))?;
+        wait_for_sleepers(&fleet.cluster, count)?;
+    }
+    assert!(stdout_of(fleet.cluster.run(&["status"])?)?.contains("node-1: vllm sleeps in "));
+    for model in ["vllm", "sglang"] {
+        assert_eq!(fleet.ask(model, &text)?, model);
+    }
+    assert_eq!(fleet.notes("engine-").len(), 2);
+
+    fs::write(fleet.folder.path().join("no-wake"), "")?;
+    assert_eq!(fleet.ask("vllm", &text)?, "vllm");
+    fs::write(fleet.folder.path().join("no-sleep"), "")?;
+    assert_eq!(fleet.notes("engine-").len(), 3);
+    fleet.wait_for_engines(1)?;
+    stdout_of(fleet.cluster.run(&["model", "remove", "sglang"])?)?;
+    fleet.wait_for_engines(0)?;
+    assert_eq!(fleet.notes("conflict-"), [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn a_fallback_answers_under_its_own_name_and_its_request_starts_the_model() -> Result<()> {
+    let fleet = Fleet::start()?;
+    let keys = |fallback: &str| json!({ "engine": "vllm", "fallback": fallback });
+    assert!(format!("{:#}", fleet.apply("m", keys("typo")).unwrap_err()).contains("typo is not served"));
+    fleet.apply("m", keys("tiny"))?;
+    fleet.wait_for_engines(0)?;
+    assert_eq!(fleet.ask("m", &json!("a"))?, "tiny");
+    assert_eq!(
+        fleet
+            .cluster
+            .json(&["usage", "--requests", "--json"])?
+            .as_array()
+            .context("records")?
+            .iter()
+            .map(|one| &one["model"])
+            .collect::<Vec<_>>(),
+        ["tiny"]
+    );
+    fleet.wait_for_engines(1)?;
+    assert_eq!(fleet.ask("m", &json!([5, 6]))?, "m", "token ids belong to one model");
+    assert_eq!(fleet.ask("m", &json!("a"))?, "m");
+    Ok(())
+}
