@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
-use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass, StandbyReport};
+use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass, StandbyReport, WeightsId};
 use tokio::sync::watch;
 
 use crate::gpu::GpuWatch;
@@ -71,6 +71,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns whether its engine was woken from sleep.
     fn was_woken(&self) -> bool {
         false
+    }
+
+    /// Returns its loaded adapters; `None` if it takes none.
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        None
     }
 
     /// Returns a receiver that changes with each request.

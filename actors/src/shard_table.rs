@@ -87,6 +87,7 @@ impl<R: RunningShard> ShardSlot<R> {
             requests: self.requests.counts(),
             failures: self.failures.clone(),
             rank: self.rank,
+            adapters: running.and_then(RunningShard::adapters),
             was_woken: running.is_some_and(RunningShard::was_woken),
             load: running.map_or_else(LoadReport::default, RunningShard::load),
             cache: running.map(RunningShard::cache).unwrap_or_default(),

@@ -38,7 +38,7 @@ use crate::grpc::{InspectionGrpcService, NodeServices};
 use crate::http::HttpState;
 use crate::peers::PeerNetwork;
 use crate::shard::{ShardDevices, ShardLoader, Sleepers, WeightKeeper};
-use crate::weights::{CacheDirectory, DownloadBoard, WeightCache};
+use crate::weights::{CacheDirectory, DownloadBoard, StagingFolder, WeightCache};
 use crate::{background, device, grpc, http, identity};
 
 /// How long the servers may take to close their connections after the drain.
@@ -81,7 +81,7 @@ async fn run_until(
     let env =
         tls.iter().fold(env.with_consul(config.consul.as_ref()), |env, tls| env.with_tls(Arc::clone(tls)));
     let _lock = lock(&config, &env)?;
-    remove_earlier_containers(&config).await;
+    remove_leftovers(&config).await;
     let grpc = bind("grpc", config.grpc.listen, &env).await?;
     let http = bind("http", config.http.listen, &env).await?;
     let mut hardware = tokio::select! {
@@ -143,8 +143,9 @@ fn raise_limits() {
     }
 }
 
-/// A runtime that is down keeps only its engines from starting, not the node.
-async fn remove_earlier_containers(config: &NodeConfig) {
+/// Removes the adapters and containers of an earlier process. A runtime that is down keeps only its engines from starting, not the node.
+async fn remove_leftovers(config: &NodeConfig) {
+    StagingFolder::clear(&config.data_dir);
     if config.engines.iter().all(|engine| engine.image.is_none()) {
         return;
     }

@@ -38,9 +38,9 @@ pub enum Reason {
     ///
     /// Next step: correct the field that the error names.
     InvalidParameter,
-    /// The request names a LoRA adapter, and none is served.
+    /// The model has no LoRA adapter of that name, or the adapter cannot be loaded.
     ///
-    /// Next step: remove the adapter from the request.
+    /// Next step: check the name with `GET /v1/models`, or correct the adapter's files and add it again.
     UnknownAdapter,
     /// The prompt and the answer exceed the model's context length.
     ///

@@ -91,11 +91,11 @@ def main() -> None:
     parser.add_argument("hf", type=Path)
     parser.add_argument("--work", type=Path, help="a folder with room for six copies of the model")
     parser.add_argument("--file-mb", type=int, default=500)
-    parser.add_argument("--rates", type=int, nargs="+", default=[100, 25], help="MB/s of each connection")
+    parser.add_argument("--rates", type=int, nargs="*", default=[100, 25], help="MB/s of each connection")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=options.work) as name, ExitStack() as lifetime:
         folder = Path(name)
-        hub = LimitedHub(write_model(folder / "hub", options.file_mb), MB)
+        hub = LimitedHub(write_model(folder / "hub", options.file_mb), 25 * MB)
         os.environ.update(HF_ENDPOINT=hub.url, HF_HOME=str(folder / "hf"), HF_TOKEN="", HF_HUB_DISABLE_UPDATE_CHECK="1")
         command = json.dumps([sys.executable, str(Path(__file__).with_name("stand_in_engine.py")), "{port}", name])
         engine = f'\n[[engines]]\nname = "stand-in"\ndialect = "completions"\ncommand = {command}\n'

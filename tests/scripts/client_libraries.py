@@ -79,9 +79,10 @@ def try_pydantic_ai() -> None:
 
 
 def try_agents_sdk() -> None:
-    assert agents.Runner.run_sync(agents.Agent(name="Assistant", model=MODEL), QUESTION).final_output
-    assert agents.Runner.run_sync(agents.Agent(name="Judge", model=MODEL, output_type=Sky), QUESTION).final_output.color
-    agent = agents.Agent(name="Forecaster", model=MODEL, tools=[agents.function_tool(weather)])
+    model = f"openai/{MODEL}"
+    assert agents.Runner.run_sync(agents.Agent(name="Assistant", model=model), QUESTION).final_output
+    assert agents.Runner.run_sync(agents.Agent(name="Judge", model=model, output_type=Sky), QUESTION).final_output.color
+    agent = agents.Agent(name="Forecaster", model=model, tools=[agents.function_tool(weather)])
     assert RESULT in agents.Runner.run_sync(agent, TASK).final_output
 
 

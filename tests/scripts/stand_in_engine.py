@@ -19,6 +19,9 @@ grows. A prompt with the word `poison` wedges the engine. With the file `specula
 Sleep frees its GPUs. A request to a sleeping engine hangs, and is noted as a conflict. The faults are `no-sleep` and
 `no-wake`.
 
+An adapter answers with the `answer` in its configuration, and fails to load without one. As in vLLM's prefix cache, a
+name and a path keep their first weights. Each loaded adapter has a file `lora-PID-NAME`.
+
 Its chat route answers with the file `parsed`, a JSON list of [kind, text] with a token for each character, or else with
 the tokens of `script`. It continues the final message, or the token ids in `kv_transfer_params`. After each hold, its
 events have more tokens. A document's score is its length, and a transcription repeats the text in its file.
@@ -61,6 +64,9 @@ SLEEP, WAKE = (
     ("/release_memory_occupation", "/resume_memory_occupation") if IS_SGLANG else ("/sleep?level=1", "/wake_up")
 )
 gpu_locks = list[int]()
+LOAD, UNLOAD = (f"{'' if IS_SGLANG else '/v1'}/{verb}_lora_adapter" for verb in ("load", "unload"))
+# The answers of adapters, by the `model` of their requests, and by every name and path that was ever loaded.
+adapters, cached_adapters = dict[str, str](), dict[tuple[str, str], str]()
 # The lock of a long prefill, and the time at which that began.
 batch, prefill_began = threading.Lock(), list[float]()
 # A token's id, kind and text.
@@ -228,6 +234,23 @@ class Handler(BaseHTTPRequestHandler):
             asleep.clear()
         self.answer(200, "")
 
+    def switch_adapter(self, lora_name: str, lora_path: str = "") -> None:
+        if "--enable-lora" not in sys.argv or not (IS_SGLANG or "VLLM_ALLOW_RUNTIME_LORA_UPDATING" in os.environ):
+            return self.answer(404, {})
+        model, note = f"served:{lora_name}" if IS_SGLANG else lora_name, FOLDER / f"lora-{os.getpid()}-{lora_name}"
+        if (model in adapters) == (self.path == LOAD):
+            return self.answer(400, {"error": {"message": "the adapter is in that state already"}})
+        if self.path == UNLOAD:
+            del adapters[model]
+            note.unlink()
+        elif answer := json.loads(Path(lora_path, "adapter_config.json").read_text()).get("answer"):
+            time.sleep(0.02)
+            adapters[model] = cached_adapters.setdefault((lora_name, lora_path), answer)
+            note.touch()
+        else:
+            return self.answer(500, {"error": {"message": "the adapter has unexpected target modules"}})
+        self.answer(200, "Success")
+
     def is_authorized(self) -> bool:
         key = setting("key", os.environ.get("VLLM_API_KEY", ""))
         return not key or not self.path.startswith("/v1") or self.headers["Authorization"] == f"Bearer {key}"
@@ -256,6 +279,8 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/v1/audio/transcriptions":
             return self.answer(200, transcription(body))
         request = json.loads(body)
+        if self.path in (LOAD, UNLOAD):
+            return self.switch_adapter(**request)
         if self.path == "/v1/rerank":
             scores = [{"index": i, "relevance_score": len(text)} for i, text in enumerate(request["documents"])]
             return self.answer(200, {"results": scores[::-1]})
@@ -264,7 +289,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/v1/chat/completions":
             return self.chat(request)
         # SGLang answers whatever model a request names.
-        has_model = IS_SGLANG or request["model"] == setting("model", "served")
+        has_model = IS_SGLANG or request["model"] in (setting("model", "served"), *adapters)
         if self.path != "/v1/completions" or not has_model or has_fault("not-found"):
             return self.answer(404, {"error": {"message": "no such model"}})
         if message := refusal(request):
@@ -299,7 +324,9 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
         if "thinking_token_budget" in request and "--reasoning-parser" not in sys.argv:
             (FOLDER / "refused-budget").write_text(str(request["thinking_token_budget"]))
-            return self.answer(400, {"error": {"message": "thinking_token_budget needs --reasoning-parser."}})
+            error = {"message": "thinking_token_budget needs --reasoning-parser.", "code": 400}
+            with self.events():
+                return self.send(json.dumps({"error": error}))
         scripted = [answer for key, answer in json.loads(setting("script", "{}")).items() if key in messages]
         steps = parsed_steps() or byte_steps("".join(scripted[:1]).encode())
         prompt = request.get("kv_transfer_params", {}).get("prompt_token_ids", [0] * CHAT_TOKENS)
@@ -335,6 +362,7 @@ class Handler(BaseHTTPRequestHandler):
         steps = sampled_again(byte_steps(text.encode()), first)
         for position in range(first, len(steps)):
             hold(position, position)
+            time.sleep(0.005 if adapters else 0)
             self.send(json.dumps({"choices": [{"text": "?", "token_ids": [biased(steps[position][0], request)]}]}))
         self.send(json.dumps({"choices": [{"token_ids": [], "finish_reason": "stop"}]}))
 
@@ -350,6 +378,8 @@ class Handler(BaseHTTPRequestHandler):
             schema = request["response_format"]["json_schema"]["schema"]
             return self.say(request, json.dumps(schema["const"]) if "const" in schema else setting("constrained", "{}"))
         prompt = bytes(one - FIRST_BYTE for one in request["prompt"] if 0 <= one - FIRST_BYTE < 256)
+        if request["model"] in adapters:
+            return self.say(request, adapters[request["model"]], prompt)
         for key, answer in json.loads(setting("script", "{}")).items():
             # SentencePiece writes a space as this character.
             if key.replace(" ", "\u2581").encode() in prompt:

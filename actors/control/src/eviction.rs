@@ -1,4 +1,4 @@
-//! Eviction from the weights cache: the least needed files first, and among equals the least recently used.
+//! Eviction of cached weights and of loaded adapters: the least needed first, and among equals the least recently used.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -103,6 +103,18 @@ impl SpaceRequest {
     }
 }
 
+/// Returns the adapters to unload, given the idle time of each. Those with requests have none, and stay even beyond the limit: a wait
+/// for room could last as long as the longest answer.
+pub fn adapters_to_unload<T>(
+    adapters: impl ExactSizeIterator<Item = (T, Option<Duration>)>,
+    limit: usize,
+) -> Vec<T> {
+    let excess = adapters.len().saturating_sub(limit);
+    let mut idle: Vec<_> = adapters.filter(|(_, idle)| excess > 0 && idle.is_some()).collect();
+    idle.sort_by_key(|(_, idle)| Reverse(*idle));
+    idle.into_iter().take(excess).map(|(adapter, _)| adapter).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::WeightUse::{Assigned, Deployed, Loading, Removed};
@@ -124,6 +136,16 @@ mod tests {
         request.evictions(
             &[(Assigned, 900), (Deployed, 5), (Deployed, 50), (Removed, 0), (Loading, 999)].map(file),
         )
+    }
+
+    #[test]
+    fn the_longest_idle_adapters_are_unloaded_and_busy_ones_never() {
+        let adapters = || {
+            [("a", Some(5)), ("busy", None), ("b", Some(9))]
+                .into_iter()
+                .map(|(name, idle)| (name, idle.map(Duration::from_secs)))
+        };
+        assert_eq!([3, 2, 0].map(|limit| adapters_to_unload(adapters(), limit).concat()), ["", "b", "ba"]);
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub use backoff::Backoff;
 pub use block_index::{BlockIndex, KvEvent};
 pub use desired_state::{AcceptedState, DesiredShard, DesiredState, ShardChange, StaleState};
 pub use engine_queue::{CachePressure, EngineQueue, QueueLimits, QueuedRequest};
-pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse};
+pub use eviction::{CachedFile, Shortage, SpaceRequest, WeightUse, adapters_to_unload};
 pub use faults::{Consequence, xid};
 pub use gpu::{
     ACTIVE_READ_INTERVAL, ClockLimitMethod, DriverState, GpuActivity, GpuControl, GpuWork, READING_DEADLINE,

@@ -17,6 +17,8 @@ const GATHER_TIME: Duration = Duration::from_secs(2);
 const MIN_PATIENCE: Duration = Duration::from_secs(30);
 /// A peer may take this many times as long for a file as this node would.
 const PATIENCE_FACTOR: u64 = 3;
+/// A copy that has run this long has not been refused.
+const REFUSAL_TIME: Duration = Duration::from_secs(1);
 /// Download rate in bytes per second until one is measured.
 const ASSUMED_RATE: u64 = 16 << 20;
 
@@ -72,9 +74,9 @@ struct SharedFile {
     state: FileState,
     /// The running transfer, and its start.
     transfer: Option<(Origin, Duration)>,
-    /// The time at which each peer first had the file in each state.
+    /// The waiting time at which each peer first had the file in each state.
     seen: BTreeMap<(usize, FileState), Duration>,
-    /// The time of the first refusal by each busy peer.
+    /// The waiting time at the first refusal by each busy peer.
     refused: BTreeMap<usize, Duration>,
     /// The peers that are no longer asked for it.
     skipped: BTreeSet<usize>,
@@ -89,6 +91,9 @@ pub struct SharedDownload {
     /// The peers that have delivered a large file. Others get one request at a time.
     proven: BTreeSet<usize>,
     faulty: BTreeSet<usize>,
+    /// The time without a running copy. Only this tries its patience, since copies slow down the disks of all nodes.
+    waited: Duration,
+    last_step: Duration,
 }
 
 impl SharedDownload {
@@ -108,6 +113,8 @@ impl SharedDownload {
             rate: ASSUMED_RATE,
             proven: BTreeSet::new(),
             faulty: BTreeSet::new(),
+            waited: Duration::ZERO,
+            last_step: Duration::ZERO,
         }
     }
 
@@ -118,6 +125,12 @@ impl SharedDownload {
 
     /// Returns the transfers to start, each with the index of its file.
     pub fn step(&mut self, peers: &[PeerFiles], now: Duration) -> Vec<(usize, Origin)> {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.last_step, now));
+        let is_copy =
+            |(origin, start): (Origin, Duration)| origin != Origin::Outside && now >= start + REFUSAL_TIME;
+        if !self.files.iter().filter_map(|file| file.transfer).any(is_copy) {
+            self.waited += elapsed;
+        }
         let peers: Vec<&PeerFiles> = peers.iter().filter(|one| !self.faulty.contains(&one.peer)).collect();
         let is_active = |state: &FileState| !matches!(state, FileState::Absent | FileState::Stored);
         let is_shared = peers.iter().any(|one| now < GATHER_TIME || one.files.iter().any(is_active));
@@ -146,7 +159,11 @@ impl SharedDownload {
             match files.get(index).copied().unwrap_or(FileState::Absent) {
                 FileState::Absent | FileState::Wanted => file.seen.retain(|(other, _), _| other != peer),
                 FileState::Stored => holders.push(*peer),
-                state if now.saturating_sub(*file.seen.entry((*peer, state)).or_insert(now)) > patience => {}
+                state
+                    if self
+                        .waited
+                        .saturating_sub(*file.seen.entry((*peer, state)).or_insert(self.waited))
+                        > patience => {}
                 FileState::Claimed if was_claimed && *ticket > self.ticket => is_contested = true,
                 FileState::Claimed | FileState::Downloading => is_taken = true,
             }
@@ -206,7 +223,8 @@ impl SharedDownload {
             }
             (Origin::Peer(peer), Ok(())) => self.proven.extend([peer]),
             (Origin::Peer(peer), Err(CopyFailure::Busy))
-                if now.saturating_sub(*file.refused.entry(peer).or_insert(now)) <= patience => {}
+                if self.waited.saturating_sub(*file.refused.entry(peer).or_insert(self.waited))
+                    <= patience => {}
             (Origin::Peer(peer), Err(CopyFailure::Busy | CopyFailure::Missing)) => {
                 file.skipped.extend([peer]);
             }

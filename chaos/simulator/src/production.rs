@@ -73,7 +73,14 @@ impl ProductionRouting {
         in_flight: impl Fn(usize) -> InFlight,
         random: u64,
     ) -> Option<(usize, ExpectedHit)> {
-        let context = PickContext { region: &self.region, permitted: None, exclude: &[], prefix, random };
+        let context = PickContext {
+            adapter: None,
+            region: &self.region,
+            permitted: None,
+            exclude: &[],
+            prefix,
+            random,
+        };
         let in_flight = |replica: ReplicaId| in_flight(replica.0 as usize);
         let picked = pick(&self.table, &self.model, None, &context, in_flight).ok()?;
         Some((usize::try_from(picked.candidate.fence.replica.0).ok()?, picked.hit))

@@ -14,8 +14,8 @@ use clap::ValueHint;
 use helixflow_env::config::expand_path;
 use helixflow_model::{ModelId, ModelSpec};
 use helixflow_node::weights::{self, FetchProgress, FetchSettings};
-use helixflow_proto::v1::RemoveModelRequest;
 use helixflow_proto::v1::planned_change::Change;
+use helixflow_proto::v1::{Deployment, RemoveModelRequest};
 use tokio::sync::watch;
 
 pub(crate) use self::source::{
@@ -149,7 +149,18 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run: bool) -> anyhow::Result<()> {
-    let versions = served_versions(session, id, version)?.into_iter().map(|(version, _)| version);
+    let adapters = adapters(session);
+    if let Some((adapter, _)) = adapters.iter().find(|(adapter, _)| adapter.base == id && version.is_none()) {
+        bail!("{id} is the base of the adapter {}: remove its adapters first", adapter.name);
+    }
+    let versions = match adapters
+        .into_iter()
+        .find(|(adapter, known)| adapter.name == id && version.is_none_or(|named| named == known))
+    {
+        Some((_, version)) => vec![(version, 0)],
+        None => served_versions(session, id, version)?,
+    };
+    let versions = versions.into_iter().map(|(version, _)| version);
     if dry_run {
         let removal = |version| RemoveModelRequest { model: id.to_owned(), version, write: None };
         return plan::dry_run(session, versions.map(removal).map(Change::RemoveModel).collect());
@@ -159,6 +170,13 @@ fn remove(session: &ClusterConnection, id: &str, version: Option<&str>, dry_run:
         terminal::line(format_args!("{id} version {version} is removed"))?;
     }
     Ok(())
+}
+
+/// Returns the adapters with their versions; none from a cluster that cannot list them.
+fn adapters(session: &ClusterConnection) -> Vec<(Deployment, String)> {
+    let all = session.wait(session.client.deployments()).unwrap_or_default().into_iter();
+    all.filter_map(|status| Some((status.deployment.filter(|one| !one.base.is_empty())?, status.version)))
+        .collect()
 }
 
 /// Returns the served versions of a model from old to new, or only the named one, each with its desired replicas.
@@ -176,6 +194,11 @@ fn served_versions(
         .map(|spec| (spec.version, spec.replicas));
     let versions: Vec<_> = versions.filter(|(known, _)| version.is_none_or(|named| named == known)).collect();
     if versions.is_empty() {
+        if let Some((adapter, _)) =
+            adapters(session).iter().find(|(adapter, _)| adapter.name == id && version.is_none())
+        {
+            bail!("{id} is an adapter, and has no replicas of its own: scale {}", adapter.base);
+        }
         let named = version.map(|version| format!(" version {version}")).unwrap_or_default();
         bail!("{id}{named} is not served: `helixflow model list` shows the models and their versions");
     }

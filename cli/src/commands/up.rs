@@ -178,7 +178,7 @@ async fn up(args: Args) -> anyhow::Result<ExitCode> {
     let _certificate = tls.map(|tls| keep_certificate(&env, tls, &layout));
 
     let mut supervisor = Supervisor::new(&env, &dir, &layout, args.allow_faults)?;
-    let outcome = run_cluster(&env, &args, model, authority, &mut supervisor, &mut interrupt).await;
+    let outcome = Box::pin(run_cluster(&env, &args, model, authority, &mut supervisor, &mut interrupt)).await;
     message("stopping the cluster; press Ctrl-C again to kill it");
     tokio::select! {
         () = supervisor.stop() => {}

@@ -178,7 +178,7 @@ impl Gateway {
         let GatewaySetup { env, region, quotas, recorder, stop, .. } = &setup;
         let (random, region) = (Arc::clone(&env.random), region.clone());
         let mut dispatch = Dispatch::new(
-            (Arc::clone(&current), CatchUp::new(Arc::clone(&setup.confirm_state))),
+            (Arc::clone(&current), CatchUp::new(Arc::clone(&setup.confirm_state), setup.state.clone())),
             Arc::clone(&streams),
             region,
             random,

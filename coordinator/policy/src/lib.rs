@@ -7,6 +7,7 @@
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
 //! simulation.
 
+pub mod adapter_fit;
 pub mod autoscale;
 pub mod check;
 pub mod deployment_setup;

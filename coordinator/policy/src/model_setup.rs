@@ -83,6 +83,7 @@ pub fn set_up(
     choices: &ModelChoices,
     offers: &[EngineOffer],
 ) -> Result<ModelSetup, InvalidSetting> {
+    model.check_is_whole().map_err(|problem| InvalidSetting::new("model", problem))?;
     let mut model = model.clone();
     if let Some(id) = choices.id.clone() {
         (model.spec.id, model.spec.aliases) = (id, BTreeSet::new());

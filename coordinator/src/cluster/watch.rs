@@ -68,7 +68,13 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
     };
     let prefetches = state.prefetches(node).into_iter().filter_map(|key| state.prefetch_assignment(key));
     let standby = StandbyOrders {
-        deployed_weights: state.models().values().map(|spec| WeightsId::of(spec).0).collect(),
+        deployed_weights: state
+            .models()
+            .values()
+            .map(WeightsId::of)
+            .chain(state.adapters().values().map(|adapter| adapter.weights.id()))
+            .map(|weights| weights.0)
+            .collect(),
         may_sleep: state
             .may_sleep(node)
             .into_iter()

@@ -93,6 +93,12 @@ fn with_context<T>(message: T, context: &CallContext) -> Request<T> {
 }
 
 fn current_version(state: &ClusterState, name: &str) -> Result<ModelKey, Status> {
+    if state.resolve_model(name).is_some_and(|id| state.adapters().contains_key(id)) {
+        return Err(status(
+            Reason::Refused,
+            format!("{name} is an adapter: send it a request, which makes a node fetch it"),
+        ));
+    }
     let key = state
         .resolve_model(name)
         .and_then(|id| Some(ModelKey { version: state.deployment(id)?.version, id: id.clone() }));

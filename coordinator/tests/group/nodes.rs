@@ -270,6 +270,7 @@ fn picked(cluster: &Cluster) -> BTreeSet<u64> {
     let numbers = (0..100_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let node = |random| {
         let context = PickContext {
+            adapter: None,
             region: &region,
             permitted: None,
             exclude: &[],

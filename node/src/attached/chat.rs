@@ -40,7 +40,17 @@ impl Calls {
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
                 members.remove("max_tokens");
             }
-            match self.client.stream(chat::PATH, body).await {
+            let has_budget = members.contains_key(EngineChat::THINKING_BUDGET);
+            let opened = async {
+                let mut events = self.client.stream(chat::PATH, body).await?;
+                request.accepted.cancel();
+                // vLLM refuses a budget in the first event, after status 200.
+                if has_budget {
+                    events.peek().await?.map(ChatEvent::read).transpose()?;
+                }
+                Ok(events)
+            };
+            match opened.await {
                 Err(EngineError::Refused(text)) if chat::is_overflow(&text) => {
                     if !std::mem::take(&mut has_limit) {
                         return Err(EngineError::Overflow(text));
@@ -48,16 +58,11 @@ impl Calls {
                 }
                 // vLLM takes a budget only with a reasoning parser, and agents send one to every model.
                 Err(EngineError::Refused(text))
-                    if text.contains(EngineChat::THINKING_BUDGET)
-                        && members.contains_key(EngineChat::THINKING_BUDGET) =>
+                    if text.contains(EngineChat::THINKING_BUDGET) && has_budget =>
                 {
                     members.to_mut().remove(EngineChat::THINKING_BUDGET);
                 }
-                Err(error) => return Err(error.on_optional_route()),
-                Ok(events) => {
-                    request.accepted.cancel();
-                    return Ok(events);
-                }
+                outcome => return outcome.map_err(EngineError::on_optional_route),
             }
         }
     }

@@ -125,9 +125,9 @@ impl EngineClient {
         self.upload(path, JSON, serialize(body).await).await
     }
 
-    /// Calls a route that has neither arguments nor a result.
-    pub(super) async fn command(&self, path: &str) -> Result<(), EngineError> {
-        self.post(path, JSON, Bytes::from_static(b"{}")).await.map(drop)
+    /// Calls a route that has no result.
+    pub(super) async fn command(&self, path: &str, body: &Value) -> Result<(), EngineError> {
+        self.post(path, JSON, body.to_string().into()).await.map(drop)
     }
 
     /// Sends a body of any type and returns the JSON of the answer.
@@ -221,15 +221,25 @@ pub(super) struct Events {
     unread: Bytes,
     /// The beginning of a line that spans frames.
     begun: Vec<u8>,
+    peeked: Option<Bytes>,
 }
 
 impl Events {
     const fn new(body: HttpBody) -> Self {
-        Self { body, unread: Bytes::new(), begun: Vec::new() }
+        Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: None }
+    }
+
+    /// Waits for the next event, and leaves it for [`Self::next`].
+    pub(super) async fn peek(&mut self) -> Result<Option<&[u8]>, EngineError> {
+        self.peeked = self.next().await?;
+        Ok(self.peeked.as_deref())
     }
 
     /// Returns the data of the next event; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
+        if self.peeked.is_some() {
+            return Ok(self.peeked.take());
+        }
         loop {
             while let Some(line) = self.line() {
                 // Some releases of llama-server name errors so, instead of sending them as data.

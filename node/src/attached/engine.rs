@@ -7,12 +7,13 @@ use helixflow_control::QueuedRequest;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{RequestEvent, RequestLimits};
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId, WeightsId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::adapters::{AdapterSet, AdapterUse};
 use super::client::EngineClient;
 use super::dialect::{EngineApi, embeddings, series_of_rank};
 use super::error::EngineError;
@@ -49,6 +50,7 @@ pub(crate) struct AttachedEngine {
     /// The task of its model.
     pub(super) task: ModelTask,
     pub(super) chat_route: ChatRoute,
+    pub(super) adapters: Option<Arc<AdapterSet>>,
     /// Reads the engine's metrics, for all its data-parallel ranks.
     pub(super) _metrics: Arc<AbortOnDropHandle<()>>,
 }
@@ -97,7 +99,13 @@ impl Backend for AttachedEngine {
             ));
         }
         let place = self.enter(request.sampling.choices, request.tenant)?;
-        let task = tokio::spawn(serve(self.calls.clone(), self.context, request, sink, place));
+        let adapter = self
+            .adapters
+            .as_ref()
+            .zip(request.adapter.as_ref())
+            .map(|(set, adapter)| set.acquire(adapter))
+            .transpose()?;
+        let task = tokio::spawn(serve(self.calls.clone(), self.context, request, adapter, sink, place));
         Ok(Box::new(AbortOnDropHandle::new(task)))
     }
 
@@ -149,6 +157,10 @@ impl Backend for AttachedEngine {
             calls.embed(&texts, &sender).await;
         });
         Ok(Box::new(AbortOnDropHandle::new(task)))
+    }
+
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        self.adapters.as_ref().map(|set| set.loaded())
     }
 
     fn load(&self) -> LoadReport {
@@ -209,12 +221,23 @@ impl AttachedEngine {
 
 /// Lets the engine compute a request, and passes the tokens on.
 async fn serve(
-    calls: Calls,
+    mut calls: Calls,
     context: usize,
     request: BackendRequest,
+    adapter: Option<AdapterUse>,
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
 ) {
+    if let Some(adapter) = &adapter {
+        calls.model.clone_from(&adapter.model);
+        let loaded = tokio::select! {
+            loaded = adapter.wait_until_loaded() => loaded,
+            error = calls.traffic.stopped() => Err(error_status(&error, "model", false)),
+        };
+        if let Err(status) = loaded {
+            return sink.fail(status);
+        }
+    }
     let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
     let place = calls.traffic.wait_for_turn(request.tenant, queued(&request, cached)).await;
@@ -253,7 +276,7 @@ fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
     let (hint, length) = (request.cache_hint, u32::try_from(request.prompt.len()).unwrap_or(u32::MAX));
     let tokens = request.chat.as_ref().map_or(length, |chat| chat.estimated_tokens);
     QueuedRequest {
-        tenant: request.salt().0,
+        tenant: request.tenant.unwrap_or_default().0,
         priority: request.priority,
         sequences: request.open_choices().count() as u32,
         uncached: tokens.saturating_sub(cached.unwrap_or(hint.cached_tokens)),

@@ -34,6 +34,8 @@ pub(super) struct ContainerPlace<'a> {
     pub(super) name: String,
     pub(super) data_dir: &'a Path,
     pub(super) model: &'a Path,
+    /// The folder in which its adapters will be.
+    pub(super) adapters: Option<PathBuf>,
     pub(super) gpu_kind: Option<DeviceKind>,
     /// Whether the engine is a rank of a group.
     pub(super) is_rank: bool,
@@ -76,9 +78,10 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace { runtime, name, data_dir, model, gpu_kind, is_rank } = place;
+        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, is_rank } = place;
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
-        let mounts = model_mounts(model)?;
+        let mut mounts = model_mounts(model)?;
+        mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
         let run = ContainerRun {
             config,
             runtime,

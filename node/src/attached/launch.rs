@@ -15,21 +15,22 @@ use helixflow_model::{
 use helixflow_proto::v1::ReadLogsRequest;
 use parking_lot::Mutex;
 
+use super::adapters::AdapterSet;
 use super::api_key::EngineKey;
 use super::client::EngineClient;
 use super::config::EngineConfig;
 use super::container::ContainerRuntime;
 use super::data_parallel::DataParallelEngine;
-use super::dialect::{Dialect, EngineInfo};
+use super::dialect::EngineInfo;
 use super::engine::{AttachedEngine, Calls, read_metrics};
 use super::engine_log::sequence_limit;
 use super::error::LaunchError;
+use super::handshake::{identify, new_calls, rank_calls};
 use super::interface::Interface;
 use super::invocation::{ContainerPlace, EngineInvocation, Invocation};
 use super::kv_cache::KvCache;
 use super::log_names::LogNames;
 use super::log_reader::LogReader;
-use super::partial_tokens::PartialTokens;
 use super::plan::{LaunchPlan, LaunchRequest, RankPlace, ReadinessCheck, Resources, plan};
 use super::process::{EngineCommand, EngineProcess, Held, Stopping};
 use super::queue::RequestQueue;
@@ -39,7 +40,6 @@ use super::selection::{self, EngineChoice};
 use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::sleep::SleepSwitch;
 use super::start_turns::StartTurns;
-use super::token_names::TokenNames;
 use super::traffic::Traffic;
 use super::user::EngineUser;
 use super::{flags, numerics, parsers, sizing};
@@ -47,7 +47,7 @@ use crate::backend::Backend;
 use crate::background;
 use crate::config::NodeConfig;
 use crate::device::{DeviceAllocation, DriverProgram};
-use crate::weights::EngineAccess;
+use crate::weights::{EngineAccess, StagingFolder};
 
 /// The engines that this node can attach.
 pub(crate) struct AttachedEngines {
@@ -85,6 +85,8 @@ struct Start<'a> {
     notes: &'a ShardStatusText,
     place: Option<RankPlace>,
     link: Option<Arc<GroupLink>>,
+    /// The folder for its adapters, if it takes any.
+    staging: Option<Arc<StagingFolder>>,
 }
 
 impl AttachedEngines {
@@ -153,7 +155,15 @@ impl AttachedEngines {
             Some((gpu, _)) => Some(self.turns.wait(gpu, notes).await),
             None => None,
         };
-        let start = Start { config, shard, gpus, notes, place: None, link: None };
+        let staging = shard.spec.launch.lora.map(|_| {
+            let (name, group) = (
+                format!("{:016x}", self.env.random.next_u64()),
+                self.access(&config).map(|access| access.gid),
+            );
+            StagingFolder::create(&self.data_dir, &name, group).map(Arc::new)
+        });
+        let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
+        let start = Start { config, staging, shard, gpus, notes, place: None, link: None };
         match &assignment.group {
             Some(group) => self.launch_rank(start, assignment.fence, group).await,
             None => self.launch_alone(start).await,
@@ -257,6 +267,7 @@ impl AttachedEngines {
         let is_asleep = Arc::default();
         let switch = process.as_ref().and_then(|process| sleep_switch(start, process, &ranks, &is_asleep));
         let engine = AttachedEngine {
+            adapters: adapter_set(start, &calls, &is_asleep),
             chat_route: parsers::chat_route(config, calls.api, shard.spec, takes_images),
             _metrics: Arc::new(read_metrics(ranks.clone(), is_asleep)),
             calls: ranks.first().cloned().unwrap_or(calls),
@@ -328,7 +339,7 @@ impl AttachedEngines {
         );
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
-        let process = self.start(config, plan, shard, &key).map_err(failed)?;
+        let process = self.start(start, plan, &key).map_err(failed)?;
         let client =
             EngineClient::new(format!("{}:{port}", Ipv4Addr::LOCALHOST), Some(key)).map_err(failed)?;
         Ok((client, Some(Arc::new(process))))
@@ -370,9 +381,8 @@ impl AttachedEngines {
     /// Carries out a plan: prepares the engine's user and its log, and starts its program or its container through its guard.
     fn start(
         &self,
-        config: &EngineConfig,
+        Start { config, shard, staging, .. }: &Start<'_>,
         plan: LaunchPlan,
-        shard: &LaunchRequest<'_>,
         key: &EngineKey,
     ) -> io::Result<EngineProcess> {
         let LaunchPlan { arguments, devices, environment, readable, log_stem, .. } = plan;
@@ -399,6 +409,7 @@ impl AttachedEngines {
                             name,
                             data_dir: &self.data_dir,
                             model: &readable,
+                            adapters: staging.as_ref().map(|folder| folder.path.clone()),
                             gpu_kind,
                             is_rank: shard.spec.group_size().is_some(),
                         },
@@ -444,18 +455,17 @@ fn sleep_switch(
     })
 }
 
-fn data_parallel_size(start: &Start<'_>) -> u32 {
-    start.shard.spec.parallelism.map_or(1, |sizes| sizes.data.max(1))
+fn adapter_set(
+    start: &Start<'_>,
+    calls: &Calls,
+    is_asleep: &Arc<tokio::sync::Mutex<bool>>,
+) -> Option<Arc<AdapterSet>> {
+    let (folder, limits) = start.staging.clone().zip(start.shard.spec.launch.lora)?;
+    Some(Arc::new(AdapterSet::new(&start.config, calls, folder, limits.max_loaded, Arc::clone(is_asleep))))
 }
 
-/// Returns the calls to each data-parallel rank, which has a batch and a queue of its own.
-fn rank_calls(calls: &Calls, traffic: Vec<Arc<Traffic>>) -> Vec<Calls> {
-    let is_single = traffic.len() == 1;
-    let client = |rank| if is_single { calls.client.clone() } else { calls.client.of_rank(rank) };
-    (0..)
-        .zip(traffic)
-        .map(|(rank, traffic)| Calls { client: client(rank), traffic, ..calls.clone() })
-        .collect()
+fn data_parallel_size(start: &Start<'_>) -> u32 {
+    start.shard.spec.parallelism.map_or(1, |sizes| sizes.data.max(1))
 }
 
 /// Returns the sequences for which an engine has said that it has memory, if another start could use that.
@@ -486,41 +496,6 @@ fn check_gpus(config: &EngineConfig, gpus: Option<&DeviceAllocation>) -> Result<
         }
         _ => Ok(()),
     }
-}
-
-/// Prepares the calls to an engine. The startup probe sets the model's name.
-async fn new_calls(
-    config: &EngineConfig,
-    shard: &LaunchRequest<'_>,
-    client: EngineClient,
-    traffic: Arc<Traffic>,
-) -> io::Result<Calls> {
-    let tokenizer = shard.input.tokenizer.clone();
-    let indexed = background::run(move || match tokenizer {
-        Some(tokenizer) => (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)),
-        None => (PartialTokens::for_unknown_vocabulary(), TokenNames::default()),
-    });
-    let (partial, names) =
-        indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
-    Ok(Calls {
-        client,
-        api: config.dialect.api(),
-        model: String::new(),
-        partial: Arc::new(partial),
-        names: Arc::new(names),
-        traffic,
-    })
-}
-
-/// Returns what the engine reports about itself, and selects its API in `calls`.
-async fn identify(dialect: Dialect, calls: &mut Calls) -> EngineInfo {
-    for &api in dialect.candidates() {
-        if let Some(info) = calls.client.ask(api.info_path()).await {
-            calls.api = api;
-            return api.read_info(&info);
-        }
-    }
-    EngineInfo::default()
 }
 
 /// Returns the tokens that a sequence may have.

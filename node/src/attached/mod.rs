@@ -40,6 +40,8 @@
 //! data_parallel  the backend of a replica with several data-parallel ranks
 //! numerics   the numerics class of an engine; pure
 //! sleep      puts an engine to sleep, and wakes it
+//! adapters   loads and unloads LoRA adapters
+//! handshake  prepares the calls to a new engine
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
 //! start_turns     one start at a time on a shared GPU
@@ -50,6 +52,7 @@
 //!
 //! Wherever the node can render a prompt, an engine sees token ids only: tokenizer, chat template and stop strings stay in the node.
 
+mod adapters;
 mod allowed_arguments;
 mod api_key;
 mod bias;
@@ -66,6 +69,7 @@ mod error;
 mod flags;
 mod generation;
 mod guard;
+mod handshake;
 mod interface;
 mod invocation;
 mod kv_cache;

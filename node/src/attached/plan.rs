@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helixflow_model::{GpuId, ModelSpec, ModelTask, Permille, TokenId};
+use helixflow_model::{GpuId, LoraLimits, ModelSpec, ModelTask, Permille, TokenId};
 use helixflow_proto::v1::Rendezvous;
 use helixflow_text::{TemplateSupport, Tokenizer};
 
+use super::adapters::VLLM_LORA_ROUTES;
 use super::api_key::EngineKey;
 use super::config::EngineConfig;
 use super::interface::Interface;
@@ -119,8 +120,13 @@ pub(super) fn plan(
     let mut arguments = config.command(spec.task(), &values)?;
     arguments.extend(parsers::arguments(config, spec, &shard.input));
     arguments.extend(config.sleep_arguments.iter().filter(|_| spec.launch.sleep).cloned());
-    let sleep = (spec.launch.sleep && !config.is_sglang())
-        .then(|| (VLLM_ROUTES.0.to_owned(), VLLM_ROUTES.1.to_owned()));
+    let routes = [spec.launch.sleep.then_some(VLLM_ROUTES), spec.launch.lora.map(|_| VLLM_LORA_ROUTES)];
+    let routes = routes
+        .into_iter()
+        .flatten()
+        .filter(|_| !config.is_sglang())
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    arguments.extend(spec.launch.lora.into_iter().flat_map(|limits| lora_arguments(config, limits)));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     let interface = resources.place.and_then(|place| place.interface.as_ref());
@@ -130,13 +136,26 @@ pub(super) fn plan(
         arguments,
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
-            .chain(sleep)
+            .chain(routes)
             .chain(config.environment.clone())
             .chain(resources.key.variables())
             .collect(),
         readable: shard.model.clone(),
         log_stem: format!("{}-{}{rank}", config.name, served_name(&spec.id).replace('/', "-")),
     })
+}
+
+fn lora_arguments(
+    config: &EngineConfig,
+    LoraLimits { max_rank, max_per_batch, max_loaded }: LoraLimits,
+) -> [String; 4] {
+    let [batch, more] = if config.is_sglang() {
+        // Requests for the base take a place too.
+        [format!("--max-loras-per-batch={}", max_per_batch + 1), "--lora-target-modules=all".to_owned()]
+    } else {
+        [format!("--max-loras={max_per_batch}"), format!("--max-cpu-loras={max_loaded}")]
+    };
+    ["--enable-lora".to_owned(), format!("--max-lora-rank={max_rank}"), batch, more]
 }
 
 #[cfg(test)]

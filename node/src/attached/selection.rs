@@ -42,6 +42,12 @@ pub(super) enum EngineRefusal {
     DataAcrossNodes,
     #[error("only a vLLM or SGLang that the node starts can sleep, and only on one node: remove `sleep`")]
     CannotSleep,
+    #[error("the engine {0} cannot load adapters: use a vLLM or SGLang that the node starts")]
+    NoAdapters(String),
+    #[error(
+        "engines load adapters only on one node and without data parallelism: remove `lora`, or use more replicas"
+    )]
+    AdaptersOnRanks,
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -118,6 +124,14 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         Err(EngineRefusal::Safetensors(engine.name.clone()))
     } else if spec.launch.sleep && (engine.sleep_routes().is_none() || spec.group_size().is_some()) {
         Err(EngineRefusal::CannotSleep)
+    } else if spec.launch.lora.is_some()
+        && (engine.address.is_some() || engine.dialect == Dialect::LlamaServer)
+    {
+        Err(EngineRefusal::NoAdapters(engine.name.clone()))
+    } else if spec.launch.lora.is_some()
+        && spec.parallelism.is_some_and(|sizes| sizes.nodes > 1 || sizes.data > 1)
+    {
+        Err(EngineRefusal::AdaptersOnRanks)
     } else {
         spec.parallelism.map_or(Ok(()), |sizes| check_sizes(engine, sizes))?;
         check_arguments(engine, spec)

@@ -68,7 +68,7 @@ impl SleepSwitch {
     }
 
     async fn call(&self, route: &str) -> Result<(), String> {
-        match timeout(self.limit, self.client.command(route)).await {
+        match timeout(self.limit, self.client.command(route, &serde_json::json!({}))).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
             Err(_) => Err(format!(
                 "{route} took more than {} s: raise the engine's stall_limit_s",

@@ -204,6 +204,12 @@ impl Traffic {
         self.stopped.cancel();
     }
 
+    /// Waits until the engine's requests are ended.
+    pub(super) async fn stopped(&self) -> EngineError {
+        self.stopped.cancelled().await;
+        stop_error()
+    }
+
     /// Ends the clients' requests if the engine has generated nothing for a moment. It takes further ones.
     pub(super) fn interrupt_if_silent(&self) {
         if self.state.lock().last.elapsed() >= STALL_ONSET {
@@ -284,7 +290,7 @@ impl PendingPrompt<'_> {
         match (state.has_stalled, state.stalled_on == Some(self.serial)) {
             (true, true) => EngineError::CausedStall,
             (true, false) => EngineError::Stalled,
-            (false, _) => EngineError::Failed("the engine has stopped; send the request again".to_owned()),
+            (false, _) => stop_error(),
         }
     }
 }
@@ -301,6 +307,10 @@ impl Traffic {
         let limits = helixflow_control::QueueLimits { sequences: Some(sequences), ..Default::default() };
         Self::new(sequences, None, RequestQueue::new(limits, Default::default()))
     }
+}
+
+fn stop_error() -> EngineError {
+    EngineError::Failed("the engine has stopped; send the request again".to_owned())
 }
 
 #[cfg(test)]

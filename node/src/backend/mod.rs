@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, ready};
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::SinkResponse;
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId, WeightsId};
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
@@ -26,7 +26,7 @@ use tonic::Status;
 
 pub(crate) use chat::{ChatRoute, EngineChat};
 pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_task};
-pub(crate) use request::{BackendRequest, CacheHint, Continuation, RerankTexts};
+pub(crate) use request::{AdapterRequest, BackendRequest, CacheHint, Continuation, RerankTexts};
 
 /// Work that ends with one result.
 pub(crate) type BackendCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
@@ -120,6 +120,11 @@ pub(crate) trait Backend: Send + Sync {
         _tenant: Option<CacheSalt>,
     ) -> Result<RunningRequest, Status> {
         Err(wrong_task(ModelTask::Generate, ModelTask::Embed))
+    }
+
+    /// Returns its loaded adapters; `None` if it takes none.
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        None
     }
 
     /// Returns the present load.

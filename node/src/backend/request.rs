@@ -1,16 +1,20 @@
 //! The requests that a shard gives its backend.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use helixflow_actors::ShardError;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
-use helixflow_model::{Priority, Sampling, TokenId};
+use helixflow_model::{FolderFile, ModelId, Priority, Sampling, TokenId};
 use helixflow_proto::v1::{self, ChatRenderer, SentText};
 use helixflow_text::{SchemaGuide, Tokenizer};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::EngineChat;
+use crate::weights::WeightsPin;
 
 /// A request to generate. Each engine reads the fields that it can act on.
 #[derive(Default)]
@@ -18,6 +22,7 @@ pub(crate) struct BackendRequest {
     pub(crate) prompt: Vec<TokenId>,
     /// The chat that the engine renders, in place of the prompt.
     pub(crate) chat: Option<EngineChat>,
+    pub(crate) adapter: Option<AdapterRequest>,
     pub(crate) sampling: Sampling,
     pub(crate) seed: u64,
     /// Whether the answer must follow from the seed. The built-in engine's always does.
@@ -56,7 +61,11 @@ impl BackendRequest {
 
     /// Returns the salt of its entries in the prefix cache.
     pub(crate) fn salt(&self) -> CacheSalt {
-        self.tenant.unwrap_or_default()
+        let adapter = self
+            .adapter
+            .as_ref()
+            .and_then(|adapter| u128::from_str_radix(adapter.sha256.get(..32)?, 16).ok());
+        CacheSalt(self.tenant.unwrap_or_default().0 ^ adapter.unwrap_or(0))
     }
 
     /// Returns the chat if the engine also parses its answer.
@@ -77,7 +86,19 @@ impl BackendRequest {
     }
 }
 
-/// What the gateway expects of the replica's prefix cache.
+type AdapterFetch = BoxFuture<'static, Result<(PathBuf, Option<WeightsPin>), ShardError>>;
+
+/// The LoRA adapter of a request.
+#[derive(Clone)]
+pub(crate) struct AdapterRequest {
+    pub(crate) name: ModelId,
+    pub(crate) sha256: String,
+    pub(crate) files: Vec<FolderFile>,
+    /// Fetches the files, and returns their folder.
+    pub(crate) fetch: Arc<dyn Fn() -> AdapterFetch + Send + Sync>,
+}
+
+/// The gateway's expectation of the replica's prefix cache.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct CacheHint {
     /// The estimated tokens of the prompt that are cached.

@@ -10,8 +10,8 @@ use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, SafetensorsModel};
 use helixflow_engine::tensors::TensorSource;
 use helixflow_model::{
-    ArchitectureName, Bytes, InspectedModel, KvProfile, LaunchOptions, LayerRange, ModelId, ModelProfile,
-    ModelSpec, ModelTask, Quantization, Requirements,
+    AdapterTraits, ArchitectureName, Bytes, InspectedModel, KvProfile, LaunchOptions, LayerRange, ModelId,
+    ModelProfile, ModelSpec, ModelTask, Quantization, Requirements,
 };
 
 use super::DescribeError;
@@ -88,9 +88,10 @@ pub(super) fn gguf(
         Ok(built_in) => built_in,
         Err(refusal) => {
             return Ok(InspectedModel {
-                spec: spec(weights, &shape, attached),
+                spec: spec(weights, (&shape.architecture, shape.layers, shape.context), attached),
                 built_in: Err(refusal),
                 gpu_refusal: None,
+                adapter: None,
                 layout: None,
                 notes,
             });
@@ -101,19 +102,20 @@ pub(super) fn gguf(
     // runs only on the CPU also requires an attached engine where there is one.
     if shape.kv.window > 0 || profile.needs_cpu {
         return Ok(InspectedModel {
-            spec: spec(weights, &shape, attached),
+            spec: spec(weights, (&shape.architecture, shape.layers, shape.context), attached),
             built_in: Ok(Some(profile)),
             gpu_refusal,
+            adapter: None,
             layout: None,
             notes,
         });
     }
-    let mut spec = spec(weights, &shape, profile);
+    let mut spec = spec(weights, (&shape.architecture, shape.layers, shape.context), profile);
     // Coordinators of earlier releases can store a model without a profile, but infer one only for the architectures that they know.
     let inferred = ModelSpec { profile: None, ..spec.clone() }.effective_profile();
     spec.profile =
         spec.profile.filter(|profile| !has_chunks || profile.can_be_split != inferred.can_be_split);
-    Ok(InspectedModel { spec, built_in: Ok(None), gpu_refusal, notes, layout: None })
+    Ok(InspectedModel { spec, built_in: Ok(None), gpu_refusal, notes, adapter: None, layout: None })
 }
 
 /// The built-in engine needs the node's tokenizer.
@@ -166,27 +168,44 @@ impl FolderContents {
         let size = Bytes(sizes.fold(0, u64::saturating_add));
         let attached =
             ModelProfile { task: shape.task, weights: size, kv: shape.kv, ..ModelProfile::default() };
-        let spec = ModelSpec { quantization, ..spec(weights, &shape, attached) };
+        let spec = ModelSpec {
+            quantization,
+            ..spec(weights, (&shape.architecture, shape.layers, shape.context), attached)
+        };
         InspectedModel {
             spec,
             gpu_refusal: built_in.as_ref().ok().and_then(|built_in| built_in.gpu_refusal.clone()),
             built_in: built_in.map(|built_in| Some(built_in.profile)),
             notes: shape.notes,
             layout: shape.layout,
+            adapter: None,
         }
     }
 }
 
-fn spec(weights: ModelWeights, shape: &ModelShape, profile: ModelProfile) -> ModelSpec {
+/// Describes an adapter, which has no shape or memory of its own.
+pub(super) fn adapter(weights: ModelWeights, traits: AdapterTraits) -> InspectedModel {
+    let unchecked = traits.trained_on.is_empty().then(|| "its configuration names no repository as its base, so check yourself that it was trained on this one".to_owned());
+    InspectedModel {
+        adapter: Some(traits),
+        notes: unchecked.into_iter().collect(),
+        ..spec(weights, ("lora", 1, 1), ModelProfile::default()).into()
+    }
+}
+
+fn spec(
+    weights: ModelWeights,
+    (architecture, layers, context): (&str, u32, u32),
+    profile: ModelProfile,
+) -> ModelSpec {
     let ModelWeights { id, sha256, size, source, files } = weights;
     ModelSpec {
         id,
         version: sha256.chars().take(VERSION_DIGITS).collect(),
-        architecture: ArchitectureName::new(shape.architecture.clone())
-            .unwrap_or_else(|_| ArchitectureName::other()),
-        layers: shape.layers,
-        context: shape.context,
-        memory: profile.memory(shape.context),
+        architecture: ArchitectureName::new(architecture).unwrap_or_else(|_| ArchitectureName::other()),
+        layers,
+        context,
+        memory: profile.memory(context),
         sha256,
         size,
         sources: vec![source],

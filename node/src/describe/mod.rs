@@ -1,6 +1,7 @@
 //! Describes a model on this machine or on the Hugging Face hub, so that a cluster can place it. Of a model on the hub, only
 //! small files and headers are read.
 
+mod adapter;
 mod inspect;
 mod shape;
 
@@ -8,7 +9,9 @@ use std::path::Path;
 
 use helixflow_engine::gguf::{GgufError, GgufFile};
 use helixflow_engine::tensors::TensorSource;
-use helixflow_model::{Bytes, FolderFile, InspectedModel, ModelId, ModelSource, Quantization, WeightChunk};
+use helixflow_model::{
+    AdapterWeights, Bytes, FolderFile, InspectedModel, ModelId, ModelSource, Quantization, WeightChunk,
+};
 use tokio::sync::watch;
 
 use crate::weights::{
@@ -47,6 +50,9 @@ pub enum DescribeError {
     /// A quantization was chosen for a GGUF file.
     #[error("{0} is a GGUF file, which has its own quantization; omit --quantize")]
     Quantized(ModelId),
+    /// No engine could load the adapter.
+    #[error("the adapter {0} cannot be served, because {1}")]
+    Adapter(ModelId, String),
     /// The files cannot be read.
     #[error(transparent)]
     Read(#[from] FetchError),
@@ -78,7 +84,7 @@ pub async fn describe(
         return describe_file(path, quantization, settings, progress).await;
     }
     let (folder, id) = (ModelFolder::on_disk(path, ChecksumCache::new(None, settings))?, folder_id(path)?);
-    if !folder.has_safetensors() {
+    if !folder.has_safetensors() && !folder.is_adapter() {
         let first = folder.select_gguf(None)?.into_iter().next().unwrap_or_default();
         return describe_file(&path.join(first), quantization, settings, progress).await;
     }
@@ -95,7 +101,7 @@ pub async fn describe_on_hub(
     let (HubName { repo, revision, folder, gguf, id, aliases }, settings) = (name.clone(), settings.clone());
     let work = async move |reporter| {
         let folder = ModelFolder::on_hub(&repo, &revision, &folder, &settings).await?;
-        if gguf.is_none() && folder.has_safetensors() {
+        if gguf.is_none() && (folder.has_safetensors() || folder.is_adapter()) {
             return describe_safetensors(&folder, id, quantization, &reporter).await;
         }
         if quantization.is_some() {
@@ -157,6 +163,9 @@ async fn describe_safetensors(
     quantization: Option<Quantization>,
     reporter: &ProgressReporter,
 ) -> Result<InspectedModel, DescribeError> {
+    if folder.is_adapter() {
+        return describe_adapter(folder, id, reporter).await;
+    }
     let paths = folder.select_safetensors().await?;
     let small = folder.read_small(paths.iter().map(String::as_str)).await?;
     // Before the hashes, which take minutes for a large folder on this machine.
@@ -164,6 +173,26 @@ async fn describe_safetensors(
         inspect::FolderContents::read(&id, &small, folder.read_headers(&paths).await?, quantization)?;
     let files = folder.manifest(paths.iter(), &small, reporter).await?;
     Ok(contents.into_model(folder_weights(id, folder.source(None), files)))
+}
+
+async fn describe_adapter(
+    folder: &ModelFolder,
+    id: ModelId,
+    reporter: &ProgressReporter,
+) -> Result<InspectedModel, DescribeError> {
+    let paths @ [config, tensors] = &AdapterWeights::FILES.map(str::to_owned);
+    if !folder.paths().any(|path| path == tensors) {
+        return Err(DescribeError::Adapter(
+            id,
+            format!("it has no {tensors}, and other formats can run code: convert it to safetensors"),
+        ));
+    }
+    let small = folder.read_small([config.as_str()].into_iter()).await?;
+    let traits =
+        adapter::traits(small.get(config).map_or(&[], Vec::as_slice), &folder.tensor_names(tensors).await?);
+    let traits = traits.map_err(|problem| DescribeError::Adapter(id.clone(), problem))?;
+    let files = folder.manifest(paths.iter(), &small, reporter).await?;
+    Ok(inspect::adapter(folder_weights(id, folder.source(None), files), traits))
 }
 
 fn folder_weights(id: ModelId, source: ModelSource, files: Vec<FolderFile>) -> ModelWeights {

@@ -83,7 +83,7 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
     let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
-    let service = ShardServiceServer::new(ShardGrpcService::new(roster, gpus))
+    let service = ShardServiceServer::new(ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper) })
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
     let random = Arc::clone(&env.random);

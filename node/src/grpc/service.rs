@@ -17,20 +17,17 @@ use super::counted::{Counted, OpenRequest};
 use crate::backend::CacheHint;
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
-    ValidatedRequest, read_schema,
+    ValidatedRequest, WeightKeeper, read_schema,
 };
 
 /// The gRPC service that gateways call.
 pub(super) struct ShardGrpcService {
-    roster: watch::Receiver<ShardTable<NodeShard>>,
-    gpus: GpuWatch,
+    pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
+    pub(super) gpus: GpuWatch,
+    pub(super) weights: Arc<WeightKeeper>,
 }
 
 impl ShardGrpcService {
-    pub(super) const fn new(roster: watch::Receiver<ShardTable<NodeShard>>, gpus: GpuWatch) -> Self {
-        Self { roster, gpus }
-    }
-
     fn shard(&self, fence: Option<v1::Fence>, incarnation: u64) -> Result<Arc<NodeShard>, Status> {
         find_shard(&self.roster.borrow(), fence, incarnation, |gpus| self.gpus.first_unavailable(gpus))
     }
@@ -67,6 +64,7 @@ impl ShardService for ShardGrpcService {
         let stream = shard.submit(ValidatedRequest {
             prompt,
             generated,
+            adapter: request.adapter.map(|wire| shard.adapter(wire, &self.weights)).transpose()?,
             sent_text: request.sent_text,
             any_numerics: request.any_numerics || request.extends_prompt,
             ended_choices: request.ended_choices,

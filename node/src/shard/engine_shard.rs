@@ -10,10 +10,10 @@ use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
 use helixflow_model::{
     CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, PromptPrefix, Sampling, TenantId, TokenId,
-    Usage,
+    Usage, WeightsId,
 };
 use helixflow_proto::context::Priority;
-use helixflow_proto::error::invalid_argument;
+use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_text::{SchemaGuide, SchemaScope};
 use ring::digest::{SHA256, digest};
@@ -23,11 +23,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::adapter::adapter_request;
 use super::choice::Choice;
 use super::embedding::{self, EmbeddingStream};
 use super::embedding_input::EmbeddingInput;
 use super::health_check::HealthCheck;
 use super::model_input::ModelInput;
+use super::prefetch::WeightKeeper;
 use super::prompt::{EncodedPrompt, Prompt};
 use super::prompt_hash::PromptHash;
 use super::replica_metrics::ReplicaMetrics;
@@ -39,7 +41,9 @@ use super::text::ModelText;
 use super::transcription::{self, TranscriptionStream};
 use super::used_prefixes::UsedPrefixes;
 use crate::attached::{EngineRank, SleepSwitch};
-use crate::backend::{Backend, BackendRequest, CacheHint, Continuation, EngineChat, wrong_task};
+use crate::backend::{
+    AdapterRequest, Backend, BackendRequest, CacheHint, Continuation, EngineChat, wrong_task,
+};
 use crate::device::DeviceAllocation;
 
 /// Digits of the model file's hash in a numerics class.
@@ -51,7 +55,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A loaded model that serves requests.
 pub(crate) struct EngineShard {
-    assignment: DesiredShard,
+    assignment: Arc<DesiredShard>,
     engine: Arc<dyn Backend>,
     input: Arc<ModelInput>,
     health_check: HealthCheck,
@@ -73,6 +77,7 @@ pub(crate) struct EngineShard {
 /// A validated generate request.
 pub(crate) struct ValidatedRequest {
     pub(crate) prompt: EncodedPrompt,
+    pub(crate) adapter: Option<AdapterRequest>,
     pub(crate) generated: Vec<Vec<TokenId>>,
     pub(crate) sent_text: Vec<v1::SentText>,
     /// Whether an attached engine prefills the generated tokens.
@@ -109,7 +114,7 @@ impl EngineShard {
             HealthCheck::start(engine.as_ref(), probe_prompt(&input, assignment.spec.task())).await?;
         let metrics = ReplicaMetrics::new(&assignment.spec.id);
         Ok(Self {
-            assignment,
+            assignment: Arc::new(assignment),
             engine,
             input,
             health_check,
@@ -162,6 +167,21 @@ impl EngineShard {
             Some(chat) => self.engine.tokenize(chat, cache_salt(tenant)).await,
             None => Ok(encoded.tokens),
         }
+    }
+
+    /// Reads the adapter of a request, unless the engine takes none.
+    pub(crate) fn adapter(
+        &self,
+        wire: v1::ShardAdapter,
+        keeper: &Arc<WeightKeeper>,
+    ) -> Result<AdapterRequest, Status> {
+        if self.engine.adapters().is_none() {
+            return Err(status(
+                Reason::UnknownAdapter,
+                "this replica takes no adapters: run its model on vLLM or SGLang, with `lora`",
+            ));
+        }
+        adapter_request(wire, Arc::clone(&self.assignment), Arc::clone(keeper))
     }
 
     /// Returns the model's context length in tokens.
@@ -246,6 +266,7 @@ impl EngineShard {
         let backend_request = BackendRequest {
             prompt: prompt.tokens,
             chat: prompt.engine_chat,
+            adapter: request.adapter,
             sampling,
             seed,
             is_seeded,
@@ -368,7 +389,12 @@ impl EngineShard {
             stream_id: request.stream_id.clone(),
             request_id: request.request_id.clone(),
             seed: request.seed,
-            model,
+            model: request.adapter.as_ref().map_or(model, |adapter| adapter.name.to_string()),
+            adapter_sha256: request
+                .adapter
+                .as_ref()
+                .map(|adapter| adapter.sha256.clone())
+                .unwrap_or_default(),
             model_version,
             numerics_class: self.numerics().0,
             prompt_hash: Vec::new(),
@@ -402,6 +428,10 @@ impl RunningShard for EngineShard {
 
     fn cache(&self) -> CacheReport {
         self.prefixes.report(self.engine.cache_losses())
+    }
+
+    fn adapters(&self) -> Option<Vec<WeightsId>> {
+        self.engine.adapters()
     }
 
     fn gpus(&self) -> Vec<GpuId> {

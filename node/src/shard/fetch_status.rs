@@ -30,9 +30,7 @@ pub(super) async fn with_progress<T>(
         }
     };
     tokio::select! {
-        outcome = work => outcome.map_err(|error| {
-            if error.is_lasting() { ShardError::lasting(error) } else { ShardError::transient(error) }
-        }),
+        outcome = work => outcome.map_err(Into::into),
         never = follow => never,
     }
 }

@@ -5,6 +5,7 @@
 //! prefetch           fetches weights for shards and ahead of them, and reports the cached ones
 //! fetch_status       the progress of a fetch as text
 //! sleepers           the sleeping engines of removed replicas
+//! adapter            the LoRA adapter of a request
 //! load_error         why a model could not be loaded
 //! engine_shard       a loaded model: engine, tokenizer, health check
 //! built_in           the built-in engine as a backend
@@ -30,6 +31,7 @@
 //! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
 //! ```
 
+mod adapter;
 mod built_in;
 mod call_list;
 mod chat;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use helixflow_actors::with_causes;
+use helixflow_actors::{ShardError, with_causes};
 use helixflow_checkpoints::StoreError;
 use helixflow_control::CopyFailure;
 use helixflow_engine::gguf::GgufError;
@@ -413,6 +413,12 @@ impl FetchError {
 /// Returns a line for each source with its causes. `source()` can return only one of them.
 fn failure_lines(failures: &[(String, FetchError)]) -> String {
     failures.iter().map(|(source, error)| format!("\n  {source}: {}", with_causes(error))).collect()
+}
+
+impl From<FetchError> for ShardError {
+    fn from(error: FetchError) -> Self {
+        if error.is_lasting() { Self::lasting(error) } else { Self::transient(error) }
+    }
 }
 
 #[cfg(test)]

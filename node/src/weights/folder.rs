@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_engine::gguf::GgufFile;
 use helixflow_engine::safetensors::{SafetensorsFile, header_length};
-use helixflow_model::{Bytes, FolderFile, ModelSource};
+use helixflow_model::{AdapterWeights, Bytes, FolderFile, ModelSource};
 
 use super::checksums::ChecksumCache;
 use super::error::FetchError;
@@ -77,7 +77,7 @@ impl ModelFolder {
     }
 
     /// Returns the paths of all its files.
-    pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &String> {
         self.files.keys()
     }
 
@@ -122,15 +122,34 @@ impl ModelFolder {
     ) -> Result<Vec<SafetensorsFile>, FetchError> {
         let budget = HeaderBudget::default();
         let read = async |path: &String| {
-            let size = self.size(path);
-            let mut header = self.read(path, 0..size.min(8)).await?;
-            let length = header_size(path, &header, size)?;
-            budget.take(length)?;
-            header.extend(self.read(path, 8..length).await?);
-            Ok(SafetensorsFile::from_header(path, &header, size)?)
+            Ok(SafetensorsFile::from_header(path, &self.read_header(path, &budget).await?, self.size(path))?)
         };
         let weights = paths.iter().filter(|path| is_weights(path));
         stream::iter(weights).map(read).buffered(CONCURRENT_READS).try_collect().await
+    }
+
+    async fn read_header(&self, path: &str, budget: &HeaderBudget) -> Result<Vec<u8>, FetchError> {
+        let size = self.size(path);
+        let mut header = self.read(path, 0..size.min(8)).await?;
+        let length = header_size(path, &header, size)?;
+        budget.take(length)?;
+        header.extend(self.read(path, 8..length).await?);
+        Ok(header)
+    }
+
+    /// Returns whether it has an adapter, and no weights of a whole model.
+    pub(crate) fn is_adapter(&self) -> bool {
+        let [config, tensors] = AdapterWeights::FILES;
+        self.files.contains_key(config) && !self.paths().any(|path| is_weights(path) && path != tensors)
+    }
+
+    /// Checks the header of a safetensors file, and returns its keys.
+    pub(crate) async fn tensor_names(&self, path: &str) -> Result<Vec<String>, FetchError> {
+        let header = self.read_header(path, &HeaderBudget::default()).await?;
+        SafetensorsFile::from_header(path, &header, self.size(path))?;
+        let tensors: BTreeMap<String, serde::de::IgnoredAny> =
+            serde_json::from_slice(header.get(8..).unwrap_or_default()).unwrap_or_default();
+        Ok(tensors.into_keys().collect())
     }
 
     /// Reads the headers of the parts of a GGUF model.

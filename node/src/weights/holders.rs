@@ -67,6 +67,8 @@ pub(super) enum Holdings {
     Distant(Vec<FileState>),
     /// A node of an earlier release cannot be asked.
     Unknown,
+    /// It has not answered in time, as when its disk stalls.
+    Late,
     Silent,
 }
 
@@ -75,7 +77,7 @@ impl Holdings {
         match self {
             Self::Near { files, .. } | Self::Distant(files) => files.get(index) == Some(&FileState::Stored),
             Self::Unknown => true,
-            Self::Silent => false,
+            Self::Late | Self::Silent => false,
         }
     }
 }
@@ -100,7 +102,7 @@ impl Holder {
     pub(super) async fn locate(&self, hashes: &[String]) -> Holdings {
         let start = Instant::now();
         if start < *self.silent_until.lock() {
-            return Holdings::Silent;
+            return Holdings::Late;
         }
         let answer = match timeout(
             LOCATE_TIMEOUT,
@@ -110,9 +112,9 @@ impl Holder {
         {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) if status.code() == Code::Unimplemented => return Holdings::Unknown,
-            _ => {
+            failure => {
                 *self.silent_until.lock() = start + start.elapsed() * SILENCE_FACTOR;
-                return Holdings::Silent;
+                return if failure.is_err() { Holdings::Late } else { Holdings::Silent };
             }
         };
         let files = answer.states().map(|state| match state {

@@ -84,16 +84,12 @@ impl Swarm {
         let publish = |download: &SharedDownload| {
             *published.lock() = hashes.iter().cloned().zip(download.states()).collect();
         };
+        let mut near = Vec::new();
         while download.states().any(|state| state != FileState::Stored) {
             publish(&download);
             let answers = join_all(self.holders.iter().map(|holder| holder.locate(&hashes))).await;
-            let near = answers.iter().enumerate().filter_map(|(peer, answer)| match answer {
-                Holdings::Near { ticket, files } => {
-                    Some(PeerFiles { peer, ticket: *ticket, files: files.clone() })
-                }
-                _ => None,
-            });
-            for (index, origin) in download.step(&near.collect::<Vec<_>>(), start.elapsed()) {
+            near = near_peers(&answers, &near);
+            for (index, origin) in download.step(&near, start.elapsed()) {
                 transfers.push(
                     self.transfer(jobs[index].clone(), index, origin, &answers)
                         .map(move |outcome| (index, outcome)),
@@ -139,5 +135,36 @@ impl Swarm {
                 outcome => outcome.map(Ok),
             }
         })
+    }
+}
+
+/// Returns the peers of this region. A late one keeps its claims of the previous round, and is waited for like a slow one.
+fn near_peers(answers: &[Holdings], previous: &[PeerFiles]) -> Vec<PeerFiles> {
+    let peers = answers.iter().enumerate().filter_map(|(peer, answer)| match answer {
+        Holdings::Near { ticket, files } => Some(PeerFiles { peer, ticket: *ticket, files: files.clone() }),
+        Holdings::Late => previous.iter().find(|known| known.peer == peer).map(|known| PeerFiles {
+            files: known.files.iter().map(|state| FileState::Downloading.min(*state)).collect(),
+            ..*known
+        }),
+        _ => None,
+    });
+    peers.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_peer_keeps_its_claims_and_a_dead_one_does_not() {
+        let known = near_peers(
+            &[Holdings::Near { ticket: 1, files: vec![FileState::Stored, FileState::Wanted] }],
+            &[],
+        );
+        assert_eq!(
+            near_peers(&[Holdings::Late], &known)[0].files,
+            [FileState::Downloading, FileState::Wanted]
+        );
+        assert!(near_peers(&[Holdings::Silent], &known).is_empty());
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    GpuRequest, LaunchOptions, ModelId, ModelSpec, NodeLabels, ParallelismRequest, Quantization, Region,
-    TenantId, check_labels,
+    GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, NodeLabels, ParallelismRequest, Quantization,
+    Region, TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -42,6 +42,9 @@ pub struct DeploymentSpec {
     /// The model that answers while this one has no ready replica, or is overloaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<ModelId>,
+    /// Makes it a LoRA adapter, which the replicas of this model serve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<ModelId>,
     /// How a new version replaces the current one.
     pub rollout: RolloutStrategy,
 }
@@ -151,6 +154,7 @@ impl DeploymentSpec {
     /// Checks every setting that can be checked without a cluster.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         self.check_limits()?;
+        self.check_adapters()?;
         let ReplicaTemplate { engine, quantize, launch, gpus, parallelism, .. } = &self.template;
         let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
         require(engine.as_deref() != Some("built-in"), "engine", problem)?;
@@ -185,6 +189,41 @@ impl DeploymentSpec {
             "reasoning_parser",
             launch.reasoning_parser.as_deref(),
             &LaunchOptions::REASONING_PARSERS,
+        )
+    }
+
+    fn check_adapters(&self) -> Result<(), InvalidSetting> {
+        let Self { base, aliases, tenants, template, .. } = self.clone();
+        let own = ReplicaTemplate { model: template.model, ..ReplicaTemplate::default() };
+        let is_plain = base.is_none()
+            || *self == Self { base, aliases, tenants, template: own, replicas: 1, ..Self::default() };
+        require(
+            is_plain,
+            "base",
+            "an adapter runs on the replicas of its base: set only `model`, `aliases` and `tenants` beside it",
+        )?;
+        let Some(LoraLimits { max_rank, max_per_batch, max_loaded }) = template.launch.lora else {
+            return Ok(());
+        };
+        require(
+            template.engine.is_some(),
+            "lora",
+            "only vLLM and SGLang load adapters: name one of them as the engine",
+        )?;
+        require(
+            LoraLimits::RANKS.contains(&max_rank),
+            "lora.max_rank",
+            format!("use one of {:?}", LoraLimits::RANKS),
+        )?;
+        require(
+            is_within(Some(max_loaded), LoraLimits::MAX_LOADED),
+            "lora.max_loaded",
+            format!("use 1 to {}", LoraLimits::MAX_LOADED),
+        )?;
+        require(
+            is_within(Some(max_per_batch), max_loaded),
+            "lora.max_per_batch",
+            format!("use 1 to max_loaded, which is {max_loaded}"),
         )
     }
 

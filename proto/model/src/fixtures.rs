@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::{
-    ArchitectureName, Bytes, Epoch, FailedAttempts, Fence, Generation, LaunchOptions, LoadReport, ModelId,
-    ModelSpec, NodeId, NodeReport, NumericsClass, ProcessReport, Region, ReplicaId, RequestCounts,
-    Requirements, ShardPhase, ShardReport,
+    AdapterTraits, AdapterWeights, ArchitectureName, Bytes, Epoch, FailedAttempts, Fence, FolderFile,
+    Generation, LaunchOptions, LoadReport, ModelId, ModelSource, ModelSpec, NodeId, NodeReport,
+    NumericsClass, ProcessReport, Region, ReplicaId, RequestCounts, Requirements, ShardPhase, ShardReport,
 };
 
 impl ModelSpec {
@@ -37,6 +37,20 @@ impl ModelSpec {
     }
 }
 
+impl AdapterWeights {
+    /// Returns an adapter of rank 8 for any base, whose hash repeats one byte.
+    pub fn fixture(byte: u8) -> Self {
+        let sha256 = format!("{byte:02x}").repeat(32);
+        let files = Self::FILES.map(|path| FolderFile {
+            path: path.to_owned(),
+            size: Bytes(1),
+            sha256: sha256.clone(),
+        });
+        let traits = AdapterTraits { rank: 8, ..AdapterTraits::default() };
+        Self { sha256, source: ModelSource::Path("/adapter".to_owned()), files: files.into(), traits }
+    }
+}
+
 impl ShardReport {
     /// Returns the report of a ready and idle replica of version 1, in its first generation and without GPUs.
     pub fn fixture(model: ModelId, replica: ReplicaId) -> Self {
@@ -54,6 +68,7 @@ impl ShardReport {
             failures: FailedAttempts::default(),
             rank: None,
             was_woken: false,
+            adapters: None,
             cache: crate::CacheReport::default(),
         }
     }

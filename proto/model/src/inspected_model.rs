@@ -1,6 +1,6 @@
 //! The description of a model from its files, before an engine and a context length are chosen for a cluster.
 
-use crate::{ModelLayout, ModelProfile, ModelSpec, ModelTask};
+use crate::{AdapterTraits, ModelLayout, ModelProfile, ModelSpec, ModelTask};
 
 /// A model whose small files and headers were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub struct InspectedModel {
     pub notes: Vec<String>,
     /// Its layout, if it is a generative model in safetensors files.
     pub layout: Option<ModelLayout>,
+    /// Present for a LoRA adapter, of whose `spec` only the files count.
+    pub adapter: Option<AdapterTraits>,
 }
 
 impl From<ModelSpec> for InspectedModel {
@@ -28,13 +30,25 @@ impl From<ModelSpec> for InspectedModel {
         } else {
             Err(format!("it does not support the architecture {}", spec.architecture))
         };
-        Self { spec, built_in, gpu_refusal: None, notes: Vec::new(), layout: None }
+        Self { spec, built_in, gpu_refusal: None, notes: Vec::new(), layout: None, adapter: None }
     }
 }
 
 impl InspectedModel {
+    /// Refuses an adapter that is added without a base.
+    pub fn check_is_whole(&self) -> Result<(), String> {
+        if self.adapter.is_none() {
+            return Ok(());
+        }
+        Err(format!(
+            "{} is a LoRA adapter: name a model that vLLM or SGLang serves with --base, or in `base`",
+            self.spec.id
+        ))
+    }
+
     /// Returns the model on the built-in engine, or an error message that names an engine for it.
     pub fn for_built_in(&self) -> Result<ModelSpec, String> {
+        self.check_is_whole()?;
         let profile = self.built_in.clone().map_err(|refusal| self.needs_engine(&refusal))?;
         let mut spec = self.spec.clone();
         if let Some(profile) = profile {

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::LoraLimits;
+
 /// The engine arguments and parser overrides of a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -15,6 +17,9 @@ pub struct LaunchOptions {
     /// Whether the engine of a removed replica goes to sleep, from which the next replica wakes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sleep: bool,
+    /// Lets the replicas load LoRA adapters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lora: Option<LoraLimits>,
 }
 
 impl LaunchOptions {

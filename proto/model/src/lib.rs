@@ -3,6 +3,7 @@
 //! Nothing here does IO, reads a clock or uses randomness. The replicated state consists of these types, so they contain no
 //! floats where coordinators must agree: temperatures are in thousandths of a degree, fractions in permille.
 
+mod adapter;
 mod cache_report;
 mod deployment;
 mod deprecated;
@@ -22,6 +23,7 @@ mod report;
 mod requirements;
 mod standby;
 
+pub use adapter::{AdapterTraits, AdapterWeights, LoraLimits};
 pub use cache_report::{CacheLosses, CacheReport, Eviction, PromptPrefix, UsedPrefix};
 pub use deployment::{Autoscaling, DeploymentSpec, InvalidSetting, ReplicaTemplate, RolloutStrategy};
 #[expect(deprecated, reason = "programs of earlier releases import these names")]

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::CacheReport;
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
-    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, StandbyReport, Zone,
+    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, StandbyReport, WeightsId,
+    Zone,
 };
 
 /// The state of one GPU.
@@ -128,6 +129,9 @@ pub struct ShardReport {
     /// Whether its engine was woken, so that its start says nothing about a cold one.
     #[serde(default)]
     pub was_woken: bool,
+    /// The adapters that its engine has loaded or is loading; `None` if it takes none.
+    #[serde(default)]
+    pub adapters: Option<Vec<WeightsId>>,
     /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
     #[serde(skip)]
     pub cache: CacheReport,

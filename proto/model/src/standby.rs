@@ -13,7 +13,12 @@ pub struct WeightsId(pub u64);
 impl WeightsId {
     /// Returns the identity of a version's weights.
     pub fn of(spec: &ModelSpec) -> Self {
-        Self(spec.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0))
+        Self::of_hash(&spec.sha256)
+    }
+
+    /// Returns the identity of weights with this hash.
+    pub fn of_hash(sha256: &str) -> Self {
+        Self(sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0))
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, ModelId,
+    Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, LoraLimits, ModelId,
     Parallelism, ParallelismRequest, Quantization, ReplicaTemplate, RolloutStrategy,
 };
 
@@ -28,6 +28,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         max_staleness_s,
         any_numerics,
         fallback,
+        base,
         rollout,
     } = spec;
     let ReplicaTemplate {
@@ -60,6 +61,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         max_staleness_s,
         any_numerics,
         fallback: fallback.map(Into::into).unwrap_or_default(),
+        base: base.map(Into::into).unwrap_or_default(),
         rollout: Some(rollout.into()),
     }
 }
@@ -89,6 +91,10 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         priority: wire.priority,
         max_staleness_s: wire.max_staleness_s,
         any_numerics: wire.any_numerics,
+        base: given(wire.base)
+            .map(ModelId::new)
+            .transpose()
+            .map_err(|error| InvalidSetting::new("base", error.to_string()))?,
         fallback: given(wire.fallback)
             .map(ModelId::new)
             .transpose()
@@ -155,11 +161,18 @@ impl TryFrom<v1::Parallelism> for Parallelism {
 }
 
 impl From<LaunchOptions> for v1::LaunchOptions {
-    fn from(LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep }: LaunchOptions) -> Self {
+    fn from(
+        LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora }: LaunchOptions,
+    ) -> Self {
         Self {
             engine_args,
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
+            lora: lora.map(|limits| v1::LoraLimits {
+                max_rank: Some(limits.max_rank),
+                max_per_batch: Some(limits.max_per_batch),
+                max_loaded: Some(limits.max_loaded),
+            }),
             sleep,
         }
     }
@@ -167,12 +180,13 @@ impl From<LaunchOptions> for v1::LaunchOptions {
 
 impl From<v1::LaunchOptions> for LaunchOptions {
     fn from(
-        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep }: v1::LaunchOptions,
+        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora }: v1::LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
+            lora: lora.map(|wire| LoraLimits::new(wire.max_rank, wire.max_per_batch, wire.max_loaded)),
             sleep,
         }
     }

@@ -1,8 +1,9 @@
 //! Model specifications.
 
 use helixflow_model::{
-    ArchitectureName, Bytes, FolderFile, GpuRequest, InspectedModel, KvProfile, ModelId, ModelProfile,
-    ModelSource, ModelSpec, ModelTask, ParallelismRequest, Quantization, Requirements, WeightChunk,
+    AdapterTraits, ArchitectureName, Bytes, FolderFile, GpuRequest, InspectedModel, KvProfile, ModelId,
+    ModelProfile, ModelSource, ModelSpec, ModelTask, ParallelismRequest, Quantization, Requirements,
+    WeightChunk,
 };
 
 use super::InvalidMessage;
@@ -107,8 +108,12 @@ impl TryFrom<v1::ModelSpec> for ModelSpec {
     }
 }
 
+convert_structs! {
+    AdapterTraits { rank, trained_on, layers }
+}
+
 impl From<InspectedModel> for v1::InspectedModel {
-    fn from(InspectedModel { spec, built_in, gpu_refusal, notes, layout }: InspectedModel) -> Self {
+    fn from(InspectedModel { spec, built_in, gpu_refusal, notes, layout, adapter }: InspectedModel) -> Self {
         let (model, details) = model_to_wire(spec);
         Self {
             model: Some(model),
@@ -118,6 +123,7 @@ impl From<InspectedModel> for v1::InspectedModel {
             gpu_refusal: gpu_refusal.unwrap_or_default(),
             notes,
             layout: layout.map(Into::into),
+            adapter: adapter.map(Into::into),
         }
     }
 }
@@ -126,13 +132,28 @@ impl TryFrom<v1::InspectedModel> for InspectedModel {
     type Error = InvalidMessage;
 
     fn try_from(wire: v1::InspectedModel) -> Result<Self, InvalidMessage> {
-        let v1::InspectedModel { model, details, built_in, built_in_refusal, gpu_refusal, notes, layout } =
-            wire;
+        let v1::InspectedModel {
+            model,
+            details,
+            built_in,
+            built_in_refusal,
+            gpu_refusal,
+            notes,
+            layout,
+            adapter,
+        } = wire;
         let spec = model_from_wire(model, details)?;
         let built_in =
             if built_in_refusal.is_empty() { Ok(built_in.map(Into::into)) } else { Err(built_in_refusal) };
         let gpu_refusal = Some(gpu_refusal).filter(|reason| !reason.is_empty());
-        Ok(Self { spec, built_in, gpu_refusal, notes, layout: layout.map(TryInto::try_into).transpose()? })
+        Ok(Self {
+            spec,
+            built_in,
+            gpu_refusal,
+            adapter: adapter.map(Into::into),
+            notes,
+            layout: layout.map(TryInto::try_into).transpose()?,
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use helixflow_model::{
     Bytes, CacheLosses, CacheReport, Epoch, Eviction, FailedAttempts, GpuReport, LoadReport, ModelId, NodeId,
     NodeReport, NumericsClass, ProcessReport, PromptPrefix, RankReport, Region, RequestCounts, ShardPhase,
-    ShardReport, UsedPrefix, Zone,
+    ShardReport, UsedPrefix, WeightsId, Zone,
 };
 
 use super::InvalidMessage;
@@ -62,6 +62,8 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: true,
+            takes_adapters: report.adapters.is_some(),
+            adapters: report.adapters.into_iter().flatten().map(|adapter| adapter.0).collect(),
             was_woken: report.was_woken,
             cache: (report.cache != CacheReport::default()).then(|| report.cache.into()),
             rank: report.rank.map(|RankReport { rank, ranks, awaits_generation, blamed }| v1::RankReport {
@@ -89,6 +91,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             version: wire.version,
             phase: ShardPhase::try_from(phase)?,
             detail: wire.detail,
+            adapters: wire.takes_adapters.then(|| wire.adapters.into_iter().map(WeightsId).collect()),
             was_woken: wire.was_woken,
             numerics: NumericsClass(wire.numerics_class),
             load: wire.load.unwrap_or_default().into(),
@@ -175,7 +178,7 @@ convert_structs! {
 #[cfg(test)]
 mod tests {
     use helixflow_model::{Fence, Generation, GpuId, GpuReading, Permille, ReplicaId, SensorValue};
-    use helixflow_model::{Prefetch, PrefetchPhase, Sleeper, StandbyReport, WeightsId};
+    use helixflow_model::{Prefetch, PrefetchPhase, Sleeper, StandbyReport};
 
     use super::*;
 
@@ -209,6 +212,7 @@ mod tests {
             }),
             replicas: vec![ShardReport {
                 was_woken: true,
+                adapters: Some(vec![WeightsId(9)]),
                 cache: CacheReport {
                     recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
                     working_set: 21,

@@ -27,6 +27,7 @@ pub(crate) fn p99() -> Result<f64> {
     for _ in 0..PICKS {
         std::thread::sleep(PAUSE);
         let context = PickContext {
+            adapter: None,
             region: &region,
             permitted: None,
             exclude: &[],

@@ -102,6 +102,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
         }
         std::thread::sleep(PAUSE);
         let context = PickContext {
+            adapter: None,
             region: &region,
             permitted: None,
             exclude: &[],

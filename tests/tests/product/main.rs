@@ -10,6 +10,7 @@ mod a_local_cluster_answers;
 mod a_real_model_calls_tools;
 mod a_saturated_cluster_holds_no_election;
 mod a_tenant_is_exported_and_erased;
+mod adapters_are_served_as_models;
 mod an_idle_cluster_uses_no_cpu;
 mod attached_engines_fail_safely;
 mod bench_agrees_with_aiperf;

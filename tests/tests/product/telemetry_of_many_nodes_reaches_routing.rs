@@ -99,6 +99,7 @@ impl Running {
         let picks = (0..NODES as u64 * 50).map(|n| {
             let random = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let context = PickContext {
+                adapter: None,
                 region: &region,
                 permitted: None,
                 exclude: &[],

@@ -15,7 +15,7 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{
     ChatDelta, ChatMessage, ChatRenderer, ChatRequest, GenerateRequest, Sampling, TokenizeRequest,
 };
-use helixflow_tests::cluster::TestCluster;
+use helixflow_tests::cluster::{TestCluster, write_tiny_model};
 use helixflow_tests::engine_failover::{Departure, STREAMS, chats_survive, streams_survive};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::survives_the_death_of_its_node;
@@ -24,6 +24,7 @@ use helixflow_text::{EncodeOptions, Tokenizer};
 use serde_json::{Value, json};
 
 use crate::a_real_model_calls_tools::{MODEL as TOOL_MODEL, can_download, check_tool_loops, weather_calls};
+use crate::adapters_are_served_as_models::write_adapter;
 use crate::engines_serve_what_nodes_cannot::questions;
 use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_close};
 use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
@@ -365,5 +366,54 @@ fn vllm_sleeps_and_wakes_with_the_same_answer() -> Result<()> {
         (vec![true; 2], 1),
         "{log}"
     );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs vLLM, of which five gigabytes are installed: make verify-vllm"]
+fn vllm_answers_with_the_current_weights_of_each_adapter() -> Result<()> {
+    let (folder, prompt) = (tempfile::tempdir()?, LONG_TEXT.repeat(60) + "\n\nOnce upon a time,");
+    let write = |name: &str, seed| {
+        write_adapter(&folder.path().join(name), 576, seed, &json!({ "base_model_name_or_path": REPOSITORY }))
+    };
+    let paths = [write("a", 1)?, write("b", 2)?, write("c", 3)?];
+    let (cluster, direct) = std::thread::scope(|scope| {
+        let direct = scope.spawn(|| {
+            run_script("vllm_adapter_answers.py", &[REPOSITORY, &prompt, &paths[0], &paths[1], &paths[2]])
+        });
+        let cluster = start("1", &[&write_tiny_model(folder.path())?], "")?;
+        cluster.add_model(&[REPOSITORY, "--engine=vllm-cpu", "--context=1024", "--max-lora-rank=8"])?;
+        anyhow::Ok((cluster, direct.join().unwrap()?))
+    })?;
+    let direct: Vec<Value> =
+        serde_json::from_str(direct.lines().find(|line| line.starts_with("[\"")).context("the answers")?)?;
+    println!("the base and three adapters in vLLM itself: {direct:?}");
+    assert!((1..4).all(|index| !direct[..index].contains(&direct[index])));
+    let check = |model: &str, expected: &Value| {
+        // The second request comes from the prefix cache.
+        for is_cached in [false, true] {
+            let answer = post(
+                &cluster,
+                "/v1/completions",
+                &json!({ "model": model, "prompt": prompt, "temperature": 0, "max_tokens": 12 }),
+            )?;
+            let cached = answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64();
+            ensure!(answer["choices"][0]["text"] == *expected && (cached > Some(0)) == is_cached, "{answer}");
+        }
+        Ok(())
+    };
+    check(REPOSITORY, &direct[0])?;
+    for (name, seed) in [("a", 1), ("b", 2), ("a", 3)] {
+        stdout_of(cluster.run(&[
+            "model",
+            "add",
+            &write(name, seed)?,
+            "--name",
+            name,
+            "--base",
+            REPOSITORY,
+        ])?)?;
+        check(name, &direct[seed as usize])?;
+    }
     Ok(())
 }

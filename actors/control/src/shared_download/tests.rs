@@ -83,3 +83,16 @@ fn the_files_of_a_peer_that_never_finishes_are_taken_over() {
         assert_eq!(started, [0, 0, 0, 0, 1]);
     }
 }
+
+#[test]
+fn a_node_that_still_copies_takes_over_nothing() {
+    let mut files = vec![FileState::Downloading; FILES];
+    files[0] = FileState::Stored;
+    let (mut own, peers) = (download(0), [PeerFiles { peer: 0, ticket: 1, files }]);
+    assert_eq!([0, 90, 90].map(|second| own.step(&peers, Duration::from_secs(second)).len()), [1, 0, 0]);
+    own.finish(0, Ok(()), Duration::from_secs(90));
+    assert_eq!(
+        [110, 110, 121, 121].map(|second| own.step(&peers, Duration::from_secs(second)).len()),
+        [0, 0, 0, 1]
+    );
+}

@@ -245,8 +245,14 @@ impl<'a> ElasticFleet<'a> {
         while tried.len() < MAX_ATTEMPTS {
             self.picks += 1;
             let (random, prefix) = (bits(0, Stream::Picks, self.picks), KnownPrefix::default());
-            let context =
-                PickContext { region: &leader.region, permitted: None, exclude: &tried, prefix, random };
+            let context = PickContext {
+                adapter: None,
+                region: &leader.region,
+                permitted: None,
+                exclude: &tried,
+                prefix,
+                random,
+            };
             let in_flight =
                 |id| self.engines.get(&id).map(|engine| engine.in_flight(self.spec)).unwrap_or_default();
             let Ok(picked) = pick(table, &leader.models[model], None, &context, in_flight) else { break };

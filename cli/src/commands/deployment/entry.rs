@@ -5,7 +5,7 @@ use std::fmt;
 
 use helixflow_coordinator::NOBODY;
 use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
-use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, Parallelism, RolloutStrategy};
+use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, LoraLimits, Parallelism, RolloutStrategy};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -17,6 +17,8 @@ use super::scalar::{optional_scalar, scalar};
 pub(super) struct Entry {
     #[serde(skip_serializing_if = "is_default")]
     model: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    base: Option<String>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     replicas: Option<u32>,
     #[serde(skip_serializing_if = "is_default")]
@@ -62,6 +64,8 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "is_default")]
     fallback: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
+    lora: Option<LoraKeys>,
+    #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
 }
 
@@ -89,6 +93,21 @@ struct AutoscalingKeys {
     time_per_token_ms: Option<u32>,
     #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
     scale_down_delay_s: Option<u32>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "keys such as `max_rank`")]
+struct LoraKeys {
+    #[serde(rename = "max_rank", skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    rank: Option<u32>,
+    #[serde(
+        rename = "max_per_batch",
+        skip_serializing_if = "is_default",
+        deserialize_with = "optional_scalar"
+    )]
+    per_batch: Option<u32>,
+    #[serde(rename = "max_loaded", skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    loaded: Option<u32>,
 }
 
 impl From<AutoscalingKeys> for Autoscaling {
@@ -152,6 +171,11 @@ impl Entry {
                 tool_call_parser: self.tool_call_parser.unwrap_or_default(),
                 reasoning_parser: self.reasoning_parser.unwrap_or_default(),
                 sleep: self.sleep.unwrap_or_default(),
+                lora: self.lora.map(|keys| LoraLimits {
+                    max_rank: keys.rank,
+                    max_per_batch: keys.per_batch,
+                    max_loaded: keys.loaded,
+                }),
             }),
             regions: self.regions,
             node_selector: self.node_selector.unwrap_or_default(),
@@ -160,6 +184,7 @@ impl Entry {
             priority: self.priority.unwrap_or_default(),
             max_staleness_s: self.max_staleness_s,
             any_numerics: self.any_numerics,
+            base: self.base.unwrap_or_default(),
             fallback: self.fallback.unwrap_or_default(),
             rollout: Some(RolloutStrategy { max_unavailable, canary_percent, canary_replicas }),
         })
@@ -185,7 +210,7 @@ impl Entry {
 
 impl From<Deployment> for Entry {
     fn from(deployment: Deployment) -> Self {
-        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep } =
+        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora } =
             deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
             deployment.rollout.unwrap_or_default();
@@ -197,7 +222,9 @@ impl From<Deployment> for Entry {
             pipeline_parallel_size,
             data_parallel_size,
             model: unless_default(deployment.model),
-            replicas: deployment.replicas.filter(|_| deployment.autoscaling.is_none()),
+            replicas: deployment
+                .replicas
+                .filter(|_| deployment.autoscaling.is_none() && deployment.base.is_empty()),
             autoscaling: deployment.autoscaling.map(Into::into),
             gpus: GpuRequest::from_thousandths(deployment.gpu_thousandths).ok().map(Gpus),
             engine: unless_default(deployment.engine),
@@ -214,6 +241,12 @@ impl From<Deployment> for Entry {
             priority: unless_default(deployment.priority),
             max_staleness_s: deployment.max_staleness_s,
             any_numerics: deployment.any_numerics,
+            base: unless_default(deployment.base),
+            lora: lora.map(|limits| LoraKeys {
+                rank: limits.max_rank,
+                per_batch: limits.max_per_batch,
+                loaded: limits.max_loaded,
+            }),
             sleep: unless_default(sleep),
             fallback: unless_default(deployment.fallback),
             rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),

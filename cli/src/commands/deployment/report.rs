@@ -141,3 +141,12 @@ pub(crate) fn autoscaling_line(status: &DeploymentStatus) -> Option<String> {
     };
     Some(format!("{name} scales between {} and {} replicas{state}", limits.min, limits.max))
 }
+
+/// Describes an adapter; `None` for another deployment.
+pub(crate) fn adapter_line(
+    DeploymentStatus { deployment, version, obstacle, .. }: &DeploymentStatus,
+) -> Option<String> {
+    let adapter = deployment.as_ref().filter(|one| !one.base.is_empty())?;
+    let problem = if obstacle.is_empty() { String::new() } else { format!(", but {obstacle}") };
+    Some(format!("{} version {version} is an adapter of {}{problem}", adapter.name, adapter.base))
+}

@@ -53,6 +53,12 @@ pub(crate) struct AddArgs {
     replicas: Option<u32>,
     #[command(flatten)]
     limits: LimitArgs,
+    /// Serve MODEL as a LoRA adapter on the replicas of this model
+    #[arg(long, value_name = "ID", conflicts_with_all = ["engine", "gpus", "context", "quantize", "replicas", "regions", "max_lora_rank"])]
+    base: Option<String>,
+    /// Let the replicas load LoRA adapters up to this rank; needs vLLM or SGLang as --engine
+    #[arg(long, value_name = "RANK")]
+    max_lora_rank: Option<u32>,
     /// Place replicas only on nodes in these regions
     #[arg(long, value_name = "REGION", value_delimiter = ',')]
     regions: Vec<String>,
@@ -166,6 +172,15 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
     set_replicas(&mut deployment, args.replicas);
     args.limits.apply_to(&mut deployment)?;
     deployment.max_staleness_s = args.max_staleness.or(deployment.max_staleness_s);
+    deployment.base = args.base.clone().unwrap_or(deployment.base);
+    if args.max_lora_rank.is_some() {
+        deployment.launch.get_or_insert_default().lora.get_or_insert_default().max_rank = args.max_lora_rank;
+    }
+    let next = if deployment.base.is_empty() {
+        "`helixflow model list` shows its replicas"
+    } else {
+        "its next request loads it"
+    };
     if !args.regions.is_empty() {
         deployment.regions.clone_from(&args.regions);
     }
@@ -187,7 +202,7 @@ pub(super) fn add(args: &AddArgs) -> anyhow::Result<()> {
         _ if old != new => format!("added, and replaces version {old}"),
         action => action.to_owned(),
     };
-    terminal::line(format_args!("{name} version {new} is {what}: `helixflow model list` shows its replicas"))
+    terminal::line(format_args!("{name} version {new} is {what}: {next}"))
 }
 
 /// A fixed number of replicas turns autoscaling off.

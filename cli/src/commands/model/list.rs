@@ -10,7 +10,7 @@ use helixflow_proto::shown::ShownStatus;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::commands::deployment::report::{autoscaling_line, rollout_line};
+use crate::commands::deployment::report::{adapter_line, autoscaling_line, rollout_line};
 use crate::commands::status::models_table;
 use crate::context::endpoint::{ClusterConnection, Target};
 use crate::output::terminal::{self, table};
@@ -65,14 +65,18 @@ fn unready(status: &ShownStatus) -> String {
     starting.chain(status.shortfalls.iter().map(|shortfall| format!("\nnot placed: {shortfall}"))).collect()
 }
 
-/// Describes the rollouts that are in progress or were rolled back, and autoscaling. A cluster without a quorum, or of an earlier
+/// Describes the rollouts that are in progress or were rolled back, autoscaling, and adapters. A cluster without a quorum, or of an earlier
 /// release, tells neither.
 fn rollouts(session: &ClusterConnection) -> String {
     let Ok(Ok(all)) = session.wait(async { timeout(CLUSTER_TIMEOUT, session.client.deployments()).await })
     else {
         return String::new();
     };
-    let lines = all.iter().filter_map(rollout_line).chain(all.iter().filter_map(autoscaling_line));
+    let lines = all
+        .iter()
+        .filter_map(rollout_line)
+        .chain(all.iter().filter_map(autoscaling_line))
+        .chain(all.iter().filter_map(adapter_line));
     lines.flat_map(|line| ["\n".to_owned(), line]).collect()
 }
 

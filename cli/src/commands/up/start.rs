@@ -257,7 +257,7 @@ impl ClusterStart {
             }
             Some(wanted) => wanted,
         };
-        let described = wanted.describe(&self.any, &known).await?;
+        let described = Box::pin(wanted.describe(&self.any, &known)).await?;
         let (addition, model) = (described.addition(), described.spec);
         self.any.add_version(addition).await.with_context(|| format!("adding {}", model.id))?;
         // It takes their memory.

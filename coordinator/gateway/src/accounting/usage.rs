@@ -29,7 +29,7 @@ pub(crate) fn usage_id(context: &CallContext, target: &Target, message: &impl Me
         context.tenant.as_str().as_bytes(),
         context.user.as_deref().unwrap_or_default().as_bytes(),
         context.key.as_ref().map_or("", |key| key.as_str()).as_bytes(),
-        target.model.as_str().as_bytes(),
+        target.name().as_str().as_bytes(),
         target.version.as_deref().unwrap_or_default().as_bytes(),
         &message.encode_to_vec(),
         &salt.to_le_bytes(),

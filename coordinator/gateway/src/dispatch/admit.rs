@@ -29,13 +29,28 @@ impl Dispatch {
     /// Returns the model that a request names, and records it in the ticket.
     pub(crate) async fn resolve(&self, name: &ModelName, ticket: &Ticket) -> Result<Target, RequestError> {
         let target = self.find_model(name, &ticket.context).await;
-        let model = target.as_ref().map_or_else(|_| name.id(), |target| Some(target.model.clone()));
+        let model = target.as_ref().map_or_else(|_| name.id(), |target| Some(target.name().clone()));
         ticket.set_model(model);
         if target.is_err() {
             // The coordinator that the tenant has to use may know the model, and guessing names counts towards the rate limit.
             Box::pin(self.admit(ticket, name.id().as_ref(), Arrival::New)).await?;
         }
         target
+    }
+
+    /// The same for an operation that takes no adapter, since its base would answer in its place.
+    pub(crate) async fn resolve_base(
+        &self,
+        name: &ModelName,
+        ticket: &Ticket,
+    ) -> Result<Target, RequestError> {
+        let target = self.resolve(name, ticket).await?;
+        let Some(adapter) = &target.adapter else { return Ok(target) };
+        Box::pin(self.admit(ticket, Some(&adapter.name), Arrival::New)).await?;
+        Err(RequestError::invalid(
+            "model",
+            format!("{} is a LoRA adapter: use it for chats and completions", adapter.name),
+        ))
     }
 
     /// Admits a request before its operation starts, so that it may fetch or store something first.
@@ -55,7 +70,7 @@ impl Dispatch {
         arrival: Arrival,
         message: &impl NodeMessage,
     ) -> Result<Permits, RequestError> {
-        let mut permits = self.admit(ticket, Some(&target.model), arrival).await?;
+        let mut permits = self.admit(ticket, Some(target.name()), arrival).await?;
         ticket.release_body();
         permits.memory = Some(ticket.reserve(message.kept_bytes())?);
         Ok(permits)

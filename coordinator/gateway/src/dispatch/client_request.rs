@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use helixflow_model::ModelId;
 use helixflow_policy::routing::{PrefixHashes, StreamFailover};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -47,8 +46,9 @@ pub(crate) struct AfterLoss {
 }
 
 /// Hashes the prefixes of a prompt. A chat that goes on keeps those of its earlier messages.
-pub(crate) fn prefix_hashes(model: &ModelId, context: &CallContext, prompt: &Prompt) -> PrefixHashes {
-    let mut hashes = PrefixHashes::new(model, context.tenant.as_str(), context.session.as_deref());
+pub(crate) fn prefix_hashes(target: &Target, context: &CallContext, prompt: &Prompt) -> PrefixHashes {
+    let scope = [context.tenant.as_str(), target.adapter_sha256()].concat();
+    let mut hashes = PrefixHashes::new(&target.model, &scope, context.session.as_deref());
     match prompt {
         Prompt::Text(text) => hashes.push(text.as_bytes()),
         Prompt::Infill(texts) => {
@@ -94,5 +94,32 @@ impl ClientRequest {
 
     pub(crate) fn has_images(&self) -> bool {
         self.chat().is_some_and(|chat| chat.images().next().is_some())
+    }
+}
+
+#[cfg(test)]
+impl ClientRequest {
+    /// Returns an empty request for the model `m`.
+    pub(crate) fn fixture(tenant: &str) -> Self {
+        let target = Target {
+            model: "m".parse().unwrap(),
+            adapter: None,
+            version: None,
+            numerics_class: String::new(),
+        };
+        let context =
+            CallContext { tenant: tenant.parse().unwrap(), ..CallContext::new("r".parse().unwrap()) };
+        let record = crate::accounting::request_log::RequestLog::default().begin(&context, "m");
+        Self {
+            may_be_cached: false,
+            may_recur: true,
+            prefix: PrefixHashes::new(&target.model, "", None),
+            target,
+            message: Default::default(),
+            context,
+            after_loss: AfterLoss::default(),
+            record,
+            footprint: Default::default(),
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Either, select};
 use helixflow_model::ReplicaId;
 use helixflow_policy::routing::{
-    Candidate, ExpectedHit, GatewayPosition, NoReplica, PickContext, admit, pick,
+    Candidate, ExpectedHit, GatewayPosition, NoReplica, PickContext, WantedAdapter, admit, pick,
 };
 use helixflow_proto::context::{CallContext, Priority};
 use helixflow_proto::error::Reason;
@@ -220,11 +220,14 @@ where
     fn pick<'s>(&self, snapshot: &'s Snapshot) -> Result<(&'s Candidate, ExpectedHit), NoReplica> {
         let dispatch = self.dispatch;
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
-        admit(&snapshot.state, gateway, &self.context.tenant, &self.target.model)?;
+        admit(&snapshot.state, gateway, &self.context.tenant, self.target.name())?;
+        let adapter =
+            self.target.adapter.as_ref().map(|adapter| WantedAdapter::new(&snapshot.state, adapter));
         let options = PickContext {
             region: &dispatch.region,
             permitted: snapshot.permitted_regions(&self.context.tenant),
             exclude: &self.tried.lock(),
+            adapter: adapter.as_ref(),
             prefix: self.request.map(|request| dispatch.prefixes.find(&request.prefix)).unwrap_or_default(),
             random: dispatch.random.next_u64(),
         };

@@ -149,7 +149,7 @@ impl Dispatch {
                 id,
                 operation,
                 context,
-                target.model.as_str(),
+                target.name().as_str(),
                 &snapshot.state,
                 footprint.clone(),
             )

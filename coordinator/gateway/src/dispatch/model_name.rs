@@ -1,5 +1,6 @@
 //! Model names: resolves the id or alias in a request to a model's id. Quotas, metrics and records see only the id.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::{ModelId, ModelSpec, TenantId};
@@ -43,8 +44,9 @@ impl ModelName {
     pub(crate) fn resolve(&self, snapshot: &Snapshot, tenant: &TenantId) -> Result<Target, RequestError> {
         check_length("model", self.name.len(), ModelSpec::MAX_ALIAS_BYTES)?;
         check_length("version", self.version.len(), MAX_VERSION_BYTES)?;
-        let is_visible =
-            |model: &ModelId| snapshot.table.contains(model) && snapshot.state.may_use(tenant, model);
+        let is_visible = |model: &ModelId| {
+            snapshot.table.contains(snapshot.state.base_of(model)) && snapshot.state.may_use(tenant, model)
+        };
         let (model, aliased_version) = match ModelId::new(self.name.as_str()) {
             Ok(id) if is_visible(&id) => (id, None),
             id => match (find_alias(snapshot, &self.name).filter(|(model, _)| is_visible(model)), id) {
@@ -57,7 +59,9 @@ impl ModelName {
             },
         };
         let version = if self.version.is_empty() { aliased_version } else { Some(self.version.clone()) };
-        Ok(Target { model, version, numerics_class: String::new() })
+        let adapter = snapshot.state.adapters().get(&model).cloned().map(Arc::new);
+        let model = adapter.as_ref().map_or(model, |adapter| adapter.base.clone());
+        Ok(Target { model, adapter, version, numerics_class: String::new() })
     }
 
     /// Whether it has the form `OWNER/NAME@REVISION`, which no id can have.
@@ -83,6 +87,7 @@ impl Dispatch {
             let snapshot = self.current.load();
             let target = name.resolve(&snapshot, &context.tenant);
             let is_unknown = match &target {
+                Ok(Target { adapter: Some(adapter), .. }) if self.catch_up.is_outdated(adapter) => true,
                 Ok(Target { version: None, .. }) => false,
                 Ok(Target { model, version: Some(version), .. }) => {
                     !snapshot.table.served().any(|served| (served.model, served.version) == (model, version))

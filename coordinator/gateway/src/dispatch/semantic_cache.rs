@@ -8,7 +8,7 @@ use helixflow_cache::{CacheError, CachedAnswer, Question, SemanticCache, Semanti
 use helixflow_env::Env;
 use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::routing::{GatewayPosition, admit};
-use helixflow_policy::state::ClusterState;
+use helixflow_policy::state::{ClusterState, Traffic};
 use helixflow_proto::v1::chat_delta::Kind;
 use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
@@ -124,9 +124,9 @@ impl GatewayCache {
         let (ClientRequest { context, target, .. }, snapshot) = (request, dispatch.current.load_full());
         let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
         let may_answer = request.may_be_cached
-            && self.config.covers(&context.tenant, &target.model)
+            && self.config.covers(&context.tenant, target.name())
             && snapshot.table.contains(&target.model)
-            && admit(&snapshot.state, gateway, &context.tenant, &target.model).is_ok();
+            && admit(&snapshot.state, gateway, &context.tenant, target.name()).is_ok();
         let Some((instructions, text)) = split_question(&request.message).filter(|_| may_answer) else {
             return Lookup::Skipped;
         };
@@ -164,7 +164,7 @@ impl GatewayCache {
         scope: u128,
     ) -> Result<Lookup, String> {
         let (asked, model) = (Instant::now(), self.config.embedding_model.clone());
-        let embedder = Target { model, version: None, numerics_class: String::new() };
+        let embedder = Target { model, version: None, adapter: None, numerics_class: String::new() };
         let embedded = dispatch.embed_question(&embedder, text, &request.context, &request.footprint).await;
         let Some((version, embedding)) = embedded.map_err(|error| error.to_string())? else {
             return Ok(Lookup::Skipped);
@@ -225,8 +225,13 @@ fn scope(
 ) -> u128 {
     let ClientRequest { context, target, message, .. } = request;
     let versions = state.models().iter().filter(|(key, _)| [&target.model, embedder].contains(&&key.id));
+    let adapter = target
+        .adapter
+        .as_ref()
+        .map(|one| (&one.name, &one.weights.sha256, &one.weights.sha256, Traffic::ALL));
     let versions: Vec<_> = versions
         .map(|(key, spec)| (&key.id, &key.version, &spec.sha256, state.version_settings(key).traffic))
+        .chain(adapter)
         .collect();
     let revision = state.tenants().get(&context.tenant).map(|tenant| tenant.revision);
     let is_chat = request.chat().is_some();
@@ -263,6 +268,7 @@ fn replay(answer: CachedAnswer, request: &ClientRequest) -> Vec<GenerateResponse
         numerics_class,
         prompt_tokens,
         cached: true,
+        adapter_sha256: request.target.adapter_sha256().to_owned(),
         is_parsed_by_node: request.chat().is_some(),
         ..StreamStart::default()
     };
@@ -345,7 +351,33 @@ fn cached_deltas(answer: &CachedAnswer) -> Vec<ChatDelta> {
 
 #[cfg(test)]
 mod tests {
+    use helixflow_model::{AdapterWeights, Epoch};
+    use helixflow_policy::state::Adapter;
+
     use super::*;
+    use crate::dispatch::client_request::prefix_hashes;
+
+    #[test]
+    fn other_weights_of_an_adapter_share_neither_answers_nor_prefixes() {
+        let [base, old, new, again] = [None, Some(1), Some(2), Some(1)].map(|weights| {
+            let mut request = ClientRequest::fixture("t");
+            let (name, base) = ("poet".parse().unwrap(), request.target.model.clone());
+            request.target.adapter = weights.map(AdapterWeights::fixture).map(|weights| {
+                Arc::new(Adapter {
+                    name,
+                    base,
+                    model: String::new(),
+                    aliases: [].into(),
+                    tenants: [].into(),
+                    weights,
+                    changed: Epoch(0),
+                })
+            });
+            let prefixes = prefix_hashes(&request.target, &request.context, &Prompt::Text("x".repeat(5000)));
+            (scope(&ClusterState::default(), &request, &[], &request.target.model), format!("{prefixes:?}"))
+        });
+        assert!(old == again && [base, new].iter().all(|other| other.0 != old.0 && other.1 != old.1));
+    }
 
     #[test]
     fn a_cached_answer_keeps_its_reasoning_apart() {

@@ -1,6 +1,7 @@
 //! Diverts a prompt to the fallback of its model. The choice is made once, so that one model writes the whole answer.
 
 use helixflow_policy::routing::{FallbackCause, FallbackRequest, GatewayPosition, fallback};
+use helixflow_proto::error::Reason;
 use helixflow_proto::v1::StreamStart;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 
@@ -30,7 +31,7 @@ impl Inference {
                 .spec
                 .fallback
                 .as_ref()
-                .filter(|_| target.version.is_none())?;
+                .filter(|_| target.version.is_none() && target.adapter.is_none())?;
             let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
             let request = FallbackRequest {
                 model: &target.model,
@@ -59,18 +60,24 @@ impl Inference {
         let target = requested.resolve(&self.dispatch.current.load(), &ticket.context.tenant);
         ticket
             .model()
-            .filter(|model| target.is_ok_and(|target| target.model != *model))
+            .filter(|model| target.is_ok_and(|target| target.name() != model))
             .map_or(requested.name, Into::into)
     }
 
     /// Returns the model that has begun a stream: the requested one, or its fallback.
     pub(super) async fn resumed_target(
         &self,
-        name: &ModelName,
+        prompt: &ClientPrompt,
         start: &StreamStart,
         ticket: &Ticket,
     ) -> Result<Target, RequestError> {
-        let target = self.dispatch.resolve(name, ticket).await?;
+        let target = self.resolve_prompt(prompt, ticket).await?;
+        if start.adapter_sha256 != target.adapter_sha256() {
+            return Err(RequestError::new(
+                Reason::CannotResume,
+                "the adapter's weights have changed since the stream began: send the request again",
+            ));
+        }
         let other = self
             .dispatch
             .current

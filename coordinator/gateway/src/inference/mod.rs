@@ -68,7 +68,7 @@ impl Inference {
     pub(crate) async fn admit(&self, ticket: &Ticket, model: Option<&ModelName>) -> Result<(), RequestError> {
         let Some(model) = model else { return self.dispatch.admit_early(ticket, None).await };
         let target = self.dispatch.resolve(model, ticket).await?;
-        self.dispatch.admit_early(ticket, Some(&target.model)).await
+        self.dispatch.admit_early(ticket, Some(target.name())).await
     }
 
     /// Records a refused request, unless it has a record.
@@ -76,9 +76,35 @@ impl Inference {
         self.dispatch.record_refusal(ticket, reason).wait().await;
     }
 
+    async fn resolve_prompt(&self, prompt: &ClientPrompt, ticket: &Ticket) -> Result<Target, RequestError> {
+        let base = self.dispatch.resolve(&prompt.model, ticket).await?;
+        if prompt.adapter.is_empty() {
+            return Ok(base);
+        }
+        let name =
+            ModelName { name: prompt.adapter.clone(), version: base.version.clone().unwrap_or_default() };
+        // Boxed, because the future of every request would have room for it.
+        match Box::pin(self.dispatch.resolve(&name, ticket)).await {
+            Ok(target) if target.adapter.is_some() && target.model == base.model => Ok(target),
+            Err(error) if !matches!(error.reason, Reason::UnknownModel | Reason::InvalidParameter) => {
+                Err(error)
+            }
+            _ => {
+                let message = format!(
+                    "model {} has no such adapter: `GET /v1/models` lists the adapters with their parents",
+                    base.name()
+                );
+                Err(RequestError {
+                    reason: Reason::UnknownAdapter,
+                    ..RequestError::invalid("adapter", message)
+                })
+            }
+        }
+    }
+
     /// Runs a prompt on a replica. What can be checked without the model is checked here.
     pub(crate) async fn run(&self, mut prompt: ClientPrompt, ticket: &Ticket) -> Result<Relay, RequestError> {
-        let (mut target, context) = (self.dispatch.resolve(&prompt.model, ticket).await?, &ticket.context);
+        let (mut target, context) = (self.resolve_prompt(&prompt, ticket).await?, &ticket.context);
         let diversion = self.divert(&prompt, &mut target, ticket).await?;
         self.load_images(prompt.chat_mut(), &target, ticket, false).await?;
         let (id, seed) = match prompt.idempotency {
@@ -114,7 +140,7 @@ impl Inference {
         if has_tags {
             self.dispatch.wait_for_stream_keys(&ticket.context).await?;
         }
-        let (target, context) = (self.resumed_target(&prompt.model, &start, ticket).await?, &ticket.context);
+        let (target, context) = (self.resumed_target(&prompt, &start, ticket).await?, &ticket.context);
         self.load_images(prompt.chat_mut(), &target, ticket, true).await?;
         // It has just shown that it can resume a stream.
         prompt.native = Some(NativeClient { resumes: true });
@@ -163,7 +189,7 @@ impl Inference {
         let Some(chat) = chat.filter(|chat| chat.images().next().is_some()) else { return Ok(()) };
         let load = async {
             if !is_resumed || self.dispatch.images.needs_download(chat) {
-                self.dispatch.admit_early(ticket, Some(&target.model)).await?;
+                self.dispatch.admit_early(ticket, Some(target.name())).await?;
             }
             self.dispatch.images.load(chat, &ticket.context.tenant).await
         };
@@ -178,7 +204,7 @@ impl Inference {
         message: ShardTranscribeRequest,
         ticket: &Ticket,
     ) -> Result<Response<Transcription>, RequestError> {
-        let target = self.dispatch.resolve(model, ticket).await?;
+        let target = self.dispatch.resolve_base(model, ticket).await?;
         self.dispatch.transcribe(target, message, ticket).await
     }
 
@@ -229,7 +255,7 @@ impl Inference {
         idempotency: Option<u128>,
     ) -> Result<Response<EmbedResponse>, RequestError> {
         let salt = idempotency.map_or_else(|| self.env.random.next_u64(), |key| key as u64);
-        let target = self.dispatch.resolve(model, ticket).await?;
+        let target = self.dispatch.resolve_base(model, ticket).await?;
         self.dispatch.embed(target, message, ticket, salt).await
     }
 }

@@ -22,6 +22,8 @@ const HTTP_TEMPERATURE: f32 = 1.0;
 /// A client's prompt with its parameters, from any API.
 pub(crate) struct ClientPrompt {
     pub(crate) model: ModelName,
+    /// The adapter, if a gRPC client names it beside its base.
+    pub(crate) adapter: String,
     pub(crate) prompt: ShardPrompt,
     pub(crate) sampling: Option<WireSampling>,
     /// The parameters for which the model's defaults replace those in `sampling`.
@@ -56,6 +58,7 @@ impl ClientPrompt {
             native: None,
             idempotency: None,
             may_fall_back: true,
+            adapter: String::new(),
         }
     }
 
@@ -112,10 +115,11 @@ impl ClientPrompt {
     ) -> Result<ClientRequest, RequestError> {
         let after_loss = self.after_loss(&target, context, dispatch);
         let sampling = check_sampling(self.sampling.unwrap_or_default())?;
-        let prefix = prefix_hashes(&target.model, context, &self.prompt);
+        let prefix = prefix_hashes(&target, context, &self.prompt);
         let message = ShardGenerateRequest {
             stream_id: stream.stream_id.clone(),
             prompt: Some(self.prompt),
+            adapter: target.shard_adapter(),
             sampling: Some(sampling.into()),
             unset_sampling: self.unset_sampling,
             seed: stream.seed,
@@ -124,7 +128,7 @@ impl ClientPrompt {
             schema_is_for_calls: self.schema.is_for_calls,
             ..Default::default()
         };
-        let record = dispatch.log.begin(context, target.model.as_str());
+        let record = dispatch.log.begin(context, target.name().as_str());
         Ok(ClientRequest {
             record,
             target,

@@ -1,4 +1,4 @@
-//! Brings the snapshot up to date before a model is called unknown.
+//! Brings the snapshot up to date before a model is called unknown, or an adapter answers with replaced weights.
 //!
 //! The routing table lags the state, and a follower's state lags the leader's. Clients do not retry 404, so that answer has to wait for
 //! every write that has returned.
@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use helixflow_model::Epoch;
-use tokio::sync::Mutex;
+use helixflow_policy::state::{Adapter, ClusterState};
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::snapshot::CurrentSnapshot;
@@ -18,13 +19,23 @@ pub type ConfirmState = Arc<dyn Fn() -> BoxFuture<'static, Option<Epoch>> + Send
 /// Shares confirmations among requests, so that any number of unknown names causes one call to the leader at a time.
 pub(crate) struct CatchUp {
     confirm: ConfirmState,
+    state: watch::Receiver<Arc<ClusterState>>,
     /// The start and the result of the latest confirmation.
     latest: Mutex<Option<(Instant, Option<Epoch>)>>,
 }
 
 impl CatchUp {
-    pub(crate) fn new(confirm: ConfirmState) -> Self {
-        Self { confirm, latest: Mutex::new(None) }
+    pub(crate) fn new(confirm: ConfirmState, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self { confirm, state, latest: Mutex::new(None) }
+    }
+
+    /// Returns whether the state has changed an adapter since a snapshot.
+    pub(crate) fn is_outdated(&self, adapter: &Adapter) -> bool {
+        self.state
+            .borrow()
+            .adapters()
+            .get(&adapter.name)
+            .is_none_or(|latest| latest.changed != adapter.changed)
     }
 
     /// Waits until the snapshot has every write that returned before this call. Returns false if that cannot be confirmed.

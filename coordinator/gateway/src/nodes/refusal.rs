@@ -24,6 +24,7 @@ pub(crate) fn no_replica(why: &NoReplica) -> RequestError {
         NoReplica::OtherGateway { .. } | NoReplica::Stale { .. } => Reason::WrongCoordinator,
         NoReplica::NoneReady { .. }
         | NoReplica::Failed { .. }
+        | NoReplica::NoAdapter { .. }
         | NoReplica::Quarantined { .. }
         | NoReplica::OtherRegions { .. }
         | NoReplica::AllTried { .. } => Reason::NoReplica,

@@ -267,12 +267,19 @@ impl Snapshot {
     /// Whether a version has a ready replica, or a request would wait for one.
     pub(crate) fn accepts_requests(&self, served: &ServedVersion<'_>) -> bool {
         served.ready > 0
-            || (served.failure.is_none() && self.wakes_version(served.model, Some(served.version)))
+            || (served.failure.is_none()
+                && self.wakes_version(self.state.base_of(served.model), Some(served.version)))
     }
 
-    /// Returns every version of the models that a tenant may use.
+    /// Returns every version of the models that a tenant may use. An adapter has those of its base.
     pub(crate) fn served_to<'a>(&'a self, tenant: &'a TenantId) -> impl Iterator<Item = ServedVersion<'a>> {
-        self.table.served().filter(|served| self.state.may_use(tenant, served.model))
+        let adapters = self.state.adapters().values().flat_map(|adapter| {
+            self.table
+                .served()
+                .filter(|served| *served.model == adapter.base)
+                .map(|served| ServedVersion { model: &adapter.name, ..served })
+        });
+        self.table.served().chain(adapters).filter(|served| self.state.may_use(tenant, served.model))
     }
 
     /// Returns the only regions in which the requests of a tenant are served; `None` if there are no such.
@@ -370,7 +377,11 @@ impl Snapshot {
 
     /// Returns the model as a metrics label. Names that clients invent never become labels.
     pub(crate) fn label(&self, model: Option<&ModelId>) -> String {
-        model.filter(|model| self.table.contains(model)).map_or("other", ModelId::as_str).to_owned()
+        model
+            .map(|model| self.state.base_of(model))
+            .filter(|model| self.table.contains(model))
+            .map_or("other", ModelId::as_str)
+            .to_owned()
     }
 }
 

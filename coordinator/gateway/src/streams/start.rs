@@ -7,6 +7,7 @@ use futures::TryStreamExt;
 use helixflow_model::{Fence, ReplicaId};
 use helixflow_proto::context::CallContext;
 use helixflow_proto::error::Reason;
+use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::shard_generate_request::Prompt;
 use helixflow_proto::v1::{ReceivedChoice, StreamStart, TokenIds};
 use tokio::time::{Instant, sleep};
@@ -80,7 +81,7 @@ impl Dispatch {
                 id,
                 operation,
                 context,
-                target.model.as_str(),
+                target.name().as_str(),
                 &snapshot.state,
                 footprint.clone(),
             );
@@ -148,6 +149,14 @@ impl Dispatch {
             async move {
                 let mut rest = request.send(channel, fence, incarnation, received, hit).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
+                if matches!(&first.event, Some(Event::Start(start)) if start.adapter_sha256 != target.adapter_sha256())
+                {
+                    return Err(RequestError::new(
+                        Reason::CannotResume,
+                        format!("{id} would answer without the adapter: upgrade it"),
+                    )
+                    .into());
+                }
                 Ok(ReplicaStream::new(first, rest, id, fence, node, in_flight))
             }
         };

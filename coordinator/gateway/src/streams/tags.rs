@@ -70,37 +70,13 @@ impl StreamTags {
 
 #[cfg(test)]
 mod tests {
-    use helixflow_model::{Epoch, ModelId, RequestId, TenantId};
-    use helixflow_policy::routing::PrefixHashes;
+    use helixflow_model::Epoch;
     use helixflow_policy::state::{ClusterState, Command, StreamSecret};
-    use helixflow_proto::context::CallContext;
 
     use super::*;
-    use crate::accounting::request_log::RequestLog;
-    use crate::dispatch::client_request::AfterLoss;
-    use crate::request::target::Target;
 
     fn digest(tenant: &str) -> StreamDigest {
-        let target = Target {
-            model: ModelId::new("m").expect("a valid name"),
-            version: None,
-            numerics_class: String::new(),
-        };
-        let id = RequestId::new("r").expect("a valid name");
-        let context =
-            CallContext { tenant: TenantId::new(tenant).expect("a valid name"), ..CallContext::new(id) };
-        let record = RequestLog::default().begin(&context, "m");
-        let request = ClientRequest {
-            may_be_cached: false,
-            may_recur: true,
-            prefix: PrefixHashes::new(&target.model, "", None),
-            target,
-            message: Default::default(),
-            context,
-            after_loss: AfterLoss::default(),
-            record,
-            footprint: Default::default(),
-        };
+        let request = ClientRequest::fixture(tenant);
         StreamDigest::of(&request, &StreamStart::default())
     }
 

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::node::Behavior;
-use super::routes::{Outcome, VIEWER, frame, grpc_sample, json_sample, sample};
+use super::routes::{ADAPTER, Outcome, VIEWER, frame, grpc_sample, json_sample, sample};
 use super::usage::records;
 use super::{TestGateway, prompt};
 use crate::dispatch::model_name::ModelName;
@@ -93,7 +93,7 @@ fn table() -> BTreeMap<String, Kind> {
 
 /// Starts a gateway whose model `m` is private and has autoscaling, so that every request for a replica counts as demand.
 async fn start(behavior: Behavior) -> TestGateway {
-    let (gateway, model) = (TestGateway::start([behavior]).await, ModelId::new("m").unwrap());
+    let (gateway, model) = (TestGateway::with_lora([behavior]).await, ModelId::new("m").unwrap());
     let [_, abroad, limited] = ALLOWED.map(|name| {
         gateway.apply(Command::PutTenant {
             tenant: name.parse().unwrap(),
@@ -110,6 +110,7 @@ async fn start(behavior: Behavior) -> TestGateway {
         quotas: TenantQuotas { tenant: quota, ..Default::default() },
     });
     let mut spec = gateway.state.borrow().deployment(&model).unwrap().spec;
+    spec.template.launch.lora = None;
     spec.tenants = ALLOWED.map(|name| name.parse().unwrap()).into();
     spec.autoscaling = Some(Autoscaling { min: 1, max: 1, ..Default::default() });
     let change = DeploymentChange { expected: Epoch(0), spec, version: TargetVersion::Known("1".to_owned()) };
@@ -156,12 +157,35 @@ async fn every_route_has_a_row_and_each_of_its_guards() {
     for (route, kind) in table() {
         check_callers(&gateway, &route, kind).await;
         if matches!(kind, Kind::Catalog | Kind::CatalogView | Kind::Work) {
-            check_visibility(&gateway, &route).await;
+            check_visibility(&gateway, &route, "m").await;
         }
         if matches!(kind, Kind::Stored | Kind::Work) {
-            check_admission(&gateway, &route, kind).await;
+            check_admission(&gateway, &route, kind, "m").await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn adapters_have_the_guards_of_models_and_are_demand_for_their_base() {
+    for tenants in [&[][..], &ALLOWED] {
+        let gateway = start(Behavior::Answer(&["a"])).await;
+        gateway.put_adapter(ADAPTER, 1, tenants);
+        sleep(Duration::from_millis(200)).await;
+        for (route, kind) in table() {
+            if matches!(kind, Kind::Catalog | Kind::CatalogView | Kind::Work) {
+                check_visibility(&gateway, &route, ADAPTER).await;
+            }
+            if kind == Kind::Work {
+                check_admission(&gateway, &route, kind, ADAPTER).await;
+            }
+        }
+    }
+}
+
+/// Adapters only generate text.
+fn serves(route: &str, model: &str) -> bool {
+    model != ADAPTER
+        || !["embed", "rerank", "transcriptions"].iter().any(|word| route.to_lowercase().contains(word))
 }
 
 async fn check_callers(gateway: &TestGateway, route: &str, kind: Kind) {
@@ -189,18 +213,23 @@ async fn check_callers(gateway: &TestGateway, route: &str, kind: Kind) {
     }
 }
 
-async fn check_visibility(gateway: &TestGateway, route: &str) {
-    let visible = gateway.call_sample(route, Some("acme"), "m").await;
-    assert_eq!(visible.reason, "", "{route}: {}", visible.text);
-    let hidden = gateway.call_sample(route, Some(OTHER), "m").await;
+async fn check_visibility(gateway: &TestGateway, route: &str, model: &str) {
+    let visible = gateway.call_sample(route, Some("acme"), model).await;
+    assert_eq!(
+        visible.reason,
+        if serves(route, model) { "" } else { "INVALID_PARAMETER" },
+        "{route}: {}",
+        visible.text
+    );
+    let hidden = gateway.call_sample(route, Some(OTHER), model).await;
     let mut absent = gateway.call_sample(route, Some(OTHER), "zzz").await;
-    absent.text = absent.text.replace("zzz", "m");
+    absent.text = absent.text.replace("zzz", model);
     assert_eq!(hidden, absent, "{route}");
     assert_ne!(hidden, visible, "{route}");
 }
 
-async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind) {
-    let body = sample(route, "m");
+async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind, model: &str) {
+    let body = sample(route, model);
     gateway.assert_refused(route, VIEWER, body.clone(), Reason::NotAllowed, 1).await;
     // A tenant's names are kept only in its own regions.
     gateway.assert_refused(route, "abroad", body.clone(), Reason::WrongCoordinator, 0).await;
@@ -213,7 +242,11 @@ async fn check_admission(gateway: &TestGateway, route: &str, kind: Kind) {
     let garbage = if route.starts_with('/') { frame(true, b"no gzip") } else { Bytes::from("{") };
     gateway.assert_refused(route, "acme", garbage, Reason::InvalidParameter, 1).await;
     gateway.call(route, Some("acme"), body).await;
-    assert_eq!(gateway.wake_queue.take_demand().len(), 1, "an admitted request of {route} is demand");
+    let demand = gateway.wake_queue.take_demand();
+    assert!(
+        demand.keys().map(ModelId::as_str).eq(serves(route, model).then_some("m")),
+        "the demand of {route}: {demand:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

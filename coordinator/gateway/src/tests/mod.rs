@@ -1,6 +1,7 @@
 //! Tests of the gateway through its public services: real gRPC clients on an in-memory network, fake nodes, and state and
 //! reports set by the test. Time is tokio's paused clock, so nothing really waits.
 
+mod adapters;
 mod bad_input;
 mod cancellation;
 mod chats;
@@ -409,6 +410,7 @@ fn spec() -> ModelSpec {
 
 fn report(id: u64, address: &str, phase: ShardPhase) -> NodeReport {
     let replica = ShardReport {
+        adapters: Some(Vec::new()),
         phase,
         ..ShardReport::fixture(ModelId::new("m").expect("a valid name"), ReplicaId(id))
     };

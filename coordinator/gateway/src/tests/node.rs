@@ -178,17 +178,22 @@ impl FakeNode {
     }
 }
 
+/// An adapter that the node ignores, as an earlier release does.
+pub(super) const IGNORED_ADAPTER: &str = "ignored";
+
 struct Service(Arc<Activity>);
 
 impl Service {
     fn start(&self, request: &ShardGenerateRequest, context: &CallContext, is_typed: bool) -> StreamStart {
+        let adapter = request.adapter.as_ref().filter(|adapter| adapter.name != IGNORED_ADAPTER);
         StreamStart {
             stream_id: request.stream_id.clone(),
             render_time_unix_ms: request.render_time_unix_ms,
             request_id: context.request_id.to_string(),
             seed: request.seed,
             default_sampling: self.default_sampling(request),
-            model: "m".to_owned(),
+            model: adapter.map_or("m", |adapter| &adapter.name).to_owned(),
+            adapter_sha256: adapter.map(|adapter| adapter.sha256.clone()).unwrap_or_default(),
             model_version: "1".to_owned(),
             numerics_class: match request.numerics_class.as_str() {
                 "" => "cpu-1".to_owned(),

@@ -22,7 +22,11 @@ pub(super) async fn begin(gateway: &TestGateway, tokens: usize) -> ResumeRequest
     begin_with(gateway, prompt("x"), tokens).await
 }
 
-async fn begin_with(gateway: &TestGateway, request: GenerateRequest, tokens: usize) -> ResumeRequest {
+pub(super) async fn begin_with(
+    gateway: &TestGateway,
+    request: GenerateRequest,
+    tokens: usize,
+) -> ResumeRequest {
     let mut stream = gateway.client().generate(request.clone()).await.expect("a stream").into_inner();
     let (mut start, mut choice) = (None, ReceivedChoice::default());
     for _ in 0..=tokens {

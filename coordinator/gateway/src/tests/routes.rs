@@ -190,6 +190,11 @@ pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
         "Resume" => {
             let start = Some(StreamStart {
                 stream_id: "s".to_owned(),
+                adapter_sha256: if model == ADAPTER {
+                    helixflow_model::AdapterWeights::fixture(1).sha256
+                } else {
+                    String::new()
+                },
                 model_version: "1".to_owned(),
                 ..Default::default()
             });
@@ -214,6 +219,9 @@ pub(super) fn grpc_sample(route: &str, model: &str) -> Vec<u8> {
         _ => Vec::new(),
     }
 }
+
+/// The name of an adapter with the weights of fixture 1.
+pub(super) const ADAPTER: &str = "poet";
 
 /// Returns the body of a valid request for any route.
 pub(super) fn sample(route: &str, model: &str) -> Bytes {

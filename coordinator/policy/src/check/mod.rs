@@ -11,7 +11,7 @@ mod tests;
 
 use std::fmt::Display;
 
-use helixflow_model::Epoch;
+use helixflow_model::{Epoch, ModelId};
 
 use crate::state::{
     ClusterState, MAX_COORDINATORS, MAX_KEYS, MAX_MODELS, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_TENANTS,
@@ -86,8 +86,18 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     }
 }
 
-/// Checks that each deployment has its versions, and that its aliases are its own.
+/// Checks that each deployment has its versions and each adapter its base, and that their aliases are their own.
 fn check_deployments(state: &ClusterState, violations: &mut Vec<Violation>) {
+    for (name, adapter) in &state.adapters {
+        let is_model = |id: &ModelId| state.models.keys().any(|key| key.id == *id);
+        if is_model(name)
+            || !is_model(&adapter.base)
+            || adapter.aliases.iter().any(|alias| state.resolve_model(alias) != Some(name))
+        {
+            violations
+                .push(Violation::of(name, "the adapter lacks its base, or has the name of another model"));
+        }
+    }
     for (name, deployment) in &state.deployments {
         let previous = deployment.previous.iter().map(|previous| &previous.version);
         for version in previous.chain([&deployment.version]) {

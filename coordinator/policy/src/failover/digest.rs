@@ -19,9 +19,10 @@ pub fn condense(report: &NodeReport, held: Duration) -> NodeReport {
     }
 }
 
-/// The hashes of prompts stay in their region.
+/// The hashes of prompts stay in their region. So do the lists of loaded adapters, which would make a digest too large.
 fn without_prefixes(shard: &ShardReport) -> ShardReport {
-    ShardReport { cache: CacheReport { recent: Vec::new(), ..shard.cache }, ..shard.clone() }
+    let adapters = shard.adapters.as_ref().map(|_| Vec::new());
+    ShardReport { adapters, cache: CacheReport { recent: Vec::new(), ..shard.cache }, ..shard.clone() }
 }
 
 fn condensed_gpu(gpu: &GpuReport) -> GpuReport {

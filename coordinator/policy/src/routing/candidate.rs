@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region};
+use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region, ShardReport};
 
 use super::cache_state::CacheState;
 use super::estimate::{Estimate, InFlight};
@@ -55,10 +55,13 @@ impl Candidate {
         &self.report.advertise
     }
 
+    pub(super) fn shard(&self) -> Option<&ShardReport> {
+        self.report.replicas.iter().find(|shard| shard.fence == self.fence)
+    }
+
     /// Its numerics class; empty if it is not reported.
     pub fn numerics_class(&self) -> &str {
-        let own = self.report.replicas.iter().find(|shard| shard.fence == self.fence);
-        own.map_or("", |shard| shard.numerics.0.as_str())
+        self.shard().map_or("", |shard| shard.numerics.0.as_str())
     }
 
     /// Whether it computes the same tokens as this numerics class; any does if that is empty, or its own is not reported.

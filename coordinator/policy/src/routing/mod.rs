@@ -13,6 +13,7 @@
 //! prefix_memory which replicas have used a prefix, and when
 //! cache_state   which of these prefixes a replica still has, and how much room its cache has
 //! affinity      the cost of a prompt at each replica
+//! adapter       the replicas that can serve a LoRA adapter, and the cost of loading it
 //! energy        what a replica draws, and the share of each request
 //! fallback      whether another model answers a request
 //! slow_start    lets requests return gradually to a region that was lost
@@ -39,6 +40,7 @@
 //! Old reports are not dropped: their values move towards the mean of all replicas. A replica with late telemetry loses its
 //! advantage and some more; if all telemetry is late, all replicas are equal again and are served as before.
 
+mod adapter;
 mod admission;
 mod affinity;
 mod availability;
@@ -62,6 +64,7 @@ use std::{sync::Arc, time::Duration};
 
 use helixflow_model::NodeReport;
 
+pub use adapter::WantedAdapter;
 pub use admission::{GatewayPosition, admit, check_region};
 pub use affinity::{ExpectedHit, KnownPrefix};
 pub use candidate::{Candidate, PriorityTier};

@@ -77,6 +77,14 @@ pub enum NoReplica {
         /// The limit in seconds.
         limit_s: u32,
     },
+    /// The ready replicas have a version that cannot serve the adapter (`UNAVAILABLE`, `NO_REPLICA`).
+    #[error(
+        "no ready replica of model {model} can serve the adapter: retry after its rollout, which `helixflow model list` shows"
+    )]
+    NoAdapter {
+        /// The adapter's base.
+        model: ModelId,
+    },
     /// Every ready replica was tried already (`UNAVAILABLE`, `NO_REPLICA`).
     #[error("every ready replica of model {model} was tried: retry in a moment")]
     AllTried {

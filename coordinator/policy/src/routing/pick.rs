@@ -13,7 +13,7 @@ use std::time::Duration;
 use helixflow_model::{ModelId, Region, ReplicaId};
 
 use super::{
-    Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable,
+    Candidate, ExpectedHit, InFlight, KnownPrefix, NoReplica, RoutingTable, WantedAdapter,
     affinity::Affinity,
     pool::{Draws, Pool},
     table::Version,
@@ -47,6 +47,8 @@ pub struct PickContext<'a> {
     pub exclude: &'a [ReplicaId],
     /// The prompt, and where its prefixes have been.
     pub prefix: KnownPrefix<'a>,
+    /// The LoRA adapter that is to answer.
+    pub adapter: Option<&'a WantedAdapter<'a>>,
     /// A random number for this pick.
     pub random: u64,
 }
@@ -144,11 +146,14 @@ pub fn pick<'a>(
     }
     let is_permitted =
         |candidate: &Candidate| context.permitted.is_none_or(|regions| regions.contains(candidate.region()));
-    let answers = |candidate: &Candidate| !own(candidate.fence.replica).is_silent && is_permitted(candidate);
+    let is_able = |candidate: &Candidate| {
+        is_permitted(candidate) && context.adapter.is_none_or(|adapter| adapter.can_run_on(candidate))
+    };
+    let answers = |candidate: &Candidate| !own(candidate.fence.replica).is_silent && is_able(candidate);
     let choose = |version: &'a Version, may_be_silent: bool| {
         let is_eligible = |candidate: &Candidate| {
             !context.exclude.contains(&candidate.fence.replica)
-                && (answers(candidate) || (may_be_silent && is_permitted(candidate)))
+                && (answers(candidate) || (may_be_silent && is_able(candidate)))
         };
         let expected = |candidate: &Candidate, own| {
             let time = candidate.expected_with_own(own);
@@ -177,8 +182,13 @@ pub fn pick<'a>(
     let ready = || versions.iter().find(|version| !version.ready.is_empty());
     picked.ok_or_else(|| {
         let mut all = versions.iter().flat_map(|version| &version.ready).peekable();
-        if all.peek().is_some() && !all.any(is_permitted) {
-            return NoReplica::OtherRegions { model: model.clone() };
+        if all.peek().is_some() && !all.clone().any(is_able) {
+            let model = model.clone();
+            return if all.any(is_permitted) {
+                NoReplica::NoAdapter { model }
+            } else {
+                NoReplica::OtherRegions { model }
+            };
         }
         newest.or_else(ready).or(versions.first()).map_or_else(unknown, |v| no_replica(v, model))
     })
@@ -210,13 +220,20 @@ fn choose<'a>(
                 let candidate = version.ready.get(index)?;
                 let own = own(candidate.fence.replica);
                 let load = expected(candidate, own);
-                let expected = load.saturating_add(affinity.cost(index, candidate, own));
+                let adapter = context.adapter.map_or(Duration::ZERO, |adapter| adapter.cost(candidate, load));
+                let expected =
+                    load.saturating_add(affinity.cost(index, candidate, own)).saturating_add(adapter);
                 Some(Sample { index, candidate, load, expected })
             };
             let (drawn, least_load) =
                 best_of_few(pool, &mut draws, is_open, sample, |one| compared.add(one, is_near))?;
+            let holders = context.adapter.into_iter().flat_map(|adapter| {
+                (0..version.ready.len()).filter(|index| adapter.is_loaded_on(&version.ready[*index]))
+            });
+            let holders = holders.filter(|index| pool.contains(*index) && is_open(*index)).take(MAX_CHOICES);
             let best = affinity
                 .preferred()
+                .chain(holders)
                 .filter_map(sample)
                 .fold(drawn, |best, one| if one.expected < best.expected { one } else { best });
             if compared.iter().all(|one| one.replica != best.candidate.fence.replica) {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::{
-    DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, ReplicaTemplate, RolloutStrategy, TenantId,
-    WeightChunk,
+    AdapterWeights, DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, ReplicaTemplate, RolloutStrategy,
+    TenantId, WeightChunk,
 };
 use serde::{Deserialize, Serialize};
 
@@ -113,6 +113,8 @@ pub enum TargetVersion {
         /// The chunks of its file.
         chunks: Vec<WeightChunk>,
     },
+    /// The weights of an adapter.
+    Adapter(Box<AdapterWeights>),
 }
 
 /// One step of a rollout.
@@ -129,6 +131,7 @@ impl TargetVersion {
     pub fn name(&self) -> &str {
         match self {
             Self::Known(name) => name,
+            Self::Adapter(weights) => weights.version(),
             Self::Described { spec, .. } => &spec.version,
         }
     }
@@ -205,7 +208,9 @@ impl ClusterState {
 
     /// Whether a tenant may use a model.
     pub fn may_use(&self, tenant: &TenantId, id: &ModelId) -> bool {
-        let allowed = self.deployments.get(id).map(|deployment| &deployment.spec.tenants);
+        let own = self.adapters.get(id).map(|adapter| &adapter.tenants).filter(|tenants| !tenants.is_empty());
+        let allowed =
+            own.or_else(|| self.deployments.get(self.base_of(id)).map(|deployment| &deployment.spec.tenants));
         allowed.is_none_or(|allowed| {
             allowed.is_empty() || (allowed.contains(tenant) && tenant.as_str() != NOBODY)
         })

@@ -21,6 +21,7 @@ impl ClusterState {
     ) -> Outcome {
         self.all_or_nothing(|draft| {
             for name in remove {
+                draft.adapters.remove_mut(name);
                 draft.deployments.remove_mut(name);
                 for key in draft.version_keys(name) {
                     draft.remove_version(&key);
@@ -28,21 +29,30 @@ impl ClusterState {
             }
             // Taken out first, so that an alias can move from one deployment to another.
             let before: Vec<_> = changes.keys().map(|name| draft.deployment(name)).collect();
-            for name in changes.keys() {
+            let adapters = draft.adapters.clone();
+            for (name, change) in changes {
                 draft.deployments.remove_mut(name);
+                if matches!(change.version, TargetVersion::Adapter(_)) {
+                    draft.adapters.remove_mut(name);
+                }
             }
             for ((name, change), before) in changes.iter().zip(before) {
-                draft.change_deployment(name, before, change)?;
+                match &change.version {
+                    TargetVersion::Adapter(weights) => {
+                        draft.put_adapter(name, adapters.get(name), change, weights)?;
+                    }
+                    _ => draft.change_deployment(name, before, change)?,
+                }
             }
-            Ok(())
+            draft.check_bases(|base| draft.versions(base).is_empty())
         })
     }
 
     fn all_or_nothing(&mut self, change: impl FnOnce(&mut Self) -> Result<(), CommandRefusal>) -> Outcome {
         let mut draft = self.clone();
         change(&mut draft)?;
-        if (&draft.deployments, &draft.models, &draft.settings)
-            == (&self.deployments, &self.models, &self.settings)
+        if (&draft.deployments, &draft.models, &draft.settings, &draft.adapters)
+            == (&self.deployments, &self.models, &self.settings, &self.adapters)
         {
             return Ok(CommandOutcome::Unchanged);
         }
@@ -299,6 +309,11 @@ impl ClusterState {
 
     /// Removes a version. If a rollout leads to it, the rollout is rolled back.
     pub(super) fn remove_model(&mut self, key: &ModelKey) -> Outcome {
+        if self.adapters.get(&key.id).is_some_and(|adapter| adapter.weights.version() == key.version) {
+            self.adapters.remove_mut(&key.id);
+            return Ok(CommandOutcome::Applied);
+        }
+        self.check_bases(|base| self.versions(base).iter().all(|(other, _)| *other == key))?;
         let known = self.deployments.get(&key.id).filter(|known| known.version == key.version);
         if let Some(known) = known.filter(|known| known.rollout.is_some() && known.previous.is_some()) {
             self.roll_back(&key.id, known.changed, None)?;

@@ -204,6 +204,20 @@ impl ClusterState {
     }
 
     fn deployment_event(&self, name: &ModelId, change: &DeploymentChange) -> Option<ClusterEvent> {
+        if let Some(base) = &change.spec.base {
+            let version = change.version.name();
+            let is_known = self
+                .adapters
+                .get(name)
+                .is_some_and(|known| known.weights.version() == version && known.spec() == change.spec);
+            return (!is_known).then(|| {
+                ClusterEvent::of_model(
+                    "AdapterApplied",
+                    name,
+                    format!("an admin applied version {version} on {base}"),
+                )
+            });
+        }
         let (version, replicas) = (change.version.name(), change.spec.replicas);
         let (reason, message) = match self.deployment(name) {
             None => ("ModelAdded", format!("an admin added version {version}; desired replicas: {replicas}")),

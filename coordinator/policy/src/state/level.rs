@@ -49,6 +49,8 @@ const PYTHON_CALLS: FeatureLevel = STREAM_FAILOVER;
 
 /// Deployments can let their engines sleep, and name a fallback. The same release has this too.
 const STANDBY: FeatureLevel = STREAM_FAILOVER;
+/// The state has LoRA adapters. The same release has this too.
+const ADAPTERS: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -68,6 +70,8 @@ impl Command {
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_python_calls) => PYTHON_CALLS,
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_standby) => STANDBY,
             Self::AddVersion { spec, .. } if spec.launch.sleep => STANDBY,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_adapters) => ADAPTERS,
+            Self::AddVersion { spec, .. } if spec.launch.lora.is_some() => ADAPTERS,
             Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -161,6 +165,10 @@ fn has_python_calls(change: &DeploymentChange) -> bool {
 
 fn has_standby(change: &DeploymentChange) -> bool {
     change.spec.template.launch.sleep || change.spec.fallback.is_some()
+}
+
+fn has_adapters(change: &DeploymentChange) -> bool {
+    change.spec.template.launch.lora.is_some() || change.spec.base.is_some()
 }
 
 fn runs_ranks(inventory: &NodeInventory) -> bool {

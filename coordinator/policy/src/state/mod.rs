@@ -5,6 +5,7 @@
 //! [`CommandRefusal`]. Temperatures, load and lease renewals are soft state and are not part of it.
 
 mod access_tokens;
+mod adapters;
 mod command;
 mod coordinators;
 mod deployment;
@@ -44,6 +45,7 @@ use helixflow_model::{
 use serde::{Deserialize, Serialize};
 
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
+pub use adapters::Adapter;
 pub use command::{Command, Move, MoveReason};
 pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
@@ -154,6 +156,8 @@ pub struct ClusterState {
     /// The most recent events, by serial number.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) events: SharedMap<u64, ClusterEvent>,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub(crate) adapters: SharedMap<ModelId, Adapter>,
 }
 
 impl ClusterState {

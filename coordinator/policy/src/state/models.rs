@@ -17,7 +17,13 @@ impl ClusterState {
         let is_named = |spec: &&ModelSpec| spec.id.as_str() == name || spec.aliases.contains(name);
         let by_deployment =
             || self.deployments.iter().find(|(_, known)| known.spec.aliases.contains(name)).map(|(id, _)| id);
-        self.models.values().find(is_named).map(|spec| &spec.id).or_else(by_deployment)
+        let by_adapter = || {
+            self.adapters
+                .values()
+                .find(|one| one.name.as_str() == name || one.aliases.contains(name))
+                .map(|one| &one.name)
+        };
+        self.models.values().find(is_named).map(|spec| &spec.id).or_else(by_deployment).or_else(by_adapter)
     }
 
     pub(super) fn add_model(&mut self, mut spec: ModelSpec) -> Result<CommandOutcome, CommandRefusal> {
@@ -43,7 +49,9 @@ impl ClusterState {
 
     pub(super) fn check_names(&self, id: &ModelId, aliases: &BTreeSet<String>) -> Result<(), CommandRefusal> {
         for name in aliases.iter().map(String::as_str).chain([id.as_str()]) {
-            if let Some(model) = self.resolve_model(name).filter(|model| *model != id) {
+            if let Some(model) =
+                self.resolve_model(name).filter(|model| *model != id || self.adapters.contains_key(id))
+            {
                 return Err(CommandRefusal::NameTaken { name: name.to_owned(), model: model.clone() });
             }
         }
@@ -197,7 +205,7 @@ pub(super) fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-fn is_source_valid(source: &ModelSource) -> bool {
+pub(super) fn is_source_valid(source: &ModelSource) -> bool {
     let fits = |text: &String| text.len() <= MAX_SOURCE_BYTES;
     match source {
         ModelSource::Path(place) | ModelSource::Store(place) => fits(place),

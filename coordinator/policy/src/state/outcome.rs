@@ -287,6 +287,14 @@ pub enum CommandRefusal {
         /// The deployment.
         name: ModelId,
     },
+    /// An adapter would have no base.
+    #[error("the adapter {adapter} needs the model {base}: serve that model, or remove the adapter first")]
+    MissingBase {
+        /// The adapter.
+        adapter: ModelId,
+        /// Its base.
+        base: ModelId,
+    },
 }
 
 /// A resource of which the state holds a limited number.

@@ -128,10 +128,15 @@ impl ClusterState {
         state
     }
 
-    /// The deployments whose `tenants` name this one.
+    /// The deployments and adapters whose `tenants` name this one.
     pub fn deployments_allowing<'a>(&'a self, id: &'a TenantId) -> impl Iterator<Item = &'a ModelId> {
         let is_named = move |tenants: &BTreeSet<TenantId>| id.as_str() != NOBODY && tenants.contains(id);
-        self.deployments.iter().filter(move |(_, known)| is_named(&known.spec.tenants)).map(|(name, _)| name)
+        let adapters = self.adapters.values().filter(move |one| is_named(&one.tenants)).map(|one| &one.name);
+        self.deployments
+            .iter()
+            .filter(move |(_, known)| is_named(&known.spec.tenants))
+            .map(|(name, _)| name)
+            .chain(adapters)
     }
 
     /// Returns the command that erases a tenant. During an upgrade, it leaves the name in deployments.
@@ -143,14 +148,15 @@ impl ClusterState {
     pub(super) fn erase_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
         let names: Vec<ModelId> = self.deployments_allowing(id).cloned().collect();
         for name in &names {
-            let Some(deployment) = self.deployments.get_mut(name) else { continue };
-            let tenants = &mut deployment.spec.tenants;
+            let model = self.deployments.get_mut(name).map(|one| (&mut one.spec.tenants, &mut one.changed));
+            let adapter = self.adapters.get_mut(name).map(|one| (&mut one.tenants, &mut one.changed));
+            let Some((tenants, changed)) = model.or(adapter) else { continue };
             tenants.remove(id);
             if tenants.is_empty() {
                 tenants.extend(TenantId::new(NOBODY));
             }
             // A change that was prepared before the erasure must not bring the name back.
-            deployment.changed = self.epoch;
+            *changed = self.epoch;
         }
         self.remove_tenant(id).map(|outcome| if names.is_empty() { outcome } else { CommandOutcome::Applied })
     }

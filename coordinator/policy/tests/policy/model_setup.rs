@@ -15,6 +15,7 @@ fn model(built_in: Result<(), &str>) -> InspectedModel {
     let spec =
         ModelSpec { context: CONTEXT, profile: Some(profile), ..spec("m", WEIGHTS + u64::from(CONTEXT), 1) };
     InspectedModel {
+        adapter: None,
         spec,
         built_in: built_in.map(|()| None).map_err(str::to_owned),
         gpu_refusal: None,

@@ -1,15 +1,17 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, groups, lost ranks, lost nodes and elections, and compares the fleet with a record of what the admin has asked for.
+//! versions, adapters, groups, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, ModelId, NodeId, RolloutStrategy, SchedulingState, ShardPhase,
+    AdapterWeights, Autoscaling, DeploymentSpec, ModelId, NodeId, RolloutStrategy, SchedulingState,
+    ShardPhase,
 };
 use helixflow_policy::state::{Command, CommandOutcome, Deployment, ModelKey, NodeHealth};
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 
+use crate::adapters::{adapter_of, put_adapter};
 use crate::deploy::{deploy, settings};
 use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
@@ -41,6 +43,8 @@ enum Action {
     Scale(u32),
     RollBack,
     Remove,
+    /// Sets the weights of the model's adapter, or removes it.
+    Adapt(Option<u8>),
     Load(usize),
     Elect,
     /// Ends a rank of the model's oldest group.
@@ -69,6 +73,8 @@ struct Asked {
     has_answered: BTreeSet<String>,
     /// The ticks for which a version has had too much traffic.
     excess: u32,
+    /// The weights of its adapter.
+    adapter: Option<u8>,
 }
 
 struct Trial {
@@ -137,7 +143,21 @@ impl Trial {
             }
             (Action::Remove, _) => {
                 apply(state, Command::ApplyDeployments { changes: [].into(), remove: [id.clone()].into() });
-                self.asked.remove(name);
+                self.asked.retain(|other, asked| *other != name || asked.adapter.is_some());
+            }
+            (&Action::Adapt(weights), known) => {
+                let (adapter, before) =
+                    (format!("{name}-lora"), (state.deployments().clone(), state.replicas().clone()));
+                if let Some(weights) = weights {
+                    assert_eq!(put_adapter(state, &adapter, adapter_of(name), weights), known.is_some());
+                } else {
+                    apply(
+                        state,
+                        Command::ApplyDeployments { changes: [].into(), remove: [model(&adapter)].into() },
+                    );
+                }
+                assert_eq!((state.deployments(), state.replicas()), (&before.0, &before.1));
+                return known.into_iter().for_each(|(_, asked)| asked.adapter = weights);
             }
             (Action::Load(concurrency), _) => return self.fleet.load(name, *concurrency),
             (Action::LoseRank, _) => {
@@ -215,6 +235,7 @@ impl Trial {
                 check_settings(name, asked, now)?;
                 check_promotion(fleet, &id, asked, now)?;
                 check_traffic(fleet, &id, asked)?;
+                check_adapter(fleet, name, asked)?;
             }
         }
         Ok(())
@@ -329,6 +350,17 @@ fn check_settings(name: &str, asked: &mut Asked, now: &Deployment) -> Result<(),
     ensure(now.spec == DeploymentSpec { replicas, ..asked.spec.clone() }, "settings change unasked", name)
 }
 
+fn check_adapter(fleet: &Fleet, name: &str, asked: &Asked) -> Result<(), String> {
+    let id = model(&format!("{name}-lora"));
+    let weights = fleet.state.adapters().get(&id).map(|adapter| adapter.weights.clone());
+    ensure(weights == asked.adapter.map(AdapterWeights::fixture), "an adapter changes unasked", name)?;
+    let follows_base = ["t0", "t1"]
+        .map(tenant)
+        .iter()
+        .all(|one| fleet.state.may_use(one, &id) == asked.spec.tenants.contains(one));
+    ensure(weights.is_none() || follows_base, "an adapter has other tenants than its base", name)
+}
+
 fn check_promotion(fleet: &Fleet, id: &ModelId, asked: &mut Asked, now: &Deployment) -> Result<(), String> {
     let mut has_requests = false;
     for engine in
@@ -417,7 +449,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         10 => apply,
         4 => (0..5_u32).prop_map(Action::Scale),
         2 => Just(Action::RollBack),
-        1 => Just(Action::Remove),
+        2 => Just(Action::Remove),
+        3 => prop::option::weighted(0.7, 0..2_u8).prop_map(Action::Adapt),
         6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
         2 => Just(Action::Elect),
         2 => Just(Action::LoseRank),

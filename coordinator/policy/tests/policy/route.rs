@@ -25,8 +25,14 @@ fn a_model_or_version_that_was_not_added_is_unknown() {
     let state = served(&["a"]);
     let table = table(&state, &all_ready(&state));
     let here = region("a");
-    let context =
-        PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random: 0 };
+    let context = PickContext {
+        adapter: None,
+        region: &here,
+        permitted: None,
+        exclude: &[],
+        prefix: Default::default(),
+        random: 0,
+    };
     assert!(matches!(
         pick(&table, &model("n"), None, &context, |_| InFlight::default()),
         Err(NoReplica::UnknownModel { .. })
@@ -103,8 +109,14 @@ fn a_burst_between_two_reports_spreads() {
     let here = region("a");
     let mut own = BTreeMap::new();
     for random in numbers().take(300) {
-        let context =
-            PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude: &[],
+            prefix: Default::default(),
+            random,
+        };
         let under_way = |replica: ReplicaId| own.get(&replica).copied().unwrap_or_default();
         let replica = pick(&table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         own.entry(replica).or_insert_with(InFlight::default).requests += 1;
@@ -120,8 +132,14 @@ fn under_way(requests: u32) -> InFlight {
 fn picked_with(table: &RoutingTable, own: impl Fn(ReplicaId) -> InFlight) -> NodeId {
     let here = region("a");
     let node = |random| {
-        let context =
-            PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude: &[],
+            prefix: Default::default(),
+            random,
+        };
         pick(table, &model("m"), None, &context, &own).unwrap().candidate.node
     };
     let nodes: BTreeSet<NodeId> = numbers().take(100).map(node).collect();
@@ -137,6 +155,7 @@ fn requests_of_a_tenant_stay_in_its_regions() {
     let nowhere = [region("c")].into();
     for random in numbers().take(100) {
         let context = PickContext {
+            adapter: None,
             region: &here,
             permitted: Some(&elsewhere),
             exclude: &[],
@@ -165,8 +184,14 @@ fn own_requests_that_the_report_contains_count_once() {
     let table = RoutingTable::build(&state, &reports, reported);
     let here = region("a");
     for random in numbers().take(100) {
-        let context =
-            PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude: &[],
+            prefix: Default::default(),
+            random,
+        };
         let own = |replica: ReplicaId| under_way(if replica == ReplicaId(1) { 4 } else { 0 });
         assert_eq!(pick(&table, &model("m"), None, &context, own).unwrap().candidate.node, NodeId(1));
     }
@@ -212,8 +237,14 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
         let mut reports = all_ready(&state);
         *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
         let table = table(&state, &reports);
-        let context =
-            PickContext { region: &here, permitted: None, exclude, prefix: Default::default(), random: 0 };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude,
+            prefix: Default::default(),
+            random: 0,
+        };
         let own =
             |replica| InFlight { is_silent: is_silent && replica == ReplicaId(2), ..InFlight::default() };
         let picked = pick(&table, &m, None, &context, own).unwrap();
@@ -353,8 +384,14 @@ fn without_a_version_the_newest_ready_one_is_used() {
     reports.insert(NodeId(3), report_with_phase(&state, 3, ShardPhase::Loading));
     let table = table(&state, &reports);
     let here = region("a");
-    let context =
-        PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random: 0 };
+    let context = PickContext {
+        adapter: None,
+        region: &here,
+        permitted: None,
+        exclude: &[],
+        prefix: Default::default(),
+        random: 0,
+    };
     assert_eq!(pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap().version, "10");
     assert_eq!(
         pick(&table, &model("m"), Some("9"), &context, |_| InFlight::default()).unwrap().candidate.node,
@@ -371,8 +408,14 @@ fn an_older_version_replaces_one_that_does_not_answer_but_not_one_that_is_busy()
     let here = region("a");
     let picked = |silent: &[u64], exclude: &[ReplicaId]| {
         let own = |replica: ReplicaId| InFlight { is_silent: silent.contains(&replica.0), ..under_way(0) };
-        let context =
-            PickContext { region: &here, permitted: None, exclude, prefix: Default::default(), random: 0 };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude,
+            prefix: Default::default(),
+            random: 0,
+        };
         pick(&table, &model("m"), None, &context, own).map(|pick| pick.version)
     };
     assert_eq!(picked(&[], &[]), Ok("3"));
@@ -425,7 +468,7 @@ proptest! {
         let table = table(&state, &reports);
         let here: Region = region(if in_a { "a" } else { "elsewhere" });
         let exclude: Vec<ReplicaId> = exclude.into_iter().map(ReplicaId).collect();
-        let context = PickContext { region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
+        let context = PickContext { adapter: None, region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
         let ready = |node: &NodeId| {
             reports.get(node).is_some_and(|timed| timed.report.replicas[0].phase == ShardPhase::Ready)
         };

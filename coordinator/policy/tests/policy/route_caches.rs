@@ -48,7 +48,8 @@ impl Gateway {
         let own = |replica| if replica == ReplicaId(2) { self.at_second } else { InFlight::default() };
         let picked = |random| {
             let prefix = KnownPrefix::new(&self.memory, prompt, NOW);
-            let context = PickContext { region: &here, permitted: None, exclude: &[], prefix, random };
+            let context =
+                PickContext { adapter: None, region: &here, permitted: None, exclude: &[], prefix, random };
             let picked = pick(&table, &model("m"), None, &context, own).unwrap();
             (picked.candidate.node.0, picked.hit)
         };

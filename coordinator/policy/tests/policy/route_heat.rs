@@ -100,8 +100,14 @@ fn shares_of_a_rising_load(table: &RoutingTable, picks: usize) -> BTreeMap<Repli
     let here = region("a");
     let mut own: BTreeMap<ReplicaId, u32> = BTreeMap::new();
     for random in numbers().take(picks) {
-        let context =
-            PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude: &[],
+            prefix: Default::default(),
+            random,
+        };
         let count = |replica: ReplicaId| own.get(&replica).copied().unwrap_or(0);
         let under_way = |replica| InFlight { requests: count(replica), ..InFlight::default() };
         let replica = pick(table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
@@ -199,6 +205,7 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
     let table = table(&state, &reports);
     let (here, tried) = (region("a"), [ReplicaId(2)]);
     let context = PickContext {
+        adapter: None,
         region: &here,
         permitted: None,
         exclude: &tried,
@@ -262,8 +269,14 @@ fn a_pick_compares_a_few_candidates_of_any_number() {
     let here = region("a");
     for random in numbers().take(100) {
         let looks = std::cell::Cell::new(0);
-        let context =
-            PickContext { region: &here, permitted: None, exclude: &[], prefix: Default::default(), random };
+        let context = PickContext {
+            adapter: None,
+            region: &here,
+            permitted: None,
+            exclude: &[],
+            prefix: Default::default(),
+            random,
+        };
         let look = |_| {
             looks.set(looks.get() + 1);
             InFlight::default()
@@ -389,7 +402,7 @@ proptest! {
         let table = table(&state, &reports_of(&state, &fleet));
         let here = region(if in_a { "a" } else { "elsewhere" });
         let exclude: Vec<ReplicaId> = exclude.into_iter().map(ReplicaId).collect();
-        let context = PickContext { region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
+        let context = PickContext { adapter: None, region: &here, permitted: None, exclude: &exclude, prefix: Default::default(), random };
         let is_milder = |(node, (assessment, ..)): (u64, &(GpuAssessment, LoadReport, u64))| {
             assessment.band < Band::Critical && !exclude.contains(&ReplicaId(node))
         };

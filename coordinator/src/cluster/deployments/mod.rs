@@ -84,6 +84,12 @@ impl DeploymentService for Deployments {
         let name = ModelId::new(request.into_inner().name)
             .map_err(|error| invalid_argument("name", error.to_string()))?;
         let state = raft.read(Consistency::Confirmed, context.clone()).await?.state;
+        if state.adapters().contains_key(&name) {
+            return Err(status(
+                Reason::Refused,
+                format!("{name} is an adapter, which has one version: add its earlier revision again"),
+            ));
+        }
         let unknown = || {
             status(
                 Reason::UnknownModel,

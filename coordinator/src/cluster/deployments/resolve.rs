@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use helixflow_model::{
-    DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec, Quantization,
-    WeightChunk,
+    AdapterWeights, DeploymentSpec, Epoch, GpuRequest, InspectedModel, InvalidSetting, ModelId, ModelSpec,
+    Quantization, WeightChunk,
 };
+use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::deployment_setup::{
     check_fallback, check_names, choices, name_version, pinned_commit, version_of,
 };
@@ -59,31 +60,46 @@ impl Resolver<'_> {
     ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
         let (prune, dry_run) = (request.prune, request.dry_run);
         let mut wanted = read(request)?;
-        let served = state.models().keys().map(|key| &key.id);
+        let served = state.models().keys().map(|key| &key.id).chain(state.adapters().keys());
         let remove: BTreeSet<ModelId> =
             served.filter(|id| prune && wanted.iter().all(|one| one.name != **id)).cloned().collect();
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         // Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
         wanted.sort_by_key(|Wanted { spec, .. }| {
             Reverse((
+                spec.base.is_none(),
                 spec.priority,
                 spec.template.parallelism.nodes,
                 spec.template.gpus.map(GpuRequest::count),
             ))
         });
         let (mut draft, mut changes) = (state.clone(), BTreeMap::new());
-        preview(&mut draft, BTreeMap::new(), remove.clone());
+        // Adapters leave the draft, so that one can move away from a base that is pruned.
+        let adapters =
+            wanted.iter().filter(|one| one.spec.base.is_some() && state.adapters().contains_key(&one.name));
+        preview(&mut draft, BTreeMap::new(), adapters.map(|one| &one.name).chain(&remove).cloned().collect());
         let inspections: Vec<_> = wanted.iter().map(|one| self.alternatives(state, one)).collect();
         let inspected: Vec<_> = stream::iter(inspections).buffered(MAX_INSPECTIONS).try_collect().await?;
         for (one, models) in wanted.into_iter().zip(inspected) {
-            let (version, notes) = self.version(&draft, &one, models).await?;
+            let (version, notes) = match &one.spec.base {
+                Some(base) => adapter_version(state, &draft, (&one.name, base), models)?,
+                None => self.version(&draft, &one, models).await?,
+            };
             let Wanted { name, mut spec, .. } = one;
             spec.replicas = replicas_after_change(state.deployment(&name).as_ref(), &spec, version.name());
             let (after, version_after) =
                 (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
             applied.push(AppliedDeployment { after, version_after, notes, ..before(state, &name) });
             let change = DeploymentChange {
-                expected: state.deployment(&name).map_or(Epoch(0), |known| known.changed),
+                expected: state
+                    .deployment(&name)
+                    .map(|known| known.changed)
+                    .or(state
+                        .adapters()
+                        .get(&name)
+                        .filter(|_| spec.base.is_some())
+                        .map(|known| known.changed))
+                    .unwrap_or(Epoch(0)),
                 spec,
                 version,
             };
@@ -93,6 +109,7 @@ impl Resolver<'_> {
         changes.keys().try_for_each(|name| {
             check_fallback(&draft, name).map_err(|error| invalid(name.as_str(), &error))
         })?;
+        check_kept_adapters(&draft, &changes)?;
         for one in applied.iter_mut().filter(|_| dry_run) {
             one.estimates = estimates(&draft, one).unwrap_or_default();
         }
@@ -107,7 +124,10 @@ impl Resolver<'_> {
         wanted: &Wanted,
     ) -> Result<Vec<InspectedModel>, Status> {
         let Wanted { name, spec: DeploymentSpec { template, .. }, local, .. } = wanted;
+        let is_same_adapter = wanted.spec.base.is_some()
+            && state.adapters().get(name).is_some_and(|known| known.model == template.model);
         match version_of(state, name, template) {
+            _ if is_same_adapter && local.is_empty() && !self.update_revision => return Ok(Vec::new()),
             Some(_) if local.is_empty() && !self.update_revision => return Ok(Vec::new()),
             Some(_) => {}
             None => check_names(state, template).map_err(|error| invalid(name.as_str(), &error))?,
@@ -161,6 +181,9 @@ impl Resolver<'_> {
                 .filter(|_| !self.update_revision)
                 .unwrap_or_default(),
         };
+        // An adapter is read where its base may run.
+        let base = spec.base.as_ref().and_then(|base| state.deployments().get(base));
+        let template = base.map_or(template, |base| &base.spec.template);
         let nodes = self.models.live_nodes(state, &choices(name, name, template, spec.replicas).placement());
         self.models.inspect(&nodes, request, self.context).await.map_err(|error| in_model(name, &error))
     }
@@ -202,6 +225,41 @@ impl Resolver<'_> {
             None => Ok(setup),
         }
     }
+}
+
+/// Returns the weights of an adapter: those that were inspected, or else its known ones.
+fn adapter_version(
+    state: &ClusterState,
+    draft: &ClusterState,
+    (name, base): (&ModelId, &ModelId),
+    models: Vec<InspectedModel>,
+) -> Result<(TargetVersion, Vec<String>), Status> {
+    let refuse = |key, problem: &str| invalid(name.as_str(), &InvalidSetting::new(key, problem));
+    let (notes, weights) = match models.into_iter().next() {
+        Some(model) => (model.notes.clone(), AdapterWeights::of(model)),
+        None => (Vec::new(), state.adapters().get(name).map(|known| known.weights.clone())),
+    };
+    let weights = weights
+        .ok_or_else(|| refuse("model", "it is a whole model, and no LoRA adapter: add it without a base"))?;
+    check_base(draft, base, &weights.traits).map_err(|problem| refuse("base", &problem))?;
+    Ok((TargetVersion::Adapter(Box::new(weights)), notes))
+}
+
+/// Refuses a new version of a base that could not serve one of its adapters.
+fn check_kept_adapters(
+    draft: &ClusterState,
+    changes: &BTreeMap<ModelId, DeploymentChange>,
+) -> Result<(), Status> {
+    for adapter in draft.adapters().values().filter(|adapter| changes.contains_key(&adapter.base)) {
+        check_base(draft, &adapter.base, &adapter.weights.traits).map_err(|problem| {
+            let problem = format!(
+                "the adapter {} would stop working, so remove it first, or else: {problem}",
+                adapter.name
+            );
+            invalid(adapter.base.as_str(), &InvalidSetting::new("model", problem))
+        })?;
+    }
+    Ok(())
 }
 
 fn read(request: ApplyDeploymentsRequest) -> Result<Vec<Wanted>, Status> {
@@ -273,8 +331,9 @@ fn estimates(draft: &ClusterState, applied: &AppliedDeployment) -> Option<Vec<v1
 }
 
 fn before(state: &ClusterState, name: &ModelId) -> AppliedDeployment {
-    let (before, version) =
-        state.deployment(name).map(|known| (deployment_to_wire(name, known.spec), known.version)).unzip();
+    let adapter = state.adapters().get(name).map(|known| (known.spec(), known.weights.version().to_owned()));
+    let known = state.deployment(name).map(|known| (known.spec, known.version)).or(adapter);
+    let (before, version) = known.map(|(spec, version)| (deployment_to_wire(name, spec), version)).unzip();
     AppliedDeployment {
         name: name.to_string(),
         before,

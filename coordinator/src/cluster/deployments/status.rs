@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{Fence, ModelId, ShardPhase, ShardReport};
+use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::placement::ShortfallReason;
 use helixflow_policy::state::{ClusterState, Deployment, ModelKey, RolloutPhase, Shard, StartStatus};
 use helixflow_proto::convert::deployment_to_wire;
@@ -36,7 +37,7 @@ impl Replicas<'_> {
 }
 
 impl<'a> Sources<'a> {
-    /// Returns every served model, by name.
+    /// Returns every served model by name, and then the adapters.
     pub(super) fn deployments(&self) -> Vec<DeploymentStatus> {
         let replicas = self.replicas();
         let names: BTreeSet<&ModelId> = self.state.models().keys().map(|key| &key.id).collect();
@@ -49,7 +50,18 @@ impl<'a> Sources<'a> {
             }
             Some(self.status(name, deployment, &own, &others))
         };
-        names.into_iter().filter_map(status).collect()
+        let adapters = self.state.adapters().iter().map(|(name, adapter)| {
+            let problem = check_base(self.state, &adapter.base, &adapter.weights.traits).err();
+            DeploymentStatus {
+                deployment: Some(deployment_to_wire(name, adapter.spec())),
+                version: adapter.weights.version().to_owned(),
+                ready_replicas: problem.is_none().into(),
+                is_settled: problem.is_none(),
+                obstacle: problem.unwrap_or_default(),
+                ..DeploymentStatus::default()
+            }
+        });
+        names.into_iter().filter_map(status).chain(adapters).collect()
     }
 
     fn replicas(&self) -> BTreeMap<&'a ModelKey, Replicas<'a>> {

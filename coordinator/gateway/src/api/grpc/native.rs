@@ -33,7 +33,6 @@ impl TryFrom<GenerateRequest> for ClientPrompt {
 
     fn try_from(request: GenerateRequest) -> Result<Self, RequestError> {
         let GenerateRequest { model, version, adapter, prompt, sampling, seed } = request;
-        check_adapter(&adapter)?;
         let prompt = match prompt {
             Some(Prompt::Text(text)) if !text.is_empty() => ShardPrompt::Text(text),
             Some(Prompt::Tokens(tokens)) if !tokens.ids.is_empty() => ShardPrompt::Tokens(tokens),
@@ -44,7 +43,7 @@ impl TryFrom<GenerateRequest> for ClientPrompt {
                 ));
             }
         };
-        Ok(Self { sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
+        Ok(Self { adapter, sampling, seed, ..Self::new(ModelName { name: model, version }, prompt) })
     }
 }
 
@@ -53,7 +52,6 @@ impl TryFrom<ChatRequest> for ClientPrompt {
 
     fn try_from(request: ChatRequest) -> Result<Self, RequestError> {
         let ChatRequest { model, version, adapter, messages, mut sampling, seed, input } = request;
-        check_adapter(&adapter)?;
         let (input, schema) = match input {
             Some(_) if !messages.is_empty() => {
                 return Err(RequestError::invalid(
@@ -73,7 +71,7 @@ impl TryFrom<ChatRequest> for ClientPrompt {
             }
         };
         let model = ModelName { name: model, version };
-        Ok(Self { sampling, seed, schema, ..Self::new(model, ShardPrompt::ChatInput(input)) })
+        Ok(Self { adapter, sampling, seed, schema, ..Self::new(model, ShardPrompt::ChatInput(input)) })
     }
 }
 
@@ -159,12 +157,4 @@ fn answer(relay: Relay) -> Response<NativeStream> {
     let mut extensions = Extensions::new();
     extensions.insert(BodyNamesSpan);
     Response::from_parts(quota_headers, relay.for_native_client(), extensions)
-}
-
-fn check_adapter(adapter: &str) -> Result<(), RequestError> {
-    if adapter.is_empty() {
-        return Ok(());
-    }
-    let message = format!("unsupported adapter {adapter:?}: leave the field empty");
-    Err(RequestError { reason: Reason::UnknownAdapter, ..RequestError::invalid("adapter", message) })
 }

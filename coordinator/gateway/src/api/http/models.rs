@@ -18,7 +18,7 @@ use crate::nodes::snapshot::Snapshot;
 use crate::request::error::RequestError;
 
 /// A served model, with the fields that both OpenAI's and Anthropic's clients expect.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub(super) struct ModelObject {
     id: String,
     object: &'static str,
@@ -34,6 +34,8 @@ pub(super) struct ModelObject {
     task: Option<ModelTask>,
     /// Other names by which it can be requested.
     aliases: Vec<String>,
+    /// The base model of a LoRA adapter.
+    parent: Option<String>,
     #[serde(rename = "type")]
     kind: &'static str,
     /// The same as `id`.
@@ -76,7 +78,7 @@ pub(super) async fn find(
         target => target.map_err(|_| unknown())?,
     };
     models(&api.current.load(), &context.tenant, target.version.as_deref())
-        .remove(&target.model)
+        .remove(target.name())
         .map(Json)
         .ok_or_else(unknown)
 }
@@ -84,9 +86,7 @@ pub(super) async fn find(
 /// Describes each model that a tenant may use by this version, or else by its newest one.
 fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTreeMap<ModelId, ModelObject> {
     let mut models = BTreeMap::new();
-    for served in
-        snapshot.served_to(tenant).filter(|served| version.is_none_or(|name| served.version == name))
-    {
+    for served in snapshot.table.served().filter(|served| version.is_none_or(|name| served.version == name)) {
         let id = served.model;
         let key = ModelKey { id: id.clone(), version: served.version.to_owned() };
         let spec = snapshot.state.models().get(&key);
@@ -99,6 +99,7 @@ fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTre
             architecture: spec.map(|spec| spec.architecture.to_string()),
             task: spec.map(ModelSpec::task),
             aliases: Vec::new(),
+            parent: None,
             kind: "model",
             display_name: id.to_string(),
             created_at: "1970-01-01T00:00:00Z",
@@ -114,5 +115,14 @@ fn models(snapshot: &Snapshot, tenant: &TenantId, version: Option<&str>) -> BTre
             }
         }
     }
+    for (id, adapter) in snapshot.state.adapters() {
+        let Some(base) = models.get(&adapter.base).cloned() else { continue };
+        let (parent, aliases) = (Some(adapter.base.to_string()), adapter.aliases.iter().cloned().collect());
+        models.insert(
+            id.clone(),
+            ModelObject { id: id.to_string(), display_name: id.to_string(), parent, aliases, ..base },
+        );
+    }
+    models.retain(|id, _| snapshot.state.may_use(tenant, id));
     models
 }

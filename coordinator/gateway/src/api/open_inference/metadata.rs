@@ -14,7 +14,6 @@ use super::reply::{LOGPROBS_OUTPUT, TEXT_OUTPUT};
 use crate::dispatch::model_name::ModelName;
 use crate::nodes::snapshot::Snapshot;
 use crate::request::error::RequestError;
-use crate::request::target::Target;
 
 /// Extensions of the protocol that are fully supported: request parameters. Of the model repository there is only the index.
 const EXTENSIONS: [&str; 1] = ["parameters"];
@@ -94,7 +93,7 @@ pub(super) fn index(snapshot: &Snapshot, tenant: &TenantId, only_ready: bool) ->
 /// Returns the named version of a model, or all versions.
 fn find<'a>(
     snapshot: &'a Snapshot,
-    tenant: &TenantId,
+    tenant: &'a TenantId,
     name: String,
     version: String,
 ) -> Result<Vec<ServedVersion<'a>>, RequestError> {
@@ -102,12 +101,12 @@ fn find<'a>(
         field: error.field.as_ref().map(|_| "name".to_owned()),
         ..error
     };
-    let Target { model, version, .. } =
-        ModelName { name, version }.resolve(snapshot, tenant).map_err(in_name)?;
+    let target = ModelName { name, version }.resolve(snapshot, tenant).map_err(in_name)?;
+    let (model, version) = (target.name().clone(), target.version);
     let matches = |served: &ServedVersion<'_>| {
         *served.model == model && version.as_ref().is_none_or(|version| served.version == version)
     };
-    let found: Vec<_> = snapshot.table.served().filter(matches).collect();
+    let found: Vec<_> = snapshot.served_to(tenant).filter(matches).collect();
     if found.is_empty() {
         let suffix = version.map(|version| format!(" at version {version}")).unwrap_or_default();
         let message = format!("model {model} is not served here{suffix}: RepositoryIndex lists the models");

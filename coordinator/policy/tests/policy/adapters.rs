@@ -1,0 +1,123 @@
+//! Tests of LoRA adapters: their names, the fit with a base, and routing.
+
+use std::collections::BTreeSet;
+
+use helixflow_model::{
+    AdapterTraits, AdapterWeights, DeploymentSpec, Epoch, LoraLimits, ModelSource, ModelSpec, ReplicaId,
+    ReplicaTemplate,
+};
+use helixflow_policy::adapter_fit::check_version;
+use helixflow_policy::routing::{InFlight, NoReplica, PickContext, WantedAdapter, pick};
+use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
+
+use crate::deploy::{deploy, settings};
+use crate::fleet::{all_ready, numbers, replica_of, table};
+use crate::support::{add_version, apply, apply_move, cluster, model, place, region, spec, whole};
+
+pub(crate) fn adapter_of(base: &str) -> DeploymentSpec {
+    let template = ReplicaTemplate { model: "owner/adapter".to_owned(), ..Default::default() };
+    DeploymentSpec { base: Some(model(base)), template, replicas: 1, ..Default::default() }
+}
+
+/// Returns whether the adapter is accepted.
+pub(crate) fn put_adapter(state: &mut ClusterState, name: &str, spec: DeploymentSpec, weights: u8) -> bool {
+    let expected = state.adapters().get(&model(name)).map_or(Epoch(0), |known| known.changed);
+    let change = DeploymentChange {
+        expected,
+        spec,
+        version: TargetVersion::Adapter(Box::new(AdapterWeights::fixture(weights))),
+    };
+    let command = Command::ApplyDeployments { changes: [(model(name), change)].into(), remove: [].into() };
+    matches!(apply(state, command), CommandOutcome::Applied | CommandOutcome::Unchanged)
+}
+
+fn base() -> ModelSpec {
+    let mut base = spec("m", 5, 3);
+    base.launch.lora = Some(LoraLimits::new(None, None, None));
+    base
+}
+
+/// Returns a state with the adapter `poet`, whose base has replica n on node n.
+fn served() -> ClusterState {
+    let mut state = cluster(&[("a", 10); 8]);
+    apply(&mut state, add_version(base()));
+    for node in 1..=8 {
+        apply_move(&mut state, place("m", whole(node)));
+    }
+    assert!(put_adapter(
+        &mut state,
+        "poet",
+        DeploymentSpec { aliases: ["bard".to_owned()].into(), ..adapter_of("m") },
+        1
+    ));
+    state
+}
+
+#[test]
+fn adapters_and_models_share_one_namespace() {
+    let mut state = served();
+    for (name, base) in [("m", "m"), ("bard", "m"), ("other", "poet"), ("other", "absent")] {
+        assert!(!put_adapter(&mut state, name, adapter_of(base), 2), "{name} on {base}");
+    }
+    assert_eq!(
+        [0, 1].map(|priority| DeploymentSpec { priority, ..adapter_of("m") }.check().is_ok()),
+        [true, false]
+    );
+    for name in ["poet", "bard"] {
+        assert_ne!(deploy(&mut state, name, settings("1", 1, 1)), CommandOutcome::Applied);
+        assert_ne!(apply(&mut state, add_version(spec(name, 5, 1))), CommandOutcome::Applied);
+        assert_eq!(state.resolve_model(name), Some(&model("poet")));
+    }
+}
+
+#[test]
+fn an_adapter_fits_only_its_base_and_copies_of_it() {
+    let base = ModelSpec { sources: vec![ModelSource::Path("/models/Qwen3-8B-FP8".to_owned())], ..base() };
+    for (rank, layers, trained_on, problem) in [
+        (16, 4, "Qwen/Qwen3-8B", None),
+        (1, 1, "unsloth/qwen3-8b-bnb-4bit", None),
+        (8, 4, "", None),
+        (17, 4, "", Some("max_rank to 32")),
+        (8, 99, "", Some("99 layers")),
+        (8, 4, "Qwen/Qwen3-8B-Base", Some("trained on")),
+    ] {
+        let traits = AdapterTraits { rank, trained_on: trained_on.to_owned(), layers };
+        let error = check_version(&ClusterState::default(), &base, &traits).err();
+        assert_eq!(
+            error.as_ref().map(|text| text.contains(problem.unwrap_or_default())),
+            problem.map(|_| true),
+            "{error:?}"
+        );
+    }
+}
+
+#[test]
+fn requests_go_to_the_replica_with_the_adapter_until_it_is_busy() {
+    let (state, here) = (served(), region("a"));
+    let (mut reports, adapter) =
+        (all_ready(&state), WantedAdapter::new(&state, &state.adapters()[&model("poet")]));
+    let picks = |table, busy: u32| {
+        let own =
+            |replica| InFlight { requests: busy * u32::from(replica == ReplicaId(3)), ..InFlight::default() };
+        let one = |random| {
+            let context = PickContext {
+                region: &here,
+                permitted: None,
+                exclude: &[],
+                prefix: Default::default(),
+                adapter: Some(&adapter),
+                random,
+            };
+            pick(&table, &model("m"), None, &context, own).map(|pick| pick.candidate.node.0)
+        };
+        numbers().take(300).map(one).collect::<Result<BTreeSet<_>, _>>()
+    };
+    assert_eq!(picks(table(&state, &reports), 0), Err(NoReplica::NoAdapter { model: model("m") }));
+    for node in 1..=6 {
+        replica_of(&mut reports, node).adapters =
+            Some(vec![AdapterWeights::fixture(if node == 3 { 1 } else { 2 }).id()]);
+    }
+    assert_eq!(picks(table(&state, &reports), 0), Ok([3].into()));
+    let spread = picks(table(&state, &reports), 200).unwrap();
+    assert!(spread.len() > 1 && spread.is_subset(&[1, 2, 4, 5, 6].into()), "{spread:?}");
+}

@@ -1,0 +1,59 @@
+//! Prepares the calls to an engine that has just started.
+
+use std::io;
+use std::sync::Arc;
+
+use super::client::EngineClient;
+use super::config::EngineConfig;
+use super::dialect::{Dialect, EngineInfo};
+use super::engine::Calls;
+use super::partial_tokens::PartialTokens;
+use super::plan::LaunchRequest;
+use super::token_names::TokenNames;
+use super::traffic::Traffic;
+use crate::background;
+
+/// Prepares the calls to an engine. The startup probe sets the model's name.
+pub(super) async fn new_calls(
+    config: &EngineConfig,
+    shard: &LaunchRequest<'_>,
+    client: EngineClient,
+    traffic: Arc<Traffic>,
+) -> io::Result<Calls> {
+    let tokenizer = shard.input.tokenizer.clone();
+    let indexed = background::run(move || match tokenizer {
+        Some(tokenizer) => (PartialTokens::new(&tokenizer), TokenNames::new(&tokenizer)),
+        None => (PartialTokens::for_unknown_vocabulary(), TokenNames::default()),
+    });
+    let (partial, names) =
+        indexed.await.ok_or_else(|| io::Error::other("the vocabulary cannot be indexed"))?;
+    Ok(Calls {
+        client,
+        api: config.dialect.api(),
+        model: String::new(),
+        partial: Arc::new(partial),
+        names: Arc::new(names),
+        traffic,
+    })
+}
+
+/// Returns what the engine reports about itself, and selects its API in `calls`.
+pub(super) async fn identify(dialect: Dialect, calls: &mut Calls) -> EngineInfo {
+    for &api in dialect.candidates() {
+        if let Some(info) = calls.client.ask(api.info_path()).await {
+            calls.api = api;
+            return api.read_info(&info);
+        }
+    }
+    EngineInfo::default()
+}
+
+/// Returns the calls to each data-parallel rank, which has a batch and a queue of its own.
+pub(super) fn rank_calls(calls: &Calls, traffic: Vec<Arc<Traffic>>) -> Vec<Calls> {
+    let is_single = traffic.len() == 1;
+    let client = |rank| if is_single { calls.client.clone() } else { calls.client.of_rank(rank) };
+    (0..)
+        .zip(traffic)
+        .map(|(rank, traffic)| Calls { client: client(rank), traffic, ..calls.clone() })
+        .collect()
+}
