@@ -324,6 +324,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(400, {"error": {"message": "This model's maximum context length is 1024 tokens."}})
         if "thinking_token_budget" in request and "--reasoning-parser" not in sys.argv:
             (FOLDER / "refused-budget").write_text(str(request["thinking_token_budget"]))
+            if "image_url" in messages:
+                (FOLDER / "stale-image").touch()
             error = {"message": "thinking_token_budget needs --reasoning-parser.", "code": 400}
             with self.events():
                 return self.send(json.dumps({"error": error}))
@@ -342,6 +344,8 @@ class Handler(BaseHTTPRequestHandler):
         size = 2 + len(list(FOLDER.glob("killed-*")))
         with self.events():
             self.send(json.dumps({"choices": [{"delta": {}}], "prompt_token_ids": prompt, "usage": usage}))
+            if has_fault("stale-image"):
+                return self.send(json.dumps({"error": {"message": "Internal server error", "code": 500}}))
             if request.get("max_tokens") == 1:
                 steps = steps[: first + 1]
             steps = sampled_again(steps, first)

@@ -35,6 +35,7 @@ impl Calls {
         // Only the engine knows how much room the prompt leaves. It refuses a limit beyond that, and without one it stops at the context.
         let mut has_limit = (choice.max_tokens as usize) < context;
         let mut members = Cow::Borrowed(members);
+        let mut may_miss_image = request.chat.as_ref().is_some_and(|chat| chat.has_images);
         loop {
             let mut body = chat::body(self.api, choice, &members, request.parsed_chat().is_some());
             if let Some(members) = body.as_object_mut().filter(|_| !has_limit) {
@@ -44,9 +45,9 @@ impl Calls {
             let opened = async {
                 let mut events = self.client.stream(chat::PATH, body).await?;
                 request.accepted.cancel();
-                // vLLM refuses a budget in the first event, after status 200.
-                if has_budget {
-                    events.peek().await?.map(ChatEvent::read).transpose()?;
+                // After status 200, vLLM refuses a budget in the first event, and misses an image in the second.
+                for _ in 0..if may_miss_image { 2 } else { u8::from(has_budget) } {
+                    events.peek().await?.as_deref().map(ChatEvent::read).transpose()?;
                 }
                 Ok(events)
             };
@@ -62,6 +63,8 @@ impl Calls {
                 {
                     members.to_mut().remove(EngineChat::THINKING_BUDGET);
                 }
+                // vLLM's two caches of images drift apart, as after a refused request. The failure mends them.
+                Err(EngineError::Failed(_)) if may_miss_image => may_miss_image = false,
                 outcome => return outcome.map_err(EngineError::on_optional_route),
             }
         }

@@ -1,5 +1,6 @@
 //! The HTTP client for an attached engine: requests and streamed events.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -221,25 +222,27 @@ pub(super) struct Events {
     unread: Bytes,
     /// The beginning of a line that spans frames.
     begun: Vec<u8>,
-    peeked: Option<Bytes>,
+    peeked: VecDeque<Bytes>,
 }
 
 impl Events {
     const fn new(body: HttpBody) -> Self {
-        Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: None }
+        Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: VecDeque::new() }
     }
 
-    /// Waits for the next event, and leaves it for [`Self::next`].
-    pub(super) async fn peek(&mut self) -> Result<Option<&[u8]>, EngineError> {
-        self.peeked = self.next().await?;
-        Ok(self.peeked.as_deref())
+    /// Reads one more event ahead, and leaves it for [`Self::next`].
+    pub(super) async fn peek(&mut self) -> Result<Option<Bytes>, EngineError> {
+        let event = self.read().await?;
+        self.peeked.extend(event.clone());
+        Ok(event)
     }
 
     /// Returns the data of the next event; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
-        if self.peeked.is_some() {
-            return Ok(self.peeked.take());
-        }
+        if self.peeked.is_empty() { self.read().await } else { Ok(self.peeked.pop_front()) }
+    }
+
+    async fn read(&mut self) -> Result<Option<Bytes>, EngineError> {
         loop {
             while let Some(line) = self.line() {
                 // Some releases of llama-server name errors so, instead of sending them as data.

@@ -231,6 +231,8 @@ fn check_images(fleet: &Fleet) -> Result<()> {
         json!({ "type": "image_url", "image_url": { "url": format!("data:image/gif;base64,{GIF_BASE64}") } });
     for (path, mut request) in questions("vision", "harbour", GIF_BASE64) {
         fs::write(fleet.1.path().join("last-chat"), "")?;
+        // The engine refuses this, and then misses the image once.
+        request["thinking_token_budget"] = json!(300);
         let (status, answer) = fleet.post(path, &request)?;
         assert!(status == 200 && answer.to_string().contains("Let me look."), "{answer}");
         assert_eq!(
