@@ -124,7 +124,12 @@ async fn a_node_that_reports_gets_a_replica_and_its_desired_state_at_once() {
         .add_model(AddModelRequest { model: Some(model("m")), ..Default::default() })
         .await
         .expect("a model");
-    let second = updates.message().await.expect("an update").expect("an open stream");
+    let mut second = updates.message().await.expect("an update").expect("an open stream");
+    // The model's weights may be announced before its replica is placed.
+    if second.assignments.is_empty() {
+        assert_ne!(second.standby, first.standby);
+        second = updates.message().await.expect("an update").expect("an open stream");
+    }
     let [assignment] = &second.assignments[..] else { panic!("{second:?}") };
     assert_eq!((assignment.first_layer, assignment.end_layer), (0, 4));
     assert_eq!(assignment.model.as_ref().map(|m| m.id.as_str()), Some("m"));
