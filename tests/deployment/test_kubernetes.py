@@ -318,12 +318,13 @@ def test_the_mesh_gives_each_caller_the_rights_that_a_closed_cluster_gives() -> 
         assert allowed <= callers, path
         if "Client" in callers:
             assert {"Client", "Operator"} <= allowed, path
-        # Nodes serve the first five, and the mesh takes the place of the last.
+        # Nodes serve the first six, and the mesh takes the place of the last.
         elif not re.search(
-            "(EngineLog|Group|Inspection|Pipeline|Weight)Service|IdentityService/(?!.*AccessToken)", path
+            "(EngineLog|Group|Inspection|Pipeline|Weight|WeightCache)Service|IdentityService/(?!.*AccessToken)", path
         ):
             assert allowed == callers, path
-    for path, callers in [("/v1/chat/completions", {"Client", "Operator"}), ("/v1/status", {"Operator"})]:
+    both = {"Client", "Operator"}
+    for path, callers in [("/v1/chat/completions", both), ("/health", both), ("/v1/status", {"Operator"})]:
         assert {caller for caller, one in principals.items() if is_allowed(policy, one, 8000, path)} == callers
     policy = named(resources, "AuthorizationPolicy", "helixflow-node")
     assert {caller for caller, one in principals.items() if is_allowed(policy, one, 7400, "/")} == {

@@ -359,9 +359,20 @@ impl TestCluster {
     /// # Errors
     /// When it does not hold in time, or `up` has ended; the error contains the output of `up`.
     pub fn wait_for(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<()> {
+        self.wait_for_some(what, |cluster| holds(cluster).then_some(()))
+    }
+
+    /// Waits until `find` returns a value. A second call might not find it again, since it may reach another coordinator.
+    ///
+    /// # Errors
+    /// As [`Self::wait_for`].
+    pub fn wait_for_some<T>(&self, what: &str, find: impl Fn(&Self) -> Option<T>) -> Result<T> {
         let began = Instant::now();
         let mut checked = began;
-        while !holds(self) {
+        loop {
+            if let Some(found) = find(self) {
+                return Ok(found);
+            }
             if !is_alive(self.up_pid) {
                 bail!("`helixflow up` ended while waiting for {what}:\n{}", self.output());
             }
@@ -372,7 +383,6 @@ impl TestCluster {
             std::thread::sleep((checked.elapsed() * 4).clamp(POLL, MAX_POLL));
             checked = Instant::now();
         }
-        Ok(())
     }
 
     /// Returns the output of `up` so far.

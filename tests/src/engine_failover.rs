@@ -122,8 +122,7 @@ pub fn kill_busy_node(cluster: &TestCluster) -> Result<()> {
         let busy: Vec<_> = (0..2).filter(|index| is_busy(&status["nodes"][index])).collect();
         (busy.len() == 1).then(|| format!("node-{}", busy[0] + 1))
     };
-    cluster.wait_for("one busy node", |cluster| busy(cluster).is_some())?;
-    cluster.kill(&busy(cluster).context("the request has ended")?).map(drop)
+    cluster.kill(&cluster.wait_for_some("one busy node", busy)?).map(drop)
 }
 
 /// Checks that a chat continues after a kill, and a completion in the middle of its JSON text.

@@ -257,8 +257,7 @@ fn wait_for_gpus(cluster: &TestCluster, earlier: &[u32]) -> Result<u64> {
         let on_two = replicas.iter().find(|replica| replica["boards"][1].is_string())?;
         on_two["id"].as_u64().filter(|_| replicas.iter().all(|replica| replica["phase"] == "ready"))
     };
-    cluster.wait_for("a replica on two GPUs", |cluster| replica(cluster).is_some())?;
-    replica(cluster).context("the replica has just been ready")
+    cluster.wait_for_some("a replica on two GPUs", replica)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -39,8 +39,7 @@ fn nodes_of(cluster: &TestCluster, model: &str) -> Result<Vec<u64>> {
         (is_ready && !placed.is_empty() && nodes.iter().filter(runs_it).count() == placed.len())
             .then_some(placed)
     };
-    cluster.wait_for(&format!("a ready replica of {model}"), |cluster| served(cluster).is_some())?;
-    served(cluster).context("the replica has just been ready")
+    cluster.wait_for_some(&format!("a ready replica of {model}"), served)
 }
 
 /// Kills the last node of a model's replica as soon as it is placed.
@@ -51,8 +50,8 @@ fn kill_while_loading(cluster: &TestCluster, model: &str) -> Result<()> {
             &status["models"].as_array()?.iter().find(|served| served["id"] == model)?["replicas"][0];
         replica["nodes"].as_array()?.last()?.as_u64()
     };
-    cluster.wait_for(&format!("a place for {model}"), |cluster| last(cluster).is_some())?;
-    cluster.kill(&format!("node-{}", last(cluster).context("the replica has just been placed")?))?;
+    let last = cluster.wait_for_some(&format!("a place for {model}"), last)?;
+    cluster.kill(&format!("node-{last}"))?;
     Ok(())
 }
 

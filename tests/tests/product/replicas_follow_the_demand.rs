@@ -72,9 +72,8 @@ impl Fleet {
 
     /// Moves the clients to a follower, since HTTP requests end with their gateway, and kills the leader.
     fn kill_leader(&self, api: &RwLock<String>) -> Result<()> {
-        let leader = || self.cluster.status().ok()?["leader"].as_u64();
-        self.cluster.wait_for("a leader", |_| leader().is_some())?;
-        let leader = leader().context("a leader")?;
+        let leader =
+            self.cluster.wait_for_some("a leader", |cluster| cluster.status().ok()?["leader"].as_u64())?;
         let follower = self.api(leader % 3 + 1)?;
         self.cluster.wait_for("a gateway", |_| ask(&follower, "m", 1).0 == 200)?;
         *api.write().unwrap_or_else(PoisonError::into_inner) = follower;

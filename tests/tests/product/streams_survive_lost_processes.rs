@@ -296,8 +296,7 @@ fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<
     for (number, line) in lines.enumerate() {
         text.push_str(&serde_json::from_str::<String>(&line?)?);
         if kills && number == 20 {
-            cluster.wait_for("a busy node", |cluster| busy_node(cluster).is_some())?;
-            cluster.kill(&format!("node-{}", busy_node(cluster).context("the answer ended too soon")?))?;
+            cluster.kill(&format!("node-{}", cluster.wait_for_some("a busy node", busy_node)?))?;
         }
     }
     ensure!(client.wait()?.success(), "the client failed after {text:?}");

@@ -127,7 +127,7 @@ spec:
               - /grpc.reflection.v1alpha.ServerReflection/*
         - operation:
             ports: ["8000"]
-            paths: [/, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
+            paths: [/, /health, /page/*, /openapi.json, /v1/*, /v2/rerank, /rerank, /tokenize, /detokenize]
             notPaths: [/v1/status*]
     {{- end }}
     {{- with $istio.operators }}
