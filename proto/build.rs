@@ -5,11 +5,12 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 18] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
     "helixflow/v1/group.proto",
+    "helixflow/v1/prefill.proto",
     "helixflow/v1/weights.proto",
     "helixflow/v1/telemetry.proto",
     "helixflow/v1/cluster.proto",

@@ -3,7 +3,9 @@
 use std::error::Error;
 
 use helixflow_control::{DesiredShard, RetryPolicy, StandbyOrders};
-use helixflow_model::{CacheReport, GpuId, LoadReport, NodeId, NumericsClass, StandbyReport, WeightsId};
+use helixflow_model::{
+    CacheReport, GpuId, LoadReport, NodeId, NumericsClass, ReplicaRole, StandbyReport, WeightsId,
+};
 use tokio::sync::watch;
 
 use crate::gpu::GpuWatch;
@@ -71,6 +73,11 @@ pub trait RunningShard: Send + Sync + 'static {
     /// Returns whether its engine was woken from sleep.
     fn was_woken(&self) -> bool {
         false
+    }
+
+    /// Returns its role in a deployment with prefill replicas.
+    fn role(&self) -> Option<ReplicaRole> {
+        None
     }
 
     /// Returns its loaded adapters; `None` if it takes none.

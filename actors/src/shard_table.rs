@@ -87,6 +87,7 @@ impl<R: RunningShard> ShardSlot<R> {
             requests: self.requests.counts(),
             failures: self.failures.clone(),
             rank: self.rank,
+            role: running.and_then(RunningShard::role),
             adapters: running.and_then(RunningShard::adapters),
             was_woken: running.is_some_and(RunningShard::was_woken),
             load: running.map_or_else(LoadReport::default, RunningShard::load),

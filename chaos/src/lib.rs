@@ -7,7 +7,7 @@
 //! injection     faults of a process's network, disk and clock, for both
 //! kill_each     kills each process in turn
 //! load          closed-loop clients with repeatable prompts
-//! heat, route,
+//! heat, route, prefill,
 //! scale         studies on a simulated fleet
 //! ```
 //!
@@ -23,6 +23,7 @@ pub mod injection;
 pub mod kill_each;
 pub mod load;
 mod parallel;
+pub mod prefill;
 pub mod route;
 pub mod scale;
 #[cfg(all(feature = "simulation", tokio_unstable))]

@@ -172,8 +172,8 @@ verify-idle: release model ## Measure an idle cluster for a minute; expect less 
 	$(PRODUCT_TESTS) an_idle_cluster_uses_no_cpu:: -- --nocapture
 
 verify-vllm: export HELIXFLOW_TEST_VLLM := $(VLLM)/bin/python
-verify-vllm: build model $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker and a group with the real vLLM on the CPU, of which six gigabytes are installed
-	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
+verify-vllm: build model $(VLLM)/installed ## Serve text, tool calls, images, speech, a reranker, a group and prefill replicas with the real vLLM on the CPU, of which six gigabytes are installed
+	$(PRODUCT_TESTS) -- vllm_computes_for_nodes:: vllm_runs_on_several_nodes:: vllm_separates_prefill:: groups_start_and_fail_together:: models_are_sized_as_vllm_does:: --ignored --nocapture --test-threads 1
 
 # The binary that the next two verify, and that of the previous release. Neither name may come from the environment.
 BINARY := $(DEBUG)

@@ -304,6 +304,9 @@ class Handler(BaseHTTPRequestHandler):
             return self.answer(503, {"error": {"message": "the queue is full"}})
         if "--fail" in sys.argv and request["max_tokens"] > 4:
             return self.answer(500, {"error": {"message": "CUDA error: an illegal memory access was encountered"}})
+        self.complete(request)
+
+    def complete(self, request: dict[str, Any]) -> None:
         with self.events():
             self.stream(request)
 

@@ -49,6 +49,8 @@ pub struct SimulatedRequest {
     pub answer: u32,
     /// The part of the prompt that the engine has in its prefix cache; less than the prompt.
     pub cached: u32,
+    /// The further part that another engine has computed. It takes pages, but no steps.
+    pub transferred: u32,
     /// The caller's number for it, which the engine only returns.
     pub number: u32,
 }
@@ -201,7 +203,7 @@ impl SimulatedEngine {
             }
             self.pages_free -= needed;
             self.queue.pop_front();
-            self.prefilling.push_back(Prefill { request, computed: request.cached });
+            self.prefilling.push_back(Prefill { request, computed: request.cached + request.transferred });
         }
     }
 
@@ -348,7 +350,7 @@ impl SimulatedEngine {
 
     /// The engine's load report; the speed and the smoothed figures are left at 0.
     pub fn load(&self, spec: &EngineSpec) -> LoadReport {
-        let queued = self.queue.iter().map(|request| request.prompt);
+        let queued = self.queue.iter().map(|request| request.prompt - request.transferred);
         let active = self.prefilling.iter().map(|one| one.request.prompt - one.computed);
         LoadReport {
             queued: self.queue.len() as u32,

@@ -10,6 +10,7 @@ mod outcome;
 mod policy;
 mod production;
 mod random;
+mod roles;
 mod route;
 mod scale;
 mod scenario;
@@ -23,6 +24,7 @@ pub use fleet::{Cap, Setting, Span, run};
 pub use histogram::Histogram;
 pub use outcome::{ClockLimitSeconds, FleetOutcome, QuarterHour};
 pub use policy::Policy;
+pub use roles::{PromptMix, RoleOutcome, serve_with_roles};
 pub use route::{
     AGENTS, Balancer, CHATS, CODING_AGENTS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS,
     TracedRequest, ideal_hit_ratio, route, shared_hit_ratio, unrelated,

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use helixflow_model::{
     Band, ClockControl, DeviceKind, GpuAssessment, GpuId, GpuInfo, GpuReading, GpuReport, InvalidName,
-    ModelId, NodeId, NodeReport, NumericsClass, Permille, Region, ReplicaId, SchedulingState, ShardReport,
+    ModelId, NodeId, NodeReport, NumericsClass, Permille, PrefillScaling, Region, ReplicaId, ReplicaRole,
+    SchedulingState, ShardReport, prefill_pool_id,
 };
 use helixflow_physics::Parameters;
 use helixflow_policy::routing::{
-    ExpectedHit, InFlight, KnownPrefix, PickContext, RoutingTable, TimedReport, pick,
+    ExpectedHit, InFlight, KnownPrefix, PickContext, PrefillQuery, RoutingTable, TimedReport, pick,
+    pick_prefill,
 };
 use helixflow_policy::state::ClusterState;
 
@@ -63,6 +65,44 @@ impl ProductionRouting {
         self.table = RoutingTable::build(&self.state, &self.reports, |replica, _| own(replica.0 as usize));
     }
 
+    /// Makes the first replicas compute prompts for the others.
+    pub(crate) fn assign_roles(&mut self, prefill: usize) {
+        let Some(pool) = prefill_pool_id(&self.model) else { return };
+        self.update_reports(
+            Duration::ZERO,
+            |_| 0,
+            |number, _, replica| {
+                replica.role = Some(ReplicaRole::Decode);
+                if number < prefill {
+                    (replica.model, replica.role) = (pool.clone(), Some(ReplicaRole::Prefill));
+                }
+            },
+        );
+    }
+
+    /// Returns the prefill replica for an uncached prompt of this length, if one is to compute it.
+    pub(crate) fn pick_prefill(
+        &self,
+        decoder: usize,
+        tokens: u32,
+        in_flight: impl Fn(usize) -> InFlight,
+        random: u64,
+    ) -> Option<usize> {
+        let decoder = self.table.ready(&self.model).find(|one| one.fence.replica.0 == decoder as u64)?;
+        let query = PrefillQuery {
+            decoder,
+            tokens,
+            uncached: tokens,
+            settings: PrefillScaling::default(),
+            is_repeated: false,
+            is_plain: true,
+            prefix: KnownPrefix::default(),
+            random,
+        };
+        let picks = pick_prefill(&self.table, &query, |replica| in_flight(replica.0 as usize)).ok()?;
+        Some(picks.first()?.candidate.fence.replica.0 as usize)
+    }
+
     pub(crate) fn reports(&self) -> impl Iterator<Item = &NodeReport> {
         self.reports.values().map(|timed| &*timed.report)
     }
@@ -73,14 +113,7 @@ impl ProductionRouting {
         in_flight: impl Fn(usize) -> InFlight,
         random: u64,
     ) -> Option<(usize, ExpectedHit)> {
-        let context = PickContext {
-            adapter: None,
-            region: &self.region,
-            permitted: None,
-            exclude: &[],
-            prefix,
-            random,
-        };
+        let context = PickContext { prefix, ..PickContext::new(&self.region, random) };
         let in_flight = |replica: ReplicaId| in_flight(replica.0 as usize);
         let picked = pick(&self.table, &self.model, None, &context, in_flight).ok()?;
         Some((usize::try_from(picked.candidate.fence.replica.0).ok()?, picked.hit))

@@ -1,5 +1,6 @@
-//! The studies of heat, routing and autoscaling on a simulated fleet.
+//! The studies of heat, routing, prefill and autoscaling on a simulated fleet.
 
 mod heat;
+mod prefill;
 mod route;
 mod scale;

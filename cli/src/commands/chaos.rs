@@ -5,6 +5,7 @@ mod experiments;
 mod heat;
 mod named_cluster;
 mod own_cluster;
+mod prefill;
 mod report;
 mod route;
 mod scale;
@@ -56,6 +57,8 @@ pub(crate) enum Command {
     Route(route::RouteArgs),
     /// Compare autoscaling rules in a simulated fleet; fails if the HPA or Knative is both faster and cheaper than HelixFlow
     Scale(scale::ScaleArgs),
+    /// Compare a simulated fleet with and without prefill replicas
+    Prefill(prefill::PrefillArgs),
 }
 
 /// Options of `chaos kill-each`.
@@ -95,6 +98,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Heat(args) => heat::run(&args),
         Command::Route(args) => route::run(&args),
         Command::Scale(args) => scale::run(&args),
+        Command::Prefill(args) => prefill::run(&args),
     }
 }
 

@@ -39,6 +39,9 @@ pub fn check_fallback(state: &ClusterState, name: &ModelId) -> Result<(), Invali
     let own = &spec.template.regions;
     let problem = match state.deployment(fallback).map(|other| other.spec.template.regions) {
         _ if fallback == name => "a model cannot stand in for itself: name another one".to_owned(),
+        None if state.adapters().contains_key(fallback) => {
+            format!("{fallback} is an adapter: name a whole model")
+        }
         None => format!("{fallback} is not served: deploy it, and use its name and not an alias"),
         Some(_) if !generates(name) || !generates(fallback) => {
             "both models must generate text: remove this key".to_owned()

@@ -168,6 +168,17 @@ fn lacks_cpu_node(state: &ClusterState, spec: &ModelSpec, choices: &ModelChoices
         && nodes.all(|node| node.inventory.built_in_uses_gpus)
 }
 
+/// Checks the GPUs and the arguments of a prefill pool by the nodes' offers for it.
+pub fn check_pool(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), InvalidSetting> {
+    match offers.iter().min_by_key(|offer| offer.refusal.is_some()) {
+        Some(EngineOffer { refusal: Some(problem), refuses_arguments, .. }) => Err(InvalidSetting::new(
+            if *refuses_arguments { "prefill.engine_args" } else { "prefill" },
+            problem,
+        )),
+        _ => check_gpus(choices, offers).map_err(|problem| InvalidSetting::new("prefill.gpus", problem)),
+    }
+}
+
 /// Refuses a number of GPUs that the engine would refuse, after the download.
 fn check_gpus(choices: &ModelChoices, offers: &[EngineOffer]) -> Result<(), String> {
     let offer = offers.iter().find(|offer| offer.refusal.is_none());

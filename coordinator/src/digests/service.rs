@@ -163,6 +163,7 @@ mod tests {
             sequences: 256,
         };
         ShardReport {
+            role: Default::default(),
             adapters: Some(vec![helixflow_model::WeightsId(1); 256]),
             was_woken: false,
             fence: Fence { replica: ReplicaId(number), generation: Generation(u64::from(u32::MAX)) },

@@ -151,6 +151,9 @@ fn check(state: &ClusterState, request: &ReadLogsRequest) -> Result<(), Status> 
         }
         (Some(_), _) => Ok(()),
         (None, _) if model.is_empty() => Err(invalid_argument("model", "model: name a model or a node")),
+        (None, _) if state.adapters().keys().any(|name| name.as_str() == model) => {
+            refused(format!("{model} is an adapter: read the logs of its base"))
+        }
         (None, _) if !state.models().keys().any(|key| key.id.as_str() == model) => Err(status(
             Reason::UnknownModel,
             format!("{model} is not served: `helixflow model list` shows the models"),

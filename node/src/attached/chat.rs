@@ -18,6 +18,7 @@ use super::engine::Calls;
 use super::error::EngineError;
 use super::parsed_choice::{ParsedChoice, Prefill};
 use super::traffic::PendingPrompt;
+use super::transfer::EngineInput;
 use crate::backend::{BackendRequest, EngineChat, RequestSink};
 
 /// A chunk or the end of a choice, and what the choice adds to the request's usage.
@@ -43,11 +44,11 @@ impl Calls {
             }
             let has_budget = members.contains_key(EngineChat::THINKING_BUDGET);
             let opened = async {
-                let mut events = self.client.stream(chat::PATH, body).await?;
+                let mut events = self.open(body, EngineInput::Chat).await?;
                 request.accepted.cancel();
                 // After status 200, vLLM refuses a budget in the first event, and misses an image in the second.
-                for _ in 0..if may_miss_image { 2 } else { u8::from(has_budget) } {
-                    events.peek().await?.as_deref().map(ChatEvent::read).transpose()?;
+                for index in 0..if may_miss_image { 2 } else { usize::from(has_budget) } {
+                    events.peek(index).await?.as_deref().map(ChatEvent::read).transpose()?;
                 }
                 Ok(events)
             };

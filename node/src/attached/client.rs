@@ -126,6 +126,16 @@ impl EngineClient {
         self.upload(path, JSON, serialize(body).await).await
     }
 
+    /// The same with a `prompt`.
+    pub(super) async fn call_prompt(
+        &self,
+        path: &str,
+        body: &Value,
+        prompt: &[TokenId],
+    ) -> Result<Value, EngineError> {
+        self.upload(path, JSON, with_prompt(body, &[prompt]).into()).await
+    }
+
     /// Calls a route that has no result.
     pub(super) async fn command(&self, path: &str, body: &Value) -> Result<(), EngineError> {
         self.post(path, JSON, body.to_string().into()).await.map(drop)
@@ -230,11 +240,14 @@ impl Events {
         Self { body, unread: Bytes::new(), begun: Vec::new(), peeked: VecDeque::new() }
     }
 
-    /// Reads one more event ahead, and leaves it for [`Self::next`].
-    pub(super) async fn peek(&mut self) -> Result<Option<Bytes>, EngineError> {
-        let event = self.read().await?;
-        self.peeked.extend(event.clone());
-        Ok(event)
+    /// Returns the event that follows `index` others, and leaves them all for [`Self::next`].
+    pub(super) async fn peek(&mut self, index: usize) -> Result<Option<Bytes>, EngineError> {
+        while self.peeked.len() <= index
+            && let Some(event) = self.read().await?
+        {
+            self.peeked.push_back(event);
+        }
+        Ok(self.peeked.get(index).cloned())
     }
 
     /// Returns the data of the next event; `None` at the end.

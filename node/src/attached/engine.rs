@@ -7,7 +7,7 @@ use helixflow_control::QueuedRequest;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::{RequestEvent, RequestLimits};
 use helixflow_engine::{EngineProgress, check_texts};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId, WeightsId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaRole, TokenId, WeightsId};
 use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, stall_status, status};
 use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
 use tokio_util::task::AbortOnDropHandle;
@@ -21,9 +21,10 @@ use super::partial_tokens::PartialTokens;
 use super::process::EngineProcess;
 use super::token_names::TokenNames;
 use super::traffic::{OpenSequences, Rejection, Traffic};
+use super::transfer::{Handoff, Transfer};
 use crate::backend::{
-    Backend, BackendCall, BackendRequest, ChatRoute, EmbeddingSender, EngineChat, RequestSink, RerankTexts,
-    RunningRequest, refusal_status, text_status, wrong_task,
+    Backend, BackendCall, BackendRequest, ChatRoute, EmbeddingSender, EngineChat, PrefillJob, RequestSink,
+    RerankTexts, RunningRequest, TicketStream, refusal_status, text_status, wrong_role, wrong_task,
 };
 
 /// Texts that an engine embeds in one call: an answer of any model stays within its limit.
@@ -65,6 +66,10 @@ pub(super) struct Calls {
     pub(super) partial: Arc<PartialTokens>,
     pub(super) names: Arc<TokenNames>,
     pub(super) traffic: Arc<Traffic>,
+    /// Present in a deployment with prefill replicas.
+    pub(super) transfer: Option<Transfer>,
+    /// Present in the calls of a request that has been given some.
+    pub(super) handoff: Option<Arc<Handoff>>,
 }
 
 impl Backend for AttachedEngine {
@@ -83,6 +88,11 @@ impl Backend for AttachedEngine {
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status> {
         if self.task != ModelTask::Generate {
             return Err(wrong_task(self.task, ModelTask::Generate));
+        }
+        match self.role().filter(|_| request.tenant.is_some()) {
+            Some(ReplicaRole::Prefill) => return Err(wrong_role()),
+            Some(ReplicaRole::DecodeOnly) if request.prefill.is_none() => return Err(wrong_role()),
+            _ => {}
         }
         if request.parsed_chat().is_none() {
             // A continuation may repeat padding ids beyond the vocabulary, whose number only the engine knows.
@@ -107,6 +117,14 @@ impl Backend for AttachedEngine {
             .transpose()?;
         let task = tokio::spawn(serve(self.calls.clone(), self.context, request, adapter, sink, place));
         Ok(Box::new(AbortOnDropHandle::new(task)))
+    }
+
+    fn role(&self) -> Option<ReplicaRole> {
+        self.calls.transfer.map(Transfer::role)
+    }
+
+    fn prefill(&self, job: PrefillJob) -> Result<TicketStream, Status> {
+        self.start_prefill(job)
     }
 
     fn task(&self) -> ModelTask {
@@ -223,7 +241,7 @@ impl AttachedEngine {
 async fn serve(
     mut calls: Calls,
     context: usize,
-    request: BackendRequest,
+    mut request: BackendRequest,
     adapter: Option<AdapterUse>,
     mut sink: Box<dyn RequestSink>,
     _place: OpenSequences,
@@ -238,9 +256,16 @@ async fn serve(
             return sink.fail(status);
         }
     }
+    request.cache_epoch = calls.traffic.cache_epoch();
+    calls.handoff =
+        request.prefill.take().map(|peers| Arc::new(Handoff::new(peers, request.prompt_tokens())));
     let (cached, request) = (calls.cached_tokens(&request), Arc::new(request));
     cached.into_iter().for_each(|tokens| sink.expect_cached(tokens));
-    let place = calls.traffic.wait_for_turn(request.tenant, queued(&request, cached)).await;
+    let mut queued = queued(&request, cached);
+    if calls.handoff.is_some() {
+        queued.uncached = 0;
+    }
+    let place = calls.traffic.wait_for_turn(request.tenant, queued).await;
     let pending = calls.traffic.begin_prefill(place);
     let run = async {
         match request.parsed_chat() {
@@ -252,8 +277,10 @@ async fn serve(
         biased;
         error = pending.stopped() => Err(error),
         error = calls.traffic.interrupted(), if request.tenant.is_some() => Err(error),
+        error = pending.cache_abandoned(request.cache_epoch), if calls.transfer.is_some() && request.tenant.is_some() => Err(error),
         outcome = run => outcome,
     };
+    calls.handoff.iter().for_each(|handoff| sink.record_handoff(handoff.computed_by()));
     match outcome {
         Ok(Some(usage)) => drop(sink.emit(RequestEvent::End { usage })),
         // The client is gone.
@@ -273,8 +300,7 @@ async fn serve(
 
 /// Describes a request for the queue. `cached` is known from the engine's events, and otherwise the gateway's estimate counts.
 fn queued(request: &BackendRequest, cached: Option<u32>) -> QueuedRequest {
-    let (hint, length) = (request.cache_hint, u32::try_from(request.prompt.len()).unwrap_or(u32::MAX));
-    let tokens = request.chat.as_ref().map_or(length, |chat| chat.estimated_tokens);
+    let (hint, tokens) = (request.cache_hint, request.prompt_tokens());
     QueuedRequest {
         tenant: request.tenant.unwrap_or_default().0,
         priority: request.priority,

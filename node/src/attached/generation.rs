@@ -14,6 +14,7 @@ use super::engine::Calls;
 use super::error::EngineError;
 use super::segments::{Segments, Verdict, raw_text};
 use super::traffic::PendingPrompt;
+use super::transfer::EngineInput;
 use crate::backend::{BackendRequest, RequestSink};
 use crate::offload::offload;
 
@@ -43,8 +44,7 @@ impl Calls {
         }
         let earlier = request.generated.iter().map(Vec::len).sum::<usize>();
         let earlier = u32::try_from(earlier).unwrap_or(u32::MAX);
-        let prompt = u32::try_from(request.prompt.len()).unwrap_or(u32::MAX);
-        let prompt = request.chat.as_ref().map_or(prompt, |chat| chat.estimated_tokens);
+        let prompt = request.prompt_tokens();
         let mut usage = Usage { prompt, generated: earlier, replayed: earlier, ..Usage::default() };
         while let Some((choice, step)) = choices.next().await {
             let (response, end) = match step? {
@@ -97,8 +97,7 @@ impl Calls {
             allowed: &[],
             echo: true,
         });
-        let first =
-            self.client.stream_prompt(self.api.path(), &body, &[&request.prompt]).await?.next().await?;
+        let first = self.open(body, EngineInput::Tokens(&[&request.prompt])).await?.next().await?;
         self.traffic.count_token();
         let (first, request, names) =
             (first.unwrap_or_default(), Arc::clone(request), Arc::clone(&self.names));
@@ -227,11 +226,7 @@ impl Calls {
                 self.open_chat(request, members.as_ref().unwrap_or(&chat.members), &parameters, context)
                     .await?
             }
-            None => {
-                self.client
-                    .stream_prompt(self.api.path(), &self.api.body(&parameters), &[prompt, appended])
-                    .await?
-            }
+            None => self.open(self.api.body(&parameters), EngineInput::Tokens(&[prompt, appended])).await?,
         };
         let options = ChoiceOptions {
             api: self.api,

@@ -34,6 +34,8 @@ pub(super) async fn new_calls(
         partial: Arc::new(partial),
         names: Arc::new(names),
         traffic,
+        transfer: None,
+        handoff: None,
     })
 }
 

@@ -37,8 +37,8 @@ pub(super) struct ContainerPlace<'a> {
     /// The folder in which its adapters will be.
     pub(super) adapters: Option<PathBuf>,
     pub(super) gpu_kind: Option<DeviceKind>,
-    /// Whether the engine is a rank of a group.
-    pub(super) is_rank: bool,
+    /// Whether the engine exchanges tensors with those of other nodes.
+    pub(super) uses_fabric: bool,
 }
 
 /// The command that a guard runs.
@@ -78,7 +78,7 @@ impl EngineInvocation {
         place: ContainerPlace<'_>,
     ) -> io::Result<Invocation> {
         let Self { arguments, mut environment, user, home } = self;
-        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, is_rank } = place;
+        let ContainerPlace { runtime, name, data_dir, model, adapters, gpu_kind, uses_fabric } = place;
         let home = home.map_or_else(|| create_home(&data_dir.canonicalize()?, geteuid().as_raw()), Ok)?;
         let mut mounts = model_mounts(model)?;
         mounts.extend(adapters.map(|folder| (folder.clone(), folder)));
@@ -91,7 +91,7 @@ impl EngineInvocation {
             home,
             mounts,
             gpu_kind,
-            uses_infiniband: is_rank && Path::new(INFINIBAND).exists(),
+            uses_infiniband: uses_fabric && Path::new(INFINIBAND).exists(),
         };
         let (arguments, container) = (run.command(&arguments, &mut environment), run.container());
         Ok(Invocation {

@@ -41,6 +41,7 @@ use super::served_model::{ExpectedModel, ModelCheck, NameFile};
 use super::sleep::SleepSwitch;
 use super::start_turns::StartTurns;
 use super::traffic::Traffic;
+use super::transfer::Transfer;
 use super::user::EngineUser;
 use super::{flags, numerics, parsers, sizing};
 use crate::backend::Backend;
@@ -64,8 +65,10 @@ pub(crate) struct AttachedEngines {
     turns: StartTurns,
     log_names: LogNames,
     pub(crate) groups: GroupLinks,
-    /// The name of the interface for groups.
+    /// The name of the interface for groups and for KV caches.
     interface: Option<String>,
+    /// This node's address, whose interface is the default for KV caches.
+    advertise: String,
     /// The latest version whose group had memory for fewer sequences than configured, and that number. The next generation starts with it.
     sequence_limit: Mutex<Option<(ModelId, String, u32)>>,
 }
@@ -87,6 +90,7 @@ struct Start<'a> {
     link: Option<Arc<GroupLink>>,
     /// The folder for its adapters, if it takes any.
     staging: Option<Arc<StagingFolder>>,
+    transfer: Option<Transfer>,
 }
 
 impl AttachedEngines {
@@ -96,6 +100,7 @@ impl AttachedEngines {
             engines,
             groups: GroupLinks::new(env.clone(), config.cluster.clone(), config.region.clone()),
             interface: config.network_interface.clone(),
+            advertise: config.grpc.advertised(config.grpc.listen),
             sequence_limit: Mutex::default(),
             env,
             data_dir,
@@ -163,11 +168,33 @@ impl AttachedEngines {
             StagingFolder::create(&self.data_dir, &name, group).map(Arc::new)
         });
         let staging = staging.transpose().map_err(|error| LaunchError::Start(config.name.clone(), error))?;
-        let start = Start { config, staging, shard, gpus, notes, place: None, link: None };
+        let transfer = self.transfer(&config, shard.spec).await.map_err(ShardError::transient)?;
+        let start = Start { config, transfer, staging, shard, gpus, notes, place: None, link: None };
         match &assignment.group {
             Some(group) => self.launch_rank(start, assignment.fence, group).await,
             None => self.launch_alone(start).await,
         }
+    }
+
+    async fn transfer(&self, config: &EngineConfig, spec: &ModelSpec) -> io::Result<Option<Transfer>> {
+        let Some(options) = &spec.launch.prefill else { return Ok(None) };
+        let address =
+            (self.find_interface(self.advertise.clone()).await?.address, self.free_port().await?).into();
+        Ok(Some(Transfer {
+            is_prefill: spec.launch.is_prefill,
+            is_sglang: config.is_sglang(),
+            lease: options.lease(),
+            address,
+        }))
+    }
+
+    /// Returns the configured interface, or else the one that leads to `host:port`.
+    async fn find_interface(&self, peer: String) -> io::Result<Interface> {
+        let name = self.interface.clone();
+        let found = background::run(move || {
+            name.map_or_else(|| Interface::towards(&peer), |name| Interface::named(&name))
+        });
+        found.await.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
     }
 
     async fn launch_alone(&self, mut start: Start<'_>) -> Result<Launched, ShardError> {
@@ -195,18 +222,13 @@ impl AttachedEngines {
         fence: Fence,
         group: &GroupAssignment,
     ) -> Result<Launched, ShardError> {
-        let (name, ModelSpec { id, version, .. }) = (self.interface.clone(), start.shard.spec);
+        let ModelSpec { id, version, .. } = start.shard.spec;
         let peer = group
             .members
             .get(usize::from(group.rank == 0))
             .map(|member| member.address.clone())
             .unwrap_or_default();
-        let found = background::run(move || {
-            name.map_or_else(|| Interface::towards(&peer), |name| Interface::named(&name))
-        })
-        .await;
-        let interface =
-            found.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into())).map_err(ShardError::transient)?;
+        let interface = self.find_interface(peer).await.map_err(ShardError::transient)?;
         let known =
             self.sequence_limit.lock().clone().filter(|(model, known, _)| (model, known) == (id, version));
         let sequences = known.map_or(start.config.sequences, |(.., limit)| limit);
@@ -252,6 +274,7 @@ impl AttachedEngines {
         let mut calls = new_calls(config, shard, client, self.traffic(start, KvCache::default()))
             .await
             .map_err(|error| LaunchError::Start(config.name.clone(), error))?;
+        calls.transfer = start.transfer;
         let task =
             self.wait_until_ready(start, &mut calls, process.as_deref()).await.map_err(|error| {
                 match (link, error) {
@@ -335,7 +358,15 @@ impl AttachedEngines {
         let plan = plan(
             config,
             shard,
-            &Resources { port, events_port, key: &key, threads: self.threads, free, place: place.as_ref() },
+            &Resources {
+                port,
+                events_port,
+                key: &key,
+                threads: self.threads,
+                free,
+                place: place.as_ref(),
+                transfer: start.transfer,
+            },
         );
         let plan =
             plan.map_err(|unknown| failed(io::Error::other(format!("unknown placeholder {{{unknown}}}"))))?;
@@ -411,7 +442,8 @@ impl AttachedEngines {
                             model: &readable,
                             adapters: staging.as_ref().map(|folder| folder.path.clone()),
                             gpu_kind,
-                            is_rank: shard.spec.group_size().is_some(),
+                            uses_fabric: shard.spec.group_size().is_some()
+                                || shard.spec.launch.prefill.is_some(),
                         },
                     )?
                 }

@@ -41,6 +41,7 @@
 //! numerics   the numerics class of an engine; pure
 //! sleep      puts an engine to sleep, and wakes it
 //! adapters   loads and unloads LoRA adapters
+//! transfer   moves KV caches from prefill replicas to decode replicas
 //! handshake  prepares the calls to a new engine
 //! readiness  waits until an engine has generated
 //! start_progress  whether an engine that is starting still works
@@ -102,6 +103,7 @@ mod start_progress;
 mod start_turns;
 mod token_names;
 mod traffic;
+mod transfer;
 mod user;
 mod zmq;
 

@@ -15,6 +15,7 @@ use super::interface::Interface;
 use super::parsers;
 use super::placeholders::{Placeholders, served_name};
 use super::sleep::VLLM_ROUTES;
+use super::transfer::Transfer;
 use crate::device::DeviceAllocation;
 
 /// The replica for which an engine starts.
@@ -56,6 +57,7 @@ pub(super) struct Resources<'a> {
     pub(super) free: Option<Permille>,
     /// Present for a model with parallel sizes.
     pub(super) place: Option<&'a RankPlace>,
+    pub(super) transfer: Option<Transfer>,
 }
 
 /// The place of this node's engine among those of its replica.
@@ -127,6 +129,7 @@ pub(super) fn plan(
         .filter(|_| !config.is_sglang())
         .map(|(name, value)| (name.to_owned(), value.to_owned()));
     arguments.extend(spec.launch.lora.into_iter().flat_map(|limits| lora_arguments(config, limits)));
+    arguments.extend(resources.transfer.into_iter().flat_map(Transfer::arguments));
     // A deployment's arguments get no placeholders, which would reveal the engine's key.
     arguments.extend_from_slice(&spec.launch.engine_args);
     let interface = resources.place.and_then(|place| place.interface.as_ref());
@@ -137,6 +140,7 @@ pub(super) fn plan(
         devices: shard.gpu.and_then(DeviceAllocation::visible_devices),
         environment: network
             .chain(routes)
+            .chain(resources.transfer.into_iter().flat_map(Transfer::variables))
             .chain(config.environment.clone())
             .chain(resources.key.variables())
             .collect(),
@@ -197,7 +201,15 @@ mod tests {
         plan(
             &config,
             &request,
-            &Resources { port: 9000, events_port: None, key: &key(), threads: 3, free: None, place },
+            &Resources {
+                port: 9000,
+                events_port: None,
+                key: &key(),
+                threads: 3,
+                free: None,
+                place,
+                transfer: None,
+            },
         )
         .unwrap()
     }

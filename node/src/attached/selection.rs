@@ -1,6 +1,8 @@
 //! Engine selection: decides which of a node's engines runs a model. Pure.
 
-use helixflow_model::{EngineGpus, EngineProfile, GpuScaling, ModelSpec, Parallelism, WeightFormat};
+use helixflow_model::{
+    EngineGpus, EngineProfile, GpuScaling, ModelSpec, ModelTask, Parallelism, WeightFormat,
+};
 
 use super::allowed_arguments::{self, ArgumentRefusal};
 use super::config::EngineConfig;
@@ -48,6 +50,10 @@ pub(super) enum EngineRefusal {
         "engines load adapters only on one node and without data parallelism: remove `lora`, or use more replicas"
     )]
     AdaptersOnRanks,
+    #[error(
+        "only a vLLM or SGLang that the node starts can have prefill replicas, for a model that generates text on one node: remove `prefill`"
+    )]
+    NoRoles,
 }
 
 /// Returns the engine that a model requires, or else the first that serves it; `None` for the built-in one.
@@ -132,10 +138,19 @@ fn check(engine: &EngineConfig, spec: &ModelSpec) -> Result<(), EngineRefusal> {
         && spec.parallelism.is_some_and(|sizes| sizes.nodes > 1 || sizes.data > 1)
     {
         Err(EngineRefusal::AdaptersOnRanks)
+    } else if spec.launch.prefill.is_some() && !can_have_roles(engine, spec) {
+        Err(EngineRefusal::NoRoles)
     } else {
         spec.parallelism.map_or(Ok(()), |sizes| check_sizes(engine, sizes))?;
         check_arguments(engine, spec)
     }
+}
+
+fn can_have_roles(engine: &EngineConfig, spec: &ModelSpec) -> bool {
+    engine.address.is_none()
+        && engine.dialect != Dialect::LlamaServer
+        && spec.parallelism.is_none()
+        && spec.task() == ModelTask::Generate
 }
 
 fn check_sizes(engine: &EngineConfig, sizes: Parallelism) -> Result<(), EngineRefusal> {

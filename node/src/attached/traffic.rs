@@ -11,7 +11,7 @@ use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::{EngineProgress, TokenRate};
 use helixflow_model::{FairLimit, FairPermit, LoadReport};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +41,8 @@ pub(super) struct Traffic {
     state: Mutex<State>,
     stopped: CancellationToken,
     interrupted: Notify,
+    /// A part of every cache salt, which changes when the prefix cache may be wrong.
+    cache_epoch: watch::Sender<u64>,
 }
 
 struct State {
@@ -113,6 +115,7 @@ impl Traffic {
             state: Mutex::new(state),
             stopped: CancellationToken::new(),
             interrupted: Notify::new(),
+            cache_epoch: watch::Sender::new(0),
         }
     }
 
@@ -223,6 +226,19 @@ impl Traffic {
         EngineError::Failed("a rank of the replica does not answer; send the request again".to_owned())
     }
 
+    pub(super) fn cache_epoch(&self) -> u64 {
+        *self.cache_epoch.borrow()
+    }
+
+    /// Keeps further requests from all that the engine has cached so far.
+    pub(super) fn abandon_cache(&self) {
+        tracing::warn!(
+            "the engine may take a KV cache after its lease, so its prefix cache is no longer used"
+        );
+        self.cache_epoch.send_modify(|epoch| *epoch += 1);
+        self.queue.cache.clear();
+    }
+
     /// Lets no more requests in.
     pub(super) fn drain(&self) {
         self.state.lock().is_draining = true;
@@ -281,6 +297,19 @@ impl PendingPrompt<'_> {
             self.traffic.state.lock().prefilling.remove(&self.serial);
             self.place.iter().for_each(Place::end_prefill);
         }
+    }
+
+    /// Returns if the prefix cache of this epoch is abandoned before the request's first token.
+    pub(super) async fn cache_abandoned(&self, epoch: u64) -> EngineError {
+        let _ = self
+            .traffic
+            .cache_epoch
+            .subscribe()
+            .wait_for(|now| *now != epoch && !self.has_ended.load(Relaxed))
+            .await;
+        EngineError::Failed(
+            "the engine has hung during the transfer of a KV cache; send the request again".to_owned(),
+        )
     }
 
     /// Waits until the engine's requests are ended, and returns the error of this one.

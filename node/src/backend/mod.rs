@@ -14,22 +14,28 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
+use futures::stream::BoxStream;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::schedule::SinkResponse;
 use helixflow_engine::{EngineProgress, Sink};
-use helixflow_model::{CacheLosses, LoadReport, ModelTask, TokenId, WeightsId};
+use helixflow_model::{CacheLosses, LoadReport, ModelTask, ReplicaId, ReplicaRole, TokenId, WeightsId};
 use helixflow_proto::error::invalid_argument;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{ShardTranscribeRequest, Transcription};
+use helixflow_proto::v1::{PrefillResponse, ShardTranscribeRequest, Transcription};
 use tokio::sync::mpsc;
 use tonic::Status;
 
 pub(crate) use chat::{ChatRoute, EngineChat};
-pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_task};
-pub(crate) use request::{AdapterRequest, BackendRequest, CacheHint, Continuation, RerankTexts};
+pub(crate) use refusals::{context_overflow, refusal_status, text_status, wrong_role, wrong_task};
+pub(crate) use request::{
+    AdapterRequest, BackendRequest, CacheHint, Continuation, PrefillJob, PrefillPeers, RerankTexts,
+};
 
 /// Work that ends with one result.
 pub(crate) type BackendCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
+
+/// The heartbeats and the ticket of a prompt that is computed for another replica. Dropping it cancels that.
+pub(crate) type TicketStream = BoxStream<'static, Result<PrefillResponse, Status>>;
 
 /// A request that runs. Dropping it cancels the request.
 pub(crate) type RunningRequest = Box<dyn Send + Sync>;
@@ -44,6 +50,9 @@ pub(crate) trait RequestSink: Sink {
 
     /// Records the prompt tokens that the engine's KV events show as cached.
     fn expect_cached(&mut self, _: u32) {}
+
+    /// Records which of the request's prefill replicas has computed its prompt, if any has.
+    fn record_handoff(&mut self, _: Option<ReplicaId>) {}
 
     /// Sends a chunk or the end of a choice from an engine that parses the answer itself.
     fn forward(&mut self, _: Event) -> SinkResponse {
@@ -71,6 +80,16 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Starts a request, whose events are sent to `sink`.
     fn submit(&self, request: BackendRequest, sink: Box<dyn RequestSink>) -> Result<RunningRequest, Status>;
+
+    /// Returns its role in a deployment with prefill replicas.
+    fn role(&self) -> Option<ReplicaRole> {
+        None
+    }
+
+    /// Starts to compute a prompt for a decode replica.
+    fn prefill(&self, _: PrefillJob) -> Result<TicketStream, Status> {
+        Err(wrong_role())
+    }
 
     /// Returns what it computes. For a reranker, [`Self::embed`] gives the logit as an embedding with one value.
     fn task(&self) -> ModelTask {

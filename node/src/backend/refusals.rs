@@ -3,7 +3,7 @@
 use helixflow_engine::TextRefusal;
 use helixflow_engine::schedule::RequestRefusal;
 use helixflow_model::ModelTask;
-use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because};
+use helixflow_proto::error::{Reason, invalid_argument, invalid_argument_because, status};
 use tonic::Status;
 
 /// Returns the gRPC status for a text that the model cannot embed.
@@ -55,6 +55,11 @@ pub(crate) fn refusal_status(refusal: &RequestRefusal) -> Status {
         RequestRefusal::TooLarge { .. } => invalid_argument("max_tokens", text),
         RequestRefusal::Sampling(error) => invalid_argument(error.field, text),
     }
+}
+
+/// Returns the status of a request whose sender has not learnt the replica's role yet.
+pub(crate) fn wrong_role() -> Status {
+    status(Reason::ModelLoading, "the request needs a prefill and a decode replica; send it again")
 }
 
 #[cfg(test)]

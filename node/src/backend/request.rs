@@ -8,12 +8,14 @@ use helixflow_actors::ShardError;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
 use helixflow_model::{FolderFile, ModelId, Priority, Sampling, TokenId};
+use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{self, ChatRenderer, SentText};
 use helixflow_text::{SchemaGuide, Tokenizer};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::EngineChat;
+use crate::peers::PeerNetwork;
 use crate::weights::WeightsPin;
 
 /// A request to generate. Each engine reads the fields that it can act on.
@@ -33,6 +35,9 @@ pub(crate) struct BackendRequest {
     pub(crate) tenant: Option<CacheSalt>,
     pub(crate) priority: Priority,
     pub(crate) cache_hint: CacheHint,
+    /// The number of times that the engine's prefix cache has been abandoned.
+    pub(crate) cache_epoch: u64,
+    pub(crate) prefill: Option<PrefillPeers>,
     /// The schema that the answers must match.
     pub(crate) json_schema: Option<Value>,
     /// The part of an answer to which the schema applies; all of it if there is none.
@@ -65,7 +70,14 @@ impl BackendRequest {
             .adapter
             .as_ref()
             .and_then(|adapter| u128::from_str_radix(adapter.sha256.get(..32)?, 16).ok());
-        CacheSalt(self.tenant.unwrap_or_default().0 ^ adapter.unwrap_or(0))
+        CacheSalt(self.tenant.unwrap_or_default().0 ^ adapter.unwrap_or(0) ^ u128::from(self.cache_epoch))
+    }
+
+    /// Returns the length of the prompt; an estimate if the engine renders it.
+    pub(crate) fn prompt_tokens(&self) -> u32 {
+        self.chat
+            .as_ref()
+            .map_or(u32::try_from(self.prompt.len()).unwrap_or(u32::MAX), |chat| chat.estimated_tokens)
     }
 
     /// Returns the chat if the engine also parses its answer.
@@ -84,6 +96,28 @@ impl BackendRequest {
         // An odd constant spreads the numbers over all bits.
         self.is_seeded.then(|| self.seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
+}
+
+/// The prefill replicas that may compute a request's prompt, and the means to call them.
+pub(crate) struct PrefillPeers {
+    pub(crate) replicas: Vec<v1::PrefillPeer>,
+    pub(crate) network: PeerNetwork,
+    pub(crate) context: CallContext,
+    pub(crate) incarnation: u64,
+    pub(crate) prefixes: Vec<v1::PromptPrefix>,
+}
+
+/// A prompt that a prefill replica computes.
+pub(crate) struct PrefillJob {
+    /// The body that the decode replica's engine will get.
+    pub(crate) body: Value,
+    /// Empty for a chat that the engine renders.
+    pub(crate) tokens: Vec<TokenId>,
+    pub(crate) tenant: CacheSalt,
+    pub(crate) priority: Priority,
+    pub(crate) uncached: u32,
+    /// Names the transfer.
+    pub(crate) random: u64,
 }
 
 type AdapterFetch = BoxFuture<'static, Result<(PathBuf, Option<WeightsPin>), ShardError>>;

@@ -60,4 +60,9 @@ pub(crate) const HELP: HelpTexts = &[
         "helixflow_replica_predicted_cached_tokens_total",
         "Prompt tokens that the engine's KV events showed as cached.",
     ),
+    ("helixflow_replica_kv_transfers_total", "Requests whose prompt a prefill replica has computed."),
+    (
+        "helixflow_replica_kv_transfer_failures_total",
+        "Requests that got no KV cache from their prefill replica.",
+    ),
 ];

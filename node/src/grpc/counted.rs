@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt};
 use helixflow_actors::{RequestCounter, RequestEnd};
 use helixflow_proto::error::Reason;
 use helixflow_proto::v1::generate_response::Event;
-use helixflow_proto::v1::{GenerateResponse, ShardEmbedResponse, ShardTranscribeResponse};
+use helixflow_proto::v1::{GenerateResponse, PrefillResponse, ShardEmbedResponse, ShardTranscribeResponse};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -25,6 +25,12 @@ pub(super) trait EngineOutput {
 impl EngineOutput for GenerateResponse {
     fn is_output(&self) -> bool {
         !matches!(self.event, None | Some(Event::Start(_)))
+    }
+}
+
+impl EngineOutput for PrefillResponse {
+    fn is_output(&self) -> bool {
+        !self.ticket.is_empty()
     }
 }
 

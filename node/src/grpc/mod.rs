@@ -1,4 +1,4 @@
-//! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers, to lead groups and to read
+//! The gRPC server of a node. Gateways call it to generate and tokenize; other nodes call it to compute layers and prompts, to lead groups and to read
 //! model files; coordinators call it to inspect models, to read engine logs and to manage cached weights.
 
 mod counted;
@@ -25,6 +25,7 @@ use helixflow_proto::v1::engine_log_service_server::EngineLogServiceServer;
 use helixflow_proto::v1::group_service_server::GroupServiceServer;
 use helixflow_proto::v1::inspection_service_server::InspectionServiceServer;
 use helixflow_proto::v1::pipeline_service_server::PipelineServiceServer;
+use helixflow_proto::v1::prefill_service_server::PrefillServiceServer;
 use helixflow_proto::v1::shard_service_server::ShardServiceServer;
 use helixflow_proto::v1::weight_cache_service_server::WeightCacheServiceServer;
 use helixflow_proto::v1::weight_service_server::WeightServiceServer;
@@ -83,8 +84,10 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MAX_BATCH_BYTES)
         .max_encoding_message_size(MAX_BATCH_BYTES);
     let groups = GroupGrpcService { links: inspection.engines.groups.clone(), shards: roster.clone() };
-    let service = ShardServiceServer::new(ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper) })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let shards =
+        ShardGrpcService { roster, gpus, weights: Arc::clone(&keeper), random: Arc::clone(&env.random) };
+    let prefill = PrefillServiceServer::new(shards.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let service = ShardServiceServer::new(shards).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let logs = LogGrpcService::new(Arc::clone(&inspection.engines), stop.clone());
     let random = Arc::clone(&env.random);
     let mut server = server()
@@ -93,6 +96,7 @@ pub(crate) async fn serve(
         .layer(ContextLayer::new(Trust::Members, move || RequestId::from_random(random.next_u64())));
     let routes = Routes::new(service)
         .add_service(pipeline)
+        .add_service(prefill)
         .add_service(GroupServiceServer::new(groups))
         .add_service(WeightServiceServer::new(weights))
         .add_service(WeightCacheServiceServer::new(WeightCacheGrpcService(keeper)))

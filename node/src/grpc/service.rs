@@ -1,12 +1,14 @@
-//! `ShardService`: validates a request, submits it to the shard that its fence names, and streams the response.
+//! `ShardService` and `PrefillService`: validate a request, submit it to the shard that its fence names, and stream the response.
 
 use std::sync::Arc;
 
 use helixflow_actors::{GpuWatch, RunningShard, ShardTable, find_shard};
+use helixflow_env::Randomness;
 use helixflow_model::{ModelTask, NumericsClass, ReplicaId, Sampling, StreamId, TokenId};
 use helixflow_proto::context::{BodyNamesSpan, CallContext};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
+use helixflow_proto::v1::prefill_service_server::PrefillService;
 use helixflow_proto::v1::shard_service_server::ShardService;
 use helixflow_text::{MAX_TEXT_BYTES, Tokenizer};
 use tokio::sync::watch;
@@ -14,17 +16,19 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::counted::{Counted, OpenRequest};
-use crate::backend::CacheHint;
+use crate::backend::{CacheHint, PrefillPeers, TicketStream};
 use crate::shard::{
     EmbeddingInput, EmbeddingStream, NodeShard, Prompt, ResponseStream, TranscriptionStream,
     ValidatedRequest, WeightKeeper, read_schema,
 };
 
-/// The gRPC service that gateways call.
+/// The gRPC services that gateways and decode replicas call.
+#[derive(Clone)]
 pub(super) struct ShardGrpcService {
     pub(super) roster: watch::Receiver<ShardTable<NodeShard>>,
     pub(super) gpus: GpuWatch,
     pub(super) weights: Arc<WeightKeeper>,
+    pub(super) random: Arc<dyn Randomness>,
 }
 
 impl ShardGrpcService {
@@ -61,7 +65,15 @@ impl ShardService for ShardGrpcService {
         let sampling = Sampling::try_from(request.sampling.unwrap_or_default())?;
         let prompt =
             with_deadline(context.deadline, shard.encode(prompt, shard.context(), &context.tenant)).await?;
+        let prefill = (!request.prefill_peers.is_empty()).then(|| PrefillPeers {
+            replicas: request.prefill_peers,
+            network: self.weights.cache.peers.clone(),
+            context: context.clone(),
+            incarnation: request.incarnation,
+            prefixes: request.prefixes.clone(),
+        });
         let stream = shard.submit(ValidatedRequest {
+            prefill,
             prompt,
             generated,
             adapter: request.adapter.map(|wire| shard.adapter(wire, &self.weights)).transpose()?,
@@ -133,6 +145,22 @@ impl ShardService for ShardGrpcService {
         let shard = self.shard(request.fence, request.incarnation)?;
         let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
         open.follow(engine.transcribe(request, &tenant, deadline)).map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl PrefillService for ShardGrpcService {
+    type PrefillStream = Counted<TicketStream>;
+
+    async fn prefill(
+        &self,
+        request: Request<v1::PrefillRequest>,
+    ) -> Result<Response<Self::PrefillStream>, Status> {
+        let context = CallContext::of(&request)?.clone();
+        let request = request.into_inner();
+        let shard = self.shard(request.fence, request.incarnation)?;
+        let (engine, open) = (shard.engine()?, self.begin_request(request.fence));
+        open.follow(engine.prefill(request, &context, self.random.next_u64()).await).map(Response::new)
     }
 }
 

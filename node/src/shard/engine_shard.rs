@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use futures::StreamExt;
 use helixflow_actors::{RunningShard, ShardError};
 use helixflow_control::DesiredShard;
 use helixflow_engine::kv::CacheSalt;
 use helixflow_engine::sampling::TokenConstraint;
 use helixflow_model::{
-    CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, PromptPrefix, Sampling, TenantId, TokenId,
-    Usage, WeightsId,
+    CacheReport, GpuId, LoadReport, ModelTask, NumericsClass, PromptPrefix, ReplicaRole, Sampling, TenantId,
+    TokenId, Usage, WeightsId,
 };
-use helixflow_proto::context::Priority;
+use helixflow_proto::context::{CallContext, Priority};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_text::{SchemaGuide, SchemaScope};
@@ -42,9 +43,11 @@ use super::transcription::{self, TranscriptionStream};
 use super::used_prefixes::UsedPrefixes;
 use crate::attached::{EngineRank, SleepSwitch};
 use crate::backend::{
-    AdapterRequest, Backend, BackendRequest, CacheHint, Continuation, EngineChat, wrong_task,
+    AdapterRequest, Backend, BackendRequest, CacheHint, Continuation, EngineChat, PrefillJob, PrefillPeers,
+    TicketStream, wrong_task,
 };
 use crate::device::DeviceAllocation;
+use crate::offload::offload;
 
 /// Digits of the model file's hash in a numerics class.
 const FILE_DIGITS: usize = 16;
@@ -96,6 +99,7 @@ pub(crate) struct ValidatedRequest {
     /// The gateway's hashes of the prompt.
     pub(crate) prefixes: Vec<PromptPrefix>,
     pub(crate) cache_hint: CacheHint,
+    pub(crate) prefill: Option<PrefillPeers>,
     pub(crate) deadline: Option<Instant>,
     pub(crate) stream_id: String,
     pub(crate) request_id: String,
@@ -249,6 +253,32 @@ impl EngineShard {
         Ok(transcription::messages(self.model().1, work, deadline))
     }
 
+    /// Starts to compute a prompt for a decode replica.
+    pub(crate) async fn prefill(
+        &self,
+        request: v1::PrefillRequest,
+        context: &CallContext,
+        random: u64,
+    ) -> Result<TicketStream, Status> {
+        let v1::PrefillRequest { prefixes, uncached_tokens: uncached, body, tokens, .. } = request;
+        let body = offload(body.len(), move || serde_json::from_str(&body)).await;
+        let messages = self.engine.prefill(PrefillJob {
+            body: Value::Object(body.map_err(|_| invalid_argument("body", "body: send a JSON object"))?),
+            tokens: tokens.into_iter().map(TokenId).collect(),
+            tenant: cache_salt(&context.tenant),
+            priority: context.priority,
+            uncached,
+            random,
+        })?;
+        self.request_notifier.send_replace(());
+        let used = self.prefixes.begin(prefixes.into_iter().map(Into::into).collect());
+        Ok(messages
+            .inspect(move |_| {
+                let _ = &used;
+            })
+            .boxed())
+    }
+
     /// Submits a request to the engine and returns the stream of its responses.
     pub(crate) async fn submit(&self, mut request: ValidatedRequest) -> Result<ResponseStream, Status> {
         let (mut start, hash) = (self.begin_stream(&mut request), PromptHash::new(&request.prompt));
@@ -274,6 +304,8 @@ impl EngineShard {
             tenant: Some(cache_salt(&request.tenant)),
             priority: request.priority,
             cache_hint: request.cache_hint,
+            cache_epoch: 0,
+            prefill: request.prefill,
             json_schema,
             guide,
             constraints,
@@ -428,6 +460,10 @@ impl RunningShard for EngineShard {
 
     fn cache(&self) -> CacheReport {
         self.prefixes.report(self.engine.cache_losses())
+    }
+
+    fn role(&self) -> Option<ReplicaRole> {
+        self.engine.role()
     }
 
     fn adapters(&self) -> Option<Vec<WeightsId>> {

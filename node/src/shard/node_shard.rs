@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helixflow_actors::{RunningShard, ShardError};
 use helixflow_engine::compute::cpu::NUMERICS_CLASS;
-use helixflow_model::{CacheReport, GpuId, LoadReport, NumericsClass, WeightsId};
+use helixflow_model::{CacheReport, GpuId, LoadReport, NumericsClass, ReplicaRole, WeightsId};
 use helixflow_proto::error::{Reason, status};
 use tokio::sync::watch;
 use tonic::Status;
@@ -82,6 +82,10 @@ impl RunningShard for NodeShard {
 
     fn was_woken(&self) -> bool {
         matches!(self, Self::Engine(shard) if shard.was_woken)
+    }
+
+    fn role(&self) -> Option<ReplicaRole> {
+        if let Self::Engine(shard) = self { shard.role() } else { None }
     }
 
     fn adapters(&self) -> Option<Vec<WeightsId>> {

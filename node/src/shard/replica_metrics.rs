@@ -14,6 +14,8 @@ pub(super) struct ReplicaMetrics {
     prompt: Counter,
     cached: Counter,
     predicted: Counter,
+    transfers: Counter,
+    failed_transfers: Counter,
 }
 
 impl ReplicaMetrics {
@@ -26,6 +28,8 @@ impl ReplicaMetrics {
             generated: counter("helixflow_replica_generated_tokens_total"),
             prompt: counter("helixflow_replica_prompt_tokens_total"),
             cached: counter("helixflow_replica_cached_tokens_total"),
+            transfers: counter("helixflow_replica_kv_transfers_total"),
+            failed_transfers: counter("helixflow_replica_kv_transfer_failures_total"),
             predicted: counter("helixflow_replica_predicted_cached_tokens_total"),
         }
     }
@@ -40,6 +44,11 @@ impl ReplicaMetrics {
     pub(super) fn record_next_token(&self, latency: Duration) {
         self.next_token.record(latency.as_secs_f64());
         self.generated.increment(1);
+    }
+
+    /// Records a request that was given a prefill replica.
+    pub(super) fn record_handoff(&self, is_transferred: bool) {
+        if is_transferred { &self.transfers } else { &self.failed_transfers }.increment(1);
     }
 
     /// Records the token usage of a finished request.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use helixflow_engine::Sink;
 use helixflow_engine::schedule::{RequestEvent, RequestFailure, SinkResponse};
-use helixflow_model::{FinishReason, Sampling};
+use helixflow_model::{FinishReason, ReplicaId, Sampling};
 use helixflow_proto::error::{Reason, invalid_argument, status};
 use helixflow_proto::v1;
 use helixflow_proto::v1::generate_response::Event;
@@ -38,6 +38,7 @@ pub(super) struct ChunkSink {
     /// When each choice got its latest token.
     last_token_at: Vec<Option<Instant>>,
     expected_cached: u32,
+    prefill_replica: u64,
 }
 
 impl ChunkSink {
@@ -56,6 +57,7 @@ impl ChunkSink {
             started_at: Instant::now(),
             last_token_at,
             expected_cached: 0,
+            prefill_replica: 0,
         }
     }
 
@@ -129,6 +131,11 @@ impl RequestSink for ChunkSink {
         self.expected_cached = tokens;
     }
 
+    fn record_handoff(&mut self, computed_by: Option<ReplicaId>) {
+        self.metrics.record_handoff(computed_by.is_some());
+        self.prefill_replica = computed_by.map_or(0, |replica| replica.0);
+    }
+
     fn forward(&mut self, event: Event) -> SinkResponse {
         if let Event::Chunk(chunk) = &event {
             self.last_token_at.resize(self.last_token_at.len().max(chunk.choice as usize + 1), None);
@@ -152,7 +159,8 @@ impl Sink for ChunkSink {
             RequestEvent::End { usage } => {
                 self.metrics.record_usage(&usage);
                 self.metrics.record_prediction(self.expected_cached);
-                self.send(Ok(response(Event::End(v1::StreamEnd { usage: Some(usage.into()) }))))
+                let usage = v1::Usage { prefill_replica: self.prefill_replica, ..usage.into() };
+                self.send(Ok(response(Event::End(v1::StreamEnd { usage: Some(usage) }))))
             }
             RequestEvent::Failed(failure) => self.send(Err(failure_status(&failure))),
         }

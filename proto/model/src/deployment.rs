@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, NodeLabels, ParallelismRequest, Quantization,
-    Region, TenantId, check_labels,
+    GpuRequest, LaunchOptions, LoraLimits, ModelId, ModelSpec, NodeLabels, ParallelismRequest,
+    PrefillScaling, Quantization, Region, TenantId, check_labels,
 };
 
 const MAX_MODEL_BYTES: usize = 4096;
@@ -45,6 +45,9 @@ pub struct DeploymentSpec {
     /// Makes it a LoRA adapter, which the replicas of this model serve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<ModelId>,
+    /// The size of the prefill pool, if the template has one.
+    #[serde(default, skip_serializing_if = "PrefillScaling::is_default")]
+    pub prefill: PrefillScaling,
     /// How a new version replaces the current one.
     pub rollout: RolloutStrategy,
 }
@@ -155,6 +158,7 @@ impl DeploymentSpec {
     pub fn check(&self) -> Result<(), InvalidSetting> {
         self.check_limits()?;
         self.check_adapters()?;
+        self.check_prefill()?;
         let ReplicaTemplate { engine, quantize, launch, gpus, parallelism, .. } = &self.template;
         let problem = "omit the engine: the built-in engine runs every model that no node's engine claims, and each one that is quantized";
         require(engine.as_deref() != Some("built-in"), "engine", problem)?;
@@ -190,6 +194,59 @@ impl DeploymentSpec {
             launch.reasoning_parser.as_deref(),
             &LaunchOptions::REASONING_PARSERS,
         )
+    }
+
+    fn check_prefill(&self) -> Result<(), InvalidSetting> {
+        let ReplicaTemplate { engine, launch, parallelism, .. } = &self.template;
+        let Some(options) = &launch.prefill else { return Ok(()) };
+        require(
+            engine.is_some(),
+            "prefill",
+            "only vLLM and SGLang separate prefill: name the engine in `engine`",
+        )?;
+        for (key, is_set) in [("sleep", launch.sleep), ("lora", launch.lora.is_some())] {
+            require(
+                !is_set,
+                key,
+                "it does not work with prefill replicas: remove either this key or `prefill`",
+            )?;
+        }
+        if let Some(key) = parallelism.first_key() {
+            return Err(InvalidSetting::new(
+                key,
+                "with `prefill`, each replica runs on one node: set its size with `gpus`",
+            ));
+        }
+        let own = LaunchOptions { engine_args: options.engine_args.clone(), ..LaunchOptions::default() };
+        check_engine_args(&own).map_err(|error| InvalidSetting { key: "prefill.engine_args", ..error })
+    }
+
+    fn check_prefill_limits(&self) -> Result<(), InvalidSetting> {
+        let (launch, PrefillScaling { replicas, autoscaling, .. }) = (&self.template.launch, self.prefill);
+        require(!launch.is_prefill, "launch.is_prefill", "only coordinators set it: remove it")?;
+        let Some(options) = &launch.prefill else {
+            return require(self.prefill.is_default(), "prefill", "set `launch.prefill` too");
+        };
+        require(
+            is_within(Some(replicas), MAX_REPLICAS),
+            "prefill.replicas",
+            format!("use 1 to {MAX_REPLICAS}"),
+        )?;
+        require(
+            options.lease_s.is_none_or(|seconds| (12..=600).contains(&seconds)),
+            "prefill.lease_s",
+            "use 12 to 600",
+        )?;
+        check_argument_sizes("prefill.engine_args", &options.engine_args)?;
+        let Some(limits) = autoscaling else { return Ok(()) };
+        require(
+            limits.min > 0,
+            "prefill.autoscaling.min",
+            "use at least 1: they stop with the last decode replica",
+        )?;
+        let problem = "prefill replicas generate no tokens: use queue_time_ms";
+        require(limits.time_per_token_ms.is_none(), "prefill.autoscaling.time_per_token_ms", problem)?;
+        limits.check_limits().map_err(|error| InvalidSetting::new("prefill", error.to_string()))
     }
 
     fn check_adapters(&self) -> Result<(), InvalidSetting> {
@@ -244,11 +301,8 @@ impl DeploymentSpec {
         for (key, name) in names {
             require(name.as_ref().is_none_or(|name| is_text(name, 64)), key, "use a name of 1 to 64 bytes")?;
         }
-        let are_short = launch.engine_args.iter().all(|argument| is_text(argument, MAX_ENGINE_ARG_BYTES));
-        let problem = format!(
-            "use at most {MAX_ENGINE_ARGS} arguments, each one line of 1 to {MAX_ENGINE_ARG_BYTES} bytes"
-        );
-        require(are_short && launch.engine_args.len() <= MAX_ENGINE_ARGS, "engine_args", problem)?;
+        check_argument_sizes("engine_args", &launch.engine_args)?;
+        self.check_prefill_limits()?;
         require(regions.len() <= MAX_REGIONS, "regions", format!("use at most {MAX_REGIONS}"))?;
         check_labels(node_selector).map_err(|problem| InvalidSetting::new("node_selector", problem))?;
         let (count, bytes) = (ModelSpec::MAX_ALIASES, ModelSpec::MAX_ALIAS_BYTES);
@@ -264,6 +318,14 @@ impl DeploymentSpec {
         let problem = format!("use 1 to {MAX_REPLICAS}");
         require(is_within(rollout.canary_replicas, MAX_REPLICAS), "rollout.canary_replicas", problem)
     }
+}
+
+fn check_argument_sizes(key: &'static str, arguments: &[String]) -> Result<(), InvalidSetting> {
+    let are_short = arguments.iter().all(|argument| is_text(argument, MAX_ENGINE_ARG_BYTES));
+    let problem = format!(
+        "use at most {MAX_ENGINE_ARGS} arguments, each one line of 1 to {MAX_ENGINE_ARG_BYTES} bytes"
+    );
+    require(are_short && arguments.len() <= MAX_ENGINE_ARGS, key, problem)
 }
 
 fn check_engine_args(launch: &LaunchOptions) -> Result<(), InvalidSetting> {

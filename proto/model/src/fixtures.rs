@@ -69,6 +69,7 @@ impl ShardReport {
             rank: None,
             was_woken: false,
             adapters: None,
+            role: None,
             cache: crate::CacheReport::default(),
         }
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::LoraLimits;
+use crate::{LoraLimits, PrefillOptions};
 
 /// The engine arguments and parser overrides of a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,12 @@ pub struct LaunchOptions {
     /// Lets the replicas load LoRA adapters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lora: Option<LoraLimits>,
+    /// Gives the version prefill replicas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefill: Option<PrefillOptions>,
+    /// Whether these are the options of those replicas.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_prefill: bool,
 }
 
 impl LaunchOptions {

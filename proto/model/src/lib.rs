@@ -17,6 +17,7 @@ mod model_profile;
 mod model_spec;
 mod parallelism;
 mod placement;
+mod prefill;
 mod priority;
 mod region_status;
 mod report;
@@ -44,6 +45,7 @@ pub use model_profile::{KvProfile, ModelProfile};
 pub use model_spec::{FolderFile, ModelSource, ModelSpec, NumericsClass, WeightChunk};
 pub use parallelism::{Parallelism, ParallelismRequest};
 pub use placement::{Fence, GroupAssignment, RankNode, ShardAssignment, ShardPhase};
+pub use prefill::{PrefillOptions, PrefillScaling, ReplicaRole, decode_model_id, prefill_pool_id};
 pub use priority::{InvalidPriority, Priority};
 pub use region_status::RegionStatus;
 pub use report::{

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::CacheReport;
 use crate::{
     Band, Bytes, ClockControl, Epoch, Fence, GpuId, GpuInfo, GpuReading, LoadReport, MegaHertz, MilliCelsius,
-    ModelId, NodeId, NumericsClass, Permille, Region, SchedulingState, ShardPhase, StandbyReport, WeightsId,
-    Zone,
+    ModelId, NodeId, NumericsClass, Permille, Region, ReplicaRole, SchedulingState, ShardPhase,
+    StandbyReport, WeightsId, Zone,
 };
 
 /// The state of one GPU.
@@ -132,6 +132,9 @@ pub struct ShardReport {
     /// The adapters that its engine has loaded or is loading; `None` if it takes none.
     #[serde(default)]
     pub adapters: Option<Vec<WeightsId>>,
+    /// Its role, while it runs in a deployment with prefill replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<ReplicaRole>,
     /// Its prefix cache. Only gateways get it, so no status page shows the hashes of prompts.
     #[serde(skip)]
     pub cache: CacheReport,

@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 36] = [
+const TABLE: [Row; 37] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -48,6 +48,7 @@ const TABLE: [Row; 36] = [
     row("helixflow.v1.ResponseService", &[Coordinator], &["FindResponse"]),
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),
+    row("helixflow.v1.PrefillService", &[Node], &["Prefill"]),
     row("helixflow.v1.GroupService", &[Node], &["Sync"]),
     row("helixflow.v1.WeightService", &[Node], &["Read", "Locate"]),
     row("helixflow.v1.WeightCacheService", &[Coordinator], &["List", "Fetch", "Prune"]),

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use helixflow_model::{
     Autoscaling, DeploymentSpec, GpuRequest, InvalidName, InvalidSetting, LaunchOptions, LoraLimits, ModelId,
-    Parallelism, ParallelismRequest, Quantization, ReplicaTemplate, RolloutStrategy,
+    Parallelism, ParallelismRequest, PrefillOptions, PrefillScaling, Quantization, ReplicaTemplate,
+    RolloutStrategy, prefill_pool_id,
 };
 
 use super::{InvalidMessage, parse_gpu_request, parse_quantization};
@@ -29,6 +30,7 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         any_numerics,
         fallback,
         base,
+        prefill,
         rollout,
     } = spec;
     let ReplicaTemplate {
@@ -52,6 +54,11 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
         engine: engine.unwrap_or_default(),
         context,
         quantization: quantize.map_or("", Quantization::as_str).to_owned(),
+        prefill: launch.prefill.as_ref().map(|_| v1::PrefillScaling {
+            replicas: Some(prefill.replicas),
+            autoscaling: prefill.autoscaling.map(Into::into),
+            min_tokens: prefill.min_tokens,
+        }),
         launch: Some(launch.into()),
         regions: regions.into_iter().map(Into::into).collect(),
         node_selector,
@@ -69,6 +76,20 @@ pub fn deployment_to_wire(name: &ModelId, spec: DeploymentSpec) -> v1::Deploymen
 /// Reads a deployment and fills in its defaults. [`DeploymentSpec::check`] validates the result.
 pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, DeploymentSpec), InvalidSetting> {
     let name = ModelId::new(wire.name).map_err(|error| InvalidSetting::new("name", error.to_string()))?;
+    let prefill_options = wire.launch.as_ref().and_then(|launch| launch.prefill.as_ref());
+    if let Some(options) = prefill_options {
+        parse_gpu_request(options.gpu_thousandths)
+            .map_err(|error| InvalidSetting::new("prefill.gpus", error.problem))?;
+        prefill_pool_id(&name).ok_or_else(|| {
+            InvalidSetting::new("name", "the name of its prefill pool would be too long: shorten it")
+        })?;
+    }
+    let v1::PrefillScaling { replicas, autoscaling, min_tokens } = wire.prefill.unwrap_or_default();
+    let prefill = PrefillScaling {
+        replicas: replicas.unwrap_or(1),
+        autoscaling: autoscaling.map(Into::into),
+        min_tokens,
+    };
     let template = ReplicaTemplate {
         model: given(wire.model).unwrap_or_else(|| name.to_string()),
         engine: given(wire.engine),
@@ -89,6 +110,7 @@ pub fn deployment_from_wire(wire: v1::Deployment) -> Result<(ModelId, Deployment
         aliases: wire.aliases.into_iter().collect(),
         tenants: names("tenants", &wire.tenants)?,
         priority: wire.priority,
+        prefill: prefill.after(None),
         max_staleness_s: wire.max_staleness_s,
         any_numerics: wire.any_numerics,
         base: given(wire.base)
@@ -162,12 +184,18 @@ impl TryFrom<v1::Parallelism> for Parallelism {
 
 impl From<LaunchOptions> for v1::LaunchOptions {
     fn from(
-        LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora }: LaunchOptions,
+        LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora, prefill, is_prefill }: LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: tool_call_parser.unwrap_or_default(),
             reasoning_parser: reasoning_parser.unwrap_or_default(),
+            is_prefill,
+            prefill: prefill.map(|PrefillOptions { gpus, engine_args, lease_s }| v1::PrefillOptions {
+                gpu_thousandths: gpus.map_or(0, GpuRequest::thousandths),
+                engine_args,
+                lease_s,
+            }),
             lora: lora.map(|limits| v1::LoraLimits {
                 max_rank: Some(limits.max_rank),
                 max_per_batch: Some(limits.max_per_batch),
@@ -180,12 +208,28 @@ impl From<LaunchOptions> for v1::LaunchOptions {
 
 impl From<v1::LaunchOptions> for LaunchOptions {
     fn from(
-        v1::LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora }: v1::LaunchOptions,
+        v1::LaunchOptions {
+            engine_args,
+            tool_call_parser,
+            reasoning_parser,
+            sleep,
+            lora,
+            prefill,
+            is_prefill,
+        }: v1::LaunchOptions,
     ) -> Self {
         Self {
             engine_args,
             tool_call_parser: given(tool_call_parser),
             reasoning_parser: given(reasoning_parser),
+            is_prefill,
+            prefill: prefill.map(|v1::PrefillOptions { gpu_thousandths, engine_args, lease_s }| {
+                PrefillOptions {
+                    gpus: GpuRequest::from_thousandths(gpu_thousandths).ok(),
+                    engine_args,
+                    lease_s,
+                }
+            }),
             lora: lora.map(|wire| LoraLimits::new(wire.max_rank, wire.max_per_batch, wire.max_loaded)),
             sleep,
         }

@@ -2,7 +2,7 @@
 
 use helixflow_model::{
     Epoch, Fence, Generation, GpuId, GroupAssignment, LayerRange, NodeId, Permille, RankNode, RegionStatus,
-    ReplicaId, ShardAssignment,
+    ReplicaId, ReplicaRole, ShardAssignment,
 };
 
 use super::InvalidMessage;
@@ -11,6 +11,7 @@ use crate::v1;
 convert_enums! {
     RegionStatus = RegionStatus, "status":
         Healthy = Healthy, Suspect = Suspect, Evacuating = Evacuating, Failed = Failed, Returning = Returning;
+    ReplicaRole = ReplicaRole, "role": Prefill = Prefill, Decode = Decode, DecodeOnly = DecodeOnly;
 }
 
 impl From<Fence> for v1::Fence {

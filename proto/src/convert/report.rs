@@ -62,6 +62,7 @@ impl From<ShardReport> for v1::ReplicaReport {
             numerics_class: report.numerics.0,
             load: Some(report.load.into()),
             takes_chat_input: true,
+            role: report.role.map(v1::ReplicaRole::from).unwrap_or_default().into(),
             takes_adapters: report.adapters.is_some(),
             adapters: report.adapters.into_iter().flatten().map(|adapter| adapter.0).collect(),
             was_woken: report.was_woken,
@@ -91,6 +92,7 @@ impl TryFrom<v1::ReplicaReport> for ShardReport {
             version: wire.version,
             phase: ShardPhase::try_from(phase)?,
             detail: wire.detail,
+            role: v1::ReplicaRole::try_from(wire.role).ok().and_then(|role| role.try_into().ok()),
             adapters: wire.takes_adapters.then(|| wire.adapters.into_iter().map(WeightsId).collect()),
             was_woken: wire.was_woken,
             numerics: NumericsClass(wire.numerics_class),
@@ -213,6 +215,7 @@ mod tests {
             replicas: vec![ShardReport {
                 was_woken: true,
                 adapters: Some(vec![WeightsId(9)]),
+                role: Some(helixflow_model::ReplicaRole::Decode),
                 cache: CacheReport {
                     recent: vec![UsedPrefix { hash: u64::MAX, idle: Duration::from_millis(20) }],
                     working_set: 21,

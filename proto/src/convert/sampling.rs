@@ -82,6 +82,7 @@ impl From<Usage> for v1::Usage {
             generated_tokens: usage.generated,
             replayed_tokens: usage.replayed,
             other_numerics_from: None,
+            prefill_replica: 0,
         }
     }
 }

@@ -26,14 +26,7 @@ pub(crate) fn p99() -> Result<f64> {
     let mut times = Vec::new();
     for _ in 0..PICKS {
         std::thread::sleep(PAUSE);
-        let context = PickContext {
-            adapter: None,
-            region: &region,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random: random.next_u64(),
-        };
+        let context = PickContext::new(&region, random.next_u64());
         let before = cpu_micros();
         std::hint::black_box(pick(&table, &model, None, &context, |_| InFlight::default())?);
         times.push(cpu_micros() - before);

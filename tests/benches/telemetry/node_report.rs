@@ -42,6 +42,7 @@ fn replica(fence: Fence, gpu: String, noise: &mut Noise) -> ReplicaReport {
     // Throughput grows with the batch, but less than linearly.
     let speed = 1_000_000 * u64::from(active) / (16 + u64::from(active));
     ReplicaReport {
+        role: 0,
         takes_adapters: false,
         adapters: Vec::new(),
         was_woken: false,

@@ -101,14 +101,7 @@ fn picks(routing: &RoutingView, seed: u64, time: Duration) -> Result<PickSamples
             break;
         }
         std::thread::sleep(PAUSE);
-        let context = PickContext {
-            adapter: None,
-            region: &region,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random: random.next_u64(),
-        };
+        let context = PickContext::new(&region, random.next_u64());
         let (cpu, wall) = (cpu_now(), Instant::now());
         let (cpu_end, wall_end, error, table) = routing.with_table(|table, own| {
             let picked = pick(table, &model, None, &context, own).map(|pick| pick.candidate);

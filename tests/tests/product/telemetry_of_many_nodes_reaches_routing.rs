@@ -98,14 +98,7 @@ impl Running {
         let (region, model) = (Region::new(node_report::REGION)?, ModelId::new(node_report::MODEL)?);
         let picks = (0..NODES as u64 * 50).map(|n| {
             let random = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let context = PickContext {
-                adapter: None,
-                region: &region,
-                permitted: None,
-                exclude: &[],
-                prefix: Default::default(),
-                random,
-            };
+            let context = PickContext::new(&region, random);
             self.routing.with_table(|table, own| Ok(pick(table, &model, None, &context, own)?.candidate.node))
         });
         picks.collect()

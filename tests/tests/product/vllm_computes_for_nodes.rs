@@ -30,7 +30,7 @@ use crate::sampling_parameters_take_effect::{check_sampling, check_scores_are_cl
 use crate::sessions_stay_with_their_caches::predictions_agree_with_the_engine;
 use crate::stored_responses_belong_to_their_tenant::call;
 
-const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+pub(crate) const REPOSITORY: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 const VISION_MODEL: &str = "HuggingFaceTB/SmolVLM-256M-Instruct";
 const SPEECH_MODEL: &str = "openai/whisper-tiny";
 const RERANKER: &str = "cross-encoder/ms-marco-MiniLM-L6-v2";
@@ -53,7 +53,11 @@ fn start(nodes: &str, models: &[&str], keys: &str) -> Result<TestCluster> {
     start_with(nodes, models, |file| file + keys)
 }
 
-fn start_with(nodes: &str, models: &[&str], edit: impl FnOnce(String) -> String) -> Result<TestCluster> {
+pub(crate) fn start_with(
+    nodes: &str,
+    models: &[&str],
+    edit: impl FnOnce(String) -> String,
+) -> Result<TestCluster> {
     let python = path("HELIXFLOW_TEST_VLLM")?;
     let data_dir = tempfile::tempdir()?;
     let file = data_dir.path().join("engine.toml");

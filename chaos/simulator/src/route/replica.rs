@@ -51,7 +51,8 @@ impl Replica {
     ) -> Option<u32> {
         let cached = self.cache.cached(request.reusable()) as u32 * BLOCK_TOKENS;
         let TracedRequest { arrival, prompt, answer, .. } = *request;
-        let submitted = SimulatedRequest { arrival, prompt, answer, cached, number: number as u32 };
+        let submitted =
+            SimulatedRequest { transferred: 0, arrival, prompt, answer, cached, number: number as u32 };
         // Nothing ends here that the next `advance` would not report: an idle engine has no requests.
         if !self.is_busy() {
             self.engine.advance(spec, arrival, self.speed, &mut |_| {});

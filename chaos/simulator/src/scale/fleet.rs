@@ -245,14 +245,7 @@ impl<'a> ElasticFleet<'a> {
         while tried.len() < MAX_ATTEMPTS {
             self.picks += 1;
             let (random, prefix) = (bits(0, Stream::Picks, self.picks), KnownPrefix::default());
-            let context = PickContext {
-                adapter: None,
-                region: &leader.region,
-                permitted: None,
-                exclude: &tried,
-                prefix,
-                random,
-            };
+            let context = PickContext { exclude: &tried, prefix, ..PickContext::new(&leader.region, random) };
             let in_flight =
                 |id| self.engines.get(&id).map(|engine| engine.in_flight(self.spec)).unwrap_or_default();
             let Ok(picked) = pick(table, &leader.models[model], None, &context, in_flight) else { break };

@@ -5,7 +5,10 @@ use std::fmt;
 
 use helixflow_coordinator::NOBODY;
 use helixflow_model::{GpuRequest, InvalidSetting, Quantization};
-use helixflow_proto::v1::{Autoscaling, Deployment, LaunchOptions, LoraLimits, Parallelism, RolloutStrategy};
+use helixflow_proto::v1::{
+    Autoscaling, Deployment, LaunchOptions, LoraLimits, Parallelism, PrefillOptions, PrefillScaling,
+    RolloutStrategy,
+};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -66,6 +69,8 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "is_default")]
     lora: Option<LoraKeys>,
     #[serde(skip_serializing_if = "is_default")]
+    prefill: Option<PrefillKeys>,
+    #[serde(skip_serializing_if = "is_default")]
     rollout: Option<RolloutKeys>,
 }
 
@@ -110,6 +115,62 @@ struct LoraKeys {
     loaded: Option<u32>,
 }
 
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "keys such as `replicas` and `gpus`")]
+struct PrefillKeys {
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    replicas: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    autoscaling: Option<AutoscalingKeys>,
+    #[serde(skip_serializing_if = "is_default")]
+    gpus: Option<Gpus>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "list")]
+    engine_args: Vec<String>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    min_tokens: Option<u32>,
+    #[serde(skip_serializing_if = "is_default", deserialize_with = "optional_scalar")]
+    lease_s: Option<u32>,
+}
+
+impl PrefillKeys {
+    fn new(
+        PrefillOptions { gpu_thousandths, engine_args, lease_s }: PrefillOptions,
+        PrefillScaling { replicas, autoscaling, min_tokens }: PrefillScaling,
+    ) -> Self {
+        let (gpus, replicas) = (
+            GpuRequest::from_thousandths(gpu_thousandths).ok().map(Gpus),
+            replicas.filter(|_| autoscaling.is_none()),
+        );
+        Self { replicas, autoscaling: autoscaling.map(Into::into), gpus, engine_args, min_tokens, lease_s }
+    }
+
+    fn into_messages(self) -> Result<(PrefillOptions, PrefillScaling), InvalidSetting> {
+        let Self { replicas, autoscaling, gpus, engine_args, min_tokens, lease_s } = self;
+        check_one_size("prefill.replicas", replicas, autoscaling)?;
+        Ok((
+            PrefillOptions {
+                gpu_thousandths: gpus.map_or(0, |gpus| gpus.0.thousandths()),
+                engine_args,
+                lease_s,
+            },
+            PrefillScaling {
+                replicas: replicas.or(Some(1)),
+                autoscaling: autoscaling.map(Into::into),
+                min_tokens,
+            },
+        ))
+    }
+}
+
+fn check_one_size(
+    key: &'static str,
+    replicas: Option<u32>,
+    autoscaling: Option<AutoscalingKeys>,
+) -> Result<(), InvalidSetting> {
+    let problem = "the autoscaler sets the number of replicas: remove either this key or `autoscaling`";
+    replicas.and(autoscaling).map_or(Ok(()), |_| Err(InvalidSetting::new(key, problem)))
+}
+
 impl From<AutoscalingKeys> for Autoscaling {
     fn from(keys: AutoscalingKeys) -> Self {
         let AutoscalingKeys { min, max, queue_time_ms, time_per_token_ms, scale_down_delay_s } = keys;
@@ -138,11 +199,8 @@ fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
 
 impl Entry {
     pub(super) fn into_deployment(self, name: String) -> Result<Deployment, InvalidSetting> {
-        if self.replicas.is_some() && self.autoscaling.is_some() {
-            let problem =
-                "the autoscaler sets the number of replicas: remove either this key or `autoscaling`";
-            return Err(InvalidSetting::new("replicas", problem));
-        }
+        check_one_size("replicas", self.replicas, self.autoscaling)?;
+        let (prefill_options, prefill) = self.prefill.map(PrefillKeys::into_messages).transpose()?.unzip();
         if self.tenants.as_ref().is_some_and(Vec::is_empty) {
             let problem = format!(
                 "the list is empty: write [{NOBODY}] to close the model, or remove the key to open it to all tenants"
@@ -171,6 +229,8 @@ impl Entry {
                 tool_call_parser: self.tool_call_parser.unwrap_or_default(),
                 reasoning_parser: self.reasoning_parser.unwrap_or_default(),
                 sleep: self.sleep.unwrap_or_default(),
+                prefill: prefill_options,
+                is_prefill: false,
                 lora: self.lora.map(|keys| LoraLimits {
                     max_rank: keys.rank,
                     max_per_batch: keys.per_batch,
@@ -178,6 +238,7 @@ impl Entry {
                 }),
             }),
             regions: self.regions,
+            prefill,
             node_selector: self.node_selector.unwrap_or_default(),
             aliases: self.aliases,
             tenants: self.tenants.unwrap_or_default(),
@@ -210,7 +271,7 @@ impl Entry {
 
 impl From<Deployment> for Entry {
     fn from(deployment: Deployment) -> Self {
-        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora } =
+        let LaunchOptions { engine_args, tool_call_parser, reasoning_parser, sleep, lora, prefill, .. } =
             deployment.launch.unwrap_or_default();
         let RolloutStrategy { max_unavailable, canary_percent, canary_replicas } =
             deployment.rollout.unwrap_or_default();
@@ -248,6 +309,7 @@ impl From<Deployment> for Entry {
                 loaded: limits.max_loaded,
             }),
             sleep: unless_default(sleep),
+            prefill: prefill.map(|options| PrefillKeys::new(options, deployment.prefill.unwrap_or_default())),
             fallback: unless_default(deployment.fallback),
             rollout: unless_default(RolloutKeys { max_unavailable, canary_percent, canary_replicas }),
         }

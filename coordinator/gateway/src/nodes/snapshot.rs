@@ -394,6 +394,10 @@ pub(crate) struct InFlightGuard {
     /// The energy counter at its beginning.
     microjoules: u64,
     footprint: Footprint,
+    /// The same request at its prefill replica, until the first token.
+    prefill: Option<Box<Self>>,
+    /// Whether it was given a prefill replica.
+    pub(crate) has_prefill: bool,
 }
 
 impl InFlightGuard {
@@ -402,7 +406,20 @@ impl InFlightGuard {
         counts.in_flight.fetch_add(1, Relaxed);
         counts.unanswered.fetch_add(1, Relaxed);
         counts.prompt_tokens.fetch_add(prompt_tokens, Relaxed);
-        Self { counts: Arc::clone(counts), prompt_tokens, is_answered: false, microjoules, footprint }
+        Self {
+            counts: Arc::clone(counts),
+            prompt_tokens,
+            is_answered: false,
+            microjoules,
+            footprint,
+            prefill: None,
+            has_prefill: false,
+        }
+    }
+
+    pub(crate) fn with_prefill(mut self, prefill: Option<Self>) -> Self {
+        (self.prefill, self.has_prefill) = (prefill.map(Box::new), true);
+        self
     }
 
     /// Records that the replica's engine has failed the request, so that others are asked first.
@@ -413,6 +430,7 @@ impl InFlightGuard {
     /// Records that the first token has arrived.
     pub(crate) fn record_first_token(&mut self) {
         if !std::mem::replace(&mut self.is_answered, true) {
+            self.prefill = None;
             self.counts.unanswered.fetch_sub(1, Relaxed);
             self.counts.prompt_tokens.fetch_sub(self.prompt_tokens, Relaxed);
         }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! start           starts or continues a stream on a replica
+//! prefill         names the prefill replicas for it
 //! relay           relays the tokens to the client, and moves the stream
 //! replica_stream  the part that one replica sends
 //! successor       the replica that takes over from a draining one
@@ -10,6 +11,7 @@
 //! tags            prove to any coordinator what a stream has sent
 //! ```
 
+mod prefill;
 mod received;
 pub(crate) mod relay;
 mod replica_stream;

@@ -3,7 +3,7 @@
 use helixflow_model::{Fence, ReplicaId};
 use helixflow_policy::routing::ExpectedHit;
 use helixflow_proto::v1::{
-    ChatRenderer, GenerateResponse, Sampling, SentText, ShardGenerateRequest, TokenIds,
+    ChatRenderer, GenerateResponse, PrefillPeer, Sampling, SentText, ShardGenerateRequest, TokenIds,
 };
 use tonic::Status;
 
@@ -73,6 +73,7 @@ impl ClientRequest {
         incarnation: u64,
         received: Received,
         hit: ExpectedHit,
+        prefill_peers: Vec<PrefillPeer>,
     ) -> Result<Replies<GenerateResponse>, Status> {
         let AfterLoss { failover, is_unseeded, .. } = self.after_loss;
         let any_numerics = failover.allows_prefill() && !received.is_planned && received.has_tokens();
@@ -93,6 +94,7 @@ impl ClientRequest {
             expected_cached_tokens: hit.cached,
             continues_session: hit.continues_session,
             heartbeats: true,
+            prefill_peers,
             incarnation,
             ..Default::default()
         };

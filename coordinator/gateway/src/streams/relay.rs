@@ -448,6 +448,16 @@ impl Relay {
             Some(Event::End(end)) => {
                 let prompt_tokens = end.usage.as_ref().map_or(0, |usage| usage.prompt_tokens);
                 self.permits.admission.spend_prompt(prompt_tokens);
+                if self.current.iter().flat_map(|current| &current.in_flight).any(|guard| guard.has_prefill) {
+                    self.tell(match end.usage.as_ref().map_or(0, |usage| usage.prefill_replica) {
+                        0 => "the decode replica has computed the prompt itself: its node's log says why"
+                            .to_owned(),
+                        replica => format!(
+                            "{} has computed the prompt and transferred its KV cache",
+                            ReplicaId(replica)
+                        ),
+                    });
+                }
                 self.tell(format!("the answer is complete after {} tokens", self.transcript.sent_tokens()));
                 end.usage.iter().for_each(|usage| self.meter.set_usage(usage));
             }

@@ -1,6 +1,7 @@
 //! Starts a stream on a replica, or continues it on one that its failover mode allows.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -139,15 +140,18 @@ impl Dispatch {
     ) -> Result<ReplicaStream, RequestError> {
         let tokens = prompt_tokens(request.message.prompt.as_ref());
         let is_new = received.version.is_none();
-        let call = |Call { snapshot, candidate, node, channel, hit }: Call<'_>| {
-            let in_flight = snapshot.count_request(candidate, hit.uncached(tokens), &request.footprint);
+        let was_sent = AtomicBool::new(!is_new);
+        let call = |call: Call<'_>| {
+            let (peers, in_flight) =
+                self.assign_prefill(request, &call, tokens, was_sent.swap(true, Relaxed));
+            let Call { snapshot, candidate, node, channel, hit } = call;
             let (mut received, node, fence) = (received.clone(), Arc::clone(node), candidate.fence);
             if target.numerics_class.is_empty() {
                 candidate.numerics_class().clone_into(&mut received.numerics_class);
             }
             let (id, incarnation) = (candidate.node, snapshot.incarnation());
             async move {
-                let mut rest = request.send(channel, fence, incarnation, received, hit).await?;
+                let mut rest = request.send(channel, fence, incarnation, received, hit, peers).await?;
                 let first = rest.try_next().await?.ok_or_else(|| lost(id))?;
                 if matches!(&first.event, Some(Event::Start(start)) if start.adapter_sha256 != target.adapter_sha256())
                 {

@@ -49,6 +49,22 @@ async fn a_doubled_version_in_the_path_is_explained() {
     assert!(error["error"]["message"].as_str().unwrap().contains("base URL"), "{error}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_last_turn_of_a_thread_is_never_answered_without_its_history() {
+    let gateway = TestGateway::start([ANSWER]).await;
+    let mut request = json!({"model": "m", "max_tokens": 2, "messages": [{"role": "user", "content": "x"}]});
+    request["thread"] = json!({"type": "create"});
+    assert_eq!(send(&gateway, "/v1/messages", request.clone()).await.0, 200);
+    request["thread"] = json!({"type": "continue", "previous_message_id": "msg_1"});
+    for path in ["/v1/messages", "/v1/messages/count_tokens"] {
+        let (status, body) = gateway.call_http(path, Some(request.clone())).await;
+        assert_eq!(
+            (status.as_u16(), &body["error"]["details"]["error_code"]),
+            (404, &json!("thread_not_found"))
+        );
+    }
+}
+
 /// Returns the chat that the node has received last.
 pub(super) fn last_chat(gateway: &TestGateway) -> ChatInput {
     match gateway.nodes[0].requests().pop().and_then(|(request, _)| request.prompt) {

@@ -9,6 +9,7 @@
 mod arrivals;
 mod monitor;
 mod need;
+mod pool;
 mod speed;
 mod tracker;
 

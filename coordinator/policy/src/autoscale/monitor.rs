@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helixflow_model::{CoordinatorId, Fence, MilliCelsius, ModelId, NodeReport, ShardReport};
+use helixflow_model::{
+    CoordinatorId, Fence, MilliCelsius, ModelId, NodeReport, ShardReport, prefill_pool_id,
+};
 
+use super::pool::PoolTracker;
 use super::tracker::{Placed, Sample, Tracker};
 use crate::placement::{PlacementInputs, PlacementPlan};
 use crate::state::{ClusterState, Command, Deployment, ModelKey, Replica};
@@ -37,6 +40,8 @@ pub struct DemandReport {
 #[derive(Clone, Debug, Default)]
 pub struct ScalingMonitor {
     trackers: BTreeMap<ModelId, Tracker>,
+    /// The prefill pools with autoscaling, by their models.
+    pools: BTreeMap<ModelId, PoolTracker>,
     /// The latest report of each gateway with its time, and with the arrivals that no round has counted yet.
     gateways: BTreeMap<CoordinatorId, (Duration, BTreeMap<ModelId, GatewayDemand>)>,
 }
@@ -62,6 +67,8 @@ impl ScalingMonitor {
         reports: impl Iterator<Item = &'r NodeReport>,
         now: Duration,
     ) {
+        let reports: Vec<_> = reports.filter(|report| inputs.live.contains(&report.node)).collect();
+        self.observe_pools(state, &reports, now);
         let is_scaled = |one: &Deployment| {
             one.spec.autoscaling.is_some() && (one.rollout.is_none() || state.scales_rollouts())
         };
@@ -70,7 +77,7 @@ impl ScalingMonitor {
             scaled().map(|(name, _)| (name, Sample::default())).collect();
         self.take_requests(state, &mut samples, now);
         if !samples.is_empty() {
-            add_replicas(state, inputs, reports, &mut samples);
+            add_replicas(state, inputs, &reports, &mut samples);
         }
         let mut known = std::mem::take(&mut self.trackers);
         for ((name, deployment), sample) in scaled().zip(samples.into_values()) {
@@ -78,6 +85,21 @@ impl ScalingMonitor {
             let mut tracker = tracker.unwrap_or_else(|| Tracker::new(deployment, &sample, now));
             inputs.demand.insert(name.clone(), tracker.observe(deployment, &sample, now));
             self.trackers.insert(name.clone(), tracker);
+        }
+    }
+
+    fn observe_pools(&mut self, state: &ClusterState, reports: &[&NodeReport], now: Duration) {
+        let mut known = std::mem::take(&mut self.pools);
+        for (name, deployment) in
+            state.deployments().iter().filter(|(_, one)| one.spec.prefill.autoscaling.is_some())
+        {
+            let (mut tracker, pool) = (known.remove(name).unwrap_or_default(), prefill_pool_id(name));
+            let shards = reports
+                .iter()
+                .flat_map(|report| &report.replicas)
+                .filter(|shard| Some(&shard.model) == pool.as_ref());
+            tracker.observe(deployment, &shards.collect::<Vec<_>>(), now);
+            self.pools.insert(name.clone(), tracker);
         }
     }
 
@@ -111,7 +133,8 @@ impl ScalingMonitor {
                 step,
             })
         };
-        self.trackers.iter_mut().filter_map(step).collect()
+        let pools = self.pools.iter().filter_map(|(name, tracker)| tracker.step(name));
+        self.trackers.iter_mut().filter_map(step).chain(pools).collect()
     }
 
     /// Returns why models cannot start, so that their requests need not wait.
@@ -135,7 +158,7 @@ impl ScalingMonitor {
 fn add_replicas<'r>(
     state: &ClusterState,
     inputs: &mut PlacementInputs,
-    reports: impl Iterator<Item = &'r NodeReport>,
+    reports: &[&'r NodeReport],
     samples: &mut BTreeMap<&ModelId, Sample<'r>>,
 ) {
     let is_current =
@@ -152,7 +175,7 @@ fn add_replicas<'r>(
             sample.failures += 1;
         }
     }
-    for report in reports.filter(|report| inputs.live.contains(&report.node)) {
+    for report in reports {
         for shard in &report.replicas {
             let Some(sample) = samples.get_mut(&shard.model) else { continue };
             let head = state.replicas().get(&shard.fence.replica).and_then(Replica::head);

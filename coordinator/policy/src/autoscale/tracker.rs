@@ -10,7 +10,7 @@ use crate::placement::{ElasticDemand, PlacementPlan, Shortfall};
 use crate::state::{ClusterState, Deployment, ScalingRecord, ScalingStep, StartStatus};
 
 /// The assumed start time until one is measured.
-const DEFAULT_START_TIME: Duration = Duration::from_secs(60);
+pub(super) const DEFAULT_START_TIME: Duration = Duration::from_secs(60);
 /// A model keeps its last replica for its start time, within this range, so that GPUs spend about as long serving as loading.
 const TURN_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(120)];
 /// A model without requests for this long does not need its last replica.
@@ -59,7 +59,9 @@ impl<'a> Sample<'a> {
     pub(super) fn add(&mut self, shard: &'a ShardReport, is_head: bool) {
         match shard.phase {
             ShardPhase::Ready | ShardPhase::Draining if is_head => {
-                self.loads.push(shard.load);
+                // The prompts of a decode replica are the demand of its prefill pool.
+                let prefill_backlog = if shard.role.is_some() { 0 } else { shard.load.prefill_backlog };
+                self.loads.push(LoadReport { prefill_backlog, ..shard.load });
                 self.woken.extend(shard.was_woken.then_some(shard.fence));
                 self.busy
                     .extend((shard.load.active > 0 || shard.load.queued > 0).then_some(shard.fence.replica));

@@ -11,7 +11,7 @@ mod tests;
 
 use std::fmt::Display;
 
-use helixflow_model::{Epoch, ModelId};
+use helixflow_model::{Epoch, ModelId, ModelSpec};
 
 use crate::state::{
     ClusterState, MAX_COORDINATORS, MAX_KEYS, MAX_MODELS, MAX_NODES, MAX_REPLICAS, MAX_SESSIONS, MAX_TENANTS,
@@ -65,6 +65,12 @@ fn check_whole(state: &ClusterState, violations: &mut Vec<Violation>) {
     for (key, spec) in state.models() {
         if *key != ModelKey::of(spec) {
             violations.push(Violation(format!("{key} is stored under the key of another model")));
+        }
+        let is_paired = |(_, other): (_, &ModelSpec)| {
+            other.sha256 == spec.sha256 && (other.replicas == 0) == (spec.replicas == 0)
+        };
+        if spec.launch.prefill.is_some() && !state.other_role(key).is_some_and(is_paired) {
+            violations.push(Violation::of(key, "its prefill and decode replicas do not match"));
         }
         for alias in spec.aliases.iter().filter(|alias| state.resolve_model(alias) != Some(&spec.id)) {
             violations.push(Violation::of(key, format!("its alias {alias} names another model")));

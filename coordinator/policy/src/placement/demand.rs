@@ -140,7 +140,8 @@ impl<'a> Demand<'a> {
     pub(super) fn urgency(&self) -> Urgency<'a> {
         let waited = self.elastic.and_then(|share| share.demand.waited).unwrap_or(Duration::MAX);
         let claim = if self.is_below_guarantee() {
-            (false, self.serving.into(), Reverse(waited))
+            // Each decode replica precedes its prefill replica.
+            (false, 2 * u64::from(self.serving) + u64::from(self.spec.launch.is_prefill), Reverse(waited))
         } else {
             (
                 true,

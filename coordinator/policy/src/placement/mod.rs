@@ -25,6 +25,7 @@ mod pipeline;
 mod plan;
 mod planner;
 mod preemption;
+mod roles;
 mod room;
 mod search;
 mod sharing;

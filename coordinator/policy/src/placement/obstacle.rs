@@ -17,6 +17,8 @@ pub enum Obstacle {
     OutsideRegions,
     /// It lacks a label that the model requires.
     WrongLabels,
+    /// The replica is for prefill, and the node's zone has no decode replica.
+    NoDecoder,
     /// It has a replica of the model, on each GPU that could run one.
     HasReplica,
     /// No connection to it succeeds.
@@ -70,6 +72,7 @@ impl Obstacle {
             Self::NotLive => ShortfallReason::NoLiveNode,
             Self::OutsideRegions => ShortfallReason::OutsideRegions,
             Self::WrongLabels => ShortfallReason::WrongLabels,
+            Self::NoDecoder => ShortfallReason::NoDecoder,
             Self::HasReplica => ShortfallReason::NoFurtherNode,
             Self::Unreachable => ShortfallReason::Unreachable,
             Self::Failed => ShortfallReason::FailedEverywhere,
@@ -96,6 +99,7 @@ impl fmt::Display for Obstacle {
             Self::NotLive => f.write_str("does not report"),
             Self::OutsideRegions => f.write_str("is outside the model's regions"),
             Self::WrongLabels => f.write_str("lacks a label of the model's node_selector"),
+            Self::NoDecoder => f.write_str("has no decode replica in its zone"),
             Self::HasReplica => f.write_str("has a replica already"),
             Self::Unreachable => f.write_str("is unreachable at its grpc.advertise"),
             Self::Failed => f.write_str("failed to run it recently"),

@@ -146,6 +146,9 @@ pub enum ShortfallReason {
         "no live node has the labels of its node_selector: add them to a node's configuration, or change the selector"
     )]
     WrongLabels,
+    /// Prefill replicas run only in the zones of their decode replicas.
+    #[error("no decode replica of its version is placed: make room for that first")]
+    NoDecoder,
     /// Each live node where the model may run has a replica of it already.
     #[error("each live node already has a replica: start more nodes, or scale the model down")]
     NoFurtherNode,

@@ -42,6 +42,7 @@ fn make<'a>(state: &'a ClusterState, observed: &'a PlacementInputs) -> (Planner<
     for demand in &mut demands {
         planner.remove_replaced(demand);
         planner.remove_surplus(demand);
+        planner.remove_stranded(demand);
     }
     planner.movers = movers(&demands);
     planner.fill(&mut demands);
@@ -252,6 +253,9 @@ impl<'a> Planner<'a> {
                     open.extend(failed.drain(..).map(|demand| (demand.urgency(), demand)));
                 }
                 Ok(Freed::Nothing) => {
+                    // A decode replica may have opened a zone to its pool.
+                    let pools = failed.extract_if(.., |other| other.spec.launch.is_prefill);
+                    open.extend(pools.map(|pool| (pool.urgency(), pool)));
                     open.insert(demand.urgency(), demand);
                 }
                 Err(reason) => {

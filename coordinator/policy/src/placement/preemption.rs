@@ -120,6 +120,9 @@ impl<'a> Planner<'a> {
         if has_failed && self.ready_count(own) == 0 {
             return Claim::Nothing;
         }
+        if let Some(claim) = self.pool_claim(demands, own) {
+            return claim;
+        }
         let by_need = if own.serving < own.need() { Claim::OtherModels } else { Claim::Nothing };
         let deployment = self.state.deployments().get(&own.key.id);
         let rollout = deployment.and_then(|deployment| Some((deployment, deployment.rollout?)));
@@ -189,7 +192,19 @@ impl<'a> Planner<'a> {
             candidates.extend(
                 self.candidates(demands, false, |other| other.priority < own.priority && !own.is_trial()),
             );
-            candidates.extend(self.shared_replicas(demands, own));
+            let shared = self.shared_replicas(demands, own).into_iter();
+            // A prefill pool takes no turns, so it gets only what others do not need.
+            candidates.extend(
+                shared.filter(|victim| !own.spec.launch.is_prefill || victim.tier.1 < ReplicaLoss::Share),
+            );
+            // Without a decode replica, nothing answers.
+            if let Some((pool, _)) = self
+                .state
+                .other_role(own.key)
+                .filter(|(_, other)| other.launch.is_prefill && own.serving == 0)
+            {
+                candidates.extend(self.candidates(demands, false, |other| other.key == pool));
+            }
             candidates.sort_by_key(|victim| victim.tier);
         }
         Victims { candidates, limit: 0, reason: MoveReason::Preempted, awaits_weights: false }
@@ -232,7 +247,7 @@ impl<'a> Planner<'a> {
         chosen
     }
 
-    fn ready_count(&self, demand: &Demand<'a>) -> u32 {
+    pub(super) fn ready_count(&self, demand: &Demand<'a>) -> u32 {
         demand.replicas().filter(|(id, replica)| self.capacity.observed.is_serving(*id, replica)).count()
             as u32
     }

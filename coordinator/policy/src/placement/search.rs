@@ -10,6 +10,7 @@ use super::{
     gpu_needs::GpuNeeds,
     gpu_pool::{Fragmentation, GpuChoice, Interconnect, ModelGpus},
     pipeline::{Candidate, SplitModel, split},
+    roles::RoleZones,
     standby::{NodeStandby, SleeperEffect},
 };
 use crate::state::{GpuSet, ModelKey, ModelMemory, Shard, VersionSettings};
@@ -24,6 +25,8 @@ pub(super) struct Rank {
     is_unsteady: bool,
     /// Whether the model failed recently on other GPUs of the node.
     has_failed: bool,
+    /// Whether its zone would have no prefill replica.
+    lacks_prefill: bool,
     /// The demand that the replica would get in the node's region.
     demand: Reverse<usize>,
     /// Shards of the model in the node's region, and in its zone.
@@ -67,6 +70,7 @@ pub(super) struct Search<'a> {
     pub(super) spec: &'a ModelSpec,
     settings: &'a VersionSettings,
     shards: ShardsByPlace,
+    zones: RoleZones,
     /// The demand, if the replica follows it. Those of the minimum of autoscaling are spread like fixed ones.
     demand: Option<&'a ElasticDemand>,
     /// The only region to search.
@@ -110,7 +114,18 @@ impl<'a> Search<'a> {
             .demand
             .get(&key.id)
             .filter(|_| capacity.state.autoscaling(&key.id).is_some_and(has_minimum));
-        Self { capacity, key, spec, settings, shards, demand, region: None, presence, needs }
+        Self {
+            capacity,
+            key,
+            spec,
+            settings,
+            zones: RoleZones::of(capacity, key, spec),
+            shards,
+            demand,
+            region: None,
+            presence,
+            needs,
+        }
     }
 
     /// Leaves out the nodes of other regions.
@@ -205,6 +220,7 @@ impl<'a> Search<'a> {
         let sleepers = standby.as_ref().map(|standby| standby.effect(choice.claim.set)).unwrap_or_default();
         Rank {
             is_unsteady: node.is_unsteady,
+            lacks_prefill: !self.zones.contain(node),
             is_cold_start: sleepers != SleeperEffect::Wakes,
             sleepers,
             lacks_sleep_memory: standby.is_some_and(|standby| standby.lacks_host_memory()),
@@ -252,6 +268,8 @@ impl<'a> Search<'a> {
             Obstacle::OutsideRegions
         } else if !node.node.inventory.matches(&self.settings.node_selector) {
             Obstacle::WrongLabels
+        } else if self.spec.launch.is_prefill && !self.zones.contain(node) {
+            Obstacle::NoDecoder
         } else if is_pooled && self.shards.nodes[index] > 0 {
             Obstacle::HasReplica
         } else if self.capacity.observed.unreachable.contains(&node.id) {

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use helixflow_model::{Fence, ModelId, NodeId, NodeReport, RequestCounts, ShardPhase, ShardReport};
+use helixflow_model::{
+    Fence, ModelId, NodeId, NodeReport, ReplicaRole, RequestCounts, ShardPhase, ShardReport,
+};
 
 use crate::placement::PlacementInputs;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, ModelKey};
 
 /// The replicas of one version, or of several together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,10 +78,23 @@ impl RequestHistory {
             if replica.shards.iter().any(|shard| state.is_node_lost(shard.node)) {
                 continue;
             }
+            let pool = prefill_shards(state, &replica.model, reports);
+            let place = |node| reports(node).map(|report| (&report.region, &report.zone));
+            let lacks_prefill = |(node, shard): &(NodeId, &ShardReport)| {
+                let serves = |(other, prefill): &(NodeId, &ShardReport)| {
+                    prefill.phase == ShardPhase::Ready && place(*other) == place(*node)
+                };
+                shard.role == Some(ReplicaRole::DecodeOnly) && !pool.iter().any(serves)
+            };
+            if let Some((node, shard)) = pool.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
+                health.failure = Some(format!("in its prefill replica on {node}: {}", shard.detail));
+            }
             match shards.iter().find(|(_, shard)| shard.phase == ShardPhase::Failed) {
                 Some((node, shard)) => health.failure = Some(format!("on {node}: {}", shard.detail)),
                 None if !observed.has_reported(replica) => health.unknown += 1,
-                None if observed.is_serving(*id, replica) => health.ready += 1,
+                None if observed.is_serving(*id, replica) && !shards.iter().any(lacks_prefill) => {
+                    health.ready += 1;
+                }
                 None => health.starting += 1,
             }
             if let Some((_, ShardReport { load, requests, .. })) = shards.first() {
@@ -100,4 +115,20 @@ impl RequestHistory {
         }
         versions
     }
+}
+
+/// Returns the reported prefill replicas of a version.
+fn prefill_shards<'r>(
+    state: &ClusterState,
+    version: &ModelKey,
+    reports: &impl Fn(NodeId) -> Option<&'r NodeReport>,
+) -> Vec<(NodeId, &'r ShardReport)> {
+    let Some((pool, _)) = state.other_role(version) else { return Vec::new() };
+    let replicas = state.replicas().iter().filter(|(_, replica)| replica.model == *pool);
+    let shards = replicas.filter_map(|(id, replica)| {
+        let node = replica.head().filter(|node| !state.is_node_lost(*node))?;
+        let fence = Fence { replica: *id, generation: replica.generation };
+        Some((node, reports(node)?.replicas.iter().find(|shard| shard.fence == fence)?))
+    });
+    shards.collect()
 }

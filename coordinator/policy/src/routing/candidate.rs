@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region, ShardReport};
+use helixflow_model::{Fence, LoadReport, NodeId, NodeReport, Region, ReplicaRole, ShardReport};
 
 use super::cache_state::CacheState;
 use super::estimate::{Estimate, InFlight};
@@ -57,6 +57,11 @@ impl Candidate {
 
     pub(super) fn shard(&self) -> Option<&ShardReport> {
         self.report.replicas.iter().find(|shard| shard.fence == self.fence)
+    }
+
+    /// Its role in a deployment with prefill replicas.
+    pub fn role(&self) -> Option<ReplicaRole> {
+        self.shard()?.role
     }
 
     /// Its numerics class; empty if it is not reported.

@@ -121,7 +121,7 @@ impl Estimate {
     }
 
     /// The prompt tokens that are left to compute: by the report, or by the gateway's own requests if those have more.
-    fn backlog(&self, own: InFlight) -> u64 {
+    pub(super) fn backlog(&self, own: InFlight) -> u64 {
         let own = own.prompt_tokens.max(own.awaiting_first_token.saturating_mul(PROMPT_TOKENS));
         self.backlog.max(own.into())
     }

@@ -14,6 +14,7 @@
 //! cache_state   which of these prefixes a replica still has, and how much room its cache has
 //! affinity      the cost of a prompt at each replica
 //! adapter       the replicas that can serve a LoRA adapter, and the cost of loading it
+//! prefill       whether a prefill replica computes a prompt, and which
 //! energy        what a replica draws, and the share of each request
 //! fallback      whether another model answers a request
 //! slow_start    lets requests return gradually to a region that was lost
@@ -54,6 +55,7 @@ mod heat;
 mod no_replica;
 mod pick;
 mod pool;
+mod prefill;
 mod prefix;
 mod prefix_memory;
 mod slow_start;
@@ -73,6 +75,7 @@ pub use estimate::InFlight;
 pub use fallback::{FallbackCause, FallbackRequest, fallback};
 pub use no_replica::NoReplica;
 pub use pick::{Compared, ComparedReplica, Pick, PickContext, pick};
+pub use prefill::{LocalPrefill, PrefillQuery, pick_prefill};
 pub use prefix::PrefixHashes;
 pub use prefix_memory::PrefixMemory;
 pub use slow_start::SlowStart;

@@ -53,6 +53,13 @@ pub struct PickContext<'a> {
     pub random: u64,
 }
 
+impl<'a> PickContext<'a> {
+    /// Returns the context of a pick without constraints or a prompt.
+    pub fn new(region: &'a Region, random: u64) -> Self {
+        Self { region, permitted: None, exclude: &[], prefix: KnownPrefix::default(), adapter: None, random }
+    }
+}
+
 /// A candidate that a pick has compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ComparedReplica {
@@ -200,7 +207,7 @@ fn is_beyond_share(table: &RoutingTable, candidate: &Candidate, context: &PickCo
     table.returning.get(candidate.region()).is_some_and(|share| drawn() >= *share)
 }
 
-fn choose<'a>(
+pub(super) fn choose<'a>(
     version: &'a Version,
     context: &PickContext<'_>,
     is_eligible: impl Fn(&Candidate) -> bool,

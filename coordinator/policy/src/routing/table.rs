@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use helixflow_model::{Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ShardPhase};
+use helixflow_model::{
+    Epoch, Fence, LoadReport, ModelId, NodeId, Region, ReplicaId, ReplicaRole, ShardPhase, decode_model_id,
+};
 
 use super::{
     Candidate, InFlight, PERMILLE, PriorityTier, TimedReport,
@@ -113,6 +115,7 @@ impl RoutingTable {
                 .or_insert_with(|| Draft::unknown(replica.epoch))
                 .add(reported_availability(node, replica));
         }
+        wait_for_prefill(&mut drafts);
         let shards = reports.values().flat_map(|node| &node.report.replicas);
         let draining = shards.filter(|shard| shard.phase == ShardPhase::Draining).map(|shard| shard.fence);
         Self {
@@ -184,6 +187,24 @@ impl RoutingTable {
     /// The ready replicas of a model, those of the newest version first.
     pub fn ready<'a>(&'a self, model: &ModelId) -> impl Iterator<Item = &'a Candidate> {
         self.versions(model).unwrap_or_default().iter().flat_map(|version| &version.ready)
+    }
+}
+
+/// Counts a replica that cannot compute prompts as loading until its zone has a prefill replica of its version.
+fn wait_for_prefill<'a>(drafts: &mut BTreeMap<ModelKey, Draft<'a>>) {
+    let place = |one: &Ready<'a>| (&one.replica.version, &one.node.report.region, &one.node.report.zone);
+    let prefill = drafts
+        .values()
+        .flat_map(|draft| &draft.ready)
+        .filter(|one| one.replica.role == Some(ReplicaRole::Prefill));
+    let served: BTreeSet<_> =
+        prefill.filter_map(|one| Some((decode_model_id(&one.replica.model)?, place(one)))).collect();
+    for (key, draft) in drafts {
+        let waits = |one: &mut Ready<'a>| {
+            one.replica.role == Some(ReplicaRole::DecodeOnly)
+                && !served.contains(&(key.id.clone(), place(one)))
+        };
+        draft.loading += draft.ready.extract_if(.., waits).count();
     }
 }
 

@@ -480,6 +480,8 @@ pub enum MoveReason {
     },
     /// A rank of a group has ended, so all start again on the same nodes.
     GroupRestarted,
+    /// It is a prefill replica, and its zone has no decode replica of its version.
+    NoDecoder,
 }
 
 impl fmt::Display for MoveReason {
@@ -492,6 +494,7 @@ impl fmt::Display for MoveReason {
             Self::GpusDrain { node } => write!(f, "the GPUs of {node} are draining"),
             Self::GpusShared { node } => write!(f, "it shared GPUs with another replica on {node}"),
             Self::GpusChanged { node } => write!(f, "the configuration of {node} changed"),
+            Self::NoDecoder => f.write_str("its zone has no decode replica"),
             Self::GroupRestarted => f.write_str("a rank has ended, so all start again"),
             Self::Preempted => f.write_str("a model with a higher priority needs its place"),
             Self::Superseded => f.write_str("the new version needs its place"),

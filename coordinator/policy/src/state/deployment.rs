@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use helixflow_model::{
-    AdapterWeights, DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, ReplicaTemplate, RolloutStrategy,
-    TenantId, WeightChunk,
+    AdapterWeights, DeploymentSpec, Epoch, ModelId, ModelSource, ModelSpec, PrefillScaling, ReplicaTemplate,
+    RolloutStrategy, TenantId, WeightChunk,
 };
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +64,9 @@ pub struct Revision {
     /// Whether its own rollout was never completed, so that a return to it begins with a canary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unproven: bool,
+    /// The size of its prefill pool, for a return from a version without one.
+    #[serde(default, skip_serializing_if = "PrefillScaling::is_default")]
+    pub prefill: PrefillScaling,
 }
 
 /// The progress of a rollout.
@@ -143,11 +146,15 @@ impl Deployment {
             template: self.spec.template.clone(),
             version: self.version.clone(),
             replicas: self.spec.replicas,
+            prefill: self.spec.prefill,
             is_unproven: false,
         }
     }
 
-    pub(super) fn restore(&mut self, Revision { template, version, replicas, .. }: Revision) {
+    pub(super) fn restore(&mut self, Revision { template, version, replicas, prefill, .. }: Revision) {
+        if template.launch.prefill.is_some() != self.spec.template.launch.prefill.is_some() {
+            self.spec.prefill = prefill;
+        }
         (self.spec.template, self.version, self.spec.replicas) = (template, version, replicas);
     }
 
@@ -203,24 +210,27 @@ impl ClusterState {
 
     /// The priority of a model.
     pub fn priority(&self, id: &ModelId) -> i32 {
-        self.deployments.get(id).map_or(0, |deployment| deployment.spec.priority)
+        self.deployments
+            .get(self.pool_owner(id).as_ref().unwrap_or(id))
+            .map_or(0, |deployment| deployment.spec.priority)
     }
 
-    /// Whether a tenant may use a model.
+    /// Whether a tenant may use a model. None may call a prefill pool.
     pub fn may_use(&self, tenant: &TenantId, id: &ModelId) -> bool {
         let own = self.adapters.get(id).map(|adapter| &adapter.tenants).filter(|tenants| !tenants.is_empty());
         let allowed =
             own.or_else(|| self.deployments.get(self.base_of(id)).map(|deployment| &deployment.spec.tenants));
-        allowed.is_none_or(|allowed| {
-            allowed.is_empty() || (allowed.contains(tenant) && tenant.as_str() != NOBODY)
-        })
+        self.pool_owner(id).is_none()
+            && allowed.is_none_or(|allowed| {
+                allowed.is_empty() || (allowed.contains(tenant) && tenant.as_str() != NOBODY)
+            })
     }
 
     /// Describes the newest version that has replicas.
     pub(super) fn implied_deployment(&self, id: &ModelId) -> Option<Deployment> {
         let mut versions = self.versions(id);
         versions.sort_by_key(|(_, spec)| spec.replicas == 0);
-        let (key, spec) = *versions.first()?;
+        let (key, spec) = *versions.first().filter(|(_, spec)| !spec.launch.is_prefill)?;
         let settings = self.version_settings(key);
         let has_others = versions.get(1).is_some_and(|(_, other)| other.replicas > 0);
         let canary_percent =
@@ -229,6 +239,7 @@ impl ClusterState {
             template: self.implied_template(key, other),
             version: key.version.clone(),
             replicas: if has_others { other.replicas } else { spec.replicas },
+            prefill: PrefillScaling::default(),
             is_unproven: false,
         });
         let spec = DeploymentSpec {

@@ -76,7 +76,8 @@ impl ClusterState {
         let key = ModelKey { id: name.clone(), version: version.name().to_owned() };
         self.add_target(&key, change)?;
         let replicas = replicas_after_change(before.as_ref(), spec, &key.version);
-        let (spec, version) = (DeploymentSpec { replicas, ..spec.clone() }, key.version);
+        let prefill = spec.prefill.after(before.as_ref().map(|known| known.spec.prefill));
+        let (spec, version) = (DeploymentSpec { replicas, prefill, ..spec.clone() }, key.version);
         let mut next = Deployment {
             spec,
             version,

@@ -237,7 +237,14 @@ impl ClusterState {
     }
 
     fn scaling_event(&self, name: &ModelId, step: &ScalingStep) -> Option<ClusterEvent> {
-        let (before, ScalingStep { replicas, record, reason }) = (self.deployments.get(name)?, step);
+        let ScalingStep { replicas, record, reason } = step;
+        if let Some(model) = self.pool_owner(name) {
+            let before = self.deployments.get(&model)?.spec.prefill.replicas;
+            let message =
+                format!("the autoscaler changed the prefill replicas from {before} to {replicas}: {reason}");
+            return Some(ClusterEvent::of_model("ModelAutoscaled", &model, message));
+        }
+        let before = self.deployments.get(name)?;
         if before.spec.replicas != *replicas {
             let message = format!(
                 "the autoscaler changed the replicas from {} to {replicas}: {reason}",

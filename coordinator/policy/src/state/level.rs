@@ -51,6 +51,8 @@ const PYTHON_CALLS: FeatureLevel = STREAM_FAILOVER;
 const STANDBY: FeatureLevel = STREAM_FAILOVER;
 /// The state has LoRA adapters. The same release has this too.
 const ADAPTERS: FeatureLevel = STREAM_FAILOVER;
+/// Versions have prefill pools. The same release has this too.
+const PREFILL: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -72,6 +74,10 @@ impl Command {
             Self::AddVersion { spec, .. } if spec.launch.sleep => STANDBY,
             Self::ApplyDeployments { changes, .. } if changes.values().any(has_adapters) => ADAPTERS,
             Self::AddVersion { spec, .. } if spec.launch.lora.is_some() => ADAPTERS,
+            Self::ApplyDeployments { changes, .. } if changes.values().any(has_prefill) => PREFILL,
+            Self::AddVersion { spec, .. } if spec.launch.prefill.is_some() || spec.launch.is_prefill => {
+                PREFILL
+            }
             Self::RegisterInventory { inventory, .. } if runs_ranks(inventory) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(restarts_group) => GROUPS,
             Self::ApplyPlan { moves, .. } if moves.iter().any(makes_room) => SCALED_ROLLOUTS,
@@ -165,6 +171,10 @@ fn has_python_calls(change: &DeploymentChange) -> bool {
 
 fn has_standby(change: &DeploymentChange) -> bool {
     change.spec.template.launch.sleep || change.spec.fallback.is_some()
+}
+
+fn has_prefill(change: &DeploymentChange) -> bool {
+    change.spec.template.launch.prefill.is_some()
 }
 
 fn has_adapters(change: &DeploymentChange) -> bool {

@@ -21,6 +21,7 @@ mod model_memory;
 mod models;
 mod moves;
 mod outcome;
+mod prefill;
 mod proposal;
 mod quotas;
 mod records;
@@ -182,7 +183,11 @@ impl ClusterState {
 
     fn apply_command(&mut self, command: Command) -> CommandOutcome {
         let events = self.events_of(&command);
-        let outcome = self.dispatch(command).unwrap_or_else(|reason| CommandOutcome::Refused { reason });
+        let outcome = self.check_spares_pools(&command).and_then(|()| self.dispatch(command));
+        let outcome = outcome.unwrap_or_else(|reason| CommandOutcome::Refused { reason });
+        if self.changed == self.epoch {
+            self.update_pools();
+        }
         if matches!(outcome, CommandOutcome::Applied | CommandOutcome::Joined { .. }) {
             self.record_events(events);
         }

@@ -40,7 +40,11 @@ impl ClusterState {
                 spec = ModelSpec { aliases: &known.aliases | &spec.aliases, ..known.clone() };
                 check_spec(&spec)?;
             }
-            None => self.check_room_for(&spec)?,
+            None => {
+                let pool = self.new_pool(&spec)?;
+                self.check_room_for(&spec, pool.as_ref())?;
+                Arc::make_mut(&mut self.models).extend(pool.map(|pool| (ModelKey::of(&pool), pool)));
+            }
         }
         Arc::make_mut(&mut self.models).insert(key, spec);
         self.mark_changed();
@@ -58,9 +62,9 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_room_for(&self, spec: &ModelSpec) -> Result<(), CommandRefusal> {
-        check_limit(self.models.len(), MAX_MODELS, Resource::Models)?;
-        let files: usize = self.models.values().chain([spec]).map(|spec| spec.files.len()).sum();
+    fn check_room_for(&self, spec: &ModelSpec, pool: Option<&ModelSpec>) -> Result<(), CommandRefusal> {
+        check_limit(self.models.len() + usize::from(pool.is_some()), MAX_MODELS, Resource::Models)?;
+        let files: usize = self.models.values().chain([spec]).chain(pool).map(|spec| spec.files.len()).sum();
         if files > MAX_MODEL_FILES {
             return Err(CommandRefusal::TooMany {
                 resource: Resource::ModelFiles,
@@ -120,6 +124,10 @@ impl ClusterState {
     }
 
     pub(super) fn remove_version(&mut self, key: &ModelKey) -> CommandOutcome {
+        let pool = self.other_role(key).filter(|(_, other)| other.launch.is_prefill);
+        if let Some(pool) = pool.map(|(pool, _)| pool.clone()) {
+            self.remove_version(&pool);
+        }
         if Arc::make_mut(&mut self.models).remove(key).is_none() {
             return CommandOutcome::Unchanged;
         }

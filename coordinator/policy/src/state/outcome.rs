@@ -295,6 +295,12 @@ pub enum CommandRefusal {
         /// Its base.
         base: ModelId,
     },
+    /// The name is that of a prefill pool.
+    #[error("these are the prefill replicas of {model}: change `prefill` in the deployment of {model}")]
+    PrefillPool {
+        /// The pool's model.
+        model: ModelId,
+    },
 }
 
 /// A resource of which the state holds a limited number.

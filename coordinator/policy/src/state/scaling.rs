@@ -90,8 +90,11 @@ impl ClusterState {
         &mut self,
         name: &ModelId,
         expected: Epoch,
-        ScalingStep { replicas, record, reason }: &ScalingStep,
+        step @ ScalingStep { replicas, record, reason }: &ScalingStep,
     ) -> Result<CommandOutcome, CommandRefusal> {
+        if let Some(model) = self.pool_owner(name) {
+            return self.autoscale_pool(model, expected, step);
+        }
         let known = self.deployments.get(name).filter(|known| known.changed == expected);
         let known = known.filter(|known| known.rollout.is_none() || self.scales_rollouts());
         let known = known.and_then(|known| Some((known.clone(), known.spec.autoscaling?)));

@@ -37,7 +37,11 @@ impl ClusterState {
 
     /// Returns the version with other weights that is to take a replica's place on a node. A rollback waits for no download.
     pub(crate) fn successor_on(&self, replica: &Replica, node: NodeId) -> Option<&ModelKey> {
-        let deployment = self.deployments.get(&replica.model.id).filter(|known| known.is_unproven())?;
+        let owner = self.pool_owner(&replica.model.id);
+        let deployment = self
+            .deployments
+            .get(owner.as_ref().unwrap_or(&replica.model.id))
+            .filter(|known| known.is_unproven())?;
         let (key, spec) = self
             .models
             .get_key_value(&ModelKey { id: replica.model.id.clone(), version: deployment.version.clone() })?;

@@ -100,14 +100,7 @@ fn requests_go_to_the_replica_with_the_adapter_until_it_is_busy() {
         let own =
             |replica| InFlight { requests: busy * u32::from(replica == ReplicaId(3)), ..InFlight::default() };
         let one = |random| {
-            let context = PickContext {
-                region: &here,
-                permitted: None,
-                exclude: &[],
-                prefix: Default::default(),
-                adapter: Some(&adapter),
-                random,
-            };
+            let context = PickContext { adapter: Some(&adapter), ..PickContext::new(&here, random) };
             pick(&table, &model("m"), None, &context, own).map(|pick| pick.candidate.node.0)
         };
         numbers().take(300).map(one).collect::<Result<BTreeSet<_>, _>>()

@@ -3,17 +3,23 @@
 use std::collections::BTreeSet;
 
 use helixflow_model::{
-    Autoscaling, DeploymentSpec, Epoch, ModelSpec, Parallelism, ParallelismRequest, ReplicaTemplate,
+    Autoscaling, DeploymentSpec, Epoch, LaunchOptions, ModelSpec, Parallelism, ParallelismRequest,
+    ReplicaTemplate,
 };
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, DeploymentChange, TargetVersion};
 
 use crate::support::{apply, model, spec};
 
-/// Settings whose template names the version. One named `pair…` is a group with one GPU on each of two nodes.
+/// Settings whose template names the version. One named `pair…` is a group with one GPU on each of two nodes, and one named `split…` has a
+/// prefill pool.
 pub(crate) fn settings(version: &str, replicas: u32, gpus: u32) -> DeploymentSpec {
     let is_pair = version.starts_with("pair");
     let template = ReplicaTemplate {
         model: version.to_owned(),
+        launch: LaunchOptions {
+            prefill: version.starts_with("split").then(Default::default),
+            ..Default::default()
+        },
         gpus: gpus.to_string().parse().ok().filter(|_| !is_pair),
         parallelism: ParallelismRequest { nodes: is_pair.then_some(2), ..Default::default() },
         ..Default::default()

@@ -53,14 +53,7 @@ pub(crate) fn replica_of(reports: &mut BTreeMap<NodeId, TimedReport>, node: u64)
 
 pub(crate) fn picked(table: &RoutingTable, from: &str, random: u64) -> Result<u64, NoReplica> {
     let region = region(from);
-    let context = PickContext {
-        adapter: None,
-        region: &region,
-        permitted: None,
-        exclude: &[],
-        prefix: Default::default(),
-        random,
-    };
+    let context = PickContext::new(&region, random);
     pick(table, &model("m"), None, &context, |_| InFlight::default())
         .map(|pick| pick.candidate.fence.replica.0)
 }

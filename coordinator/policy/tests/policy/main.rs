@@ -25,6 +25,7 @@ mod operator;
 mod plan;
 mod plan_text;
 mod preemption;
+mod prefill;
 mod quotas;
 mod ranks;
 mod regions;

@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, groups, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, adapters, groups, prefill pools, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
 
 const MODELS: [&str; 3] = ["x", "y", "z"];
-const GOOD: [&str; 4] = ["a", "b", "wide", "pair"];
+const GOOD: [&str; 6] = ["a", "b", "wide", "pair", "split", "split2"];
 const BROKEN: [&str; 3] = ["crashes", "hangs", "errs"];
 /// The GPUs of the nodes. All but the first two are cordoned until the end.
 const NODES: [u32; 6] = [2, 3, 8, 8, 8, 8];
@@ -255,7 +255,7 @@ impl Trial {
             |name: &str| self.fleet.clients.get(name).is_some_and(|clients| clients.concurrency > 0);
         let mut usable = [NODES[0], NODES[1]];
         for (fence, engine) in &self.fleet.engines {
-            let name = engine.key.id.as_str();
+            let name = engine.key.id.as_str().trim_end_matches(":prefill");
             let is_idle =
                 !is_busy(name) && self.asked[name].spec.autoscaling.is_some_and(|limits| limits.min == 0);
             let replica = self
@@ -319,6 +319,17 @@ impl Trial {
                     name,
                 )?;
             } else {
+                let pool = self
+                    .fleet
+                    .engines
+                    .values()
+                    .filter(|engine| engine.key.id.as_str() == format!("{name}:prefill"));
+                let expected = asked.spec.template.launch.prefill.iter().map(|_| version);
+                ensure(
+                    pool.map(|engine| engine.key.version.as_str()).eq(expected),
+                    "prefill replicas do not follow their version",
+                    name,
+                )?;
                 let is_current = own.clone().all(|(_, engine)| engine.key.version == version);
                 ensure(
                     is_current && size > 0 && (placed == size || now.spec.autoscaling.is_some()),

@@ -25,14 +25,7 @@ fn a_model_or_version_that_was_not_added_is_unknown() {
     let state = served(&["a"]);
     let table = table(&state, &all_ready(&state));
     let here = region("a");
-    let context = PickContext {
-        adapter: None,
-        region: &here,
-        permitted: None,
-        exclude: &[],
-        prefix: Default::default(),
-        random: 0,
-    };
+    let context = PickContext::new(&here, 0);
     assert!(matches!(
         pick(&table, &model("n"), None, &context, |_| InFlight::default()),
         Err(NoReplica::UnknownModel { .. })
@@ -109,14 +102,7 @@ fn a_burst_between_two_reports_spreads() {
     let here = region("a");
     let mut own = BTreeMap::new();
     for random in numbers().take(300) {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         let under_way = |replica: ReplicaId| own.get(&replica).copied().unwrap_or_default();
         let replica = pick(&table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
         own.entry(replica).or_insert_with(InFlight::default).requests += 1;
@@ -132,14 +118,7 @@ fn under_way(requests: u32) -> InFlight {
 fn picked_with(table: &RoutingTable, own: impl Fn(ReplicaId) -> InFlight) -> NodeId {
     let here = region("a");
     let node = |random| {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         pick(table, &model("m"), None, &context, &own).unwrap().candidate.node
     };
     let nodes: BTreeSet<NodeId> = numbers().take(100).map(node).collect();
@@ -154,14 +133,7 @@ fn requests_of_a_tenant_stay_in_its_regions() {
     let (here, elsewhere) = (region("a"), [region("b")].into());
     let nowhere = [region("c")].into();
     for random in numbers().take(100) {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: Some(&elsewhere),
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext { permitted: Some(&elsewhere), ..PickContext::new(&here, random) };
         // Not even when no other node answers.
         for is_silent in [false, true] {
             let own = |_| InFlight { is_silent, ..InFlight::default() };
@@ -184,14 +156,7 @@ fn own_requests_that_the_report_contains_count_once() {
     let table = RoutingTable::build(&state, &reports, reported);
     let here = region("a");
     for random in numbers().take(100) {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         let own = |replica: ReplicaId| under_way(if replica == ReplicaId(1) { 4 } else { 0 });
         assert_eq!(pick(&table, &model("m"), None, &context, own).unwrap().candidate.node, NodeId(1));
     }
@@ -237,14 +202,7 @@ fn a_stream_returns_to_its_replica_unless_that_is_overloaded_silent_tried_or_far
         let mut reports = all_ready(&state);
         *load_of(&mut reports, 2) = LoadReport { active: 2, queued, ..LoadReport::default() };
         let table = table(&state, &reports);
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude,
-            prefix: Default::default(),
-            random: 0,
-        };
+        let context = PickContext { exclude, ..PickContext::new(&here, 0) };
         let own =
             |replica| InFlight { is_silent: is_silent && replica == ReplicaId(2), ..InFlight::default() };
         let picked = pick(&table, &m, None, &context, own).unwrap();
@@ -384,14 +342,7 @@ fn without_a_version_the_newest_ready_one_is_used() {
     reports.insert(NodeId(3), report_with_phase(&state, 3, ShardPhase::Loading));
     let table = table(&state, &reports);
     let here = region("a");
-    let context = PickContext {
-        adapter: None,
-        region: &here,
-        permitted: None,
-        exclude: &[],
-        prefix: Default::default(),
-        random: 0,
-    };
+    let context = PickContext::new(&here, 0);
     assert_eq!(pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap().version, "10");
     assert_eq!(
         pick(&table, &model("m"), Some("9"), &context, |_| InFlight::default()).unwrap().candidate.node,
@@ -408,14 +359,7 @@ fn an_older_version_replaces_one_that_does_not_answer_but_not_one_that_is_busy()
     let here = region("a");
     let picked = |silent: &[u64], exclude: &[ReplicaId]| {
         let own = |replica: ReplicaId| InFlight { is_silent: silent.contains(&replica.0), ..under_way(0) };
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude,
-            prefix: Default::default(),
-            random: 0,
-        };
+        let context = PickContext { exclude, ..PickContext::new(&here, 0) };
         pick(&table, &model("m"), None, &context, own).map(|pick| pick.version)
     };
     assert_eq!(picked(&[], &[]), Ok("3"));

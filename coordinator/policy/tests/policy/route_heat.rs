@@ -100,14 +100,7 @@ fn shares_of_a_rising_load(table: &RoutingTable, picks: usize) -> BTreeMap<Repli
     let here = region("a");
     let mut own: BTreeMap<ReplicaId, u32> = BTreeMap::new();
     for random in numbers().take(picks) {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         let count = |replica: ReplicaId| own.get(&replica).copied().unwrap_or(0);
         let under_way = |replica| InFlight { requests: count(replica), ..InFlight::default() };
         let replica = pick(table, &model("m"), None, &context, under_way).unwrap().candidate.fence.replica;
@@ -204,14 +197,7 @@ fn a_request_without_an_alternative_is_not_refused_because_of_heat() {
     let reports = on_gpus(&state, &[in_band(Band::Critical), COOL]);
     let table = table(&state, &reports);
     let (here, tried) = (region("a"), [ReplicaId(2)]);
-    let context = PickContext {
-        adapter: None,
-        region: &here,
-        permitted: None,
-        exclude: &tried,
-        prefix: Default::default(),
-        random: 7,
-    };
+    let context = PickContext { exclude: &tried, ..PickContext::new(&here, 7) };
     let picked = pick(&table, &model("m"), None, &context, |_| InFlight::default()).unwrap();
     assert_eq!((picked.candidate.node, picked.candidate.tier), (NodeId(1), PriorityTier::LastResort));
 }
@@ -269,14 +255,7 @@ fn a_pick_compares_a_few_candidates_of_any_number() {
     let here = region("a");
     for random in numbers().take(100) {
         let looks = std::cell::Cell::new(0);
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         let look = |_| {
             looks.set(looks.get() + 1);
             InFlight::default()

@@ -2,14 +2,14 @@
 //! rolls out as the reconcile loop does.
 //!
 //! The name of a version, or else of its model, gives its fault: `crashes…` fails to start, `errs…` fails every second request,
-//! `hangs…` answers none, and `flaky` fails its first two starts.
+//! `hangs…` answers none, and `flaky` fails its first two starts. One that ends in `sglang` needs its prefill replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RankReport, RequestCounts,
-    ShardPhase, ShardReport,
+    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RankReport, ReplicaRole,
+    RequestCounts, ShardPhase, ShardReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
@@ -73,7 +73,13 @@ impl Engine {
     fn report(&self, fence: Fence) -> ShardReport {
         let open = self.requests.len() as u32;
         let active = open.min(SEQUENCES);
+        let role = match &self.key {
+            key if key.id.as_str().ends_with(":prefill") => Some(ReplicaRole::Prefill),
+            key if key.version.ends_with("sglang") => Some(ReplicaRole::DecodeOnly),
+            key => key.version.starts_with("split").then_some(ReplicaRole::Decode),
+        };
         let load = LoadReport {
+            prefill_backlog: if role.is_some() { open } else { 0 },
             queued: open - active,
             active,
             busy_milli: open * 1000,
@@ -88,6 +94,7 @@ impl Engine {
             detail: if self.phase == ShardPhase::Failed { "out of memory".to_owned() } else { String::new() },
             load,
             requests: self.counts,
+            role,
             ..ShardReport::fixture(self.key.id.clone(), fence.replica)
         }
     }
@@ -280,7 +287,7 @@ impl Fleet {
         DemandReport { coordinator: CoordinatorId(1), models }
     }
 
-    fn reports(&self) -> BTreeMap<NodeId, NodeReport> {
+    pub(crate) fn reports(&self) -> BTreeMap<NodeId, NodeReport> {
         let empty = |node: &NodeId| (*node, NodeReport::fixture(*node, region("a")));
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
         for (fence, engine) in &self.engines {

@@ -167,14 +167,7 @@ fn requests(state: &ClusterState, silent: &[u64]) -> BTreeMap<String, u32> {
     let own = |id: ReplicaId| InFlight { is_silent: silent.contains(&id.0), ..InFlight::default() };
     let mut requests = BTreeMap::new();
     for random in numbers().take(3000) {
-        let context = PickContext {
-            adapter: None,
-            region: &here,
-            permitted: None,
-            exclude: &[],
-            prefix: Default::default(),
-            random,
-        };
+        let context = PickContext::new(&here, random);
         let picked = pick(&table, &model("m"), None, &context, own).expect("a ready replica");
         *requests.entry(picked.version.to_owned()).or_default() += 1;
     }

@@ -12,7 +12,7 @@ use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::deployment_setup::{
     check_fallback, check_names, choices, name_version, pinned_commit, version_of,
 };
-use helixflow_policy::model_setup::{ModelChoices, ModelSetup, set_up};
+use helixflow_policy::model_setup::{ModelChoices, ModelSetup, check_pool, set_up};
 use helixflow_policy::placement::{MemoryEstimate, memory_estimates};
 use helixflow_policy::state::{
     ClusterState, Command, CommandRefusal, DeploymentChange, ModelKey, TargetVersion, replicas_after_change,
@@ -60,9 +60,7 @@ impl Resolver<'_> {
     ) -> Result<(Command, Vec<AppliedDeployment>), Status> {
         let (prune, dry_run) = (request.prune, request.dry_run);
         let mut wanted = read(request)?;
-        let served = state.models().keys().map(|key| &key.id).chain(state.adapters().keys());
-        let remove: BTreeSet<ModelId> =
-            served.filter(|id| prune && wanted.iter().all(|one| one.name != **id)).cloned().collect();
+        let remove = if prune { unwanted(state, &wanted) } else { BTreeSet::new() };
         let mut applied: Vec<_> = remove.iter().map(|name| before(state, name)).collect();
         // Each model's context is fitted beside the earlier ones, in the order in which placement serves them.
         wanted.sort_by_key(|Wanted { spec, .. }| {
@@ -87,6 +85,7 @@ impl Resolver<'_> {
             };
             let Wanted { name, mut spec, .. } = one;
             spec.replicas = replicas_after_change(state.deployment(&name).as_ref(), &spec, version.name());
+            spec.prefill = spec.prefill.after(state.deployments().get(&name).map(|known| known.spec.prefill));
             let (after, version_after) =
                 (Some(deployment_to_wire(&name, spec.clone())), version.name().to_owned());
             applied.push(AppliedDeployment { after, version_after, notes, ..before(state, &name) });
@@ -205,6 +204,16 @@ impl Resolver<'_> {
             .map_err(|error| in_model(name, &error))?;
         let setup =
             set_up(state, &model, &choices, &offers).map_err(|error| invalid(name.as_str(), &error))?;
+        if let Some(pool) = setup.spec.prefill_pool() {
+            let choices = ModelChoices { gpus: pool.gpus, ..choices.clone() };
+            let model = InspectedModel { spec: pool, ..model.clone() };
+            let offers = self
+                .models
+                .offers(&nodes, &model, &choices, self.context)
+                .await
+                .map_err(|error| in_model(name, &error))?;
+            check_pool(&choices, &offers).map_err(|error| invalid(name.as_str(), &error))?;
+        }
         let Some(key) = template.parallelism.first_key().filter(|_| setup.spec.parallelism.is_some()) else {
             return Ok(setup);
         };
@@ -225,6 +234,15 @@ impl Resolver<'_> {
             None => Ok(setup),
         }
     }
+}
+
+fn unwanted(state: &ClusterState, wanted: &[Wanted]) -> BTreeSet<ModelId> {
+    let models = state.models().values().filter(|spec| !spec.launch.is_prefill).map(|spec| &spec.id);
+    models
+        .chain(state.adapters().keys())
+        .filter(|id| wanted.iter().all(|one| one.name != **id))
+        .cloned()
+        .collect()
 }
 
 /// Returns the weights of an adapter: those that were inspected, or else its known ones.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_gateway::telemetry::NodeReports;
-use helixflow_model::{Fence, ModelId, ShardPhase, ShardReport};
+use helixflow_model::{Fence, ModelId, ReplicaRole, ShardPhase, ShardReport};
 use helixflow_policy::adapter_fit::check_base;
 use helixflow_policy::placement::ShortfallReason;
 use helixflow_policy::state::{ClusterState, Deployment, ModelKey, RolloutPhase, Shard, StartStatus};
@@ -25,6 +25,8 @@ pub(super) struct Sources<'a> {
 struct Replicas<'a> {
     ready: u32,
     is_starting: bool,
+    /// Whether they answer nothing without a prefill replica.
+    need_prefill: bool,
     failures: BTreeSet<&'a str>,
 }
 
@@ -32,6 +34,7 @@ impl Replicas<'_> {
     fn add(&mut self, other: &Self) {
         self.ready += other.ready;
         self.is_starting |= other.is_starting;
+        self.need_prefill |= other.need_prefill;
         self.failures.extend(&other.failures);
     }
 }
@@ -48,7 +51,20 @@ impl<'a> Sources<'a> {
                 let side = if key.version == deployment.version { &mut own } else { &mut others };
                 replicas.get(key).into_iter().for_each(|version| side.add(version));
             }
-            Some(self.status(name, deployment, &own, &others))
+            let key = ModelKey { id: name.clone(), version: deployment.version.clone() };
+            let mut status = self.status(name, deployment, &own, &others);
+            if let Some((pool, spec)) = self.state.other_role(&key) {
+                let none = Replicas::default();
+                let prefill = replicas.get(pool).unwrap_or(&none);
+                if prefill.ready < spec.replicas
+                    && (status.is_settled || (own.need_prefill && prefill.ready == 0))
+                {
+                    status.is_settled = false;
+                    status.obstacle =
+                        self.shortfall(&format!("{pool} lacks "), prefill, None).unwrap_or_default();
+                }
+            }
+            Some(status)
         };
         let adapters = self.state.adapters().iter().map(|(name, adapter)| {
             let problem = check_base(self.state, &adapter.base, &adapter.weights.traits).err();
@@ -84,6 +100,8 @@ impl<'a> Sources<'a> {
                 .all(|report| report.is_some_and(|report| report.phase == ShardPhase::Ready))
             {
                 replicas.ready += 1;
+                replicas.need_prefill |=
+                    reports.iter().flatten().any(|report| report.role == Some(ReplicaRole::DecodeOnly));
             } else {
                 replicas.is_starting |=
                     !replica.shards.iter().any(|shard| self.state.is_node_lost(shard.node));
@@ -126,16 +144,20 @@ impl<'a> Sources<'a> {
         } else {
             (format!("{key} lacks "), own)
         };
+        self.shortfall(&start, side, error.as_deref())
+    }
+
+    /// Returns the lasting shortfall with this beginning, and the errors of its replicas.
+    fn shortfall(&self, start: &str, side: &Replicas<'_>, error: Option<&str>) -> Option<String> {
         let is_lasting = |text: &&String| {
             ShortfallReason::TEMPORARY.iter().all(|reason| !text.ends_with(&reason.to_string()))
         };
         let shortfall = self
             .shortfalls
             .iter()
-            .filter(|text| text.starts_with(&start) && !side.is_starting)
+            .filter(|text| text.starts_with(start) && !side.is_starting)
             .find(is_lasting)?;
-        let errors =
-            side.failures.iter().copied().chain(error.as_deref().filter(|_| side.failures.is_empty()));
+        let errors = side.failures.iter().copied().chain(error.filter(|_| side.failures.is_empty()));
         Some(errors.fold(shortfall.clone(), |text, error| format!("{text}\n{error}")))
     }
 

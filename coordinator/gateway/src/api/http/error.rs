@@ -25,6 +25,9 @@ const CONTEXT_OVERFLOW: &str = "context_length_exceeded";
 /// OpenAI's error code for a failed response whose request must not be repeated.
 const INVALID_PROMPT: &str = "invalid_prompt";
 
+/// Anthropic's error code for a thread that the server does not have.
+const THREAD_NOT_FOUND: &str = "thread_not_found";
+
 /// An error as clients read it.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ErrorBody {
@@ -43,6 +46,14 @@ struct ErrorObject {
     param: Option<String>,
     /// The reason, the same as by gRPC.
     code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    details: Option<ErrorDetails>,
+}
+
+/// The code where Anthropic's SDK looks for it.
+#[derive(Debug, PartialEq, Serialize, JsonSchema)]
+struct ErrorDetails {
+    error_code: &'static str,
 }
 
 /// A refused or failed request.
@@ -58,6 +69,11 @@ impl ApiError {
     /// Answers with another code than that of the reason.
     pub(super) fn with_code(code: StatusCode, error: RequestError) -> Self {
         Self { code, name: error.reason.as_str(), error }
+    }
+
+    pub(super) fn thread_not_found() -> Self {
+        let error = RequestError::invalid("thread", "threads are not stored: send the whole conversation");
+        Self::with_code(StatusCode::NOT_FOUND, error).named(THREAD_NOT_FOUND)
     }
 
     /// Gives OpenAI's codes to the errors that a repetition cannot cure, since Codex reads only the code. The other APIs keep their own.
@@ -103,6 +119,7 @@ impl ApiError {
             kind: kind(self.code),
             param: self.error.field.clone().filter(|field| !field.is_empty()),
             code: self.name,
+            details: (self.name == THREAD_NOT_FOUND).then_some(ErrorDetails { error_code: self.name }),
         };
         ErrorBody { kind: "error", error }
     }
@@ -178,6 +195,7 @@ mod tests {
             kind: "invalid_request_error",
             param: Some("temperature".to_owned()),
             code: "INVALID_PARAMETER",
+            details: None,
         };
         assert_eq!(bad.body().error, expected);
         let busy = ApiError::from(RequestError::new(Reason::QueueFull, "try again")).into_response();

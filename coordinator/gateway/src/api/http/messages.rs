@@ -47,6 +47,16 @@ pub(super) struct MessagesRequest {
     /// The earlier name of `output_config.format`.
     #[serde(default)]
     output_format: Option<OutputFormat>,
+    /// No thread is stored. A request that continues one is refused, and Anthropic's SDK then sends the whole conversation.
+    #[serde(default)]
+    thread: Option<MessageThread>,
+}
+
+/// A conversation that the server is asked to keep.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct MessageThread {
+    #[serde(rename = "type")]
+    kind: String,
 }
 
 /// The number of tokens of a prompt.
@@ -274,7 +284,10 @@ impl MessagesRequest {
         &mut self,
         template: TemplateOptions,
         ignored: &IgnoredFields,
-    ) -> Result<ChatInput, RequestError> {
+    ) -> Result<ChatInput, ApiError> {
+        if self.thread.as_ref().is_some_and(|thread| thread.kind != "create") {
+            return Err(ApiError::thread_not_found());
+        }
         let mut messages = self.system.take().map_or(Ok(Vec::new()), |system| turns(SYSTEM, system))?;
         for message in self.messages.drain(..) {
             messages.extend(turns(&message.role, message.content)?);

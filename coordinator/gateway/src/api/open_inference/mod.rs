@@ -78,7 +78,7 @@ impl OpenInference {
                 let request = request.map_err(|error| explain(&error).unwrap_or(error))?;
                 request::read(request)?.start(&inference, ticket.clone()).await
             };
-            let started = start.await;
+            let started = Box::pin(start).await;
             if let Some(reason) = started.as_ref().err().map(|error: &RequestError| error.reason) {
                 inference.record_refusal(&ticket, reason).await;
             }

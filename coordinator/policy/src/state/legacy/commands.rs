@@ -168,7 +168,7 @@ freeze_enums! {
     }
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
-        | Self::MissingBase { .. }
+        | Self::MissingBase { .. } | Self::PrefillPool { .. }
         | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } => None,
     };
     Resource {

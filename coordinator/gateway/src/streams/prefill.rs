@@ -1,0 +1,65 @@
+//! Names the prefill replicas for a request. The decode replica's node calls them, so no ticket passes through a gateway.
+
+use helixflow_policy::routing::{Pick, PrefillQuery, pick_prefill};
+use helixflow_proto::v1::PrefillPeer;
+
+use crate::accounting::request_log::Step;
+use crate::dispatch::Dispatch;
+use crate::dispatch::client_request::ClientRequest;
+use crate::dispatch::hedging::Call;
+use crate::nodes::snapshot::InFlightGuard;
+
+impl Dispatch {
+    /// Returns the prefill replicas for one call of a replica, and counts the request at both.
+    pub(super) fn assign_prefill(
+        &self,
+        request: &ClientRequest,
+        &Call { snapshot, candidate: decoder, hit, .. }: &Call<'_>,
+        tokens: u32,
+        is_repeated: bool,
+    ) -> (Vec<PrefillPeer>, Option<InFlightGuard>) {
+        let count = |candidate, uncached| snapshot.count_request(candidate, uncached, &request.footprint);
+        let uncached = hit.uncached(tokens);
+        if decoder.role().is_none() {
+            return (Vec::new(), count(decoder, uncached));
+        }
+        let scores_prompt =
+            request.message.sampling.as_ref().is_some_and(|sampling| sampling.prompt_logprobs.is_some());
+        let deployment = snapshot.state.deployments().get(&request.target.model);
+        let query = PrefillQuery {
+            decoder,
+            tokens,
+            uncached,
+            settings: deployment.map(|known| known.spec.prefill).unwrap_or_default(),
+            is_repeated,
+            is_plain: request.choices() == 1 && !request.has_images() && !scores_prompt,
+            prefix: self.prefixes.find(&request.prefix),
+            random: self.random.next_u64(),
+        };
+        let tell = |text| request.record.add(Step::Told(text));
+        let picks = pick_prefill(&snapshot.table, &query, |replica| snapshot.in_flight(replica));
+        let picks = picks
+            .inspect_err(|why| tell(format!("it computes the prompt itself: {why}")))
+            .unwrap_or_default();
+        let Some(Pick { candidate: first, hit, .. }) = picks.first() else {
+            return (Vec::new(), count(decoder, uncached));
+        };
+        tell(format!(
+            "{} on {} is picked for prefill, about {} tokens",
+            first.fence.replica,
+            first.node,
+            hit.uncached(tokens)
+        ));
+        self.prefixes.record(&request.prefix, first.fence.replica, *hit);
+        let peer = |Pick { candidate, hit, .. }: &Pick<'_>| {
+            Some(PrefillPeer {
+                fence: Some(candidate.fence.into()),
+                address: candidate.advertise().to_owned(),
+                uuid: snapshot.state.nodes().get(&candidate.node)?.uuid.to_string(),
+                expected_cached_tokens: hit.cached,
+            })
+        };
+        let in_flight = count(decoder, 0).map(|guard| guard.with_prefill(count(first, hit.uncached(tokens))));
+        (picks.iter().filter_map(peer).collect(), in_flight)
+    }
+}

@@ -1,0 +1,94 @@
+//! Disaggregated prefill: replicas that compute prompts for the decode replicas of their version.
+//!
+//! They form a pool, which is a model of its own to placement and to nodes, named `NAME:prefill`. Clients cannot call it.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Autoscaling, GpuRequest, ModelId, ModelSpec};
+
+const POOL_SUFFIX: &str = ":prefill";
+
+/// The settings of prefill replicas whose change starts a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefillOptions {
+    /// The GPUs of each prefill replica, if they differ from those of a decode replica.
+    pub gpus: Option<GpuRequest>,
+    /// Arguments after those of the deployment.
+    pub engine_args: Vec<String>,
+    /// The seconds for which vLLM keeps a prompt's KV cache for the decode replica.
+    pub lease_s: Option<u32>,
+}
+
+impl PrefillOptions {
+    /// Returns the lease.
+    pub fn lease(&self) -> Duration {
+        Duration::from_secs(self.lease_s.unwrap_or(60).into())
+    }
+}
+
+/// The settings of prefill replicas that apply at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefillScaling {
+    /// The number of replicas while the model runs. With autoscaling, the leader sets it.
+    pub replicas: u32,
+    /// Lets that number follow the prompts.
+    pub autoscaling: Option<Autoscaling>,
+    /// The fewest uncached tokens of a prompt that goes to a prefill replica.
+    pub min_tokens: Option<u32>,
+}
+
+impl Default for PrefillScaling {
+    fn default() -> Self {
+        Self { replicas: 1, autoscaling: None, min_tokens: None }
+    }
+}
+
+impl PrefillScaling {
+    /// Returns whether nothing is set.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the settings after a change. With autoscaling, the pool keeps its replicas.
+    #[must_use]
+    pub fn after(self, before: Option<Self>) -> Self {
+        let kept = |limits: Autoscaling| limits.clamp(before.unwrap_or_default().replicas);
+        Self { replicas: self.autoscaling.map_or(self.replicas, kept), ..self }
+    }
+}
+
+/// The role of a running replica whose deployment has prefill replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicaRole {
+    /// It computes prompts for others.
+    Prefill,
+    /// It generates, and can also compute a prompt itself, as vLLM can.
+    Decode,
+    /// It needs a prefill replica for every request, as SGLang does.
+    DecodeOnly,
+}
+
+/// Returns the name of a model's prefill pool; `None` if that would be too long.
+pub fn prefill_pool_id(model: &ModelId) -> Option<ModelId> {
+    ModelId::new(format!("{model}{POOL_SUFFIX}")).ok()
+}
+
+/// Returns the model whose prefill pool would have this name.
+pub fn decode_model_id(pool: &ModelId) -> Option<ModelId> {
+    ModelId::new(pool.as_str().strip_suffix(POOL_SUFFIX)?).ok()
+}
+
+impl ModelSpec {
+    /// Returns the version's prefill pool, without replicas.
+    pub fn prefill_pool(&self) -> Option<Self> {
+        let options = self.launch.prefill.as_ref().filter(|_| !self.launch.is_prefill)?;
+        let (id, gpus) = (prefill_pool_id(&self.id)?, options.gpus.or(self.gpus));
+        let mut pool = Self { id, gpus, replicas: 0, aliases: [].into(), ..self.clone() };
+        pool.launch.is_prefill = true;
+        pool.launch.engine_args.extend_from_slice(&options.engine_args);
+        Some(pool)
+    }
+}
