@@ -50,6 +50,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".helixflow.v1.NodeInventory")
         .btree_map(".helixflow.v1.Deployment")
         .btree_map(".helixflow.v1.StandbyOrders")
+        .btree_map(".helixflow.v1.NodePart")
+        .btree_map(".helixflow.v1.SetPowerBudgetsRequest")
         .btree_map(".helixflow.v1.ReportDemandRequest")
         .btree_map(".helixflow.v1.ReportDemandResponse")
         // Stream tags and cache keys hash the encoding, which needs a fixed order.

@@ -30,6 +30,7 @@ mod mailbox;
 mod membership;
 mod node;
 mod node_update;
+mod power;
 mod process;
 mod reconnect;
 mod rejoin;

@@ -4,6 +4,7 @@
 //! coordinator. Like a link, the task is ended by aborting it.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::StandbyOrders;
@@ -21,6 +22,7 @@ use crate::coordinators::Coordinators;
 use crate::identity::NodeIdentity;
 use crate::mailbox::Mailbox;
 use crate::node_update::{self, NodeUpdate};
+use crate::power::NodePower;
 use crate::reconnect::Reconnect;
 use crate::tree::ActorStatus;
 
@@ -50,6 +52,7 @@ pub(crate) struct Membership {
     pub(crate) conflict: watch::Sender<Option<String>>,
     pub(crate) standby: watch::Sender<StandbyOrders>,
     pub(crate) started_unix_ms: u64,
+    pub(crate) power: Arc<NodePower>,
     pub(crate) supervisor: Mailbox<MembershipEvent>,
     pub(crate) env: Env,
     pub(crate) status: ActorStatus,
@@ -140,6 +143,8 @@ impl Membership {
         while let Some(mut update) = updates.message().await? {
             self.draining
                 .send_if_modified(|known| std::mem::replace(known, update.draining) != update.draining);
+            // Before the shards, which must start under it.
+            self.power.accept(&update).await;
             let standby = update.standby.take();
             match node_update::decode(update) {
                 Ok(update) => {

@@ -20,6 +20,7 @@ use crate::host::ShardHost;
 use crate::identity::NodeIdentity;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::Mailbox;
+use crate::power::NodePower;
 use crate::process::NodeProcess;
 use crate::rejoin::RejoinProbe;
 use crate::reports::Reports;
@@ -29,7 +30,7 @@ use crate::supervisor::{
 };
 use crate::tree::{ActorKind, ActorTree};
 
-/// What a node's actors are started with.
+/// The arguments of a node's actors.
 pub struct NodePlan<H: ShardHost> {
     /// The node's identity.
     pub identity: NodeIdentity,
@@ -39,6 +40,8 @@ pub struct NodePlan<H: ShardHost> {
     pub folder: PathBuf,
     /// The node's GPUs.
     pub gpus: Vec<Arc<dyn Gpu>>,
+    /// The configured limit of their draw together, in watts.
+    pub power_limit: Option<u32>,
     /// Fetches, loads and runs the shards.
     pub host: Arc<H>,
     /// Time for a shard that is being stopped to finish its streams.
@@ -81,7 +84,7 @@ pub struct NodeActors<H: ShardHost> {
 impl<H: ShardHost> NodeActors<H> {
     /// Starts the supervisor, which starts all others.
     pub async fn start(plan: NodePlan<H>) -> Result<Self, ActorStartError> {
-        let NodePlan { identity, coordinators, folder, gpus, host, drain_timeout, env } = plan;
+        let NodePlan { identity, coordinators, folder, gpus, power_limit, host, drain_timeout, env } = plan;
         let ledger = Ledger::open(Arc::clone(&env.disk), &folder)?;
         let record = ledger.read()?;
         coordinators.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
@@ -91,8 +94,7 @@ impl<H: ShardHost> NodeActors<H> {
         let status = tree.status(ActorKind::Supervisor, "");
         let mailbox = status.mailbox.clone();
         let shard_table = watch::Sender::new(ShardTable::new());
-        let reports = watch::Sender::new(None);
-        let readings = watch::Sender::new(Readings::new());
+        let (reports, readings) = (watch::Sender::new(None), watch::Sender::new(Readings::new()));
         // Nothing is ever sent: the channel closes when every sender is dropped.
         let (release_sender, mut releases) = mpsc::channel(1);
         let shards = shard_table.subscribe();
@@ -103,6 +105,7 @@ impl<H: ShardHost> NodeActors<H> {
         let (conflict, conflict_watch) = watch::channel(None);
         let services = Services {
             standby: host.standby(),
+            power: NodePower::open(Arc::clone(&env.disk), &folder, &gpus, power_limit)?,
             process: NodeProcess::start(&env, folder),
             conflict,
             identity,

@@ -14,6 +14,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use crate::gpu::GpuWatch;
 use crate::host::{RunningShard, ShardError, ShardHost, ShardStatusText};
 use crate::mailbox::{Envelope, Mailbox};
+use crate::power::NodePower;
 use crate::tree::ActorStatus;
 
 /// A lost engine is noticed within this time even when no request comes.
@@ -46,6 +47,7 @@ pub(crate) struct ShardState<H: ShardHost> {
     pub(crate) desired: Arc<DesiredShard>,
     pub(crate) status_text: ShardStatusText,
     pub(crate) gpus: GpuWatch,
+    pub(crate) power: Arc<NodePower>,
     pub(crate) supervisor: Mailbox<(Fence, ShardEvent<H::RunningShard>)>,
     pub(crate) status: ActorStatus,
     pub(crate) running: Option<Arc<H::RunningShard>>,
@@ -99,6 +101,7 @@ impl<H: ShardHost> ShardState<H> {
     async fn start(&mut self) -> Result<(), ShardError> {
         let weights = self.host.fetch(&self.desired, &self.status_text).await?;
         self.report(ShardEvent::Fetched);
+        self.power.wait_until_enforced(&self.desired.replica.gpus).await;
         let shard = Arc::new(self.host.load(&self.desired, weights, &self.gpus, &self.status_text).await?);
         self.running = Some(Arc::clone(&shard));
         self.report(ShardEvent::Loaded(shard));

@@ -260,6 +260,7 @@ impl<H: ShardHost> SupervisorState<H> {
             desired,
             status_text,
             gpus: GpuWatch(self.services.readings.subscribe()),
+            power: Arc::clone(&self.services.power),
             supervisor: Mailbox::new(myself, &self.status.mailbox, |(fence, event)| {
                 SupervisorMessage::Shard(fence, event)
             }),

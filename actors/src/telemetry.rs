@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_control::LoadEstimate;
@@ -18,6 +19,7 @@ use crate::gpu::Readings;
 use crate::host::RunningShard;
 use crate::identity::NodeIdentity;
 use crate::mailbox::Envelope;
+use crate::power::NodePower;
 use crate::process::NodeProcess;
 use crate::reports::TimedReport;
 use crate::shard_table::{ShardSlot, ShardTable};
@@ -47,6 +49,7 @@ pub(crate) enum TelemetryMessage {
 pub(crate) struct TelemetryState<R> {
     pub(crate) identity: NodeIdentity,
     pub(crate) process: NodeProcess,
+    pub(crate) power: Arc<NodePower>,
     pub(crate) standby: watch::Receiver<Option<StandbyReport>>,
     pub(crate) node: Option<NodeId>,
     pub(crate) readings: watch::Receiver<Readings>,
@@ -113,6 +116,7 @@ impl<R: RunningShard> TelemetryState<R> {
         }
         let NodeIdentity { region, zone, advertise, weight_rate, .. } = self.identity.clone();
         let process = self.process.report();
+        let power = Some(self.power.report(&self.shards.borrow()));
         self.reports.send_modify(|latest| {
             // The sequence goes on after a restart of this actor.
             let sequence = latest.as_ref().map_or(1, |latest| latest.report.sequence + 1);
@@ -129,6 +133,7 @@ impl<R: RunningShard> TelemetryState<R> {
                 replicas,
                 process,
                 standby: self.standby.borrow().clone(),
+                power,
             };
             *latest = Some(TimedReport { report, at: now });
         });

@@ -23,6 +23,7 @@ pub mod injection;
 pub mod kill_each;
 pub mod load;
 mod parallel;
+pub mod power;
 pub mod prefill;
 pub mod route;
 pub mod scale;

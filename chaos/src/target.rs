@@ -3,6 +3,7 @@
 mod faults;
 mod firewall;
 mod flood;
+mod power_cut;
 mod pressure;
 mod signals;
 mod snapshot;

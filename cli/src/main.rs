@@ -112,6 +112,11 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
+    /// Set and show the power budgets of regions and zones
+    Power {
+        #[command(subcommand)]
+        command: commands::power::Command,
+    },
     /// List, prefetch and delete the model weights on the disks of nodes
     Weights {
         #[command(subcommand)]
@@ -204,6 +209,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     }
     match command {
         Command::Up(args) => up::run(args),
+        Command::Power { command } => commands::power::run(command),
         Command::Weights { command } => commands::weights::run(command),
         Command::Logs(args) => logs::run(&args),
         Command::Events(args) => events::run(&args),

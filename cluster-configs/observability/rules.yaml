@@ -293,6 +293,15 @@ groups:
         annotations:
           summary: Two machines have the identity of one node.
           description: One of them is refused. `helixflow status` names both addresses.
+      - alert: HelixFlowPowerBudgetNotMet
+        expr: |
+          min by (cluster, scope) (helixflow_power_draw_watts / helixflow_power_budget_watts) > 1
+          or min by (cluster, scope) (helixflow_power_floor_watts / helixflow_power_budget_watts) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The GPUs of {{ $labels.scope }} need {{ $value | humanizePercentage }} of their power budget.
+          description: Lower clocks do not suffice. Scale models down or raise the budget. `helixflow status` names the cause.
       - alert: HelixFlowBackupsFailing
         expr: sum by (cluster) (increase(helixflow_backup_errors_total[5m])) > 0
         for: 15m

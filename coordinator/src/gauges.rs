@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub(crate) use self::help::HELP;
+use crate::power;
 use crate::reconcile::LastPlan;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_gateway::{RoutingView, WakeQueue};
@@ -54,6 +55,7 @@ impl Gauges {
         set_regions(state);
         let reports = Arc::clone(&self.reports.borrow());
         gauge!("helixflow_duplicate_nodes").set(reports.duplicates(Instant::now()).count() as f64);
+        power::usage(state, &reports, Instant::now()).iter().for_each(power::set_gauges);
         set_nodes(state, |id| match reports.age(id, Instant::now()) {
             age if age.unwrap_or_else(|| self.started.elapsed()) >= self.lease => "silent",
             _ if reports.unreachable().contains(&id) => "unreachable",
@@ -174,6 +176,7 @@ fn set_models(state: &ClusterState, table: &RoutingTable) {
 
 fn set_shortfall(Shortfall { model, missing, reason, .. }: &Shortfall) {
     let reason = match reason {
+        ShortfallReason::NoPower => "no-power",
         ShortfallReason::NoDecoder => "no-decoder",
         // The old replicas serve meanwhile, so a long download must not raise an alert.
         ShortfallReason::AwaitsWeights => return,

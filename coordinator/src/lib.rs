@@ -24,6 +24,7 @@ mod offload;
 mod operations;
 mod outdated_peers;
 mod ports;
+mod power;
 mod quotas;
 mod reconcile;
 mod records;

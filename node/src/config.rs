@@ -3,7 +3,7 @@
 //! The shards to run come from the cluster's desired state, not from this configuration.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -47,6 +47,9 @@ pub struct NodeConfig {
     /// The node's failure domain within the region, such as a rack. Replicas are spread over zones.
     #[serde(default)]
     pub zone: Option<Zone>,
+    /// The limit for the draw of all GPUs of the node together, in watts.
+    #[serde(default)]
+    pub power_limit_watts: Option<NonZeroU32>,
     /// Labels by which the `node_selector` of a deployment selects this node.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,

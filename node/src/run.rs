@@ -391,6 +391,7 @@ fn node_plan(
         coordinators: config.coordinators.clone(),
         folder: config.data_dir.clone(),
         gpus: gpus.all.clone(),
+        power_limit: config.power_limit_watts.map(Into::into),
         host: Arc::new(loader),
         drain_timeout: config.drain_timeout(),
         env: env.clone(),

@@ -47,6 +47,7 @@ mod identity;
 mod inventory;
 mod model_spec;
 mod placement;
+mod power;
 mod reading;
 mod replay;
 mod report;

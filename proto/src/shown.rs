@@ -4,11 +4,13 @@
 #![expect(missing_docs, reason = "the keys of the JSON say what they hold; those that do not are explained")]
 
 mod gpu;
+mod power;
 
 use helixflow_model::{Band, RegionStatus, SchedulingState};
 use serde::Serialize;
 
 pub use self::gpu::{ShownDevice, ShownGpu, ShownLimits};
+pub use self::power::ShownPower;
 use crate::v1::{self, Consistency, ReplicaPhase};
 
 /// The former name of [`ShownGpu`].
@@ -34,6 +36,7 @@ pub struct ShownStatus {
     pub nodes: Vec<ShownNode>,
     pub models: Vec<ShownModel>,
     pub regions: Vec<ShownRegion>,
+    pub power: Vec<ShownPower>,
     pub violations: Vec<String>,
     pub shortfalls: Vec<String>,
     pub warnings: Vec<String>,
@@ -204,6 +207,7 @@ impl From<v1::StatusResponse> for ShownStatus {
             nodes: wire.nodes.into_iter().map(Into::into).collect(),
             models: wire.models.into_iter().map(Into::into).collect(),
             regions: wire.regions.into_iter().map(Into::into).collect(),
+            power: wire.power.into_iter().map(Into::into).collect(),
             violations: wire.violations,
             shortfalls: wire.shortfalls,
             warnings: wire.warnings,

@@ -434,6 +434,23 @@ tests:
         exp_samples:
           - {labels: '{cluster="c", severity="warning"}', value: 1}
 
+  - name: one power budget is exceeded, one is below its floor, and one is only cut
+    interval: 1m
+    input_series:
+      - {series: 'helixflow_power_budget_watts{cluster="c", scope="a"}', values: 700x9}
+      - {series: 'helixflow_power_draw_watts{cluster="c", scope="a"}', values: 690x4 900x4}
+      - {series: 'helixflow_power_budget_watts{cluster="c", scope="b"}', values: 700x9}
+      - {series: 'helixflow_power_floor_watts{cluster="c", scope="b"}', values: 300x4 900x4}
+      - {series: 'helixflow_power_budget_watts{cluster="c", scope="cut"}', values: 900x4 700x4}
+      - {series: 'helixflow_power_draw_watts{cluster="c", scope="cut"}', values: 890x5 690x3}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="HelixFlowPowerBudgetNotMet", alertstate="firing"}', exp_samples: []}
+      - eval_time: 6m
+        expr: sum without (alertname, alertstate) (ALERTS{alertname="HelixFlowPowerBudgetNotMet", alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="c", scope="a", severity="critical"}', value: 1}
+          - {labels: '{cluster="c", scope="b", severity="critical"}', value: 1}
+
   - name: a GPU that moves between hot and critical stays hot
     interval: 1m
     input_series:

@@ -293,6 +293,8 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
 
         wait_until("Prometheus sees requests", is_traffic_seen)
         processes = cluster.processes()
+        budget = ["power", "set", processes[HOT]["region"], "1MW", f"--data-dir={folder / 'cluster'}"]
+        subprocess.run([binary(), *budget], check=True, timeout=PATIENCE_SECONDS)
         # Hot air alone would take minutes, so the sensor adds the degrees at once.
         heat = {"inlet_celsius": 100, "fans": 0, "faults": ["lying:65", "ecc"]}
         fetch(processes[HOT]["http"], "/simulated/simulated-0", heat, "PUT")

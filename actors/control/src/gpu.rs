@@ -10,6 +10,7 @@ use std::time::Duration;
 use helixflow_model::{Band, ClockControl, GpuAssessment, GpuLimits, GpuReading, Permille, SchedulingState};
 
 use crate::faults::Faults;
+use crate::power_limiter::PowerSample;
 use crate::thermal::{Bands, ClockOrder, Governor, GovernorInput, Thermal};
 
 mod activity;
@@ -54,6 +55,9 @@ pub struct GpuControl {
     faults: Faults,
     health: DeviceHealth,
     interval: ReadInterval,
+    power_ceiling: f64,
+    /// The clock limit during the last reading, as a share of the highest clock.
+    clock_at_reading: f64,
     /// The last reading, with the health of its sensors.
     last: GpuReading,
 }
@@ -71,6 +75,8 @@ impl GpuControl {
             faults: Faults::default(),
             health: DeviceHealth::default(),
             interval: ReadInterval::default(),
+            power_ceiling: 1.0,
+            clock_at_reading: 1.0,
             last: GpuReading::default(),
         }
     }
@@ -88,6 +94,7 @@ impl GpuControl {
         let input = GovernorInput {
             band,
             may_set_clock: control == ClockControl::Governed,
+            ceiling: self.power_ceiling,
             is_paused: self.ownership.is_disputed(now),
             now,
         };
@@ -100,6 +107,24 @@ impl GpuControl {
         self.thermal.learn();
         let next_read = self.interval.next(&self.last, self.thermal.is_busy(), &assessment, now);
         ReadingOutcome { reading: self.last.clone(), assessment, clock_order: order, next_read }
+    }
+
+    /// Keeps the clock at or below this share of the highest, from the next update on.
+    pub const fn set_power_ceiling(&mut self, share: f64) {
+        self.power_ceiling = share;
+    }
+
+    /// Returns the last reading as the power limiter needs it.
+    pub fn power_sample(&self) -> PowerSample {
+        PowerSample {
+            watts: self.thermal.watts,
+            rated_watts: self.thermal.rated_watts(),
+            is_busy: self.thermal.is_busy(),
+            is_governed: self.ownership.control == ClockControl::Governed,
+            clock: self.clock_at_reading,
+            min_clock: self.thermal.clocks.least_share(),
+            max_clock: self.governor.thermal_share(&self.thermal),
+        }
     }
 
     /// Records that an order is not carried out yet at `now`, or has failed and will be retried: a clock that differs
@@ -121,6 +146,7 @@ impl GpuControl {
     fn record_reading(&mut self, raw: GpuReading, now: Duration) {
         self.last = self.sensors.check(raw, now);
         self.faults.record(&self.last, now);
+        self.clock_at_reading = self.governor.clock_share(&self.thermal);
         self.thermal.record(&self.last, self.governor.limit(&self.thermal), now);
     }
 

@@ -17,6 +17,7 @@ mod gpu;
 mod group;
 mod lifecycle;
 mod load;
+mod power_limiter;
 mod prefix_log;
 mod rank_picker;
 mod rejoin;
@@ -39,6 +40,7 @@ pub use gpu::{
 pub use group::{GROUP_LOSS_TIMEOUT, GroupFailure, GroupMonitor, GroupStep, RankState, RankStatus};
 pub use lifecycle::{Lifecycle, LifecycleAction, LifecycleEvent, RetryPolicy, ShardRole, Stage};
 pub use load::LoadEstimate;
+pub use power_limiter::{PowerLimiter, PowerSample, PoweredReplica};
 pub use prefix_log::PrefixLog;
 pub use rank_picker::{PromptBlock, RankPicker};
 pub use rejoin::{RejoinGate, UnreadyReplicas};

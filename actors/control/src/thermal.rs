@@ -42,6 +42,8 @@ pub(crate) struct Thermal {
     core: ThermalZone,
     memory: ThermalZone,
     power: PowerCurve,
+    /// The draw at the last reading; an estimate where the GPU reports none.
+    pub(crate) watts: f64,
     /// What holds the clock down now.
     pub(crate) reasons: ClockReasons,
     /// Whether a temperature is unknown although it was known before.
@@ -62,6 +64,7 @@ impl Thermal {
             clocks: Clocks::new(limits),
             core: ThermalZone::core(ThermalLimit::core(limits, DEFAULT_CORE_LIMIT), power.maximum()),
             memory: ThermalZone::memory(ThermalLimit::memory(limits, DEFAULT_MEMORY_LIMIT), power.maximum()),
+            watts: power.at(1.0),
             power,
             reasons: ClockReasons::default(),
             is_blind: false,
@@ -81,6 +84,7 @@ impl Thermal {
         self.reasons = reading.reasons.live().unwrap_or_default();
         let share = self.clocks.record(reading, limit);
         let watts = self.power.record(reading, share, self.step);
+        self.watts = watts;
         let margin = reading.margin.live();
         self.core.record(reading.core.live().map(degrees), margin.map(degrees), watts, self.step);
         self.memory.record(reading.memory.live().map(degrees), None, watts, self.step);
@@ -116,6 +120,11 @@ impl Thermal {
     /// one may be the one that is too high.
     pub(crate) const fn is_complete(&self) -> bool {
         self.is_fresh && !self.is_blind
+    }
+
+    /// Returns the GPU's highest power limit, in watts.
+    pub(crate) const fn rated_watts(&self) -> f64 {
+        self.power.maximum()
     }
 
     /// Returns whether the GPU works now.

@@ -22,6 +22,7 @@ use super::readings::{AssessedReading, Readings, reads_no_gpu};
 use super::{ClockError, Gpu, GpuAccessError};
 use crate::host::RunningShard;
 use crate::mailbox::{Envelope, Mailbox};
+use crate::power::NodePower;
 use crate::shard_table::ShardTable;
 use crate::telemetry::TelemetryMessage;
 use crate::tree::{ActorState, ActorStatus};
@@ -42,6 +43,7 @@ pub(crate) enum GpuMessage {
 /// The arguments of a GPU's actor.
 pub(crate) struct GpuPlan<R> {
     pub(crate) clock: Arc<Clock>,
+    pub(crate) power: Arc<NodePower>,
     pub(crate) releases: Releases,
     pub(crate) readings: watch::Sender<Readings>,
     pub(crate) shards: watch::Receiver<ShardTable<R>>,
@@ -67,6 +69,15 @@ pub(crate) struct GpuState<R> {
     failure: Option<ReadFailure>,
     /// Whether the driver can read none of its GPUs.
     is_driver_suspect: bool,
+    power_limit: PowerLimitState,
+}
+
+/// The progress of the node's power limit on one GPU.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PowerLimitState {
+    Absent,
+    Ordered,
+    Enforced,
 }
 
 /// Why an attempt brought no reading.
@@ -138,6 +149,7 @@ impl<R: RunningShard> GpuState<R> {
             last_reading: now,
             failure: None,
             is_driver_suspect: false,
+            power_limit: PowerLimitState::Absent,
         }
     }
 
@@ -152,7 +164,7 @@ impl<R: RunningShard> GpuState<R> {
         if self.clock.is_pending() {
             self.control.record_pending_order(now);
         }
-        let mut outcome = self.control.update(reading, driver, now);
+        let mut outcome = self.update_control(reading, driver, now);
         // A simulated GPU reports the memory of the whole machine.
         if self.gpu.info().kind != DeviceKind::Simulated {
             self.plan.activity.assess(&mut outcome.assessment, &outcome.reading, now);
@@ -174,6 +186,31 @@ impl<R: RunningShard> GpuState<R> {
         let is_late = matches!(self.failure, Some(ReadFailure::Late));
         let spent = if is_late { Duration::ZERO } else { started.elapsed() };
         self.schedule_read(next_read.saturating_sub(spent), request, myself);
+    }
+
+    /// Runs the controller under the ceiling of the node's power limit.
+    fn update_control(
+        &mut self,
+        reading: Option<GpuReading>,
+        driver: DriverState,
+        now: Duration,
+    ) -> ReadingOutcome {
+        let gpu = &self.gpu.info().gpu;
+        let ceiling = self.plan.power.ceiling(gpu, &self.plan.shards.borrow());
+        self.power_limit = match self.power_limit {
+            _ if ceiling.is_none() => PowerLimitState::Absent,
+            PowerLimitState::Absent => PowerLimitState::Ordered,
+            known if self.clock.is_pending() => known,
+            _ => PowerLimitState::Enforced,
+        };
+        self.control.set_power_ceiling(ceiling.unwrap_or(1.0));
+        let outcome = self.control.update(reading, driver, now);
+        self.plan.power.record(
+            gpu,
+            self.control.power_sample(),
+            self.power_limit == PowerLimitState::Enforced,
+        );
+        outcome
     }
 
     async fn read(&mut self) -> Option<GpuReading> {

@@ -124,6 +124,13 @@ async fn a_killed_actor_releases_its_clock_limit() {
     let gpu = HotGpu::new();
     let (releases, released) = mpsc::channel(1);
     let plan = GpuPlan {
+        power: crate::power::NodePower::open(
+            Arc::new(helixflow_env::disk::MemoryDisk::default()),
+            "/node".as_ref(),
+            &[],
+            None,
+        )
+        .unwrap(),
         clock: Arc::new(Clock::new(gpu.clone())),
         releases: releases.clone(),
         readings: watch::Sender::default(),

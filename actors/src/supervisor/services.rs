@@ -27,6 +27,7 @@ use crate::identity::NodeIdentity;
 use crate::link::Link;
 use crate::mailbox::{Depth, Mailbox};
 use crate::membership::Membership;
+use crate::power::NodePower;
 use crate::process::NodeProcess;
 use crate::reports::TimedReport;
 use crate::shard_table::ShardTable;
@@ -67,6 +68,7 @@ pub(crate) struct Services<R> {
     pub(crate) draining: watch::Sender<bool>,
     pub(crate) conflict: watch::Sender<Option<String>>,
     pub(crate) process: NodeProcess,
+    pub(crate) power: Arc<NodePower>,
     pub(crate) standby: crate::StandbyLink,
     pub(crate) env: Env,
     pub(crate) clocks: Vec<Arc<Clock>>,
@@ -138,6 +140,7 @@ impl<R: RunningShard> Services<R> {
         let state = TelemetryState {
             identity: self.identity.clone(),
             process: self.process.clone(),
+            power: Arc::clone(&self.power),
             standby: self.standby.report.subscribe(),
             node,
             readings: self.readings.subscribe(),
@@ -159,6 +162,7 @@ impl<R: RunningShard> Services<R> {
         let Some(clock) = self.clocks.get(index) else { return Ok(()) };
         let plan = GpuPlan {
             clock: Arc::clone(clock),
+            power: Arc::clone(&self.power),
             releases: self.releases.clone(),
             readings: self.readings.clone(),
             shards: self.shards.clone(),
@@ -179,6 +183,7 @@ impl<R: RunningShard> Services<R> {
             coordinators: self.coordinators.subscribe(),
             draining: self.draining.clone(),
             conflict: self.conflict.clone(),
+            power: Arc::clone(&self.power),
             standby: self.standby.orders.clone(),
             started_unix_ms: self.process.started_unix_ms,
             supervisor: Mailbox::new(myself, &self.supervisor_depth(), SupervisorMessage::Membership),

@@ -76,8 +76,16 @@ impl Coordinator {
         let assignments = shards.iter().map(|(replica, generation)| assignment(*replica, *generation));
         let assignments = assignments.collect();
         let coordinators = coordinators.iter().map(ToString::to_string).collect();
-        let update =
-            v1::NodePart { standby: None, epoch, incarnation: 1, assignments, coordinators, draining: false };
+        let update = v1::NodePart {
+            standby: None,
+            epoch,
+            incarnation: 1,
+            assignments,
+            coordinators,
+            draining: false,
+            power_share: None,
+            priorities: [].into(),
+        };
         self.updates.send_replace(Some(update));
     }
 

@@ -171,6 +171,7 @@ pub(crate) async fn start_with<'b>(
         inventory: Default::default(),
     };
     let plan = NodePlan {
+        power_limit: None,
         identity,
         coordinators: vec![ADDRESS.to_owned()],
         folder: PathBuf::from("/node"),

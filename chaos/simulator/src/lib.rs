@@ -8,6 +8,7 @@ mod histogram;
 mod inlet_air;
 mod outcome;
 mod policy;
+mod power;
 mod production;
 mod random;
 mod roles;
@@ -24,6 +25,7 @@ pub use fleet::{Cap, Setting, Span, run};
 pub use histogram::Histogram;
 pub use outcome::{ClockLimitSeconds, FleetOutcome, QuarterHour};
 pub use policy::Policy;
+pub use power::{PowerControl, PowerOutcome, serve_within_budget};
 pub use roles::{PromptMix, RoleOutcome, serve_with_roles};
 pub use route::{
     AGENTS, Balancer, CHATS, CODING_AGENTS, Conversations, RouteOutcome, RoutedFleet, SHARED_INSTRUCTIONS,

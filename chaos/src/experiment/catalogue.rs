@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = files![
     "one-gpu-of-eight",
     "ecc-storm",
     "clock-locked-low",
+    "power-cut",
     "engine-wedged",
     "ranks-lost",
     "region-lost",

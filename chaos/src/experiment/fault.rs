@@ -89,6 +89,9 @@ pub enum FaultKind {
         mhz: u32,
     },
     WedgedEngine {},
+    PowerCut {
+        watts: u32,
+    },
     /// In simulations only: the machine is off, and has lost what it had not synced.
     #[serde(skip)]
     PowerLoss,
@@ -127,7 +130,8 @@ impl FaultKind {
     pub(super) fn ends(self, other: Self) -> bool {
         let restarts = |kind| matches!(kind, Self::Kill {} | Self::Terminate {} | Self::CrashLoop { .. });
         // A process reads injected faults from a file when it starts.
-        let outlasts = other.is_injected() || matches!(other, Self::Replace | Self::RevokeCertificate {});
+        let outlasts = other.is_injected()
+            || matches!(other, Self::Replace | Self::RevokeCertificate {} | Self::PowerCut { .. });
         restarts(self) && !restarts(other) && !outlasts
     }
 
@@ -179,6 +183,7 @@ impl fmt::Display for FaultKind {
             Self::MemoryPressure { mib } => write!(f, " ({mib} MiB)"),
             Self::ClockJump { seconds } => write!(f, " ({seconds:+} s)"),
             Self::HotInlet { celsius } => write!(f, " ({celsius} °C)"),
+            Self::PowerCut { watts } => write!(f, " ({watts} W)"),
             Self::LockedClock { mhz } => write!(f, " ({mhz} MHz)"),
             _ => Ok(()),
         }
@@ -210,6 +215,7 @@ impl Fault {
             }
             FaultKind::Delay { ms, .. } | FaultKind::SlowSync { ms } => within("faults.ms", ms, 1..=60_000),
             FaultKind::Throttle { kbit } => within("faults.kbit", kbit, 1..=100_000_000),
+            FaultKind::PowerCut { watts } => within("faults.watts", watts, 1..=1_000_000_000),
             FaultKind::Flood { clients } => within("faults.clients", clients, 1..=20_000),
             FaultKind::CpuPressure { threads } => within("faults.threads", threads, 1..=1024),
             _ => Ok(()),

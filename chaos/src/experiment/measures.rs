@@ -77,6 +77,8 @@ pub enum Measure {
     FirstTokenMs,
     /// Median time between two tokens during the faults, which is one batch step, in milliseconds
     BatchStepMs,
+    /// Longest time in which GPUs drew more than their power budget, in seconds
+    OverBudgetS,
 }
 
 impl Measure {
@@ -110,6 +112,7 @@ impl Measure {
             Self::SlowestClockMhz => slowest_clock(recording).into(),
             Self::FlatTemperatureS => rounded_seconds(flat_temperature(samples)),
             Self::OldestReportS => rounded_seconds(oldest_report(samples)),
+            Self::OverBudgetS => rounded_seconds(time_over_budget(samples)),
             Self::ClockSpreadS => clock_spread(requests),
             Self::PressureCpuS => rounded_seconds(recording.pressure_cpu),
             Self::FloodRefusals => recording.flood_refusals as f64,
@@ -170,6 +173,11 @@ fn slowest_clock(Recording { samples, faults, .. }: &Recording) -> u32 {
 fn tokens_per_second(requests: &[RequestRecord]) -> f64 {
     let end = requests.iter().map(|request| request.end).max().unwrap_or(Duration::MAX);
     (requests.iter().filter_map(tokens).sum::<usize>() as f64 / end.as_secs_f64()).round()
+}
+
+fn time_over_budget(samples: &[Sample]) -> Duration {
+    let spans = samples.split_inclusive(|sample| !sample.is_over_budget);
+    spans.filter_map(|span| Some(span.last()?.at.saturating_sub(span.first()?.at))).max().unwrap_or_default()
 }
 
 fn elections(samples: &[Sample]) -> f64 {

@@ -56,6 +56,8 @@ pub(crate) struct Sample {
     pub(crate) nodes: BTreeMap<u64, NodeSample>,
     pub(crate) shards: Vec<PlacedShard>,
     pub(crate) failed_regions: BTreeSet<String>,
+    /// Whether any GPUs draw more than their budget.
+    pub(crate) is_over_budget: bool,
     /// What any coordinator finds wrong with its state.
     pub(crate) violations: Vec<String>,
 }
@@ -105,6 +107,10 @@ impl Sample {
                 .min()?,
             leader: members.find(|member| member.id == latest.leader).map(|member| member.grpc.clone()),
             term: latest.term,
+            is_over_budget: latest
+                .power
+                .iter()
+                .any(|power| power.budget_watts.is_some_and(|watts| power.draw_watts > watts)),
             applied: latest.applied_index,
             nodes: latest.nodes.iter().map(|node| (node.node, NodeSample::of(node, time.start))).collect(),
             shards: latest.models.iter().flat_map(shards).collect(),

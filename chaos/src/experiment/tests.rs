@@ -208,6 +208,7 @@ fn plant(measure: Measure, run: &mut Recording) {
         Measure::OldestReportS => node(run, 15).reported = Some(at(5)),
         Measure::ClockSpreadS => run.requests[2].stream.began_unix_ms = Some(302_000),
         Measure::PressureCpuS => run.pressure_cpu = at(5),
+        Measure::OverBudgetS => run.samples[5..20].iter_mut().for_each(|sample| sample.is_over_budget = true),
         Measure::FloodRefusals => run.flood_refusals = 1,
         Measure::CalmFirstTokenMs => run.requests[1].stream.token_times = vec![at(1)],
         Measure::FirstTokenMs => run.requests[2].stream.token_times = vec![at(60)],

@@ -69,6 +69,7 @@ pub(super) async fn run(
     );
     let drain_timeout = Duration::from_secs(helixflow_env::service::DEFAULT_DRAIN_TIMEOUT_S.into());
     let plan = NodePlan {
+        power_limit: None,
         identity,
         coordinators,
         folder: "/data".into(),

@@ -18,6 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::flood::Flood;
+use super::power_cut::set_power_cuts;
 use super::pressure::{Pressure, available_mib};
 use super::{LocalCluster, firewall, is_loopback};
 use crate::ChaosError;
@@ -83,6 +84,8 @@ pub struct LocalTestbed {
     pressure_cpu: Arc<Mutex<Duration>>,
     floods: Vec<(FaultKind, Flood)>,
     flood_refusals: Arc<AtomicUsize>,
+    /// The watts of each region that is cut.
+    power_cuts: BTreeMap<String, u32>,
     /// Every process id that was seen.
     pids: BTreeSet<u32>,
 }
@@ -114,6 +117,7 @@ impl LocalTestbed {
             pressure: Vec::new(),
             pressure_cpu: Arc::default(),
             floods: Vec::new(),
+            power_cuts: BTreeMap::new(),
             flood_refusals: Arc::default(),
             pids,
         })
@@ -181,6 +185,24 @@ impl LocalTestbed {
             }
             _ => None,
         }
+    }
+
+    async fn cut_power(&mut self, active: &[ActiveFault]) -> Result<(), ChaosError> {
+        let mut cuts = BTreeMap::new();
+        for ActiveFault { kind, targets } in active {
+            let FaultKind::PowerCut { watts } = *kind else { continue };
+            cuts.extend(
+                self.members
+                    .iter()
+                    .filter(|member| targets.contains(&member.id))
+                    .map(|member| (member.region.clone(), watts)),
+            );
+        }
+        if cuts != self.power_cuts {
+            set_power_cuts(&self.cluster, &cuts).await?;
+            self.power_cuts = cuts;
+        }
+        Ok(())
     }
 
     async fn revoke(&self, process: &ProcessRecord) -> Result<(), ChaosError> {
@@ -252,7 +274,7 @@ impl Testbed for LocalTestbed {
         if self.uses_nftables {
             firewall::set_rules(&self.members, &rules).await?;
         }
-        outcome
+        outcome.and(Box::pin(self.cut_power(active)).await)
     }
 
     fn restarts(&mut self) -> usize {
@@ -362,7 +384,7 @@ pub async fn heal(env: &Env, data_dir: &Path) -> Result<(), ChaosError> {
             outcome = outcome.and(Err(ChaosError::Experiment(text)));
         }
     }
-    outcome.and(clean_up(&cluster).await)
+    outcome.and(clean_up(&cluster).await).and(Box::pin(set_power_cuts(&cluster, &BTreeMap::new())).await)
 }
 
 async fn clean_up(cluster: &LocalCluster) -> Result<(), ChaosError> {

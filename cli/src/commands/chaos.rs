@@ -5,6 +5,7 @@ mod experiments;
 mod heat;
 mod named_cluster;
 mod own_cluster;
+mod power;
 mod prefill;
 mod report;
 mod route;
@@ -59,6 +60,8 @@ pub(crate) enum Command {
     Scale(scale::ScaleArgs),
     /// Compare a simulated fleet with and without prefill replicas
     Prefill(prefill::PrefillArgs),
+    /// Cut the power budget of a simulated fleet, and compare with equal static limits; fails if the budget is not kept
+    Power(power::PowerArgs),
 }
 
 /// Options of `chaos kill-each`.
@@ -98,6 +101,7 @@ pub(crate) fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Heat(args) => heat::run(&args),
         Command::Route(args) => route::run(&args),
         Command::Scale(args) => scale::run(&args),
+        Command::Power(args) => power::run(&args),
         Command::Prefill(args) => prefill::run(&args),
     }
 }

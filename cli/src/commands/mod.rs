@@ -32,6 +32,7 @@ pub(crate) mod logs;
 pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod plan;
+pub(crate) mod power;
 pub(crate) mod records;
 pub(crate) mod region;
 pub(crate) mod status;

@@ -2,7 +2,8 @@
 //!
 //! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
-//! [`failover`] decides which nodes are lost; [`heat`] selects the thermal changes to record; [`routing`]
+//! [`failover`] decides which nodes are lost; [`power`] divides power budgets;
+//! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
 //! simulation.
@@ -15,6 +16,7 @@ pub mod failover;
 pub mod heat;
 pub mod model_setup;
 pub mod placement;
+pub mod power;
 pub mod quotas;
 pub mod rollout;
 pub mod routing;

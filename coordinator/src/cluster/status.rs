@@ -6,6 +6,7 @@ use std::time::Duration;
 use helixflow_gateway::telemetry::NodeReports;
 use helixflow_model::{ClusterId, CoordinatorId, Fence, ModelSpec, NodeId, Region, ReplicaId};
 use helixflow_policy::check::check;
+use helixflow_policy::power::PowerUsage;
 use helixflow_policy::state::{
     ClusterState, Coordinator, Heat, HeatRecord, ModelKey, Node, NodeHealth, RegionRecord, Replica, Shard,
 };
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 
 use super::freshness::{freshness, millis};
 use super::member::to_wire;
+use crate::power;
 
 /// What a status is made from.
 pub(super) struct Sources<'a> {
@@ -43,6 +45,7 @@ impl Sources<'_> {
         let Self { raft, reading, .. } = self;
         let state = reading.state.as_ref();
         let coordinators = state.coordinators().iter();
+        let usage = power::usage(state, self.reports, self.now);
         StatusResponse {
             cluster: self.cluster.to_string(),
             coordinator: raft.id.0,
@@ -58,7 +61,8 @@ impl Sources<'_> {
             violations: check(state).into_iter().map(|violation| violation.0).collect(),
             freshness: Some(freshness(reading)),
             shortfalls: self.shortfalls,
-            warnings: self.warnings,
+            warnings: self.warnings.into_iter().chain(usage.iter().filter_map(PowerUsage::warning)).collect(),
+            power: usage.into_iter().map(power::to_wire).collect(),
             regions: regions(state),
         }
     }

@@ -8,7 +8,7 @@ use helixflow_model::{NodeId, SchedulingState, ShardAssignment, WeightsId};
 use helixflow_policy::failover::report_targets;
 use helixflow_policy::state::{ClusterState, ModelKey};
 use helixflow_proto::convert::model_to_wire;
-use helixflow_proto::v1::{Assignment, NodePart, StandbyOrders};
+use helixflow_proto::v1::{Assignment, NodePart, PowerShare, StandbyOrders};
 use helixflow_raft::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -57,7 +57,10 @@ fn differs(sent: &NodePart, now: &NodePart) -> bool {
         let assignments: Vec<_> = desired.assignments.iter().map(strip).collect();
         (desired.incarnation, assignments, desired.coordinators.clone(), desired.draining)
     };
-    without_epochs(sent) != without_epochs(now) || sent.standby != now.standby
+    without_epochs(sent) != without_epochs(now)
+        || sent.standby != now.standby
+        || sent.power_share != now.power_share
+        || sent.priorities != now.priorities
 }
 
 /// Returns the shards that a node is to run, each completed by `complete`, and the coordinators that it reports to.
@@ -82,11 +85,19 @@ fn desired_state(state: &ClusterState, node: NodeId, complete: impl Fn(&mut Shar
             .collect(),
         prefetches: prefetches.filter_map(completed).collect(),
     };
+    let assignments = state.assignments(node);
+    let priorities = assignments.iter().map(|shard| (shard.fence.replica.0, state.priority(&shard.model)));
     NodePart {
         standby: Some(standby),
+        power_share: state
+            .power()
+            .shares
+            .get(&node)
+            .map(|share| PowerShare { watts: share.watts, epoch: share.epoch.0 }),
+        priorities: priorities.filter(|(_, priority)| *priority != 0).collect(),
         epoch: state.epoch().0,
         incarnation: state.identity().map_or(0, |identity| identity.incarnation.0),
-        assignments: state.assignments(node).into_iter().filter_map(completed).collect(),
+        assignments: assignments.into_iter().filter_map(completed).collect(),
         coordinators: coordinators(state, node),
         draining: state.node_setting(node) == SchedulingState::Draining,
     }

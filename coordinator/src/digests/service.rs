@@ -190,6 +190,7 @@ mod tests {
         let each = (MAX_REPLICAS / MAX_NODES) as u64;
         let report = NodeReport {
             standby: None,
+            power: None,
             zone: None,
             weight_rate: Bytes(1 << 44),
             node: NodeId(u64::from(u32::MAX)),

@@ -9,6 +9,13 @@ pub(crate) const HELP: HelpTexts = &[
     ("helixflow_duplicate_nodes", "Nodes whose identity a second machine claims."),
     ("helixflow_region_status", "1 for the present status of a region, 0 for the others."),
     ("helixflow_region_set_by_operator", "1 if an admin has set the status of the region."),
+    ("helixflow_power_budget_watts", "The power budget of a region or a zone, or the limit of a node."),
+    ("helixflow_power_draw_watts", "The draw of the GPUs of a region, a zone or a node."),
+    ("helixflow_power_floor_watts", "The lowest power budget that could be met."),
+    (
+        "helixflow_power_joules_per_token",
+        "The draw divided by the generated tokens per second; 0 without tokens.",
+    ),
     ("helixflow_model_min_replicas", "The minimum of replicas of a model with autoscaling."),
     ("helixflow_model_desired_replicas", "Replicas that a version of a model should have."),
     ("helixflow_model_ready_replicas", "Replicas to which this gateway can send requests."),

@@ -1,4 +1,4 @@
-//! `OperationsService`: events, engine logs, cached weights, the removal of nodes, unready models, and the state of the coordinators' disks.
+//! `OperationsService`: events, engine logs, cached weights, power budgets, the removal of nodes, unready models, and the state of the coordinators' disks.
 
 mod logs;
 pub(crate) mod storage;
@@ -16,7 +16,8 @@ use helixflow_proto::v1::operations_service_server::OperationsService;
 use helixflow_proto::v1::{
     ClusterEvent, CoordinatorStorage, DescribeStorageRequest, ListEventsRequest, ListEventsResponse,
     ListUnreadyModelsRequest, ListUnreadyModelsResponse, ReadLogsRequest, RemoveNodeRequest,
-    RemoveNodeResponse, UnreadyModel, WeightsRequest, WeightsResponse,
+    RemoveNodeResponse, SetPowerBudgetsRequest, SetPowerBudgetsResponse, UnreadyModel, WeightsRequest,
+    WeightsResponse,
 };
 use helixflow_raft::Handle;
 use tonic::{Request, Response, Status};
@@ -84,6 +85,19 @@ impl OperationsService for Service {
         let command = Command::RemoveNode { node: NodeId(request.get_ref().node) };
         let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
         Ok(Response::new(RemoveNodeResponse { epoch: applied.index }))
+    }
+
+    async fn set_power_budgets(
+        &self,
+        request: Request<SetPowerBudgetsRequest>,
+    ) -> Result<Response<SetPowerBudgetsResponse>, Status> {
+        let invalid =
+            |error| Status::invalid_argument(format!("a power budget is for REGION or REGION/ZONE: {error}"));
+        let budgets =
+            request.get_ref().watts.iter().map(|(scope, watts)| scope.parse().map(|scope| (scope, *watts)));
+        let command = Command::SetPowerBudgets { watts: budgets.collect::<Result<_, _>>().map_err(invalid)? };
+        let applied = check_outcome(self.raft.propose(command, context(&request)?).await?)?;
+        Ok(Response::new(SetPowerBudgetsResponse { epoch: applied.index }))
     }
 
     async fn describe_storage(

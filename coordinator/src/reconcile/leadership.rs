@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use helixflow_model::CoordinatorId;
 use helixflow_policy::autoscale::{DemandReport, ScalingMonitor};
 use helixflow_policy::failover::{GroupView, VoterView, successor};
+use helixflow_policy::power::PowerBalancer;
 use helixflow_raft::{GroupStatus, MembershipChange};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ pub(super) struct Leadership {
     pub(super) began: Instant,
     /// The observations for autoscaling, whose times count from `began`.
     pub(super) scaling: ScalingMonitor,
+    pub(super) power: PowerBalancer,
     /// When it began to lead, or last tried to transfer leadership.
     settled: Instant,
     /// Whether the voters were in a joint configuration in the last round. If they still are, the next round finishes the
@@ -29,7 +31,14 @@ pub(super) struct Leadership {
 
 impl Leadership {
     pub(super) fn start(id: CoordinatorId, now: Instant) -> Self {
-        Self { id, began: now, scaling: ScalingMonitor::default(), settled: now, was_joint: false }
+        Self {
+            id,
+            began: now,
+            scaling: ScalingMonitor::default(),
+            power: PowerBalancer::default(),
+            settled: now,
+            was_joint: false,
+        }
     }
 
     /// Records the reports of gateways that have arrived since the last round.

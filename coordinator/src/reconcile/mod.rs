@@ -21,6 +21,7 @@ use helixflow_model::{ModelId, RequestId, UnixMillis};
 use helixflow_policy::autoscale::DemandReport;
 use helixflow_policy::failover::{HealthScope, Leases, MAX_ROUND_INTERVAL, doubtful, judge, judge_regions};
 use helixflow_policy::placement::{PlacementInputs, PlacementPlan, plan};
+use helixflow_policy::power::supply_limits;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, StreamSecret};
 use helixflow_proto::context::CallContext;
 use helixflow_raft::{
@@ -35,6 +36,7 @@ use self::leadership::Leadership;
 use self::node_monitor::NodeMonitor;
 use crate::access;
 use crate::digests::{ANSWER_TIMEOUT, Others, PeerLiveness};
+use crate::power;
 
 /// The longest time between two rounds: leases run out without any event.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
@@ -219,6 +221,8 @@ impl<L: ReplicatedLog> Round<'_, L> {
     ) {
         let is_health_current = self.judge_nodes(scope, monitor).await;
         let Some(leadership) = leadership else { return };
+        // Before placement, so that a new node has its share before its first replica.
+        self.balance_power(leadership).await;
         let are_regions_current = self.judge_regions(leadership).await;
         if is_health_current && are_regions_current {
             self.place_replicas(monitor, leadership, last_plan).await;
@@ -273,6 +277,15 @@ impl<L: ReplicatedLog> Round<'_, L> {
         are_current
     }
 
+    async fn balance_power(&self, leadership: &mut Leadership) {
+        let (budgets, nodes) = (self.state.power(), power::nodes(self.state, self.reports, self.now));
+        let shares =
+            leadership.power.step(budgets, &nodes, self.now.saturating_duration_since(leadership.began));
+        if !shares.is_empty() {
+            self.propose(Command::SetPowerShares { shares, after: budgets.changed }).await;
+        }
+    }
+
     /// Plans placement, publishes the plan, and proposes its moves and the steps of rollouts and of autoscaling.
     async fn place_replicas(
         &self,
@@ -283,6 +296,7 @@ impl<L: ReplicatedLog> Round<'_, L> {
         let (led_for, scaling) =
             (self.now.saturating_duration_since(leadership.began), &mut leadership.scaling);
         let mut inputs = monitor.placement_inputs(self.reports, &self.leases, self.now);
+        inputs.power = supply_limits(self.state.power(), &power::nodes(self.state, self.reports, self.now));
         scaling.observe(
             self.state,
             &mut inputs,

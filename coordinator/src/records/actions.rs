@@ -51,6 +51,7 @@ const ACTIONS: &[(&str, Describe)] = actions! {
     "ApplyDeployments", r: ApplyDeploymentsRequest => apply_deployments(&r);
     "RollBackDeployment", r: RollBackDeploymentRequest => Action::new(json!({ "model": r.name }));
     "SetScheduling", r: SetSchedulingRequest => Action::new(json!({ "node": r.node, "duty": short(r.duty().as_str_name(), "DUTY_"), "force": r.force })).numbered(r.write);
+    "SetPowerBudgets", r: SetPowerBudgetsRequest => Action::new(json!({ "watts": r.watts }));
     "RemoveNode", r: RemoveNodeRequest => Action::new(json!({ "node": r.node }));
     "FetchWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>() }));
     "PruneWeights", r: WeightsRequest => Action::new(json!({ "model": shorten(&r.model, 128), "nodes": r.nodes.iter().take(64).collect::<Vec<_>>(), "all": r.all }));

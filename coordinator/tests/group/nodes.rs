@@ -65,6 +65,7 @@ async fn report(cluster: &Cluster, to: u64, reports: Vec<NodeReport>) -> Vec<u64
 
 fn idle(node: u64, sequence: u64) -> NodeReport {
     NodeReport {
+        power: None,
         standby: None,
         zone: None,
         node,

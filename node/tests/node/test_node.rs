@@ -122,6 +122,7 @@ pub(crate) fn metrics() -> PrometheusHandle {
 
 fn config(weights_dir: PathBuf) -> NodeConfig {
     NodeConfig {
+        power_limit_watts: None,
         sleep_memory: Default::default(),
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),

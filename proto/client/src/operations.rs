@@ -1,10 +1,12 @@
-//! Events, engine logs, cached weights, forced drains and the removal of nodes.
+//! Events, engine logs, cached weights, power budgets, forced drains and the removal of nodes.
+
+use std::collections::BTreeMap;
 
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::operations_service_client::OperationsServiceClient;
 use helixflow_proto::v1::{
     Duty, ListEventsRequest, ListEventsResponse, LogBatch, NodeWeights, ReadLogsRequest, RemoveNodeRequest,
-    SetSchedulingRequest, WeightsRequest,
+    SetPowerBudgetsRequest, SetSchedulingRequest, WeightsRequest,
 };
 use tonic::Streaming;
 
@@ -44,6 +46,20 @@ impl Client {
         let call =
             async |channel, request| OperationsServiceClient::new(channel).prune_weights(request).await;
         Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.nodes)
+    }
+
+    /// Returns the power budgets in watts, by `REGION` or `REGION/ZONE`.
+    pub async fn power_budgets(&self) -> Result<BTreeMap<String, u32>, ClientError> {
+        let scopes = self.confirmed_status().await?.power.into_iter().filter(|power| !power.is_node);
+        Ok(scopes.filter_map(|power| Some((power.scope, power.budget_watts?))).collect())
+    }
+
+    /// Sets these power budgets, and removes those of 0 watts; returns the log index of the change.
+    pub async fn set_power_budgets(&self, watts: BTreeMap<String, u32>) -> Result<u64, ClientError> {
+        let request = SetPowerBudgetsRequest { watts };
+        let call =
+            async |channel, request| OperationsServiceClient::new(channel).set_power_budgets(request).await;
+        Ok(self.call(request, CallKind::UnnumberedWrite, call).await?.0.epoch)
     }
 
     /// Drains a node even if models are left with fewer replicas than desired; returns the log index of the change.

@@ -90,6 +90,7 @@ impl NodeReport {
             replicas: Vec::new(),
             process: ProcessReport::default(),
             standby: None,
+            power: None,
         }
     }
 }

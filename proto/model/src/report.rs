@@ -201,4 +201,6 @@ pub struct NodeReport {
     /// Its cached weights and sleeping engines; `None` for a node of an earlier release.
     #[serde(default)]
     pub standby: Option<StandbyReport>,
+    /// The power of its GPUs; `None` from a node of an earlier release.
+    pub power: Option<crate::PowerReport>,
 }

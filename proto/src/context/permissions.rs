@@ -67,7 +67,7 @@ const TABLE: [Row; 37] = [
         "Bootstrap", "AddModel", "ScaleModel", "RemoveModel", "SetTraffic", "SetScheduling", "SetRegionStatus", "Plan", "OpenSession",
         "PutTenant", "RemoveTenant", "GetTenant", "PutKey", "RemoveKey", "ListKeys", "ListTenants", "RestrictTenant", "SetQuotas", "RemoveCoordinator", "TransferLeader", "SetLeaderRegions", "Backup",
     ]),
-    row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "ListWeights", "FetchWeights", "PruneWeights"]),
+    row("helixflow.v1.OperationsService", &[Operator], &["ListEvents", "ReadLogs", "RemoveNode", "SetPowerBudgets", "ListWeights", "FetchWeights", "PruneWeights"]),
     row("helixflow.v1.OperationsService", &[Coordinator], &["DescribeStorage"]),
     row("helixflow.v1.OperationsService", &[Node], &["ListUnreadyModels"]),
     row("helixflow.v1.EngineLogService", &[Coordinator], &["Read"]),

@@ -26,6 +26,7 @@ impl From<NodeReport> for v1::NodeReport {
             replicas: report.replicas.into_iter().map(Into::into).collect(),
             process: Some(report.process.into()),
             standby: report.standby.map(Into::into),
+            power: report.power.map(Into::into),
         }
     }
 }
@@ -43,6 +44,7 @@ impl TryFrom<v1::NodeReport> for NodeReport {
             age: Duration::from_millis(wire.age_ms),
             weight_rate: Bytes(wire.weight_bytes_per_second),
             process: wire.process.unwrap_or_default().into(),
+            power: wire.power.map(Into::into),
             standby: wire.standby.map(TryInto::try_into).transpose()?,
             gpus: wire.boards.into_iter().map(GpuReport::try_from).collect::<Result<_, _>>()?,
             replicas: wire.replicas.into_iter().map(ShardReport::try_from).collect::<Result<_, _>>()?,
@@ -184,6 +186,25 @@ mod tests {
 
     use super::*;
 
+    fn power() -> helixflow_model::PowerReport {
+        helixflow_model::PowerReport {
+            draw: 1,
+            rated: 2,
+            limit: Some(3),
+            share_epoch: Epoch(4),
+            fixed: 5,
+            demands: vec![helixflow_model::PowerDemand {
+                group: Some(helixflow_model::ReplicaId(6)),
+                priority: -7,
+                gpus: 8,
+                load: helixflow_model::Permille(9),
+                watts: 10,
+                min_clock: helixflow_model::Permille(11),
+                max_clock: helixflow_model::Permille(12),
+            }],
+        }
+    }
+
     fn report() -> NodeReport {
         NodeReport {
             zone: None,
@@ -195,6 +216,7 @@ mod tests {
             sequence: 9,
             age: Duration::from_millis(40),
             gpus: Vec::new(),
+            power: Some(power()),
             standby: Some(StandbyReport {
                 weights: [WeightsId(7)].into(),
                 prefetches: vec![Prefetch {

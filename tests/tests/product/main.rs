@@ -67,6 +67,7 @@ mod open_inference_clients_work_unmodified;
 mod operators_create_and_change_a_cluster_by_commands;
 mod other_streams_keep_their_pace;
 mod pipeline_parallelism_serves_a_large_model;
+mod power_budgets_limit_clocks;
 mod prefill_replicas_compute_prompts;
 mod queues_have_configured_limits;
 mod reasoning_and_calls_are_parsed;

@@ -99,6 +99,7 @@ async fn coordinator(id: u64, folder: &Path) -> Result<(Addresses, Running<Coord
 /// Starts a node whose configuration names one coordinator; each start uses another port.
 fn node(data_dir: PathBuf, configured: &str) -> Result<Running<NodeError>> {
     let config = NodeConfig {
+        power_limit_watts: None,
         sleep_memory: Default::default(),
         sleep_timeout_s: Default::default(),
         weights_reserve_percent: Default::default(),

@@ -5,14 +5,14 @@
 //! reading never gives a higher clock. Where the clock may not be set it gives no orders, and only estimates the speed.
 //!
 //! It uses all of a GPU's thermal headroom, because a higher clock lowers the latency of each token. Lower clock caps
-//! would keep GPUs cooler and save energy. Operators who prefer that can set such caps, and the node leaves them
-//! alone.
+//! would keep GPUs cooler and save energy. Operators who prefer that can set a power limit, whose ceiling the governor
+//! obeys at once, or set such caps themselves, which the node leaves alone.
 
 use std::time::Duration;
 
 use helixflow_model::{Band, ClockReasons, MegaHertz, Permille};
 
-use super::clocks::{LEVELS, share_of};
+use super::clocks::{LEVELS, level_of, share_of};
 use super::{Thermal, speed_at};
 
 /// The target is this many degrees below the throttling temperature: a rounded degree, and the ripple of the clock's
@@ -74,7 +74,7 @@ impl ClockOrder {
     }
 }
 
-/// What the governor needs to know besides the thermal model.
+/// The inputs of the governor besides the thermal model.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GovernorInput {
     /// The thermal band.
@@ -83,6 +83,8 @@ pub(crate) struct GovernorInput {
     pub(crate) may_set_clock: bool,
     /// Whether the clock is to be left unchanged for the moment.
     pub(crate) is_paused: bool,
+    /// The share of the highest clock that the node's power limit permits.
+    pub(crate) ceiling: f64,
     /// The time since the process started.
     pub(crate) now: Duration,
 }
@@ -92,6 +94,8 @@ pub(crate) struct GovernorInput {
 pub(crate) struct Governor {
     /// None where there is no limit.
     level: Option<u32>,
+    /// The level that heat alone permits; none where it permits all.
+    thermal_level: Option<u32>,
     /// Whether there was no limit while the last reading was taken.
     was_unlimited: bool,
     last_lowered: Option<Duration>,
@@ -109,16 +113,19 @@ impl Governor {
         if input.is_paused {
             return None;
         }
-        let current = self.level.unwrap_or(LEVELS);
+        let current = self.thermal_level.unwrap_or(LEVELS);
         let next = self.next_level(thermal, input, current);
         if next < current {
             self.last_lowered = Some(input.now);
         } else if next > current {
             self.last_raised = Some(input.now);
-        } else {
+        }
+        self.thermal_level = (next < LEVELS).then_some(next);
+        let ceiling = (input.ceiling < 1.0).then(|| level_of(input.ceiling, thermal.clocks.least_share()));
+        let level = self.thermal_level.into_iter().chain(ceiling).min();
+        if std::mem::replace(&mut self.level, level) == level {
             return None;
         }
-        self.level = (next < LEVELS).then_some(next);
         match self.level {
             None => Some(ClockOrder::Release),
             Some(_) => self.limit(thermal).map(ClockOrder::Limit),
@@ -152,6 +159,11 @@ impl Governor {
     /// Returns the clock limit as a share of the highest clock.
     pub(crate) fn clock_share(&self, thermal: &Thermal) -> f64 {
         self.level.map_or(1.0, |level| share_of(level, thermal.clocks.least_share()))
+    }
+
+    /// Returns the share of the highest clock that heat alone permits.
+    pub(crate) fn thermal_share(&self, thermal: &Thermal) -> f64 {
+        self.thermal_level.map_or(1.0, |level| share_of(level, thermal.clocks.least_share()))
     }
 
     /// Returns the speed to expect over the next seconds: at our clock limit, or at the lower clock that heat or power

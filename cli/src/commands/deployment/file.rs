@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context, anyhow, ensure};
-use helixflow_model::InvalidSetting;
+use helixflow_model::{InvalidSetting, PowerScope};
 use helixflow_proto::convert::deployment_from_wire;
 use helixflow_proto::v1::Deployment;
 use serde::de::{MapAccess, Visitor};
@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_saphyr::Spanned;
 
 use super::entry::Entry;
+use crate::commands::power::Watts;
 
 /// The size of the largest file.
 pub(super) const MAX_BYTES: usize = 1 << 20;
@@ -25,13 +26,17 @@ const MAX_EXPANDED_BYTES: usize = 16 << 20;
 struct Document {
     /// `None` is an error, so that `--prune` with a truncated file does not remove every model.
     deployments: Option<BTreeMap<String, Option<Entry>>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    power_budgets: Option<BTreeMap<String, Watts>>,
 }
 
 /// A valid deployment file.
 #[derive(Debug)]
 pub(super) struct DeploymentFile {
     pub(super) deployments: Vec<Deployment>,
-    /// What error messages call the file.
+    /// `None` leaves the budgets alone, even with `--prune`.
+    pub(super) power_budgets: Option<BTreeMap<String, Watts>>,
+    /// The file's name in error messages.
     name: String,
     /// The line of each key, by its path.
     lines: BTreeMap<String, u64>,
@@ -45,14 +50,27 @@ impl DeploymentFile {
             "{name} is larger than 1 MiB, which no deployment file is: check the path"
         );
         let text = helixflow_env::config::decode(bytes).with_context(|| name.to_owned())?;
-        let mut file = Self { deployments: Vec::new(), name: name.to_owned(), lines: BTreeMap::new() };
+        let mut file = Self {
+            power_budgets: None,
+            deployments: Vec::new(),
+            name: name.to_owned(),
+            lines: BTreeMap::new(),
+        };
         serde_saphyr::from_str_with_options::<KeyLines>(&text, options())
             .unwrap_or_default()
             .flatten("", &mut file.lines);
         let advice = "write the models under it, as `helixflow export` shows, or `deployments: {}` for none";
-        let entries = file
-            .read(&text)?
-            .deployments
+        let Document { deployments, power_budgets } = file.read(&text)?;
+        for (scope, _) in power_budgets.iter().flatten() {
+            scope.parse::<PowerScope>().map_err(|error| {
+                file.error(
+                    &format!("power_budgets.{scope}"),
+                    &format!("is not REGION or REGION/ZONE: {error}"),
+                )
+            })?;
+        }
+        file.power_budgets = power_budgets;
+        let entries = deployments
             .ok_or_else(|| file.error("deployments", &format!("is missing or empty: {advice}")))?;
         for (name, entry) in entries {
             let checked = entry.unwrap_or_default().into_deployment(name.clone()).and_then(|deployment| {
@@ -122,11 +140,17 @@ fn options() -> serde_saphyr::Options {
     serde_saphyr::options! { strict_booleans: true, with_snippet: false, budget: budget }
 }
 
-/// Writes deployments as YAML or JSON.
-pub(super) fn render(deployments: Vec<Deployment>, as_json: bool) -> anyhow::Result<String> {
+/// Writes deployments and power budgets as YAML or JSON.
+pub(super) fn render(
+    deployments: Vec<Deployment>,
+    budgets: BTreeMap<String, u32>,
+    as_json: bool,
+) -> anyhow::Result<String> {
     let entries =
         deployments.into_iter().map(|deployment| (deployment.name.clone(), Some(deployment.into())));
-    let document = Document { deployments: Some(entries.collect()) };
+    let power_budgets = (!budgets.is_empty())
+        .then(|| budgets.into_iter().map(|(scope, watts)| (scope, Watts(watts))).collect());
+    let document = Document { deployments: Some(entries.collect()), power_budgets };
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false, compact_list_indent: false };
     Ok(if as_json {
         serde_json::to_string_pretty(&document)? + "\n"
@@ -247,8 +271,11 @@ deployments:
             (2000, "8192")
         );
         for as_json in [false, true] {
-            assert_eq!(parse(render(all.clone(), as_json).unwrap()).unwrap(), all);
-            assert_eq!(parse(render(Vec::new(), as_json).unwrap()).unwrap(), []);
+            assert_eq!(
+                parse(render(all.clone(), [("eu/a".to_owned(), 900)].into(), as_json).unwrap()).unwrap(),
+                all
+            );
+            assert_eq!(parse(render(Vec::new(), BTreeMap::new(), as_json).unwrap()).unwrap(), []);
         }
     }
 

@@ -6,6 +6,7 @@ pub(crate) mod report;
 mod scalar;
 pub(crate) mod wait;
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -23,7 +24,7 @@ use tonic::Code;
 
 use self::file::DeploymentFile;
 use crate::commands::model::find_local;
-use crate::commands::plan;
+use crate::commands::{plan, power};
 use crate::context::endpoint::Target;
 use crate::output::terminal;
 
@@ -40,7 +41,7 @@ pub(crate) struct ApplyArgs {
     /// Show the differences and the first replica moves, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Remove every model that the file does not list
+    /// Remove every model that the file does not list, and every such power budget if it has `power_budgets`
     #[arg(long)]
     prune: bool,
     /// Wait until all replicas are ready; fail if a rollout is rolled back or a replica cannot be placed
@@ -70,13 +71,17 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<ExitCode> {
         .with_context(|| format!("{name} cannot be read: check the path and its permissions"))?;
     let (file, session) = (DeploymentFile::parse(&name, bytes)?, args.target.open()?);
     let ApplyDeploymentsResponse { deployments, plan } = session.wait(send(&session.client, &file, args))?;
+    let budgets = session
+        .wait(apply_budgets(&session.client, &file, args))
+        .context("the deployments are accepted, but the power budgets are not: apply the file again")?;
     report::print_notes(&deployments);
     if args.json {
         let deployments: Vec<_> = deployments.iter().map(report::to_json).collect();
-        let document = json!({ "dry_run": args.dry_run, "deployments": deployments, "plan": plan.as_ref().map(plan::to_json) });
+        let document = json!({ "dry_run": args.dry_run, "deployments": deployments, "power_budgets": budgets, "plan": plan.as_ref().map(plan::to_json) });
         terminal::line(serde_json::to_string_pretty(&document)?)?;
     } else {
         deployments.iter().try_for_each(|applied| terminal::line(report::render(applied)))?;
+        budgets.iter().try_for_each(|(scope, watts)| terminal::line(power::describe(scope, *watts)))?;
         plan.iter().try_for_each(plan::print_dry_run)?;
     }
     if !args.wait {
@@ -126,6 +131,24 @@ async fn send(
     })
 }
 
+/// Returns the budgets that the file changes, with 0 watts for those that it removes.
+async fn apply_budgets(
+    client: &Client,
+    file: &DeploymentFile,
+    args: &ApplyArgs,
+) -> anyhow::Result<BTreeMap<String, u32>> {
+    let Some(wanted) = &file.power_budgets else { return Ok(BTreeMap::new()) };
+    let present = client.power_budgets().await?;
+    let mut changes: BTreeMap<_, _> =
+        present.keys().filter(|_| args.prune).map(|scope| (scope.clone(), 0)).collect();
+    changes.extend(wanted.iter().map(|(scope, watts)| (scope.clone(), watts.0)));
+    changes.retain(|scope, watts| present.get(scope) != Some(watts));
+    if !args.dry_run && !changes.is_empty() {
+        client.set_power_budgets(changes.clone()).await.map_err(with_upgrade_advice)?;
+    }
+    Ok(changes)
+}
+
 fn has_same_template(one: &Deployment, other: &Deployment) -> bool {
     let template = |deployment: &Deployment| {
         helixflow_proto::convert::deployment_from_wire(deployment.clone())
@@ -136,7 +159,9 @@ fn has_same_template(one: &Deployment, other: &Deployment) -> bool {
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
     let session = args.target.open()?;
-    terminal::write(file::render(session.wait(current(&session.client))?, args.json)?)?;
+    let (deployments, budgets) =
+        (session.wait(current(&session.client))?, session.wait(session.client.power_budgets())?);
+    terminal::write(file::render(deployments, budgets, args.json)?)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use comfy_table::Table;
 use helixflow_model::RegionStatus;
-use helixflow_proto::shown::{PlacedReplica, ShownModel, ShownNode, ShownReplica, ShownStatus};
+use helixflow_proto::shown::{PlacedReplica, ShownModel, ShownNode, ShownPower, ShownReplica, ShownStatus};
 
 use super::nodes::{nodes, notes};
 use crate::output::terminal::table;
@@ -28,6 +28,9 @@ pub(crate) fn render(status: &ShownStatus) -> String {
     for region in status.regions.iter().filter(|region| region.status != RegionStatus::Healthy.as_str()) {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "\nregion {} is {}", region.region, region.status);
+    }
+    for power in status.power.iter().filter_map(ShownPower::summary) {
+        let _ = writeln!(text, "\npower: {power}");
     }
     for problem in &status.violations {
         // Writing to a String cannot fail.

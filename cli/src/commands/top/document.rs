@@ -1,6 +1,6 @@
 //! Renders the scrollable area as lines: problems, regions, nodes, GPUs, replicas and warnings. Pure.
 
-use helixflow_proto::shown::ShownStatus;
+use helixflow_proto::shown::{ShownPower, ShownStatus};
 use ratatui::text::{Line, Span};
 
 use super::columns::{Column, fit, header, row, wrap};
@@ -31,6 +31,8 @@ pub(super) fn lines(
     {
         lines.push(Line::styled(problem, ERROR));
     }
+    let budgets: Vec<String> = status.power.iter().filter_map(ShownPower::summary).collect();
+    lines.extend(labelled("power", &budgets).into_iter().map(Line::from));
     section(&mut lines, &regions(), &view.regions, width, |_| String::new());
     node_section(&mut lines, &view.nodes, width);
     let (shown, hidden) =

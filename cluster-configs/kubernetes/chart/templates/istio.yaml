@@ -142,6 +142,7 @@ spec:
               - /helixflow.v1.OperationsService/ListEvents
               - /helixflow.v1.OperationsService/ReadLogs
               - /helixflow.v1.OperationsService/RemoveNode
+              - /helixflow.v1.OperationsService/SetPowerBudgets
               - /helixflow.v1.OperationsService/ListWeights
               - /helixflow.v1.OperationsService/FetchWeights
               - /helixflow.v1.OperationsService/PruneWeights

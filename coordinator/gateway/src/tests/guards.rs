@@ -70,7 +70,7 @@ const TABLE: [(&str, Kind, &[&str]); 24] = [
     ("/helixflow.v1.DeploymentService/", Kind::ClusterView, &["ListDeployments"]),
     ("/helixflow.v1.DeploymentService/", Kind::Cluster, &["ApplyDeployments", "RollBackDeployment"]),
     ("/helixflow.v1.OperationsService/", Kind::ClusterView, &["ListEvents"]),
-    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "DescribeStorage", "ListUnreadyModels"]),
+    ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ReadLogs", "RemoveNode", "SetPowerBudgets", "DescribeStorage", "ListUnreadyModels"]),
     ("/helixflow.v1.OperationsService/", Kind::Cluster, &["ListWeights", "FetchWeights", "PruneWeights"]),
     ("/helixflow.v1.TelemetryService/", Kind::Cluster, &["Report"]),
     ("POST ", Kind::Work, &ALIASES),

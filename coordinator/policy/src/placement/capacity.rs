@@ -80,6 +80,8 @@ pub(super) struct FreeCapacity<'a> {
     pub(super) nodes: Vec<NodeCapacity<'a>>,
     /// One inventory of each kind. A fleet has few, so a model's needs are derived once for many nodes.
     pub(super) inventories: Vec<&'a NodeInventory>,
+    /// The watts for each limit in [`PlacementInputs::power`].
+    pub(super) allowances: Vec<u64>,
     region_count: usize,
     zone_count: usize,
     /// For each shard of a model: the index of its node, and its GPUs.
@@ -139,6 +141,7 @@ impl<'a> FreeCapacity<'a> {
             observed,
             nodes,
             inventories,
+            allowances: Vec::new(),
             region_count: regions.len(),
             zone_count: zones.len(),
             holders: BTreeMap::new(),
@@ -151,6 +154,7 @@ impl<'a> FreeCapacity<'a> {
         for replica in state.replicas().values() {
             capacity.reserve(&replica.model, &replica.shards);
         }
+        capacity.allowances = capacity.initial_allowances();
         capacity
     }
 

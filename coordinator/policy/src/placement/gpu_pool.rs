@@ -110,6 +110,11 @@ impl GpuPool {
         }
     }
 
+    /// Returns the GPUs that have a shard.
+    pub(super) fn used(&self) -> GpuSet {
+        (0..self.gpus.len()).filter(|index| self.gpus[*index].shards > 0).collect()
+    }
+
     /// Returns the GPUs among `set` that have this share free.
     pub(super) fn with_room(&self, set: GpuSet, share: Permille) -> GpuSet {
         match u32::from(share.0) {

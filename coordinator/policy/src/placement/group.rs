@@ -52,6 +52,7 @@ impl Search<'_> {
             |obstacle: &&Obstacle| matches!(obstacle, Obstacle::GpusUnknown | Obstacle::NoFreeGpus { .. });
         match obstacles.iter().copied().max() {
             nearest if found == 0 => nearest.unwrap_or(Obstacle::NotLive).into_reason(self.spec),
+            Some(Obstacle::NoPower) => ShortfallReason::NoPower,
             Some(Obstacle::Failed) => ShortfallReason::FailedEverywhere,
             _ => ShortfallReason::TooFewNodes {
                 needed,

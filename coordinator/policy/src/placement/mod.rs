@@ -31,6 +31,7 @@ mod search;
 mod sharing;
 mod sizing;
 mod standby;
+mod supply;
 
 pub use context_fit::{NoContextFits, longest_context, memory_estimates};
 pub(crate) use context_fit::{gpu_memory_limit, longest_context_within, placeable_replicas};
@@ -44,3 +45,4 @@ pub use planner::{explain, plan};
 pub use sharing::ElasticDemand;
 pub(crate) use sizing::LONG_CONVERSATION;
 pub use sizing::MemoryEstimate;
+pub use supply::SupplyLimit;

@@ -63,6 +63,8 @@ pub enum Obstacle {
         /// What it has left.
         free: Bytes,
     },
+    /// Its power limit or a budget cannot feed further GPUs.
+    NoPower,
 }
 
 impl Obstacle {
@@ -70,6 +72,7 @@ impl Obstacle {
     pub(super) fn into_reason(self, spec: &ModelSpec) -> ShortfallReason {
         match self {
             Self::NotLive => ShortfallReason::NoLiveNode,
+            Self::NoPower => ShortfallReason::NoPower,
             Self::OutsideRegions => ShortfallReason::OutsideRegions,
             Self::WrongLabels => ShortfallReason::WrongLabels,
             Self::NoDecoder => ShortfallReason::NoDecoder,
@@ -96,6 +99,7 @@ impl Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::NoPower => f.write_str("has no power for further GPUs"),
             Self::NotLive => f.write_str("does not report"),
             Self::OutsideRegions => f.write_str("is outside the model's regions"),
             Self::WrongLabels => f.write_str("lacks a label of the model's node_selector"),

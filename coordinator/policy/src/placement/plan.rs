@@ -10,7 +10,7 @@ use helixflow_model::{
     StandbyReport, Zone,
 };
 
-use super::{ElasticDemand, Obstacle, ShardFailure};
+use super::{ElasticDemand, Obstacle, ShardFailure, SupplyLimit};
 use crate::state::{Command, Heat, ModelKey, Move, Replica};
 
 /// The leader's knowledge beyond the replicated state.
@@ -46,6 +46,8 @@ pub struct PlacementInputs {
     pub headroom: BTreeMap<(Fence, NodeId), MilliCelsius>,
     /// The cached weights and the sleeping engines of the nodes that report them.
     pub standby: BTreeMap<NodeId, StandbyReport>,
+    /// The power budgets, and the limits of single nodes.
+    pub power: Vec<SupplyLimit>,
 }
 
 impl PlacementInputs {
@@ -246,6 +248,11 @@ pub enum ShortfallReason {
         /// The largest free memory of a remaining node.
         free: Bytes,
     },
+    /// The remaining nodes have free GPUs, but no power for them.
+    #[error(
+        "the power budget cannot feed further GPUs: raise it (`helixflow power list`), or scale another model down"
+    )]
+    NoPower,
     /// Other models have been asked for their GPUs.
     #[error("it gets GPUs once other models have finished their turns and their requests")]
     AwaitsTurn,
@@ -273,8 +280,10 @@ impl ShortfallReason {
 
     /// Whether other replicas take the room.
     pub fn is_scarcity(&self) -> bool {
-        matches!(self, Self::NoFurtherNode | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. })
-            || matches!(self, Self::TooFewNodes { is_crowded: true, .. })
+        matches!(
+            self,
+            Self::NoFurtherNode | Self::NoPower | Self::NoFreeGpus { .. } | Self::NotEnoughMemory { .. }
+        ) || matches!(self, Self::TooFewNodes { is_crowded: true, .. })
             || self.is_temporary()
     }
 }

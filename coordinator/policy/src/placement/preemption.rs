@@ -305,7 +305,15 @@ impl<'a> Planner<'a> {
         let tier = ends.partition_point(|end| self.nodes_without(demand, &all[..*end]).is_none());
         let mut chosen = all[..*ends.get(tier)?].to_vec();
         let nodes = self.nodes_without(demand, &chosen)?;
-        chosen.retain(|victim| nodes.iter().any(|node| victim.replica.runs_on(*node)));
+        let (near, far): (Vec<_>, Vec<_>) =
+            chosen.into_iter().partition(|victim| nodes.iter().any(|node| victim.replica.runs_on(*node)));
+        chosen = near;
+        // Replicas on other nodes free no GPUs here, but they free power.
+        if !self.capacity.observed.power.is_empty() && self.nodes_without(demand, &chosen).is_none() {
+            chosen.extend(far.into_iter().take(MAX_VICTIMS.saturating_sub(chosen.len())));
+            chosen.sort_by_key(|victim| victim.tier);
+            self.nodes_without(demand, &chosen)?;
+        }
         if chosen.len() > MAX_VICTIMS {
             return None;
         }

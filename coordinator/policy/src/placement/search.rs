@@ -255,6 +255,11 @@ impl<'a> Search<'a> {
         let choice = self.choose_gpus(index, needs)?;
         if self.spec.node_memory() > node.free() {
             Err(Obstacle::NotEnoughMemory { free: node.free() })
+        } else if !self
+            .capacity
+            .can_feed(&[self.whole_shard(index, choice)], self.spec.group_size().unwrap_or(1))
+        {
+            Err(Obstacle::NoPower)
         } else {
             Ok(choice)
         }
@@ -343,7 +348,10 @@ impl<'a> Search<'a> {
                 shards,
             ))
         });
-        splits.min_by_key(|(rank, _)| *rank).map(|(_, shards)| shards)
+        splits
+            .filter(|(_, shards)| self.capacity.can_feed(shards, 1))
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, shards)| shards)
     }
 
     /// The memory that a node has for one shard of a split replica; `None` if it takes none.

@@ -16,7 +16,8 @@ use std::{
 
 use helixflow_model::{
     ClusterId, CoordinatorId, Epoch, Fence, GpuTraits, Identity, Incarnation, KeyId, ModelId, ModelSpec,
-    NodeId, NodeInventory, Region, RegionStatus, ReplicaId, SchedulingState, TenantId, UnixMillis,
+    NodeId, NodeInventory, PowerScope, Region, RegionStatus, ReplicaId, SchedulingState, TenantId,
+    UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -239,6 +240,18 @@ pub enum Command {
     RemoveNode {
         /// Which node.
         node: NodeId,
+    },
+    /// Sets and removes power budgets.
+    SetPowerBudgets {
+        /// The budgets to change; 0 removes one.
+        watts: BTreeMap<PowerScope, u32>,
+    },
+    /// Changes the nodes' shares of the power budgets.
+    SetPowerShares {
+        /// The shares to change.
+        shares: super::ShareChanges,
+        /// Compare and set: the last change of budgets or shares.
+        after: Epoch,
     },
     /// Adds a key for the tags of streams.
     AddStreamKey {

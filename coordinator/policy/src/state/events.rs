@@ -142,6 +142,7 @@ impl ClusterState {
             Command::AdmitCoordinator { id, coordinator, .. } => {
                 ClusterEvent::new("CoordinatorAdded", format!("{id} joined at {}", coordinator.grpc))
             }
+            Command::SetPowerBudgets { watts } => power_event(watts),
             Command::RemoveCoordinator { id } => {
                 ClusterEvent::new("CoordinatorRemoved", format!("{id} is removed"))
             }
@@ -309,4 +310,13 @@ impl ClusterState {
                 .warning_if(!is_routine),
         )
     }
+}
+
+fn power_event(budgets: &std::collections::BTreeMap<helixflow_model::PowerScope, u32>) -> ClusterEvent {
+    let text = match budgets.first_key_value().filter(|_| budgets.len() == 1) {
+        Some((scope, 0)) => format!("the power budget of {scope} is removed"),
+        Some((scope, watts)) => format!("the power budget of {scope} is {watts} W"),
+        None => format!("{} power budgets are changed", budgets.len()),
+    };
+    ClusterEvent::new("PowerBudgetChanged", text)
 }

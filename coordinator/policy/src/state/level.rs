@@ -53,6 +53,8 @@ const STANDBY: FeatureLevel = STREAM_FAILOVER;
 const ADAPTERS: FeatureLevel = STREAM_FAILOVER;
 /// Versions have prefill pools. The same release has this too.
 const PREFILL: FeatureLevel = STREAM_FAILOVER;
+/// The state has power budgets. The same release has this too.
+const POWER: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -89,6 +91,7 @@ impl Command {
         match self {
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
+            Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => POWER,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }
                 if changes.values().any(|change| change.spec.autoscaling.is_some()) =>

@@ -126,6 +126,7 @@ impl ClusterState {
         self.nodes.remove(&id);
         self.replicas.retain(|_, replica| !replica.runs_on(id));
         self.settings.nodes.remove(&id);
+        self.power.shares.remove(&id);
         self.settings.forced_drains.remove(&id);
         self.forget_empty_regions();
         self.mark_changed();

@@ -21,6 +21,7 @@ mod model_memory;
 mod models;
 mod moves;
 mod outcome;
+mod power;
 mod prefill;
 mod proposal;
 mod quotas;
@@ -66,6 +67,7 @@ pub use limits::{
 pub use model_memory::ModelMemory;
 pub(crate) use models::is_same_model;
 pub use outcome::{CommandOutcome, CommandRefusal, Field, Resource};
+pub use power::{PowerBudgets, PowerShare, ShareChanges};
 pub use proposal::{Proposal, WriteId};
 use quotas::Quotas;
 pub use quotas::{Consumer, Month, Quota, TenantQuotas};
@@ -159,6 +161,8 @@ pub struct ClusterState {
     pub(crate) events: SharedMap<u64, ClusterEvent>,
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) adapters: SharedMap<ModelId, Adapter>,
+    #[serde(default, skip_serializing_if = "PowerBudgets::was_never_used")]
+    pub(crate) power: PowerBudgets,
 }
 
 impl ClusterState {
@@ -248,6 +252,8 @@ impl ClusterState {
             Command::RevokeCertificates { identity } => self.revoke_certificates(&identity),
             Command::AddJoinToken { digest, token } => self.add_join_token(digest, token),
             Command::RemoveJoinToken { digest } => Ok(self.remove_join_token(digest)),
+            Command::SetPowerBudgets { watts } => self.set_power_budgets(watts),
+            Command::SetPowerShares { shares, after } => Ok(self.set_power_shares(shares, after)),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),
             Command::AddSigningKey { key, after } => self.add_signing_key(key, after),

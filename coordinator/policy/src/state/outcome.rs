@@ -88,6 +88,12 @@ pub enum CommandRefusal {
         /// Which field.
         field: Field,
     },
+    /// There would be too many power budgets.
+    #[error("a cluster has at most {limit} power budgets: remove some with `helixflow power remove`")]
+    TooManyPowerBudgets {
+        /// The maximum.
+        limit: u32,
+    },
     /// The node is not a member.
     #[error("{node} is not a member: start it with this cluster's coordinators")]
     UnknownNode {

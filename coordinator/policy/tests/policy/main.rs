@@ -24,6 +24,7 @@ mod models;
 mod operator;
 mod plan;
 mod plan_text;
+mod power;
 mod preemption;
 mod prefill;
 mod quotas;

@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, groups, prefill pools, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, adapters, groups, prefill pools, power budgets, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use proptest::test_runner::{RngSeed, TestRunner};
 
 use crate::adapters::{adapter_of, put_adapter};
 use crate::deploy::{deploy, settings};
+use crate::power::feed;
 use crate::serving_fleet::{Engine, Fleet};
 use crate::support::{apply, model, set_health, tenant};
 
@@ -47,6 +48,8 @@ enum Action {
     Adapt(Option<u8>),
     Load(usize),
     Elect,
+    /// Sets the power budget that feeds this many GPUs.
+    Feed(u32),
     /// Ends a rank of the model's oldest group.
     LoseRank,
     Drain(u64, bool),
@@ -169,6 +172,7 @@ impl Trial {
                     .into_iter()
                     .for_each(|group| group.awaits_generation = true);
             }
+            (Action::Feed(gpus), _) => return feed(state, *gpus),
             (Action::Elect, _) => return self.fleet.elect(),
             (Action::Drain(node, true), _) => return self.schedule(*node, SchedulingState::Draining),
             (Action::Drain(node, false), _) => return self.schedule(*node, SchedulingState::Active),
@@ -243,6 +247,7 @@ impl Trial {
 
     /// Checks that GPUs serve requests while they are scarce.
     fn check_lockouts(&mut self) -> Result<(), String> {
+        feed(&mut self.fleet.state, NODES.iter().sum());
         for node in 1..=2 {
             self.schedule(node, SchedulingState::Active);
             set_health(&mut self.fleet.state, node, NodeHealth::Live);
@@ -464,6 +469,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => prop::option::weighted(0.7, 0..2_u8).prop_map(Action::Adapt),
         6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
         2 => Just(Action::Elect),
+        2 => (2..6_u32).prop_map(Action::Feed),
         2 => Just(Action::LoseRank),
         1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),
         1 => (1..=2_u64, prop::sample::select(&[NodeHealth::Lost, NodeHealth::Live][..])).prop_map(|(node, health)| Action::SetHealth(node, health)),

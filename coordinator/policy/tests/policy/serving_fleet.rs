@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helixflow_model::{
-    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, RankReport, ReplicaRole,
-    RequestCounts, ShardPhase, ShardReport,
+    CoordinatorId, DeploymentSpec, Fence, LoadReport, ModelId, NodeId, NodeReport, PowerReport, RankReport,
+    ReplicaRole, RequestCounts, ShardPhase, ShardReport,
 };
 use helixflow_policy::autoscale::{DemandReport, GatewayDemand, ScalingMonitor};
 use helixflow_policy::check::check;
 use helixflow_policy::placement::{FailureLog, PlacementInputs, plan};
+use helixflow_policy::power::{PoweredNode, supply_limits};
 use helixflow_policy::rollout::RolloutMonitor;
 use helixflow_policy::state::{ClusterState, Command, CommandOutcome, Deployment, ModelKey};
 
@@ -288,7 +289,13 @@ impl Fleet {
     }
 
     pub(crate) fn reports(&self) -> BTreeMap<NodeId, NodeReport> {
-        let empty = |node: &NodeId| (*node, NodeReport::fixture(*node, region("a")));
+        let empty = |node: &NodeId| {
+            let power = PowerReport {
+                rated: 700 * self.state.nodes()[node].inventory.gpus.len() as u32,
+                ..PowerReport::default()
+            };
+            (*node, NodeReport { power: Some(power), ..NodeReport::fixture(*node, region("a")) })
+        };
         let mut reports: BTreeMap<_, _> = self.state.nodes().keys().map(empty).collect();
         for (fence, engine) in &self.engines {
             let shards = &self.state.replicas()[&fence.replica].shards;
@@ -323,7 +330,9 @@ impl Fleet {
             reports.values().flat_map(|report| report.replicas.iter().map(|shard| (shard, report.node)));
         let awaiting_generation = shards.clone().filter_map(|(shard, _)| shard.restart_request()).collect();
         let ready = shards.filter(|(shard, _)| shard.phase == ShardPhase::Ready);
+        let nodes = PoweredNode::all(&self.state, |node| Some((reports.get(&node)?, Duration::ZERO)));
         let mut inputs = PlacementInputs {
+            power: supply_limits(self.state.power(), &nodes),
             live: reports.keys().copied().collect(),
             ready: ready.map(|(shard, node)| (shard.fence, node)).collect(),
             awaiting_generation,

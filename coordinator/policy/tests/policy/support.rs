@@ -236,6 +236,9 @@ fn any_setting() -> impl Strategy<Value = Command> {
             version: "1".to_owned(),
             traffic,
         }),
+        1 => (any_region(), 0..3_u32).prop_map(|(region, watts)| Command::SetPowerBudgets {
+            watts: [(helixflow_model::PowerScope { region, zone: None }, watts)].into(),
+        }),
         1 => any_tenant().prop_map(|tenant| Command::EraseTenant { tenant }),
         1 => (0..=FEW).prop_map(|node| Command::ForceDrain { node: NodeId(node) }),
         1 => (0..=FEW).prop_map(|node| Command::RemoveNode { node: NodeId(node) }),

@@ -104,7 +104,7 @@ freeze_enums! {
     to_old {
         Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
-        | Self::RecordStart { .. } => None,
+        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -169,7 +169,7 @@ freeze_enums! {
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
         | Self::MissingBase { .. } | Self::PrefillPool { .. }
-        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } => None,
+        | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::TooManyPowerBudgets { .. } => None,
     };
     Resource {
         Coordinators, Nodes, Models, Replicas, Shards, Moves, Generations, Tenants, Keys [Reserved(Unused)],

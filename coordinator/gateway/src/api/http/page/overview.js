@@ -73,7 +73,13 @@ function totals(status) {
     figure("GPUs hot", `${hot} of ${gpus.length}`, hot > 0),
     figure("Active", `${active}`),
     figure("Queued", `${queued}`, queued > 0),
-    figure("Tokens/s", round(speed, 1)));
+    figure("Tokens/s", round(speed, 1)),
+    status.power.filter((power) => power.budget_watts !== null).map(powerFigure));
+}
+
+function powerFigure({ scope, draw_watts, budget_watts, floor_watts, joules_per_token }) {
+  const energy = joules_per_token === null ? "" : `, ${round(joules_per_token, 2)} J per token`;
+  return figure(`Power of ${scope}${energy}`, `${draw_watts} of ${budget_watts} W`, floor_watts > budget_watts);
 }
 
 function leader(status) {
