@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use protox::prost::Message;
 
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "helixflow/v1/inference.proto",
     "helixflow/v1/shard.proto",
     "helixflow/v1/pipeline.proto",
@@ -23,6 +23,7 @@ const FILES: [&str; 18] = [
     "helixflow/v1/records.proto",
     "helixflow/v1/compliance.proto",
     "helixflow/v1/responses.proto",
+    "helixflow/v1/batches.proto",
     "inference/open_inference.proto",
 ];
 
@@ -56,6 +57,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".helixflow.v1.ReportDemandResponse")
         // Stream tags and cache keys hash the encoding, which needs a fixed order.
         .btree_map(".helixflow.v1.Sampling")
+        .bytes(".helixflow.v1.CreateBatchRequest")
+        .bytes(".helixflow.v1.FileChunk")
+        .bytes(".helixflow.v1.PutPartRequest")
         .bytes(".helixflow.v1.ChatImage")
         .bytes(".helixflow.v1.ShardTranscribeRequest")
         .bytes(".helixflow.v1.StoredResponse")

@@ -12,15 +12,18 @@
 //! | `blocks/<sha256>` | a tensor, or a part of a large one |
 //! | `backups/<cluster>/times/<milliseconds>` | the blocks of a backup |
 //! | `backups/<cluster>/blocks/<sha256>` | a part of one or more backups |
+//! | `batches/<cluster>/<part>` | a part of a file of the Batch API |
 //!
-//! Each object is one frame of Zstandard; all but the blocks contain JSON.
+//! Each object is one frame of Zstandard; all but blocks and parts contain JSON.
 
 mod backups;
+mod batches;
 #[cfg(feature = "cloud-storage")]
 mod cloud;
 mod models;
 mod store;
 
 pub use backups::Backups;
+pub use batches::BatchParts;
 pub use models::{PushedModel, StoredModel};
 pub use store::{Block, Store, StoreError, TRANSFERS, Uploaded, endpoints, is_store_address};

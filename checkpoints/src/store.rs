@@ -253,6 +253,10 @@ impl Store {
         content.ok().flatten().ok_or_else(damaged)
     }
 
+    pub(crate) async fn get_bytes(&self, name: &str) -> Result<Bytes, StoreError> {
+        self.get(&self.path(name), MAX_OBJECT_BYTES, |content| Some(content.into_boxed_slice().into())).await
+    }
+
     pub(crate) async fn get_json_at<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &Path,

@@ -112,6 +112,11 @@ enum Command {
     Status(status::Args),
     /// Watch the cluster live: temperatures, clocks, queues and the leader
     Top(top::Args),
+    /// Run a file of requests on spare capacity
+    Batch {
+        #[command(subcommand)]
+        command: commands::batch::Command,
+    },
     /// Set and show the power budgets of regions and zones
     Power {
         #[command(subcommand)]
@@ -210,6 +215,7 @@ fn run(command: Command, verbose: u8) -> anyhow::Result<ExitCode> {
     match command {
         Command::Up(args) => up::run(args),
         Command::Power { command } => commands::power::run(command),
+        Command::Batch { command } => commands::batch::run(command),
         Command::Weights { command } => commands::weights::run(command),
         Command::Logs(args) => logs::run(&args),
         Command::Events(args) => events::run(&args),

@@ -22,6 +22,7 @@ use serde::Deserialize;
 
 use crate::access::TokenIssuer;
 use crate::backups::BackupConfig;
+use crate::batches::BatchConfig;
 
 /// The configuration of one coordinator.
 #[derive(Clone, Debug, Deserialize)]
@@ -77,6 +78,9 @@ pub struct CoordinatorConfig {
     /// Scheduled backups. Without it, none are made.
     #[serde(default)]
     pub backups: Option<BackupConfig>,
+    /// The files of the Batch API. Without an object store, each is in the `data_dir` of two coordinators.
+    #[serde(default)]
+    pub batches: BatchConfig,
     /// The semantic cache. Without it, the cache is off.
     #[serde(default)]
     pub answer_cache: Option<SemanticCacheConfig>,
@@ -155,6 +159,7 @@ impl CoordinatorConfig {
         TokenIssuer::check_all(&self.issuers)?;
         self.redis.iter().try_for_each(RedisConfig::check)?;
         self.records.check()?;
+        self.batches.check()?;
         self.backups.iter().try_for_each(BackupConfig::check)?;
         self.answer_cache.iter().try_for_each(SemanticCacheConfig::check)?;
         self.timings.check()

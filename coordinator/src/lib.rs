@@ -8,6 +8,7 @@
 
 mod access;
 mod backups;
+mod batches;
 mod certificates;
 mod cluster;
 mod compliance;

@@ -59,7 +59,7 @@ use crate::reconcile::{MAX_DEMAND_REPORTS, Reconciler};
 use crate::records::{Audited, Auditor};
 use crate::telemetry::MAX_REPORT_BYTES;
 use crate::threads::Threads;
-use crate::{cluster, digests, http, models, quotas, records, telemetry};
+use crate::{batches, cluster, digests, http, models, quotas, records, telemetry};
 
 /// How long connections and calls other than requests may take to end when the process stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -120,7 +120,7 @@ impl Tasks {
     }
 
     /// Opens the stores that the configuration names, and starts what looks after them.
-    fn open_stores(&mut self) -> Result<Stores, CoordinatorError> {
+    fn open_stores(&mut self, threads: &Threads) -> Result<Stores, CoordinatorError> {
         let (config, env, raft) = (self.config.clone(), self.env.clone(), self.raft.clone());
         let backups =
             config.backups.clone().map(|backups| BackupStore::open(backups, &config.cluster)).transpose()?;
@@ -135,6 +135,7 @@ impl Tasks {
         let responses = ResponseStore::new(&config.responses, config.id);
         self.run_until_stopped(Box::pin(Arc::clone(&responses).expire()));
         Ok(Stores {
+            batches: batches::open(&config, &env, &raft, threads.records.handle().clone())?,
             responses,
             config,
             env,
@@ -273,7 +274,7 @@ impl Tasks {
             last_plan,
         };
         self.run_until_stopped(reconciler.run());
-        let stores = self.open_stores()?;
+        let stores = self.open_stores(threads)?;
         let (quotas, ledger) = self.keep_quotas(stores.redis.clone());
         let gateway = self.gateway(&telemetry, quotas, &stores);
         let plan = LeaderPlan::new(
@@ -313,8 +314,16 @@ impl Tasks {
                 .map_err(|source| server_error("gRPC", source))?;
             self.running.spawn_on(server.map(Ok), runtime.handle());
         }
-        self.run_until(self.drained.clone(), gateway.keep_current());
+        self.run_gateway(gateway, runtimes);
         Ok(views)
+    }
+
+    /// Starts the gateway's tasks besides its ports.
+    fn run_gateway(&mut self, gateway: Gateway, runtimes: &[DedicatedRuntime]) {
+        if let Some(last) = runtimes.last() {
+            self.running.spawn_on(gateway.run_batches(runtimes.len() - 1).map(Ok), last.handle());
+        }
+        self.run_until(self.drained.clone(), gateway.keep_current());
     }
 
     /// Starts the digests between regions. Returns the heartbeats of this region's coordinators, and whether this one is the
@@ -388,6 +397,7 @@ impl Tasks {
             recorder: self.recorder.clone(),
             cache: stores.cache.clone(),
             responses: Arc::clone(&stores.responses),
+            batches: Arc::clone(&stores.batches),
             queue_timeout: self.config.queue_timeout_s.map(|limit| Duration::from_secs(limit.get().into())),
             hold_timeout: Duration::from_secs(self.config.hold_timeout_s.into()),
             drain_timeout: self.config.drain_timeout(),

@@ -30,9 +30,9 @@ pub enum Reason {
     ///
     /// Next step: list the models with `helixflow status` or `GET /v1/models`.
     UnknownModel,
-    /// The coordinator does not remember a request with this id.
+    /// The coordinator knows no request, file or batch with this id.
     ///
-    /// Next step: ask the coordinator that served the request, soon after it has ended.
+    /// Next step: check the id. For a request, ask the coordinator that served it, soon after it has ended.
     UnknownRequest,
     /// A parameter is invalid or unsupported.
     ///

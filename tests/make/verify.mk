@@ -1,6 +1,6 @@
 # Long verifications: the tests of `make test` with their full counts, and checks that need root, a GPU or large downloads.
 
-.PHONY: verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
+.PHONY: verify-batches verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
@@ -82,6 +82,9 @@ verify-random: build model ## Test the Raft log, decoding, the state machine, sc
 
 verify-deployments: ## Run 10,000 sequences of admin commands, demand and faults against rollouts, autoscaling and priorities
 	cargo test --workspace --locked --test policy operator:: -- --ignored
+
+verify-batches: build model ## Run batches of 5,000 and 50,000 lines, and measure other requests beside a batch
+	$(PRODUCT_TESTS) batches_survive_failures:: -- --ignored --nocapture --test-threads 1
 
 verify-containers: build ## As root, serve from a real container, and kill its node and its guard. Installs podman and runc if they are missing
 	podman --version && runc --version || apt-get install --yes podman runc python3

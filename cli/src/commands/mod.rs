@@ -8,6 +8,7 @@
 //! - Access and compliance: `token`, `key`, `certificate`, `tenant`, `compliance`.
 //! - Testing: `bench`, `chaos`.
 
+pub(crate) mod batch;
 pub(crate) mod bench;
 pub(crate) mod certificate;
 pub(crate) mod chaos;

@@ -54,7 +54,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Print all data of a tenant as JSON: settings, keys, cached answers, stored responses, requests and actions
+    /// Print all data of a tenant as JSON: settings, keys, cached answers, stored responses, batches, requests and actions
     Export {
         /// Tenant name, as given to `helixflow key create`
         tenant: TenantId,

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! api          gRPC, the Open Inference Protocol, and OpenAI's and Anthropic's HTTP interfaces
+//! batches      files of requests, and the jobs that run them
 //! inference    the request core: the operations that all APIs share
 //! streams      relays tokens, and continues a stream on another replica
 //! dispatch     picks a replica and calls it, with retries and hedged requests
@@ -25,6 +26,7 @@
 mod accounting;
 mod admission;
 mod api;
+mod batches;
 mod dispatch;
 mod inference;
 mod nodes;
@@ -46,6 +48,8 @@ use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::{ContextLayer, OnRefusal};
 use helixflow_proto::hello::{Hello, HelloLayer};
 use helixflow_proto::inference::grpc_inference_service_server::GrpcInferenceServiceServer;
+use helixflow_proto::v1::batch_part_service_server::BatchPartServiceServer;
+use helixflow_proto::v1::batch_service_server::BatchServiceServer;
 use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::inference_service_server::InferenceServiceServer;
 use helixflow_proto::v1::response_service_server::ResponseServiceServer;
@@ -63,6 +67,7 @@ use tower::util::MapResponseLayer;
 
 use admission::quotas::Quotas;
 use admission::ticket::Ticket;
+use api::grpc::batches::BatchGrpcService;
 use api::grpc::explain::explain_reply;
 use api::grpc::forward::Forwarder;
 use api::grpc::health::{self, HealthService, statuses};
@@ -72,6 +77,8 @@ use api::http::stored_responses::{ResponseFinder, ResponseGrpcService};
 use api::http::{HttpApi, translate_refusal, unread_body};
 use api::open_inference::OpenInference;
 use api::operations::operation;
+use batches::job::Execute;
+use batches::runner::Runner;
 use dispatch::{Dispatch, MAX_PLACES};
 use inference::Inference;
 use nodes::catch_up::CatchUp;
@@ -81,7 +88,7 @@ use nodes::table;
 use nodes::telemetry::NodeReports;
 use request::error::RequestError;
 use request::images::ImageLoader;
-use request::limits::MAX_REQUEST;
+use request::limits::{MAX_MESSAGE, MAX_REQUEST};
 
 pub use accounting::usage::{permitted_regions, shorten};
 pub use admission::quotas;
@@ -89,6 +96,7 @@ pub use admission::wake::{DEFAULT_HOLD_TIMEOUT_S, WakeQueue};
 pub use api::grpc::server::WINDOW;
 pub use api::http::cors::CorsConfig;
 pub use api::http::stored_responses::{ResponseStore, ResponsesConfig};
+pub use batches::{BatchSetup, Batches, DiskObjects, Objects, Propose};
 pub use dispatch::semantic_cache::GatewayCache;
 pub use nodes::catch_up::ConfirmState;
 pub use nodes::snapshot::RoutingView;
@@ -127,6 +135,8 @@ pub struct GatewaySetup {
     pub cache: Option<Arc<GatewayCache>>,
     /// This coordinator's stored responses.
     pub responses: Arc<ResponseStore>,
+    /// The files and batches.
+    pub batches: Arc<Batches>,
     /// The hosts from which images are downloaded.
     pub images: ImagesConfig,
     /// The longest wait of a request for its first token.
@@ -231,10 +241,16 @@ impl Gateway {
         let open = OpenInference::new(inference.clone(), current, health, stop.clone());
         let native = InferenceServiceServer::new(inference.clone()).max_decoding_message_size(MAX_REQUEST);
         let open = GrpcInferenceServiceServer::new(open).max_decoding_message_size(MAX_REQUEST);
+        let batches =
+            BatchGrpcService { batches: Arc::clone(&self.setup.batches), inference: inference.clone() };
+        let parts = BatchPartServiceServer::from_arc(Arc::clone(&self.setup.batches))
+            .max_decoding_message_size(MAX_MESSAGE);
         // The router decompresses requests. Answers are not compressed: a token is shorter than the header of its compressed form.
         let routes = routes
             .add_service(open.accept_compressed(Gzip).accept_compressed(Deflate))
             .add_service(Forwarder(dispatch))
+            .add_service(BatchServiceServer::new(batches).accept_compressed(Gzip).accept_compressed(Deflate))
+            .add_service(parts)
             .add_service(ResponseServiceServer::new(ResponseGrpcService(Arc::clone(&self.setup.responses))))
             .add_service(HealthServer::new(HealthService::new(self.health.subscribe())));
         let others = if self.setup.reflection { reflection::add_to(routes)? } else { routes };
@@ -268,16 +284,7 @@ impl Gateway {
         context: ContextLayer,
         incoming: Connections,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let native = Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone());
-        let cluster = ClusterServiceClient::new(cluster);
-        let router = HttpApi::new(
-            native,
-            Arc::clone(&self.current),
-            Arc::clone(&self.responses),
-            cluster,
-            self.health.subscribe(),
-        )
-        .router(cors);
+        let router = self.http_api(thread, cluster).router(cors);
         let server = grpc::server()
             .accept_http1(true)
             .layer(tower::layer::layer_fn(unread_body::DiscardUnread))
@@ -286,6 +293,34 @@ impl Gateway {
             .layer(context)
             .serve_with_incoming_shutdown(router, incoming, self.setup.stop.clone().cancelled_owned());
         Box::pin(server)
+    }
+
+    fn http_api(&self, thread: usize, cluster: Routes) -> HttpApi {
+        HttpApi::new(
+            Inference::new(Arc::new(self.dispatch.on_thread(thread)), self.setup.env.clone()),
+            Arc::clone(&self.current),
+            Arc::clone(&self.responses),
+            Arc::clone(&self.setup.batches),
+            ClusterServiceClient::new(cluster),
+            self.health.subscribe(),
+        )
+    }
+
+    /// Runs batches and looks after their files on one thread, until the process stops.
+    pub fn run_batches(&self, thread: usize) -> BoxFuture<'static, ()> {
+        let (api, batches, stop) = (
+            self.http_api(thread, Routes::default()),
+            Arc::clone(&self.setup.batches),
+            self.setup.stop.clone(),
+        );
+        let execute: Execute = Box::new(move |path, context, body| {
+            Box::pin(api::http::batches::line::run(api.clone(), path, context, body))
+        });
+        let runner = Runner::run(Arc::clone(&batches), self.dispatch.on_thread(thread), execute);
+        Box::pin(async move {
+            stop.run_until_cancelled(futures::future::join(Box::pin(runner), Box::pin(batches.maintain())))
+                .await;
+        })
     }
 
     /// Keeps the snapshot current for as long as it is polled: the last streams of a process that stops may still lose their replicas. The health

@@ -2,7 +2,7 @@
 //!
 //! [`state`] is the replicated state and its `apply`; [`check`] verifies its invariants; [`placement`] plans moves of
 //! replicas; [`rollout`] replaces versions; [`autoscale`] computes the number of replicas that a demand needs;
-//! [`failover`] decides which nodes are lost; [`power`] divides power budgets;
+//! [`failover`] decides which nodes are lost; [`power`] divides power budgets; [`batch`] paces batches;
 //! [`heat`] selects the thermal changes to record; [`routing`]
 //! picks a replica for a request; [`quotas`] limits who may send how many. Nothing here does IO, reads a clock or draws a random number: indexes, ages and
 //! random numbers are arguments. The same arguments give the same decision on every coordinator and in every
@@ -10,6 +10,7 @@
 
 pub mod adapter_fit;
 pub mod autoscale;
+pub mod batch;
 pub mod check;
 pub mod deployment_setup;
 pub mod failover;

@@ -72,19 +72,29 @@ async fn send(
 }
 
 fn to_wire(DemandReport { coordinator, models }: DemandReport) -> ReportDemandRequest {
-    let convert = |(model, GatewayDemand { arrived, held, longest_wait }): (ModelId, GatewayDemand)| {
-        (model.to_string(), ModelDemand { arrived, held, longest_wait_ms: longest_wait.as_millis() as u64 })
-    };
+    let convert =
+        |(model, GatewayDemand { arrived, held, longest_wait, batch_need }): (ModelId, GatewayDemand)| {
+            (
+                model.to_string(),
+                ModelDemand { arrived, held, batch_need, longest_wait_ms: longest_wait.as_millis() as u64 },
+            )
+        };
     ReportDemandRequest { coordinator: coordinator.0, models: models.into_iter().map(convert).collect() }
 }
 
 pub(super) fn from_wire(ReportDemandRequest { coordinator, models }: ReportDemandRequest) -> DemandReport {
-    let convert = |(model, ModelDemand { arrived, held, longest_wait_ms }): (String, ModelDemand)| {
-        Some((
-            ModelId::new(model).ok()?,
-            GatewayDemand { arrived, held, longest_wait: Duration::from_millis(longest_wait_ms) },
-        ))
-    };
+    let convert =
+        |(model, ModelDemand { arrived, held, longest_wait_ms, batch_need }): (String, ModelDemand)| {
+            Some((
+                ModelId::new(model).ok()?,
+                GatewayDemand {
+                    arrived,
+                    held,
+                    batch_need,
+                    longest_wait: Duration::from_millis(longest_wait_ms),
+                },
+            ))
+        };
     DemandReport {
         coordinator: CoordinatorId(coordinator),
         models: models.into_iter().take(MAX_MODELS).filter_map(convert).collect(),

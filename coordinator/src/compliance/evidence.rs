@@ -73,8 +73,8 @@ fn connection(to: &str, url: &str) -> Value {
 
 /// Describes each connection that a coordinator makes to another system.
 fn connections(config: &CoordinatorConfig) -> Vec<Value> {
-    let endpoints =
-        config.backups.iter().flat_map(|backups| helixflow_checkpoints::endpoints(&backups.store));
+    let stores = config.backups.iter().map(|backups| &backups.store).chain(&config.batches.store);
+    let endpoints = stores.flat_map(|store| helixflow_checkpoints::endpoints(store));
     let mut urls: Vec<(&str, String)> = endpoints.map(|url| ("the object store", url)).collect();
     urls.extend(config.redis.iter().flat_map(|redis| &redis.urls).map(|url| ("Redis", url.clone())));
     let qdrant = config.answer_cache.iter().flat_map(|cache| &cache.qdrant);

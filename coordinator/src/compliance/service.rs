@@ -202,10 +202,14 @@ impl ComplianceService for Service {
     async fn find_tenant(&self, request: Request<FindTenantRequest>) -> Result<Response<Findings>, Status> {
         let context = CallContext::of(&request)?.clone();
         let FindTenantRequest { tenant, export_answers } = request.into_inner();
-        let request =
-            step(if export_answers { Step::ExportAnswers } else { Step::Search }, &read_tenant(tenant)?);
+        let tenant = read_tenant(tenant)?;
+        let request = step(if export_answers { Step::ExportAnswers } else { Step::Search }, &tenant);
         let round = self.round(context).await?;
-        self.run(async move { round.ask_all(request).await })
+        let batches =
+            stream::iter(export_answers.then(|| self.stores.export_batches(&tenant))).flatten().map(Ok);
+        Ok(self
+            .run(async move { round.ask_all(request).await })?
+            .map(|findings| findings.chain(batches).boxed()))
     }
 
     async fn erase_tenant(&self, request: Request<EraseTenantRequest>) -> Result<Response<Findings>, Status> {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::ErrorKind::{IsADirectory, NotFound};
 use std::path::Path;
+use std::sync::Arc;
 
+use futures::{Stream, StreamExt};
 use helixflow_model::{ModelId, TenantId};
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::v1::Finding;
@@ -20,6 +22,7 @@ use super::{IsLeft, Stores, database_place, documents, problem};
 const MIN_SEARCHED_BYTES: usize = 4;
 const RAFT: &str = "Raft log and snapshot";
 const RECORDS: &str = "records";
+const BATCH_FILES: &str = "batch files";
 const RESPONSES: &str = "stored responses";
 
 fn counted(place: String, count: Result<u64, impl Display>, is_erased: bool) -> Finding {
@@ -48,6 +51,7 @@ impl Stores {
         }
         let found = self.responses.responses_of(tenant).len() as u64;
         findings.push(Finding { place: self.own(RESPONSES), found, ..Finding::default() });
+        findings.extend(self.find_batch_files(tenant, false, false).await);
         findings.extend(self.find_in_shared(tenant, false, is_left).await);
         for issuer in &self.config.issuers {
             let note = "its access tokens for the tenant stay valid: revoke them at the issuer".to_owned();
@@ -69,10 +73,26 @@ impl Stores {
             erased: self.responses.erase(tenant),
             ..Finding::default()
         });
+        findings.extend(self.find_batch_files(tenant, false, true).await);
         findings
     }
 
-    /// Counts what databases, backups and Redis have, and erases it if `erases`.
+    async fn find_batch_files(&self, tenant: &TenantId, is_shared: bool, erases: bool) -> Option<Finding> {
+        let place = self.own(if is_shared { "batch files in the object store" } else { BATCH_FILES });
+        Some(counted(place, self.batches.find_tenant(tenant, is_shared, erases).await?, erases))
+    }
+
+    /// Reads the files as they are sent, since they may not fit into memory.
+    pub(super) fn export_batches(&self, tenant: &TenantId) -> impl Stream<Item = Finding> + use<> {
+        Arc::clone(&self.batches).export(tenant).flat_map(|document| {
+            futures::stream::iter(match document {
+                Ok(document) => documents(BATCH_FILES, "batches", [document]),
+                Err(error) => vec![problem(BATCH_FILES.to_owned(), error.message())],
+            })
+        })
+    }
+
+    /// Counts what databases, object stores and Redis have, and erases it if `erases`.
     pub(super) async fn find_in_shared(
         &self,
         tenant: &TenantId,
@@ -97,6 +117,7 @@ impl Stores {
             ));
         }
         // Nothing tells whether two coordinators have the same one.
+        findings.extend(self.find_batch_files(tenant, true, erases).await);
         if let Some(redis) = &self.redis {
             findings.push(counted(self.own("Redis"), redis.find_tenant(tenant, erases).await, erases));
         }

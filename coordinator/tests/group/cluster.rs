@@ -145,6 +145,7 @@ impl Cluster {
         let ports = self.ports.get(&id).cloned().unwrap_or_else(none);
         let port = |address: &str| GrpcPort { listen: socket(address), advertise: None };
         CoordinatorConfig {
+            batches: Default::default(),
             cluster: ClusterId::new("alpha").expect("a valid name"),
             id: CoordinatorId(id),
             region: Region::new(self.region(id)).expect("a valid name"),

@@ -8,6 +8,7 @@
 //! fields. The other crates of the workspace are internal.
 
 mod backup;
+mod batches;
 mod cluster;
 mod compliance;
 mod coordinators;
@@ -24,6 +25,7 @@ mod session;
 mod token_stream;
 mod transport;
 
+pub use batches::FileStream;
 pub use compliance::Findings;
 pub use endpoints::{Client, ClientOptions};
 pub use error::{ClientError, InvalidKey};

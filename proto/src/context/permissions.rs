@@ -37,7 +37,7 @@ const fn row(service: &'static str, callers: &'static [Caller], methods: &'stati
 }
 
 #[rustfmt::skip]
-const TABLE: [Row; 37] = [
+const TABLE: [Row; 39] = [
     row("helixflow.v1.InferenceService", CLIENTS, &["Generate", "Chat", "Resume", "Tokenize", "Embed", "Rerank", "Explain"]),
     row("inference.GRPCInferenceService", CLIENTS, &["ModelInfer", "ModelStreamInfer", "ModelReady", "ModelMetadata", "RepositoryIndex"]),
     row("inference.GRPCInferenceService", ANYBODY, &["ServerLive", "ServerReady", "ServerMetadata"]),
@@ -45,6 +45,8 @@ const TABLE: [Row; 37] = [
     row("grpc.reflection.v1.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("grpc.reflection.v1alpha.ServerReflection", ANYBODY, &["ServerReflectionInfo"]),
     row("helixflow.v1.ShardService", &[Coordinator], &["Generate", "Tokenize", "Embed", "Transcribe"]),
+    row("helixflow.v1.BatchService", CLIENTS, &["CreateBatch", "GetBatch", "CancelBatch", "ReadFile"]),
+    row("helixflow.v1.BatchPartService", &[Coordinator], &["PutPart", "GetPart"]),
     row("helixflow.v1.ResponseService", &[Coordinator], &["FindResponse"]),
     row("helixflow.v1.InspectionService", &[Coordinator], &["Inspect", "FindEngine"]),
     row("helixflow.v1.PipelineService", &[Node], &["Compute"]),

@@ -9,7 +9,20 @@ use crate::workspace_root;
 
 /// Source folders with modules that may import only from those before them. The gateway lists all its modules.
 const LAYERS: [(&str, &[&str]); 2] = [
-    (GATEWAY, &["request", "accounting", "nodes", "admission", "dispatch", "streams", "inference", "api"]),
+    (
+        GATEWAY,
+        &[
+            "request",
+            "accounting",
+            "nodes",
+            "admission",
+            "dispatch",
+            "streams",
+            "inference",
+            "batches",
+            "api",
+        ],
+    ),
     ("node/src", &["backend", "attached", "shard"]),
 ];
 const GATEWAY: &str = "coordinator/gateway/src";

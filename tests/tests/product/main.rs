@@ -13,6 +13,7 @@ mod a_tenant_is_exported_and_erased;
 mod adapters_are_served_as_models;
 mod an_idle_cluster_uses_no_cpu;
 mod attached_engines_fail_safely;
+mod batches_survive_failures;
 mod bench_agrees_with_aiperf;
 mod certificates_are_renewed_under_load;
 mod chaos_experiments_give_verdicts;

@@ -44,6 +44,7 @@ impl Running {
     async fn start(ports: &[SocketAddr], data: &Path) -> Result<Self> {
         let port = |at: usize| GrpcPort { listen: ports[at], advertise: None };
         let config = CoordinatorConfig {
+            batches: Default::default(),
             cluster: ClusterId::new("many")?,
             id: CoordinatorId(1),
             region: Region::new(node_report::REGION)?,

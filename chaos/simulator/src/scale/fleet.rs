@@ -168,7 +168,12 @@ impl<'a> ElasticFleet<'a> {
                 let (arrived, held) = (std::mem::take(arrived), held.len() as u32);
                 models.insert(
                     name.clone(),
-                    GatewayDemand { arrived, held, longest_wait: Duration::from_secs_f64(waited.max(0.0)) },
+                    GatewayDemand {
+                        arrived,
+                        batch_need: 0,
+                        held,
+                        longest_wait: Duration::from_secs_f64(waited.max(0.0)),
+                    },
                 );
             }
         }

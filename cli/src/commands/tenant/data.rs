@@ -65,6 +65,8 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
     let (settings, keys) = (json!(known.map(super::to_json)), json!(keys));
     terminal::write(format_args!("{{\"settings\":{settings},\n\"api_keys\":{keys},\n\"cached_answers\":["))?;
     let (mut separator, mut is_complete, mut responses) = ("", true, Vec::new());
+    // The batches come last.
+    let mut before_batches = Some("],\n\"batches\":[");
     while let Some(Finding { place, problem, section, mut documents, .. }) = session.wait(findings.next())? {
         if !problem.is_empty() {
             terminal::message(format_args!("helixflow: answers may be missing: {place}: {problem}"));
@@ -73,10 +75,14 @@ pub(super) fn export(tenant: &TenantId, target: &Target) -> anyhow::Result<ExitC
         if section == "stored_responses" {
             responses.append(&mut documents);
         }
+        if section == "batches" {
+            separator = before_batches.take().unwrap_or(separator);
+        }
         for document in documents {
             terminal::write(format_args!("{}\n{document}", std::mem::replace(&mut separator, ",")))?;
         }
     }
+    terminal::write(before_batches.unwrap_or_default())?;
     terminal::write(format_args!("],\n\"stored_responses\":[{}]", responses.join(",\n")))?;
     for (name, kind) in [("usage", RecordKind::Usage), ("audit", RecordKind::Audit)] {
         terminal::write(format_args!(",\"{name}\":"))?;

@@ -92,6 +92,7 @@ spec:
               - /helixflow.v1.DigestService/*
               - /helixflow.v1.QuotaService/*
               - /helixflow.v1.ResponseService/*
+              - /helixflow.v1.BatchPartService/*
               - /helixflow.v1.PlacementService/*
               - /helixflow.v1.RecordService/ReadEntries
               - /helixflow.v1.ComplianceService/Inspect
@@ -121,6 +122,7 @@ spec:
             ports: ["7100"]
             paths:
               - /helixflow.v1.InferenceService/*
+              - /helixflow.v1.BatchService/*
               - /inference.GRPCInferenceService/*
               - /grpc.health.v1.Health/*
               - /grpc.reflection.v1.ServerReflection/*

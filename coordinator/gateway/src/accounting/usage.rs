@@ -1,14 +1,16 @@
 //! The usage record of a request: written when a replica accepts the request, periodically while it runs, and before the
 //! client sees the end of the response.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_model::TenantId;
 use helixflow_policy::state::ClusterState;
 use helixflow_proto::context::CallContext;
 use helixflow_proto::v1::{RecordEntry, RecordKind, Usage};
-use helixflow_records::entry::record_id;
+use helixflow_records::entry::{OK, record_id};
 use helixflow_records::{Receipt, Recorder};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -36,10 +38,37 @@ pub(crate) fn usage_id(context: &CallContext, target: &Target, message: &impl Me
     ])
 }
 
+/// The record of one attempt at a line of a batch. It is written only if the attempt becomes the line's result.
+#[derive(Clone, Default)]
+pub(crate) struct DeferredUsage(Arc<Mutex<Option<RecordEntry>>>);
+
+impl DeferredUsage {
+    pub(crate) fn take(&self) -> Option<RecordEntry> {
+        self.0.lock().take()
+    }
+
+    /// A completion has an entry for each of its prompts.
+    fn add(&self, mut entry: RecordEntry) {
+        let mut sum = self.0.lock();
+        if let Some(earlier) = sum.take() {
+            entry.prompt_tokens += earlier.prompt_tokens;
+            entry.cached_tokens += earlier.cached_tokens;
+            entry.generated_tokens += earlier.generated_tokens;
+            entry.microjoules =
+                entry.microjoules.into_iter().chain(earlier.microjoules).reduce(u64::saturating_add);
+            if earlier.outcome != OK {
+                entry.outcome = earlier.outcome;
+            }
+        }
+        *sum = Some(entry);
+    }
+}
+
 /// The record of a request that runs.
 pub(crate) struct RequestUsage {
     recorder: Recorder,
     entry: RecordEntry,
+    deferred: Option<DeferredUsage>,
     footprint: Footprint,
     /// When its latest entry was written; `None` until a replica has accepted it.
     written: Option<Instant>,
@@ -67,7 +96,18 @@ impl RequestUsage {
             model: model.to_owned(),
             ..recorder.begin(RecordKind::Usage, id)
         };
-        Self { recorder: recorder.clone(), entry, footprint, written: None, earlier: Default::default() }
+        Self {
+            recorder: recorder.clone(),
+            deferred: None,
+            entry,
+            footprint,
+            written: None,
+            earlier: Default::default(),
+        }
+    }
+
+    pub(crate) fn deferred_to(self, deferred: Option<DeferredUsage>) -> Self {
+        Self { deferred, ..self }
     }
 
     /// Continues the record of a stream that began elsewhere, and has sent so many tokens.
@@ -110,6 +150,11 @@ impl RequestUsage {
 
     pub(crate) fn end(mut self, outcome: String, age: Duration) -> Receipt {
         self.entry.outcome = outcome;
+        if let Some(deferred) = self.deferred.take() {
+            self.update(age);
+            deferred.add(self.entry);
+            return Receipt::default();
+        }
         if self.written.is_some() {
             return self.write(age);
         }
@@ -125,7 +170,7 @@ impl RequestUsage {
     fn write(&mut self, age: Duration) -> Receipt {
         self.update(age);
         self.written = Some(Instant::now());
-        self.recorder.append(&mut self.entry)
+        if self.deferred.is_some() { Receipt::default() } else { self.recorder.append(&mut self.entry) }
     }
 
     fn update(&mut self, age: Duration) {

@@ -44,6 +44,8 @@ struct ModelQueue {
     held: BTreeMap<u64, Instant>,
     /// The times of the first and the last of the recent requests that went to a fallback for lack of a replica.
     diverted: Option<(Instant, Instant)>,
+    /// The replicas that its batches need, in thousandths, and the time of that estimate.
+    batches: Option<(u32, Instant)>,
     /// Why the model cannot start.
     error: Option<String>,
 }
@@ -92,6 +94,14 @@ impl WakeQueue {
         queue.diverted.get_or_insert((now, now)).1 = now;
     }
 
+    /// Records the replicas that batches need. It holds for a few seconds.
+    pub(crate) fn set_batch_need(&self, model: &ModelId, replicas: f64) {
+        let need = (((replicas * 1000.0) as u32).max(1), Instant::now());
+        if self.models.lock().entry(model.clone()).or_default().batches.replace(need).is_none() {
+            self.has_news.notify_one();
+        }
+    }
+
     pub(crate) fn hold(
         self: &Arc<Self>,
         model: &ModelId,
@@ -123,10 +133,12 @@ impl WakeQueue {
         let mut models = self.models.lock();
         models.retain(|_, queue| {
             queue.diverted.take_if(|(_, last)| last.elapsed() > DIVERTED_TIME);
-            queue.arrived > 0 || !queue.held.is_empty() || queue.diverted.is_some()
+            queue.batches.take_if(|(_, at)| at.elapsed() > DIVERTED_TIME);
+            queue.batches.is_some() || queue.arrived > 0 || !queue.held.is_empty() || queue.diverted.is_some()
         });
         let demand = |queue: &mut ModelQueue| GatewayDemand {
             arrived: std::mem::take(&mut queue.arrived),
+            batch_need: queue.batches.map_or(0, |(need, _)| need),
             held: (queue.held.len() as u32).max(queue.diverted.is_some().into()),
             longest_wait: queue
                 .held

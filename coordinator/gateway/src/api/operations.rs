@@ -12,6 +12,13 @@ pub(crate) fn operation(path: &str) -> Option<&'static str> {
         "Rerank" | "/rerank" | "/v1/rerank" | "/v2/rerank" => "rerank",
         "/v1/audio/transcriptions" => "transcription",
         other if other.starts_with("/v1/responses/") => "stored_response",
+        other
+            if ["/v1/files", "/v1/batches", "/helixflow.v1.BatchService/"]
+                .iter()
+                .any(|path| other.starts_with(path)) =>
+        {
+            "batch"
+        }
         _ => return None,
     })
 }

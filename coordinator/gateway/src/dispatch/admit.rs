@@ -141,6 +141,7 @@ impl Dispatch {
                 &snapshot.state,
                 Footprint::default(),
             )
+            .deferred_to(self.batch_line.clone())
         });
         if MEASURED_OPERATIONS.contains(operation) {
             Meter::begin(operation, snapshot.label(model.as_ref()), usage)

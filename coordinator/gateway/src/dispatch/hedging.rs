@@ -126,7 +126,8 @@ where
     }
 
     fn wakes(&self) -> bool {
-        self.dispatch.current.load().wakes(self.target, &self.context.tenant)
+        self.dispatch.batch_line.is_none()
+            && self.dispatch.current.load().wakes(self.target, &self.context.tenant)
     }
 
     async fn run_or_hold(&self) -> Result<T, RequestError> {

@@ -41,7 +41,7 @@ use self::semantic_cache::GatewayCache;
 use crate::accounting::footprint::Footprint;
 use crate::accounting::meter::Meter;
 use crate::accounting::request_log::RequestLog;
-use crate::accounting::usage::{RequestUsage, usage_id};
+use crate::accounting::usage::{DeferredUsage, RequestUsage, usage_id};
 use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::{Arrival, Quotas};
 use crate::admission::ticket::{MEMORY_BUDGET, Ticket};
@@ -78,6 +78,8 @@ pub(crate) struct Dispatch {
     pub(crate) prefixes: Arc<Prefixes>,
     quotas: Arc<Quotas>,
     pub(crate) recorder: Recorder,
+    /// Set for a line of a batch, which is no demand for autoscaling and gets no fallback.
+    pub(crate) batch_line: Option<DeferredUsage>,
     pub(crate) cache: Option<Arc<GatewayCache>>,
     pub(crate) images: Arc<ImageLoader>,
     /// The longest wait of a request for its first token.
@@ -116,6 +118,7 @@ impl Dispatch {
             quotas,
             recorder,
             cache: None,
+            batch_line: None,
             images: Arc::default(),
             queue_timeout: None,
             wake_queue: Arc::default(),
@@ -153,6 +156,7 @@ impl Dispatch {
                 &snapshot.state,
                 footprint.clone(),
             )
+            .deferred_to(self.batch_line.clone())
         });
         Meter::begin(operation, snapshot.label(Some(&target.model)), usage)
     }

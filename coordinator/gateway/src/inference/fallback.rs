@@ -22,27 +22,24 @@ impl Inference {
         ticket: &Ticket,
     ) -> Result<Option<Step>, RequestError> {
         let (dispatch, tenant) = (&self.dispatch, &ticket.context.tenant);
-        let choose = || {
-            let snapshot = dispatch.current.load();
-            snapshot
-                .state
-                .deployments()
-                .get(&target.model)?
-                .spec
-                .fallback
-                .as_ref()
-                .filter(|_| target.version.is_none() && target.adapter.is_none())?;
-            let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
-            let request = FallbackRequest {
-                model: &target.model,
-                tenant,
-                prompt_tokens: portable_tokens(prompt)?,
-                gateway,
+        let choose =
+            || {
+                let snapshot = dispatch.current.load();
+                snapshot.state.deployments().get(&target.model)?.spec.fallback.as_ref().filter(|_| {
+                    target.version.is_none() && target.adapter.is_none() && !self.is_batch_line()
+                })?;
+                let gateway = GatewayPosition { region: &dispatch.region, quorum_age: snapshot.quorum_age };
+                let request = FallbackRequest {
+                    model: &target.model,
+                    tenant,
+                    prompt_tokens: portable_tokens(prompt)?,
+                    gateway,
+                };
+                let (other, cause) = fallback(&snapshot.state, &snapshot.table, request, |replica| {
+                    snapshot.in_flight(replica)
+                })?;
+                Some((other.clone(), cause, snapshot.wakes(target, tenant)))
             };
-            let (other, cause) =
-                fallback(&snapshot.state, &snapshot.table, request, |replica| snapshot.in_flight(replica))?;
-            Some((other.clone(), cause, snapshot.wakes(target, tenant)))
-        };
         let Some((other, cause, wakes)) = choose() else { return Ok(None) };
         // Only an admitted request may start a model.
         Box::pin(dispatch.admit_early(ticket, Some(&target.model))).await?;

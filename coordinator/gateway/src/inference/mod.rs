@@ -19,6 +19,7 @@ use helixflow_records::entry::digest;
 use prost::Message;
 use tonic::Response;
 
+use crate::accounting::usage::DeferredUsage;
 use crate::admission::decompression::Decompressor;
 use crate::admission::quotas::Arrival;
 use crate::admission::ticket::Ticket;
@@ -49,6 +50,17 @@ impl Inference {
     /// Returns the ticket of a request that has been authenticated. Whoever creates it has to record the request's refusal.
     pub(crate) fn ticket(&self, operation: &'static str, context: CallContext) -> Ticket {
         Ticket::new(operation, context, self.dispatch.memory.clone())
+    }
+
+    /// Returns the core for one attempt at a line of a batch.
+    pub(crate) fn for_batch_line(&self, usage: DeferredUsage) -> Self {
+        let mut dispatch = Dispatch::clone(&self.dispatch);
+        dispatch.batch_line = Some(usage);
+        Self::new(Arc::new(dispatch), self.env.clone())
+    }
+
+    pub(crate) fn is_batch_line(&self) -> bool {
+        self.dispatch.batch_line.is_some()
     }
 
     pub(crate) fn decompressor(&self) -> &Decompressor {

@@ -18,6 +18,7 @@
 pub(crate) mod catch_up;
 pub(crate) mod channels;
 pub(crate) mod circuit_breaker;
+pub(crate) mod coordinators;
 mod own_requests;
 pub(crate) mod prefixes;
 pub(crate) mod refusal;

@@ -85,7 +85,8 @@ impl Dispatch {
                 target.name().as_str(),
                 &snapshot.state,
                 footprint.clone(),
-            );
+            )
+            .deferred_to(self.batch_line.clone());
             if transcript.sent_tokens() > 0 {
                 usage.resume(time, transcript.sent_tokens());
             }

@@ -3,6 +3,7 @@
 
 mod adapters;
 mod bad_input;
+mod batches;
 mod cancellation;
 mod chats;
 mod deadlines;
@@ -51,7 +52,6 @@ use helixflow_proto::context::{ContextLayer, ContextService, OnRefusal, Trust};
 use helixflow_proto::error::Reason;
 use helixflow_proto::hello::Hello;
 use helixflow_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
-use helixflow_proto::v1::cluster_service_client::ClusterServiceClient;
 use helixflow_proto::v1::generate_request::Prompt;
 use helixflow_proto::v1::inference_service_client::InferenceServiceClient;
 use helixflow_proto::v1::{GenerateRequest, GenerateResponse};
@@ -70,7 +70,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::{Layer, ServiceExt};
 
-use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, HttpApi, Inference, WakeQueue};
+use super::{ActiveRequests, Gateway, GatewayRoutes, GatewaySetup, WakeQueue};
 use crate::admission::quotas::{Quotas, Waiting};
 use crate::nodes::telemetry::Telemetry;
 use node::{Behavior, FakeNode};
@@ -150,6 +150,7 @@ impl TestGateway {
         let gateway = Gateway::new(GatewaySetup {
             recorder: recorder.clone(),
             cache: None,
+            batches: batches::in_memory(&env, &sender, confirm_state(&state, &has_quorum)),
             responses: crate::ResponseStore::new(&Default::default(), US),
             images: Default::default(),
             queue_timeout: None,
@@ -168,9 +169,11 @@ impl TestGateway {
             stop: stop.clone(),
         });
         let routes = gateway.add_to(Routes::default(), 0).expect("good descriptors");
-        let (requests, http) = (gateway.requests(), http_router(&gateway, &env));
+        let (requests, http) =
+            (gateway.requests(), gateway.http_api(0, Routes::default()).router(&Default::default()));
         let (address, server) = serve(&env, &gateway).await;
         let (wake_queue, on_refusal) = (gateway.wake_queue(), gateway.on_refusal());
+        tokio::spawn(gateway.run_batches(0));
         tokio::spawn(gateway.keep_current());
         let channel = connect(&env, &address);
         Self {
@@ -296,19 +299,6 @@ fn quotas_without_shares(state: &watch::Receiver<Arc<ClusterState>>, env: &Env) 
         }
     });
     quotas
-}
-
-fn http_router(gateway: &Gateway, env: &Env) -> Router {
-    let native = Inference::new(Arc::new(gateway.dispatch.on_thread(0)), env.clone());
-    let cluster = ClusterServiceClient::new(Routes::default());
-    HttpApi::new(
-        native,
-        Arc::clone(&gateway.current),
-        Arc::clone(&gateway.responses),
-        cluster,
-        gateway.health.subscribe(),
-    )
-    .router(&Default::default())
 }
 
 async fn serve(env: &Env, gateway: &Gateway) -> (String, JoinHandle<()>) {

@@ -31,6 +31,7 @@ use tower::{Layer, ServiceExt};
 use super::{TestGateway, context_layer, prompt};
 
 pub(super) const TRANSCRIPTIONS: &str = "POST /v1/audio/transcriptions";
+pub(super) const UPLOAD: &str = "POST /v1/files";
 /// The key that is read-only. Any other is that of the tenant with its name.
 pub(super) const VIEWER: &str = "viewer";
 
@@ -89,7 +90,7 @@ impl TestGateway {
     pub(super) async fn call(&self, route: &str, key: Option<&str>, body: Bytes) -> Outcome {
         let (method, path) = route.split_once(' ').unwrap_or(("POST", route));
         let kind = match route {
-            TRANSCRIPTIONS => "multipart/form-data; boundary=b",
+            TRANSCRIPTIONS | UPLOAD => "multipart/form-data; boundary=b",
             _ if route == path => "application/grpc",
             _ => "application/json",
         };
@@ -227,6 +228,10 @@ pub(super) const ADAPTER: &str = "poet";
 pub(super) fn sample(route: &str, model: &str) -> Bytes {
     match route {
         TRANSCRIPTIONS => form(&[("model", model), ("file", "x")]),
+        UPLOAD => form(&[("purpose", "batch"), ("file", "x")]),
+        "POST /v1/batches" => {
+            json!({ "input_file_id": "f", "endpoint": "/v1/embeddings" }).to_string().into()
+        }
         _ if route.starts_with('/') => frame(false, &grpc_sample(route, model)),
         _ if route.starts_with("POST") => json_sample(route, model).to_string().into(),
         _ => Bytes::new(),

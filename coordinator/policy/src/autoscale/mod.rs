@@ -33,6 +33,8 @@ const IDLE_FACTOR: u32 = 3;
 const RELEASE_TIME: Duration = Duration::from_secs(2);
 /// A replica stays unless the others could serve this multiple of the need, so that a need near a whole number changes nothing.
 const HYSTERESIS: f64 = 1.1;
+/// The reports of replicas may show the requests of a batch for this long after its end.
+const BATCH_LAG: Duration = Duration::from_secs(5);
 
 /// The state of a deployment in one round.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +80,8 @@ pub enum ScalingReason {
     Demand(Need),
     /// The model has had no request for this time.
     Idle(Duration),
+    /// Batches would miss their deadlines.
+    Batches,
 }
 
 impl fmt::Display for ScalingReason {
@@ -86,6 +90,7 @@ impl fmt::Display for ScalingReason {
             Self::Limits => f.write_str("the number of replicas was outside the deployment's limits"),
             Self::Wake { waiting } => write!(f, "the model has no replica; requests waiting: {waiting}"),
             Self::Demand(need) => need.fmt(f),
+            Self::Batches => f.write_str("batches need more replicas to meet their deadlines"),
             Self::Idle(time) => write!(f, "the model has had no request for {} s", time.as_secs()),
         }
     }
@@ -104,6 +109,15 @@ pub struct Autoscaler {
     /// The last time at which each number of replicas was needed, within the time that spare replicas stay.
     needed_at: BTreeMap<u32, Duration>,
     need: Option<Need>,
+    batches: Option<Batches>,
+}
+
+/// The demand while batches run. They fill any replica, so only gateways can count the other requests.
+#[derive(Clone, Copy, Debug)]
+struct Batches {
+    replicas: f64,
+    others_arrived: u64,
+    last_seen: Duration,
 }
 
 impl Autoscaler {
@@ -122,10 +136,25 @@ impl Autoscaler {
         self.last_request.is_some()
     }
 
+    /// Records the replicas that batches need, and the other requests since the last observation.
+    fn record_batches(&mut self, replicas: f64, others_arrived: u64) {
+        let last_seen = (replicas > 0.0).then_some(self.now).or(self.batches.map(|known| known.last_seen));
+        let last_seen = last_seen.filter(|at| self.now.saturating_sub(*at) < BATCH_LAG);
+        if last_seen.is_some() != self.batches.is_some() {
+            self.arrivals.pause();
+        }
+        self.batches = last_seen.map(|last_seen| Batches { replicas, others_arrived, last_seen });
+    }
+
     /// Records an observation, and returns the new number of replicas if it must change.
     pub fn decide(&mut self, rule: &Autoscaling, seen: &Observation<'_>) -> Option<Scaling> {
         let sum = |count: fn(&LoadReport) -> u32| seen.loads.iter().map(count).map(u64::from).sum::<u64>();
-        let waiting = sum(|load| load.queued).max(seen.held.into());
+        // Batches start nothing at a full replica, so only a queue beyond its batch size is that of others.
+        let overflow = sum(|load| {
+            load.queued.min(load.queued.saturating_add(load.active).saturating_sub(load.sequences))
+        });
+        let waiting =
+            if self.batches.is_some() { overflow } else { sum(|load| load.queued) }.max(seen.held.into());
         let open = waiting + sum(|load| load.active);
         if self.now.is_zero() {
             self.needed_at.insert(seen.replicas, seen.elapsed);
@@ -143,6 +172,8 @@ impl Autoscaler {
             self.arrivals = Arrivals::default();
         } else if self.last_held.is_some_and(|at| self.now.saturating_sub(at) < RELEASE_TIME) {
             self.arrivals.pause();
+        } else if let Some(batches) = self.batches {
+            self.arrivals.record(seen.elapsed, batches.others_arrived, 0);
         } else {
             self.arrivals.record(seen.elapsed, seen.finished, open);
         }
@@ -150,7 +181,13 @@ impl Autoscaler {
 
         self.need =
             Need::of(rule, &self.speed, self.arrivals.forecast(seen.start_time), waiting, seen.start_time);
-        let Scaling { replicas, reason } = self.follow(rule, seen, waiting);
+        let for_batches = self.batches.map_or(0.0, |batches| batches.replicas);
+        let for_others = self.need.map_or(0.0, |need| need.replicas);
+        self.need = self.need.map(|need| Need { replicas: for_others + for_batches, ..need });
+        let Scaling { mut replicas, mut reason } = self.follow(rule, seen, waiting);
+        if for_batches > 0.0 && (replicas == 0 || replicas > seen.replicas.max(whole(for_others))) {
+            (replicas, reason) = (replicas.max(1), ScalingReason::Batches);
+        }
         let allowed = rule.clamp(replicas);
         let is_outside = !(rule.min..=rule.max).contains(&seen.replicas);
         let reason = if is_outside && allowed != replicas { ScalingReason::Limits } else { reason };

@@ -24,6 +24,8 @@ pub struct GatewayDemand {
     pub held: u32,
     /// How long the first of those has waited.
     pub longest_wait: Duration,
+    /// The thousandths of replicas that batches need for their deadlines; 0 without a batch. Their requests are not in `arrived`.
+    pub batch_need: u32,
 }
 
 /// The requests at one gateway.
@@ -116,6 +118,7 @@ impl ScalingMonitor {
                 let arrived = std::mem::take(&mut demand.arrived);
                 let Some(sample) = samples.get_mut(name) else { continue };
                 sample.arrivals.extend((arrived > 0).then(|| (coordinator.region.clone(), arrived)));
+                sample.batch_need = sample.batch_need.saturating_add(demand.batch_need);
                 sample.held = sample.held.saturating_add(demand.held);
                 let waited = demand.longest_wait.saturating_add(now.saturating_sub(*at));
                 sample.waited = sample.waited.max((demand.held > 0).then_some(waited));

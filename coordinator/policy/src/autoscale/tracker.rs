@@ -42,6 +42,7 @@ pub(super) struct Sample<'a> {
     pub(super) failures: u32,
     pub(super) arrivals: Vec<(Region, u64)>,
     pub(super) held: u32,
+    pub(super) batch_need: u32,
     pub(super) waited: Option<Duration>,
     loads: Vec<LoadReport>,
     /// The replicas that have requests.
@@ -148,10 +149,12 @@ impl Tracker {
             loads: &sample.loads,
             finished,
             held: sample.held,
-            is_in_use: !sample.arrivals.is_empty(),
+            is_in_use: !sample.arrivals.is_empty() || sample.batch_need > 0,
             is_starting: awaits_start || sample.is_starting(),
             start_time,
         };
+        let arrived = sample.arrivals.iter().map(|(_, arrived)| *arrived).fold(0, u64::saturating_add);
+        self.autoscaler.record_batches(f64::from(sample.batch_need) / 1000.0, arrived);
         self.decision = self.autoscaler.decide(&rule, &seen);
 
         let idle = self.autoscaler.idle();

@@ -253,6 +253,13 @@ pub enum Command {
         /// Compare and set: the last change of budgets or shares.
         after: Epoch,
     },
+    /// Changes the files and batches of the Batch API.
+    ChangeBatches {
+        /// The change.
+        change: Box<super::BatchChange>,
+        /// The proposer's time.
+        now: UnixMillis,
+    },
     /// Adds a key for the tags of streams.
     AddStreamKey {
         /// Drawn at random by the leader.

@@ -55,6 +55,8 @@ const ADAPTERS: FeatureLevel = STREAM_FAILOVER;
 const PREFILL: FeatureLevel = STREAM_FAILOVER;
 /// The state has power budgets. The same release has this too.
 const POWER: FeatureLevel = STREAM_FAILOVER;
+/// The state has files and batches. The same release has this too.
+const BATCHES: FeatureLevel = STREAM_FAILOVER;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.
@@ -91,6 +93,7 @@ impl Command {
         match self {
             Self::EraseTenant { .. } => STREAM_FAILOVER,
             Self::RecordStart { .. } => SCALED_ROLLOUTS,
+            Self::ChangeBatches { .. } => BATCHES,
             Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => POWER,
             Self::Autoscale { .. } => AUTOSCALING,
             Self::ApplyDeployments { changes, .. }

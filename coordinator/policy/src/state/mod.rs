@@ -6,6 +6,7 @@
 
 mod access_tokens;
 mod adapters;
+mod batches;
 mod command;
 mod coordinators;
 mod deployment;
@@ -48,6 +49,10 @@ use serde::{Deserialize, Serialize};
 
 pub use access_tokens::{AccessTokens, MAX_ACCESS_TOKEN_LIFE, SigningKey};
 pub use adapters::Adapter;
+pub use batches::{
+    BATCH_RETENTION_MS, BatchChange, BatchEnd, BatchFile, BatchRecord, BatchResults, BatchStep, BatchTable,
+    FileKind, FileParts, LineProblem,
+};
 pub use command::{Command, Move, MoveReason};
 pub use deployment::{
     Deployment, DeploymentChange, Revision, Rollout, RolloutPhase, RolloutStep, StartStatus, TargetVersion,
@@ -163,6 +168,8 @@ pub struct ClusterState {
     pub(crate) adapters: SharedMap<ModelId, Adapter>,
     #[serde(default, skip_serializing_if = "PowerBudgets::was_never_used")]
     pub(crate) power: PowerBudgets,
+    #[serde(default, skip_serializing_if = "BatchTable::is_empty")]
+    pub(crate) batches: BatchTable,
 }
 
 impl ClusterState {
@@ -254,6 +261,7 @@ impl ClusterState {
             Command::RemoveJoinToken { digest } => Ok(self.remove_join_token(digest)),
             Command::SetPowerBudgets { watts } => self.set_power_budgets(watts),
             Command::SetPowerShares { shares, after } => Ok(self.set_power_shares(shares, after)),
+            Command::ChangeBatches { change, now } => self.change_batches(*change, now),
             Command::CloseCluster => self.close_cluster(),
             Command::RestrictTenant { tenant, settings } => self.restrict_tenant(tenant, settings),
             Command::AddSigningKey { key, after } => self.add_signing_key(key, after),

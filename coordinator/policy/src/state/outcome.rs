@@ -94,6 +94,12 @@ pub enum CommandRefusal {
         /// The maximum.
         limit: u32,
     },
+    /// A file or a batch cannot be added.
+    #[error("{advice}")]
+    Batch {
+        /// The reason, and the next step.
+        advice: String,
+    },
     /// The node is not a member.
     #[error("{node} is not a member: start it with this cluster's coordinators")]
     UnknownNode {

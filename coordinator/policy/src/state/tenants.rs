@@ -183,7 +183,8 @@ impl ClusterState {
     }
 
     pub(super) fn remove_tenant(&mut self, id: &TenantId) -> Result<CommandOutcome, CommandRefusal> {
-        if !self.tenants.remove_mut(id) {
+        let had_batches = self.batches.remove_tenant(id);
+        if !self.tenants.remove_mut(id) && !had_batches {
             return Ok(CommandOutcome::Unchanged);
         }
         self.keys.remove_of(id);

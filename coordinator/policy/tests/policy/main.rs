@@ -4,6 +4,7 @@
 mod adapters;
 mod apply;
 mod autoscale;
+mod batches;
 mod context_fit;
 mod deploy;
 mod deployments;

@@ -1,5 +1,5 @@
 //! A model-based test of rollouts, autoscaling and priorities together. It runs seeded sequences of admin commands, demand, broken
-//! versions, adapters, groups, prefill pools, power budgets, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
+//! versions, adapters, groups, prefill pools, power budgets, batches, lost ranks, lost nodes and elections, and compares the fleet with a record of the admin's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,6 +48,8 @@ enum Action {
     Adapt(Option<u8>),
     Load(usize),
     Elect,
+    /// Starts a batch with this need, or ends it.
+    Batch(u32),
     /// Sets the power budget that feeds this many GPUs.
     Feed(u32),
     /// Ends a rank of the model's oldest group.
@@ -173,6 +175,9 @@ impl Trial {
                     .for_each(|group| group.awaits_generation = true);
             }
             (Action::Feed(gpus), _) => return feed(state, *gpus),
+            (Action::Batch(need), _) => {
+                return self.fleet.clients.entry(name.to_owned()).or_default().batch_need = *need;
+            }
             (Action::Elect, _) => return self.fleet.elect(),
             (Action::Drain(node, true), _) => return self.schedule(*node, SchedulingState::Draining),
             (Action::Drain(node, false), _) => return self.schedule(*node, SchedulingState::Active),
@@ -247,6 +252,7 @@ impl Trial {
 
     /// Checks that GPUs serve requests while they are scarce.
     fn check_lockouts(&mut self) -> Result<(), String> {
+        self.fleet.clients.values_mut().for_each(|clients| clients.batch_need = 0);
         feed(&mut self.fleet.state, NODES.iter().sum());
         for node in 1..=2 {
             self.schedule(node, SchedulingState::Active);
@@ -469,6 +475,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => prop::option::weighted(0.7, 0..2_u8).prop_map(Action::Adapt),
         6 => prop::sample::select(&[0, 1, 3, 30][..]).prop_map(Action::Load),
         2 => Just(Action::Elect),
+        2 => prop::sample::select(&[0, 1, 2500][..]).prop_map(Action::Batch),
         2 => (2..6_u32).prop_map(Action::Feed),
         2 => Just(Action::LoseRank),
         1 => (1..=2_u64, any::<bool>()).prop_map(|(node, drains)| Action::Drain(node, drains)),

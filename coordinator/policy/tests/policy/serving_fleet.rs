@@ -106,6 +106,8 @@ impl Engine {
 pub(crate) struct Clients {
     /// The requests that they keep open.
     pub(crate) concurrency: usize,
+    /// The need of a batch that fills the replicas while they are idle, in thousandths of a replica.
+    pub(crate) batch_need: u32,
     /// The ages of the requests that the gateway holds, in ticks.
     held: Vec<u32>,
     pub(crate) longest_wait: u32,
@@ -282,7 +284,13 @@ impl Fleet {
             if errors.contains_key(&id) {
                 clients.held.clear();
             }
-            models.insert(id, GatewayDemand { arrived: arrived as u64, held, longest_wait });
+            let batch_need = clients.batch_need;
+            if batch_need > 0 && clients.concurrency == 0 {
+                let room =
+                    self.engines.values().filter(|engine| engine.key.id == id).count() * SEQUENCES as usize;
+                (running..room).for_each(|number| _ = self.dispatch(&shares, number as u32));
+            }
+            models.insert(id, GatewayDemand { arrived: arrived as u64, held, longest_wait, batch_need });
         }
         self.clients = all;
         DemandReport { coordinator: CoordinatorId(1), models }

@@ -11,6 +11,7 @@
 //! explain             rewrites the gRPC library's own errors
 //! ```
 
+pub(crate) mod batches;
 pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod health;

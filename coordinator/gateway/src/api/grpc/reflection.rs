@@ -4,10 +4,11 @@ use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
 /// The services that reflection lists.
-pub(crate) const SERVED: [&str; 10] = [
+pub(crate) const SERVED: [&str; 11] = [
     "helixflow.v1.InferenceService",
     "helixflow.v1.ClusterService",
     "helixflow.v1.ModelService",
+    "helixflow.v1.BatchService",
     "helixflow.v1.DeploymentService",
     "helixflow.v1.OperationsService",
     "helixflow.v1.TelemetryService",

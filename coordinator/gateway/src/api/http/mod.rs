@@ -6,6 +6,7 @@
 //! adapter, deltas               run a chat for any of them, as one stream of text, reasoning and tool calls
 //! embeddings, rerank            vectors of texts, and documents by their relevance
 //! transcriptions                speech to text
+//! batches                       files of requests that run on spare capacity
 //! truncation                    what these two do with a text that is too long
 //! models                        what is served
 //! health, status                this process for proxies, and the cluster for operators
@@ -27,6 +28,7 @@
 //! ```
 
 mod adapter;
+pub(crate) mod batches;
 mod body;
 mod chat;
 mod chat_reply;
@@ -84,6 +86,7 @@ use tonic::service::Routes;
 use self::cors::CorsConfig;
 use self::stored_responses::ResponseFinder;
 use crate::api::grpc::health::Statuses;
+use crate::batches::Batches;
 use crate::inference::Inference;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
@@ -97,6 +100,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) struct HttpApi {
     inference: Inference,
     current: Arc<CurrentSnapshot>,
+    batches: Arc<Batches>,
     responses: Arc<ResponseFinder>,
     cluster: ClusterServiceClient<Routes>,
     health: watch::Receiver<Statuses>,
@@ -107,10 +111,11 @@ impl HttpApi {
         inference: Inference,
         current: Arc<CurrentSnapshot>,
         responses: Arc<ResponseFinder>,
+        batches: Arc<Batches>,
         cluster: ClusterServiceClient<Routes>,
         health: watch::Receiver<Statuses>,
     ) -> Self {
-        Self { inference, current, responses, cluster, health }
+        Self { inference, current, batches, responses, cluster, health }
     }
 
     pub(crate) fn router(self, cors: &CorsConfig) -> Router {
@@ -125,6 +130,12 @@ impl HttpApi {
             .route("/detokenize", post(tokenize::decode))
             .route("/v1/responses", post(responses::create))
             .route("/v1/responses/{id}", stored)
+            .route("/v1/files", post(batches::files::create).layer(forms.clone()).get(batches::files::list))
+            .route("/v1/files/{id}", get(batches::files::retrieve).delete(batches::files::delete))
+            .route("/v1/files/{id}/content", get(batches::files::content))
+            .route("/v1/batches", post(batches::create).get(batches::list))
+            .route("/v1/batches/{id}", get(batches::retrieve))
+            .route("/v1/batches/{id}/cancel", post(batches::cancel).layer(forms.clone()))
             .route("/v1/embeddings", post(embeddings::create))
             .route("/v1/audio/transcriptions", post(transcriptions::create).layer(forms))
             .route("/v1/rerank", post(rerank::create))

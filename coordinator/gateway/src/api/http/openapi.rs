@@ -7,6 +7,8 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
+use super::batches::CreateBatchRequest;
+use super::batches::objects::{BatchObject, DeletedFile, FileObject, Page};
 use super::chat::ChatRequest;
 use super::chat_reply::{ChatChunk, ChatCompletion};
 use super::completions::CompletionRequest;
@@ -148,6 +150,46 @@ fn transcriptions(schemas: &mut Schemas) -> Value {
     path
 }
 
+fn id_parameter() -> Value {
+    json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }])
+}
+
+fn add_batches(paths: &mut Value, schemas: &mut Schemas) {
+    let (file, batch) = (schemas.answer::<FileObject>(), schemas.answer::<BatchObject>());
+    let binary = json!({ "type": "string", "format": "binary" });
+    for (path, method, id, summary, answer) in [
+        ("/v1/files", "post", "createFile", "Upload a file of requests", &file),
+        ("/v1/files", "get", "listFiles", "The tenant's files", &schemas.answer::<Page<FileObject>>()),
+        ("/v1/files/{id}", "get", "retrieveFile", "A file", &file),
+        ("/v1/files/{id}", "delete", "deleteFile", "Delete a file", &schemas.answer::<DeletedFile>()),
+        ("/v1/files/{id}/content", "get", "downloadFile", "The content of a file", &binary),
+        ("/v1/batches", "post", "createBatch", "Create a batch", &batch),
+        ("/v1/batches", "get", "listBatches", "The tenant's batches", &schemas.answer::<Page<BatchObject>>()),
+        ("/v1/batches/{id}", "get", "retrieveBatch", "A batch", &batch),
+        ("/v1/batches/{id}/cancel", "post", "cancelBatch", "Cancel a batch", &batch),
+    ] {
+        paths[path][method] = read(id, summary, answer)["get"].take();
+        if path.contains("{id}") {
+            paths[path]["parameters"] = id_parameter();
+        }
+    }
+    paths["/v1/files/{id}/content"]["get"]["responses"]["200"]["content"] =
+        content("application/octet-stream", &binary);
+    let fields = json!({ "file": binary, "purpose": { "type": "string" } });
+    let form = content(
+        "multipart/form-data",
+        &json!({ "type": "object", "required": ["file", "purpose"], "properties": fields }),
+    );
+    let query = |name: &str, kind: &str| json!({ "name": name, "in": "query", "schema": { "type": kind } });
+    for (path, body) in [
+        ("/v1/files", form),
+        ("/v1/batches", content("application/json", &schemas.of::<CreateBatchRequest>())),
+    ] {
+        paths[path]["post"]["requestBody"] = json!({ "required": true, "content": body });
+        paths[path]["get"]["parameters"] = json!([query("after", "string"), query("limit", "integer")]);
+    }
+}
+
 /// Returns the document.
 pub(super) fn document() -> Value {
     let mut schemas = Schemas::new();
@@ -177,11 +219,10 @@ pub(super) fn document() -> Value {
         read("deleteResponse", "Delete a stored response", &schemas.answer::<DeletedResponse>())["get"]
             .take();
     for path in [&mut model, &mut stored] {
-        path["parameters"] =
-            json!([{ "name": "id", "in": "path", "required": true, "schema": { "type": "string" } }]);
+        path["parameters"] = id_parameter();
     }
     let error = schemas.answer::<ErrorBody>();
-    let paths = json!({
+    let mut paths = json!({
         "/v1/chat/completions": generate("createChatCompletion", "Create a chat completion", chat),
         "/v1/completions": generate("createCompletion", "Create a text completion", completions),
         "/v1/messages": generate("createMessage", "Create a message (Anthropic-compatible)", messages),
@@ -196,6 +237,7 @@ pub(super) fn document() -> Value {
         "/v1/models": read("listModels", "The served models", &schemas.answer::<ModelList>()),
         "/v1/models/{id}": model,
     });
+    add_batches(&mut paths, &mut schemas);
     json!({
         "openapi": "3.1.0",
         "info": { "title": "HelixFlow", "version": env!("CARGO_PKG_VERSION") },

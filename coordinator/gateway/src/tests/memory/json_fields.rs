@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Field;
 use crate::request::limits::max_values;
 use crate::tests::TestGateway;
-use crate::tests::routes::{TRANSCRIPTIONS, form, json_sample};
+use crate::tests::routes::{TRANSCRIPTIONS, UPLOAD, form, json_sample};
 
 /// Stands for the field that grows.
 const HOLE: &str = "HOLE";
@@ -59,7 +59,9 @@ pub(super) async fn list(gateway: &TestGateway) -> Vec<Field> {
     let mut fields = Vec::new();
     for route in gateway.http_routes().await {
         let Some(path) = route.strip_prefix("POST ") else { continue };
-        let content = document.0["paths"][path]["post"]["requestBody"]["content"].as_object().unwrap();
+        let Some(content) = document.0["paths"][path]["post"]["requestBody"]["content"].as_object() else {
+            continue;
+        };
         let (schema, mut holes) = (&content.values().next().unwrap()["schema"], Vec::new());
         document.add_holes(schema, "", 0, &mut holes);
         let mut seen = BTreeSet::new();
@@ -81,7 +83,8 @@ fn field(route: &str, Hole { path, value, item, is_free_form }: Hole) -> Field {
         request["prompt"] = json!(vec!["x"; 128]);
     }
     request[&name] = value[&name].clone();
-    let (request, item, is_form) = (request.to_string(), item.to_string(), route == TRANSCRIPTIONS);
+    let (request, item, is_form) =
+        (request.to_string(), item.to_string(), [TRANSCRIPTIONS, UPLOAD].contains(&route));
     let grow = move |size, choice| {
         let (json, shape) = grow(size, choice, &item);
         let body = if is_form {

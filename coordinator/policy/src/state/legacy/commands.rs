@@ -104,7 +104,7 @@ freeze_enums! {
     to_old {
         Self::RegisterInventory { .. } | Self::ApplyDeployments { .. } | Self::StepRollout { .. } | Self::RollBack { .. }
         | Self::ForceDrain { .. } | Self::RemoveNode { .. } | Self::Autoscale { .. } | Self::EraseTenant { .. }
-        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } => None,
+        | Self::RecordStart { .. } | Self::SetPowerBudgets { .. } | Self::SetPowerShares { .. } | Self::ChangeBatches { .. } => None,
         Self::AddVersion { spec, settings: Some(settings) } => Some(Old::AddVersion(spec.to_old()?, settings.to_old()?)),
         Self::AddVersion { spec, settings: None } => {
             UnconstrainedSpec::of(spec).map(Old::AddModel).or_else(|| spec.to_old().map(Old::AddModelRequiring))
@@ -168,7 +168,7 @@ freeze_enums! {
     }
     to_old {
         Self::NameTaken { .. } | Self::CoordinatorTooOld { .. } | Self::GpuUnavailable { .. } | Self::DeploymentChanged { .. }
-        | Self::MissingBase { .. } | Self::PrefillPool { .. }
+        | Self::MissingBase { .. } | Self::PrefillPool { .. } | Self::Batch { .. }
         | Self::NoPreviousVersion { .. } | Self::NodeNotLost { .. } | Self::TooManyPowerBudgets { .. } => None,
     };
     Resource {

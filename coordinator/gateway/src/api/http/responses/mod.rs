@@ -196,6 +196,10 @@ fn check_metadata(metadata: &Map<String, Value>) -> Result<(), RequestError> {
 
 pub(super) async fn create(State(api): State<HttpApi>, request: Request) -> Result<Response, ApiError> {
     let Admitted { ticket, ignored, mut body, .. } = api.admit(request, BodyKind::Chat).await?;
+    if api.inference.is_batch_line() {
+        // A batch would evict the conversations of its tenant.
+        body.insert("store".to_owned(), false.into());
+    }
     let pending = stored::expand(&api.responses, &mut body, &ticket).await?;
     let (request, options, template) =
         parameters::read_chat::<ResponsesRequest>(body, unsupported::FOR_RESPONSES, &ignored)?;

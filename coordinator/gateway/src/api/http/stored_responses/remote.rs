@@ -1,12 +1,10 @@
 //! Finds a stored response at the coordinator that has it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helixflow_env::Env;
-use helixflow_env::net::grpc::{self, ChannelOptions, ExpectedServer, KeepAlive, Windows};
-use helixflow_model::{CoordinatorId, Identity, Region, TenantId};
+use helixflow_model::{CoordinatorId, Region, TenantId};
 use helixflow_policy::state::Coordinator;
 use helixflow_proto::context::{CallContext, attach};
 use helixflow_proto::error::{Reason, invalid_argument};
@@ -15,21 +13,17 @@ use helixflow_proto::v1::find_response_request::Purpose;
 use helixflow_proto::v1::response_service_client::ResponseServiceClient;
 use helixflow_proto::v1::response_service_server::ResponseService;
 use helixflow_proto::v1::{FindResponseRequest, FindResponseResponse, StoredResponse};
-use parking_lot::Mutex;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::{PendingResponse, ResponseStore, owner_of};
+use crate::nodes::coordinators::CoordinatorChannels;
 use crate::nodes::snapshot::CurrentSnapshot;
 use crate::request::error::RequestError;
 use crate::request::limits::MAX_MESSAGE;
 
 /// The time limit of a call: the largest response crosses an ocean in less.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between far regions, one lost packet included.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const WINDOW: u32 = 4 << 20;
 /// No id that a coordinator has made is longer.
 const MAX_ID_BYTES: usize = 64;
 
@@ -40,8 +34,7 @@ pub(crate) struct ResponseFinder {
     region: Region,
     env: Env,
     hello: Hello,
-    /// With the address that each leads to.
-    channels: Mutex<BTreeMap<CoordinatorId, (String, Channel)>>,
+    channels: CoordinatorChannels,
 }
 
 impl ResponseFinder {
@@ -52,7 +45,7 @@ impl ResponseFinder {
         env: Env,
         hello: Hello,
     ) -> Self {
-        Self { store, current, region, env, hello, channels: Mutex::default() }
+        Self { store, current, region, env, hello, channels: CoordinatorChannels::default() }
     }
 
     /// Stores the input of a response that begins. Returns `None` if it is too large.
@@ -106,7 +99,7 @@ impl ResponseFinder {
         context: &CallContext,
     ) -> Option<FindResponseResponse> {
         let client = ResponseServiceClient::new(HelloClient::new(
-            self.channel(owner, coordinator)?,
+            self.channels.get(&self.env, owner, coordinator)?,
             self.hello.clone(),
         ));
         let mut request = Request::new(message);
@@ -116,26 +109,6 @@ impl ResponseFinder {
             .inspect_err(|status| tracing::debug!(%owner, %status, "a stored response cannot be read"))
             .ok()
             .map(Response::into_inner)
-    }
-
-    fn channel(&self, id: CoordinatorId, Coordinator { region, grpc, .. }: &Coordinator) -> Option<Channel> {
-        let mut channels = self.channels.lock();
-        if let Some((_, channel)) = channels.get(&id).filter(|(address, _)| address == grpc) {
-            return Some(channel.clone());
-        }
-        let options = ChannelOptions {
-            connect_timeout: Some(CONNECT_TIMEOUT),
-            keep_alive: Some(KeepAlive {
-                interval: CONNECT_TIMEOUT,
-                timeout: CONNECT_TIMEOUT,
-                while_idle: false,
-            }),
-            windows: Some(Windows { stream: WINDOW, connection: WINDOW }),
-            server: ExpectedServer::Holder(Identity::coordinator(id, region.clone())),
-        };
-        let channel = grpc::dial(&self.env.network, grpc, &options).ok()?;
-        channels.insert(id, (grpc.clone(), channel.clone()));
-        Some(channel)
     }
 }
 

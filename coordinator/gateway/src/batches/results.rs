@@ -1,0 +1,144 @@
+//! The results of a batch. A part is stored, then committed in the state, and only then is its usage recorded. So a request that runs
+//! twice has one result and one record.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helixflow_policy::state::{BatchChange, BatchRecord, BatchStep};
+use helixflow_proto::error::Reason;
+use helixflow_proto::v1::{BatchPart, RecordEntry, RecordKind};
+use helixflow_records::Recorder;
+use helixflow_records::entry::record_id;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use super::Batches;
+use super::store::{PART_BYTES, encode};
+use crate::request::error::RequestError;
+
+/// The time between two checkpoints. It grows with their number, so that a batch of a day has a few thousand parts.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_GROWTH: Duration = Duration::from_millis(20);
+/// A checkpoint is retried for five minutes. After that, its requests run again.
+const ATTEMPTS: u32 = 150;
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+
+pub(super) struct Results {
+    batches: Arc<Batches>,
+    recorder: Recorder,
+    /// The batch, whose counts include the pending part.
+    pub(super) batch: BatchRecord,
+    writer: u64,
+    pending: BatchPart,
+    committed: Instant,
+}
+
+async fn with_retries<T, F: Future<Output = Result<T, RequestError>>>(
+    attempt: impl Fn() -> F,
+) -> Result<T, RequestError> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(done) = attempt().await {
+            return Ok(done);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+    attempt().await
+}
+
+impl Results {
+    /// Continues after the last checkpoint.
+    pub(super) async fn open(
+        batches: Arc<Batches>,
+        recorder: Recorder,
+        batch: BatchRecord,
+    ) -> Result<Self, RequestError> {
+        let pending = match batch.results.parts.names().pop() {
+            Some(last) => batches.get(&last).await?,
+            None => BatchPart::default(),
+        };
+        let writer = batches.setup.env.random.next_u64();
+        let mut results = Self { batches, recorder, batch, writer, pending, committed: Instant::now() };
+        results.close_part().await.map(|()| results)
+    }
+
+    pub(super) fn contains(&self, index: u32) -> bool {
+        self.pending.finished.get(index as usize / 8).is_some_and(|bits| bits >> (index % 8) & 1 == 1)
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        self.batch.results.lines.iter().sum()
+    }
+
+    /// Adds the result of a request to the output file, or to the error file.
+    pub(super) fn add(
+        &mut self,
+        index: u32,
+        is_error: bool,
+        line: &impl Serialize,
+        usage: Option<RecordEntry>,
+    ) {
+        let (BatchPart { content, errors, finished, usage: entries }, byte) =
+            (&mut self.pending, index as usize / 8);
+        finished.resize(finished.len().max(byte + 1), 0);
+        finished[byte] |= 1 << (index % 8);
+        let text = serde_json::to_string(line).unwrap_or_default() + "\n";
+        let file = if is_error { errors } else { content };
+        file.extend_from_slice(text.as_bytes());
+        self.batch.results.lines[usize::from(is_error)] += 1;
+        self.batch.results.bytes[usize::from(is_error)] += text.len() as u64;
+        entries.extend(usage.map(|entry| RecordEntry {
+            id: record_id(&[self.batch.id.as_bytes(), &index.to_le_bytes()]),
+            ..entry
+        }));
+    }
+
+    pub(super) async fn commit_if_due(&mut self) -> Result<(), RequestError> {
+        let is_late =
+            self.committed.elapsed() >= FIRST_INTERVAL + INTERVAL_GROWTH * self.batch.results.parts.count();
+        if is_late || self.pending_bytes() >= PART_BYTES { self.commit().await } else { Ok(()) }
+    }
+
+    pub(super) async fn commit(&mut self) -> Result<(), RequestError> {
+        if self.pending_bytes() == 0 {
+            return Ok(());
+        }
+        let (name, data) = (self.batch.results.parts.push(self.writer), encode(&self.pending));
+        with_retries(|| self.batches.put(&self.batch.tenant, &name, data.clone())).await?;
+        let stored = self.step(BatchStep::Checkpoint(self.batch.results.clone())).await?;
+        if stored.is_none_or(|stored| stored.results != self.batch.results) {
+            return Err(RequestError::new(
+                Reason::RevisionDiffers,
+                "another coordinator has advanced the batch",
+            ));
+        }
+        self.close_part().await
+    }
+
+    /// Makes a step, and returns the batch after it.
+    pub(super) async fn step(&self, step: BatchStep) -> Result<Option<BatchRecord>, RequestError> {
+        let state =
+            with_retries(|| self.batches.change(BatchChange::Step(self.batch.id.clone(), step.clone())))
+                .await?;
+        Ok(state.batches().batches.get(&self.batch.id).cloned())
+    }
+
+    /// Records the usage of the last committed part. After a crash in between, the same ids are recorded again, which merges them.
+    async fn close_part(&mut self) -> Result<(), RequestError> {
+        let (BatchPart { finished, usage, .. }, parts) =
+            (std::mem::take(&mut self.pending), self.batch.results.parts.count());
+        (self.pending.finished, self.committed) = (finished, Instant::now());
+        if self.batch.recorded == parts {
+            return Ok(());
+        }
+        let RecordEntry { coordinator, region, .. } = self.recorder.begin(RecordKind::Usage, String::new());
+        let append = |entry| {
+            self.recorder.append(&mut RecordEntry { coordinator, region: region.clone(), ..entry }).wait()
+        };
+        futures::future::join_all(usage.into_iter().map(append)).await;
+        self.step(BatchStep::Recorded(parts)).await.map(drop)
+    }
+
+    fn pending_bytes(&self) -> usize {
+        self.pending.content.len() + self.pending.errors.len()
+    }
+}

@@ -1,0 +1,191 @@
+//! The records of files and batches. Prompts and answers are not in the state: a record only names their parts.
+
+use std::collections::BTreeMap;
+
+use helixflow_model::{KeyId, TenantId, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// The immutable objects that make up a file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileParts {
+    /// The prefix of their names.
+    pub owner: String,
+    /// The id of each writer, with the number of its parts. A writer that was replaced cannot overwrite its successor's.
+    pub writers: Vec<(u64, u32)>,
+}
+
+impl FileParts {
+    /// Returns the number of parts.
+    pub fn count(&self) -> u32 {
+        self.writers.iter().map(|(_, count)| count).sum()
+    }
+
+    /// Returns their names, in order.
+    pub fn names(&self) -> Vec<String> {
+        self.writers
+            .iter()
+            .flat_map(|(writer, count)| (0..*count).map(|index| self.name(*writer, index)))
+            .collect()
+    }
+
+    /// Appends a part, and returns its name.
+    pub fn push(&mut self, writer: u64) -> String {
+        let index = self.writers.pop_if(|(last, _)| *last == writer).map_or(0, |(_, count)| count);
+        self.writers.push((writer, index.saturating_add(1)));
+        self.name(writer, index)
+    }
+
+    fn name(&self, writer: u64, index: u32) -> String {
+        format!("{}-{writer:x}-{index}", self.owner)
+    }
+}
+
+/// The role of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileKind {
+    /// An upload.
+    Input,
+    /// The answers of a batch.
+    Output,
+    /// Its failed requests.
+    Errors,
+}
+
+/// A file of the Batch API.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchFile {
+    /// Its id.
+    pub id: String,
+    /// Its owner.
+    pub tenant: TenantId,
+    /// The name that the client gave it.
+    pub name: String,
+    /// Its role.
+    pub kind: FileKind,
+    /// Its size.
+    pub bytes: u64,
+    /// The time of its creation.
+    pub created: UnixMillis,
+    /// The time of its deletion.
+    pub expires: UnixMillis,
+    /// Its content.
+    pub parts: FileParts,
+}
+
+/// The way in which a batch has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchEnd {
+    /// Every request has run.
+    Completed,
+    /// Its file is invalid.
+    Failed,
+    /// Its deadline has passed.
+    Expired,
+    /// Its client has stopped it.
+    Cancelled,
+}
+
+/// A problem of an input file. It never quotes the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LineProblem {
+    /// The number of the line, from 1.
+    pub line: u32,
+    /// OpenAI's error code.
+    pub code: String,
+    /// The problem and its remedy.
+    pub message: String,
+}
+
+/// The stored results of a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchResults {
+    /// Their parts.
+    pub parts: FileParts,
+    /// The lines of the output file and of the error file.
+    pub lines: [u32; 2],
+    /// The sizes of both.
+    pub bytes: [u64; 2],
+}
+
+/// A batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchRecord {
+    /// Its id.
+    pub id: String,
+    /// The tenant of its requests.
+    pub tenant: TenantId,
+    /// Their user.
+    pub user: Option<String>,
+    /// Their API key.
+    pub key: Option<KeyId>,
+    /// Their path.
+    pub endpoint: String,
+    /// The client's labels.
+    pub metadata: BTreeMap<String, String>,
+    /// The id of its file.
+    pub input_id: String,
+    /// The content of that file, which stays until the batch ends.
+    pub input: FileParts,
+    /// The time of its creation.
+    pub created: UnixMillis,
+    /// Its deadline.
+    pub deadline: UnixMillis,
+    /// The lifetime of its result files, in milliseconds.
+    pub result_life_ms: u64,
+    /// The end of its validation.
+    pub started: Option<UnixMillis>,
+    /// The time at which its client asked to stop it.
+    pub cancelling: Option<UnixMillis>,
+    /// Its end.
+    pub ended: Option<(BatchEnd, UnixMillis)>,
+    /// The number of its requests.
+    pub total: u32,
+    /// Its results.
+    pub results: BatchResults,
+    /// The number of result parts whose usage is in the records.
+    pub recorded: u32,
+    /// The reasons for [`BatchEnd::Failed`].
+    pub problems: Vec<LineProblem>,
+}
+
+impl BatchRecord {
+    /// Returns OpenAI's name of its state.
+    pub const fn status(&self) -> &'static str {
+        match (self.ended, self.cancelling, self.started) {
+            (Some((BatchEnd::Completed, _)), ..) => "completed",
+            (Some((BatchEnd::Failed, _)), ..) => "failed",
+            (Some((BatchEnd::Expired, _)), ..) => "expired",
+            (Some((BatchEnd::Cancelled, _)), ..) => "cancelled",
+            (None, Some(_), _) => "cancelling",
+            (None, None, Some(_)) => "in_progress",
+            (None, None, None) => "validating",
+        }
+    }
+
+    /// Returns the reason to stop it at this time.
+    pub fn interruption(&self, now: UnixMillis) -> Option<BatchEnd> {
+        let cancelled = self.cancelling.filter(|at| *at < self.deadline).map(|_| BatchEnd::Cancelled);
+        cancelled.or((now >= self.deadline).then_some(BatchEnd::Expired))
+    }
+
+    /// Returns its output file and its error file, once it has ended and unless they are empty.
+    pub fn result_files(&self) -> [Option<BatchFile>; 2] {
+        self.ended.map(|(_, at)| self.result_files_at(at)).unwrap_or_default()
+    }
+
+    /// Returns those files as if it ended at this time.
+    pub fn result_files_at(&self, created: UnixMillis) -> [Option<BatchFile>; 2] {
+        [(0, FileKind::Output, "output"), (1, FileKind::Errors, "error")].map(|(index, kind, word)| {
+            (self.results.lines[index] > 0).then(|| BatchFile {
+                id: format!("file-{}-{word}", self.id.trim_start_matches("batch_")),
+                tenant: self.tenant.clone(),
+                name: format!("{}_{word}.jsonl", self.id),
+                kind,
+                bytes: self.results.bytes[index],
+                created,
+                expires: UnixMillis(created.0.saturating_add(self.result_life_ms)),
+                parts: self.results.parts.clone(),
+            })
+        })
+    }
+}
