@@ -1,4 +1,4 @@
-//! Power budgets: [`PowerBalancer`] moves watts between nodes, [`supply_limits`] tells placement what it can feed, and [`usage`] is the view.
+//! Power budgets: [`PowerBalancer`] moves watts between nodes, [`supply_limits`] tells placement what it can feed, and [`usage()`] is the view.
 
 mod balancer;
 mod division;
