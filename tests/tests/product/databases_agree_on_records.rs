@@ -262,3 +262,25 @@ fn an_erasure_reaches_a_database_that_was_lost_and_no_entry_brings_the_name_back
     assert_eq!((find(0, false)?, find(1, false)?), (0, 0));
     Ok(())
 }
+
+/// PostgreSQL drops the slot of a table's first copy before it records the copy's end. A crash in between leaves the table waiting for that
+/// slot for ever, while the subscription looks healthy.
+#[test]
+fn a_first_copy_that_a_crash_has_interrupted_is_reported_and_repaired() -> Result<()> {
+    let (eu, mut us) = (TestDatabase::create()?, TestDatabase::create()?);
+    let databases = [("eu", eu.url()), ("us", us.url())];
+    let writer = Writer::start("eu", &databases)?;
+    let reader = Writer::new("us", &databases[1..], |_| ())?;
+    writer.replicate()?;
+    [&eu, &us].into_iter().try_for_each(wait_for_durable_sync)?;
+    us.administer_in("helixflow", "UPDATE pg_subscription_rel SET srsubstate = 'f'")?;
+    us.crash()?;
+    us.start()?;
+    writer.append("a", ends("ok", 1));
+    let warns = || reader.warnings().is_ok_and(|all| all.iter().any(|one| one.contains("first copy")));
+    wait_until("a warning", warns).with_context(|| us.log())?;
+    assert_eq!(writer.replicate()?, 1);
+    wait_for_rows(&us, "a ok 1")?;
+    assert!(!warns());
+    Ok(())
+}

@@ -115,13 +115,35 @@ pub(super) fn channel_name(source: &Region, target: &Region) -> String {
     format!("helixflow_{readable}_{hash:08x}")
 }
 
+/// Returns whether the first copy of a table can never finish. PostgreSQL drops the copy's slot before it commits the copy's end, so a crash
+/// of the subscriber in between leaves the table waiting for that slot, and without any new rows.
+async fn has_stuck_copy(
+    source: &ReplicationPeer,
+    target: &ReplicationPeer,
+    name: &str,
+) -> Result<bool, DatabaseError> {
+    let awaited_slots = format!(
+        "SELECT format('pg_%s_sync_%s_', srsubid, srrelid) FROM pg_subscription_rel JOIN pg_subscription ON oid = srsubid
+         WHERE subname = '{name}' AND srsubstate = 'f'"
+    );
+    for prefix in target.names(&awaited_slots).await? {
+        if !source.has(&format!("pg_replication_slots WHERE starts_with(slot_name, '{prefix}')")).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Lets `target` receive the rows of `source` that may be in its region. Returns false if it does already.
 async fn join(source: &ReplicationPeer, target: &ReplicationPeer) -> Result<bool, DatabaseError> {
     let (name, region) = (channel_name(&source.region, &target.region), &target.region);
     let slot = format!("pg_replication_slots WHERE slot_name = '{name}'");
     let is_subscribed = target.has(&format!("pg_subscription WHERE subname = '{name}'")).await?;
     let connection = escape(&source.connection_string);
-    if is_subscribed && source.has(&format!("{slot} AND wal_status <> 'lost'")).await? {
+    if is_subscribed
+        && source.has(&format!("{slot} AND wal_status <> 'lost'")).await?
+        && !has_stuck_copy(source, target, &name).await?
+    {
         if source.has(&format!("{slot} AND NOT active")).await? {
             // The password or the address may have changed.
             target.run_secret(&format!("ALTER SUBSCRIPTION {name} CONNECTION E'{connection}'")).await?;
@@ -140,8 +162,9 @@ async fn join(source: &ReplicationPeer, target: &ReplicationPeer) -> Result<bool
     source.run(&publish).await?;
     // A subscription that makes its slot itself waits for ever if both databases are on one server.
     source.run(&format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
+    // With the default of asynchronous commits, a crash in the half second after the first copy would leave it stuck.
     let subscribe = format!(
-        "CREATE SUBSCRIPTION {name} CONNECTION E'{connection}' PUBLICATION {name} WITH (create_slot = false)"
+        "CREATE SUBSCRIPTION {name} CONNECTION E'{connection}' PUBLICATION {name} WITH (create_slot = false, synchronous_commit = local)"
     );
     let subscribed = target.run_secret(&subscribe).await;
     if subscribed.is_err() && !target.has(&format!("pg_subscription WHERE subname = '{name}'")).await? {

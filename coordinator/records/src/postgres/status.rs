@@ -6,8 +6,10 @@ use futures::TryStreamExt;
 use helixflow_env::Disk;
 use helixflow_model::{Bytes, Region};
 use serde::Serialize;
+use tokio_postgres::types::Type;
 
 use super::keys::EncryptionKeys;
+use super::replication::CHANNEL_PATTERN;
 use super::{Database, DatabaseError};
 use crate::{DatabaseConfig, PostgresConfig};
 
@@ -16,6 +18,11 @@ pub(super) const LOGS_PARAMETERS: &str = "SELECT current_setting('log_parameter_
     OR current_setting('log_parameter_max_length') <> '0' AND (current_setting('log_statement') IN ('mod', 'all')
         OR current_setting('log_min_duration_statement') <> '-1' OR current_setting('log_min_duration_sample') <> '-1'
         OR current_setting('log_transaction_sample_rate') <> '0')";
+
+/// Whether the first copy of a subscribed table is unfinished, and has failed at least once.
+const HAS_FAILING_COPY: &str =
+    "SELECT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_stat_subscription_stats ON subid = srsubid
+    WHERE srsubstate NOT IN ('s', 'r') AND sync_error_count > 0 AND subname ~ $1)";
 
 /// The state of a database.
 #[derive(Debug, Default, Serialize)]
@@ -54,6 +61,10 @@ pub async fn status(
     }
     if connection.query_one(LOGS_PARAMETERS, &[]).await?.try_get(0)? {
         let warning = "its server writes the record keys to its log: set log_parameter_max_length and log_parameter_max_length_on_error to 0";
+        status.warnings.push(warning.to_owned());
+    }
+    if connection.query_one(HAS_FAILING_COPY, &[(&CHANNEL_PATTERN, Type::TEXT)]).await?.try_get(0)? {
+        let warning = "the first copy of another region's records fails, so no new ones arrive: run `helixflow database replicate` again";
         status.warnings.push(warning.to_owned());
     }
     let slots = connection.slots(config, &database.region).await?;
