@@ -6,6 +6,8 @@
 //!
 //! Damage to the very last batch cannot be distinguished from a torn end.
 
+use super::header::BLOCK;
+
 /// The checksum, the length of the payload and the sequence number.
 const HEADER: usize = 4 + 4 + 8;
 /// How far a later sequence number may be above the expected one: more batches than a segment can hold.
@@ -55,7 +57,9 @@ pub(super) fn parse(segment: &[u8], offset: usize, seed: u32) -> Option<Frame<'_
 /// Finds a valid frame with a higher sequence number than `expected`, at or after `offset`.
 pub(super) fn find_later(segment: &[u8], offset: usize, seed: u32, expected: u64) -> Option<usize> {
     let ahead = 1..MAX_SEQUENCES_AHEAD;
-    (offset..segment.len().saturating_sub(HEADER)).find(|at| {
+    // Most of the last segment is preallocated zeros, among which no frame begins.
+    let zeros = segment.rchunks_exact(BLOCK).take_while(|block| **block == [0; BLOCK]).count() * BLOCK;
+    (offset..segment.len().saturating_sub(HEADER.max(zeros))).find(|at| {
         let sequence = segment.get(at + 8..at + HEADER).and_then(|bytes| bytes.try_into().ok());
         let sequence = sequence.map(u64::from_le_bytes).and_then(|sequence| sequence.checked_sub(expected));
         sequence.is_some_and(|distance| ahead.contains(&distance)) && parse(segment, *at, seed).is_some()
@@ -94,10 +98,11 @@ mod tests {
 
         #[test]
         fn a_later_frame_is_found_after_damage(
-            damage in prop::collection::vec(any::<u8>(), 0..100), distance in 1..1000u64,
+            damage in prop::collection::vec(any::<u8>(), 0..100), distance in 1..1000u64, zeros in 0..3 * BLOCK,
         ) {
             let mut bytes = damage.clone();
-            bytes.extend(seal(5, 40 + distance, b"batch"));
+            bytes.extend(seal(5, 40 + distance, b"batch\0\0"));
+            bytes.resize(bytes.len() + zeros, 0);
             prop_assert_eq!(find_later(&bytes, 0, 5, 40), Some(damage.len()));
             prop_assert_eq!(find_later(&bytes, 0, 5, 40 + distance), None);
         }
