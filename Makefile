@@ -12,7 +12,9 @@ ARGS ?=
 # The test programs that `test-rust` builds and runs, with `lib` for the unit tests: make test-rust TEST=policy. All by default.
 TEST :=
 # The test programs without real clusters, real models or long simulations.
-QUICK_TESTS := lib actors client devices env files fleet gpu linearizability node physics policy scheduling text
+QUICK_TESTS := actors client devices env files fleet gpu linearizability node physics policy scheduling text
+# `check` tests the crates that differ from this commit: make check SINCE=origin/main.
+SINCE := HEAD
 
 DEBUG   := $(CARGO_TARGET_DIR)/debug/helixflow
 RELEASE := $(CARGO_TARGET_DIR)/$(PROFILE)/helixflow
@@ -22,7 +24,7 @@ include $(addprefix tests/make/,tools.mk generate.mk verify.mk bench.mk)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help help-all up install release dist deb build build-selected check test test-rust test-deployment test-tools fmt lint lint-python docs audit prune clean
+.PHONY: help help-all up install release dist deb build build-selected check test test-rust test-deployment test-tools verify fmt lint lint-python docs audit prune clean
 
 help: FILES := Makefile
 help-all: FILES := $(MAKEFILE_LIST)
@@ -41,6 +43,11 @@ install: ## Install the binary `helixflow` into cargo's bin folder
 release:
 	cargo build --profile $(PROFILE) --locked --package helixflow
 
+# The build script does not notice a new commit by itself.
+ifneq ($(filter dist deb,$(MAKECMDGOALS) $(PROFILE)),)
+export HELIXFLOW_COMMIT ?= $(shell git --git-dir=.git describe --always --abbrev=8 --exclude='*' --dirty 2>/dev/null)
+endif
+
 dist: ## Build target/dist/helixflow with link-time optimisation, for the package and the container image
 	cargo build --profile dist --locked --package helixflow
 
@@ -55,29 +62,34 @@ deb: $(BIN)/cargo-deb ## Build a package for Debian and Ubuntu with that binary 
 build: ## Build the debug binary and all tests
 	cargo build --workspace --lib --bins --tests --locked
 
-export CARGO_TEST_TARGETS := $(patsubst --test=lib,--lib --bins,$(if $(TEST),$(addprefix --test=,$(TEST)),--tests))
+# Cargo's options for the packages and the targets of `test-rust`.
+export TEST_SELECTION := --workspace $(patsubst --test=lib,--lib --bins,$(if $(TEST),$(addprefix --test=,$(TEST)),--tests))
 
 # Cargo does not know that `devices` and `product` load the NVML stub, and that `product` starts the binary.
 build-selected:
-	$(if $(filter devices product,$(TEST)),cargo build --workspace --locked --lib $(if $(filter product,$(TEST)),--bins) \
-	    $(filter --test=%,$(CARGO_TEST_TARGETS)))
+	$(if $(filter --test=devices --test=product,$(TEST_SELECTION)),cargo build --locked --lib \
+	    $(if $(filter --test=product,$(TEST_SELECTION)),--bins) $(filter-out --lib --bins,$(TEST_SELECTION)))
 
-check: ## Format, lint and run the quick tests: what to run before each commit
+check: ## Format and lint everything, and run the quick tests of the changed crates: what to run before each commit
 	$(MAKE) --no-print-directory fmt
 	$(MAKE) --no-print-directory lint
-	NEXTEST_PROFILE=quick $(MAKE) --no-print-directory test-rust TEST="$(QUICK_TESTS)"
+	selection=$$(python3 -B tests/scripts/changed_crates.py "$(SINCE)" $(QUICK_TESTS)) && \
+	    NEXTEST_PROFILE=quick $(MAKE) --no-print-directory test-rust TEST_SELECTION="$$selection"
 
 test: ## Install what the tests need, and run them all
 test-rust: ## Only the Rust tests; TEST selects programs, and ARGS goes to cargo-nextest: make test-rust TEST=policy ARGS=quotas
-test-deployment: ## Only the tests of alerts, dashboards, the Helm chart and Terraform; ARGS goes to pytest
+test-deployment: ## Only the tests of alerts, dashboards, the Helm chart, Terraform and the build scripts; ARGS goes to pytest
 test test-deployment: build
-test-rust: $(if $(TEST),build-selected,build)
+test-rust: $(if $(filter --tests,$(TEST_SELECTION)),build,build-selected)
 test test-rust test-deployment: model test-tools
 	$(PYTHON) -B tests/scripts/run_tests.py $(@:test-%=%) $(ARGS)
 
 # The tests of a program that cannot be installed are skipped.
 test-tools: $(VENV)/installed $(DEPLOYMENT)/installed $(BIN)/cargo-nextest
 	-@$(MAKE) --no-print-directory --silent --keep-going tools stores deployment-tools litellm
+
+verify: ## Run every long verification that this machine can run; a stopped run goes on. ARGS=--help lists the options
+	@exec python3 -B tests/scripts/verify_all.py $(ARGS)
 
 fmt: $(DEPLOYMENT)/installed ## Format every source file
 	cargo fmt --all

@@ -23,6 +23,16 @@ const SOURCES: [&str; 7] = [
     "src/daemon/telemetry.rs",
     "src/daemon/traces.rs",
 ];
+/// The rest of the binary's code, which is watched only to keep the commit current.
+const OTHER_INPUTS: [&str; 7] = [
+    "src",
+    "process/src",
+    "../chaos/src",
+    "../chaos/simulator/src",
+    "../checkpoints/src",
+    "../Cargo.lock",
+    "../Cargo.toml",
+];
 /// Folders and files with made-up prompts and addresses.
 const SKIPPED: [&str; 4] = ["benches", "examples", "simulation", "tests"];
 
@@ -34,19 +44,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(fs::write(file, Vec::from_iter(phrases).join("\n"))?)
 }
 
-/// Returns the commit of the checkout. A source archive has none, even inside another repository.
+/// Returns `HELIXFLOW_COMMIT`, or else the commit of the checkout. A source archive has none, even inside another repository.
+///
+/// Cargo does not watch `HEAD`, so that a commit alone rebuilds nothing. The binary names the commit at which its code last changed.
 fn commit() -> Option<String> {
-    let git = |arguments: &[&str]| {
-        let output = Command::new("git").arg("--git-dir=../.git").args(arguments).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    for file in ["HEAD", "logs/HEAD"] {
-        // Cargo would run this script for every build if it watched a missing file.
-        if let Some(path) = git(&["rev-parse", "--git-path", file]).filter(|path| Path::new(path).exists()) {
-            println!("cargo:rerun-if-changed={path}");
-        }
+    println!("cargo:rerun-if-env-changed=HELIXFLOW_COMMIT");
+    if let Some(commit) = env::var("HELIXFLOW_COMMIT").ok().filter(|commit| !commit.is_empty()) {
+        return Some(commit);
     }
-    git(&["rev-parse", "--short=8", "HEAD"])
+    // Cargo would run this script for every build if it watched a missing file.
+    for path in OTHER_INPUTS.into_iter().filter(|path| Path::new(path).exists()) {
+        println!("cargo:rerun-if-changed={path}");
+    }
+    let describe = ["describe", "--always", "--abbrev=8", "--exclude=*", "--dirty"];
+    let output = Command::new("git").current_dir("..").arg("--git-dir=.git").args(describe).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {

@@ -264,7 +264,7 @@ mod tests {
         let printed = Cli::command().render_version();
         let commit = printed
             .strip_prefix(&format!("helixflow {} (", newest.unwrap()))
-            .and_then(|rest| rest.strip_suffix(")\n"));
+            .and_then(|rest| rest.strip_suffix("-dirty)\n").or(rest.strip_suffix(")\n")));
         let is_commit = |text: &str| text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         assert!(commit.is_some_and(|commit| is_commit(commit) || commit == "unknown commit"), "{printed}");
     }

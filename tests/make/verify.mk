@@ -1,25 +1,15 @@
 # Long verifications: the tests of `make test` with their full counts, and checks that need root, a GPU or large downloads.
+# `make verify` runs them in this order, and tests/scripts/verify_all.py says what each one needs.
 
 .PHONY: verify-batches verify-package verify-install verify-terraform verify-discovery verify-engine verify-gemma verify-gpu simulate \
         verify-simulation verify-random verify-saturation verify-stress verify-restarts verify-kills verify-quorum \
         verify-streams verify-join verify-certificates verify-deaths verify-regions verify-reaction verify-quotas \
         verify-records verify-answer-cache verify-idle verify-vllm verify-page verify-clients verify-sdk chaos verify-chaos \
         verify-nftables verify-cluster-simulation verify-transformers verify-upgrade verify-studies verify-aiperf verify-usage \
-        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz
+        verify-systemd verify-kubernetes verify-failover verify-request-memory verify-deployments verify-containers fuzz \
+        verify-measurements verify-faults
 
 PRODUCT_TESTS := cargo test --workspace --locked --test product
-
-verify-package: deb model ## As root, install the package in a Debian of its own, ask it a question, and purge it without a trace
-	tests/scripts/verify_package.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
-
-# Debian 12 has systemd 252, and Debian 11 has 247. Ubuntu 22.04 is between them.
-SUITES := bookworm bullseye
-verify-systemd: ## As root, boot the package in QEMU; kill and hang its services, and reboot. Needs debootstrap and qemu-system-x86
-	$(MAKE) --no-print-directory deb PROFILE=dev
-	printf '%s\n' $(SUITES) | xargs -P 2 -n 1 tests/scripts/verify_systemd.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/systemd
-
-verify-install: model ## Install the last commit with `cargo install --git`, and ask it a question; ARGS=--no-default-features for the small binary
-	tests/scripts/verify_install.sh $(CARGO_TARGET_DIR)/installed $(MODEL) $(ARGS)
 
 verify-terraform: export HELIXFLOW_TEST_PROVIDERS := $(PROVIDERS)/plugins
 verify-terraform: deployment-tools $(PROVIDERS)/installed ## Check the Terraform modules with the clouds' providers, of which two gigabytes are installed
@@ -38,6 +28,7 @@ ENGINE_TESTS := engine_agrees_with_a_plain_reference engine_keeps_the_quality_of
 verify-engine: export HELIXFLOW_FULL_COUNTS := 1
 verify-engine: model $(VENV)/installed ## Compare the engine with its references on full texts, and test every split of layers
 	$(PRODUCT_TESTS) -- --nocapture $(ENGINE_TESTS:%=%::)
+	cargo test --workspace --locked --test computing encoder::
 
 verify-gemma: export HELIXFLOW_FULL_COUNTS := 1
 verify-gemma: export HELIXFLOW_TEST_MODEL := $(GEMMA)
@@ -73,7 +64,7 @@ simulate: ## Simulate coordinators with one seed and record all events: make sim
 # The profile `simulation` keeps the assertions of all libraries and has some optimisation.
 verify-simulation: export HELIXFLOW_SEEDS := 5000
 verify-simulation: ## Simulate coordinators under faults with 5,000 seeds; HELIXFLOW_FIRST_SEED selects others
-	cargo test --profile simulation --locked --package helixflow-coordinator --lib simulation:: -- --nocapture --test-threads=1
+	cargo test --profile simulation --locked --package helixflow-coordinator --lib simulation:: -- --include-ignored --nocapture --test-threads=1
 
 verify-random: export HELIXFLOW_FULL_COUNTS := 1
 verify-random: build model ## Test the Raft log, decoding, the state machine, schemas and error events with the full counts of random inputs
@@ -91,8 +82,13 @@ verify-containers: build ## As root, serve from a real container, and kill its n
 	$(PRODUCT_TESTS) engines_run_in_containers:: -- --ignored
 
 verify-studies: export HELIXFLOW_FULL_COUNTS := 1
-verify-studies: ## Run the whole-cluster simulations and the routing study of `make test` with their full samples
-	$(MAKE) --no-print-directory test-rust ARGS="-E 'package(helixflow-chaos) & test(/^(simulation::tests|route)::/)'"
+verify-studies: ## Run the whole-cluster simulations of `make test` with their full samples, and the routing study
+	$(MAKE) --no-print-directory test-rust ARGS="-E 'package(helixflow-chaos) & test(/^simulation::tests::/)'"
+	cargo test --workspace --locked --test studies route:: -- --ignored
+
+verify-faults: build model $(VENV)/installed ## Run further variants of the faults of `make test`: partitions, kills and rollouts, with adapters and prefill replicas
+	$(PRODUCT_TESTS) -- --ignored --test-threads 2 a_cut_off_coordinator_serves_current_replicas:: adapters_are_served_as_models:: \
+	    models_are_served_by_command:: prefill_replicas_compute_prompts::
 
 # These tests measure time or need throughput, so they run the optimised binary. The others reuse the debug build.
 verify-saturation verify-idle verify-kills verify-quorum verify-streams verify-deaths verify-regions verify-stress verify-restarts verify-reaction: export HELIXFLOW_TEST_BINARY := $(RELEASE)
@@ -142,12 +138,12 @@ verify-certificates: build model ## Let every process renew its certificate unde
 verify-deaths: export HELIXFLOW_FULL_COUNTS := 1
 verify-deaths: export HELIXFLOW_DEATHS ?= 10000
 verify-deaths: release model ## Kill 10,000 nodes and coordinators, each while it serves a stream, in about an hour
-	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --nocapture
+	$(PRODUCT_TESTS) streams_survive_many_deaths:: -- --ignored --nocapture
 
 verify-regions: export HELIXFLOW_FULL_COUNTS := 1
 verify-regions: export HELIXFLOW_REGION_LOSSES ?= 10
 verify-regions: release model ## Lose one of three distant regions ten times; expect no lost write and no request that fails after two seconds
-	$(PRODUCT_TESTS) distant_regions_take_over:: -- --nocapture
+	$(PRODUCT_TESTS) distant_regions_take_over:: -- --ignored --nocapture
 
 # The eight nodes share the machine's cores with the coordinator, which makes the measured times longer.
 verify-reaction: export HELIXFLOW_REACTION_NODES := 8
@@ -164,7 +160,7 @@ verify-usage: build model ## Sum 250,000 and 2.5 million records, with time and 
 verify-records: export HELIXFLOW_FULL_COUNTS := 1
 verify-records: export HELIXFLOW_TEST_BINARY := $(RELEASE)
 verify-records: release model $(BIN)/postgres ## Send 100,000 requests while processes and databases are killed; expect one record of each
-	$(PRODUCT_TESTS) -- --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
+	$(PRODUCT_TESTS) -- --include-ignored --nocapture --test-threads=1 records_survive_lost_databases:: requests_and_actions_are_recorded::each_request
 
 # With the package of the binary, the dependencies have the same features as for `make release`, and are compiled once.
 verify-answer-cache: export HELIXFLOW_FULL_COUNTS := 1
@@ -248,3 +244,22 @@ verify-cluster-simulation: release ## Simulate 1,000 hours of a cluster with thr
 verify-request-memory: export HELIXFLOW_FULL_COUNTS := 1
 verify-request-memory: ## Grow every field of every API's request to the size limit, and measure the gateway's memory; HELIXFLOW_SEED chooses the shapes
 	cargo test --workspace --locked --lib whichever_field_grows -- --nocapture
+
+# Benchmarks that are written as tests. Their figures mean little in a debug build; this only shows that they still run.
+verify-measurements: build model $(VENV)/installed ## Run the measurements among the ignored tests once
+	mkdir -p $(VERIFY)
+	HELIXFLOW_BARE_WRITERS=1,16 HELIXFLOW_BARE_MILLISECONDS=500 HELIXFLOW_BARE_FOLDER=$(VERIFY) HELIXFLOW_BARE_OUTPUT=$(VERIFY)/raft-bare.json \
+	    cargo test --workspace --locked --lib --test text --test product -- --ignored --nocapture \
+	    bare_openraft_writes time_for_long_arguments the_pause_after_a_kill
+
+verify-package: deb model ## As root, install the package in a Debian of its own, ask it a question, and purge it without a trace
+	tests/scripts/verify_package.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/debian $(MODEL)
+
+# Debian 12 has systemd 252, and Debian 11 has 247. Ubuntu 22.04 is between them.
+SUITES := bookworm bullseye
+verify-systemd: ## As root, boot the package in QEMU; kill and hang its services, and reboot. Needs debootstrap and qemu-system-x86
+	$(MAKE) --no-print-directory deb PROFILE=dev
+	printf '%s\n' $(SUITES) | xargs -P 2 -n 1 tests/scripts/verify_systemd.sh $(CARGO_TARGET_DIR)/helixflow.deb $(CARGO_TARGET_DIR)/systemd
+
+verify-install: model ## Install the last commit with `cargo install --git`, and ask it a question; ARGS=--no-default-features for the small binary
+	tests/scripts/verify_install.sh $(CARGO_TARGET_DIR)/installed $(MODEL) $(ARGS)

@@ -1,4 +1,4 @@
-"""Runs the Rust tests with cargo-nextest and those of deployments with pytest, side by side, and adds up their results.
+"""Runs the Rust tests with cargo-nextest and those of deployments and tooling with pytest, side by side.
 
 Usage: run_tests.py test|rust|deployment [ARGUMENT…], through `make test`. The arguments go to the runner.
 A test whose program could not be installed is skipped and listed. With CI=true it fails instead.
@@ -56,9 +56,8 @@ PROGRAMS = [
 
 
 def nextest(command: str, *arguments: str) -> list[str]:
-    # A selection of targets, unlike one of packages, keeps the features of the dependencies, and so rebuilds none.
-    targets = os.environ.get("CARGO_TEST_TARGETS", "--tests").split()
-    return ["cargo", "nextest", command, "--workspace", *targets, "--locked", *arguments]
+    selection = os.environ.get("TEST_SELECTION", "--workspace --tests").split()
+    return ["cargo", "nextest", command, *selection, "--locked", *arguments]
 
 
 def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
@@ -81,10 +80,15 @@ def run_rust(arguments: list[str]) -> tuple[int, dict[str, str]]:
 
 def start_deployment(arguments: list[str]) -> subprocess.Popen[bytes]:
     command = [f"{TOOLS}/deployment/bin/pytest", "-p", "no:cacheprovider", "--tb=short", f"--junit-xml={PYTEST_REPORT}"]
+    folders = [
+        "-o",
+        "pythonpath=tests/deployment tests/scripts",
+        f"--rootdir={ROOT}",
+        "tests/tooling",
+        "tests/deployment",
+    ]
     with PYTEST_LOG.open("wb") as log:
-        return subprocess.Popen(
-            [*command, "tests/deployment", *arguments], cwd=ROOT, stdout=log, stderr=subprocess.STDOUT
-        )
+        return subprocess.Popen([*command, *folders, *arguments], cwd=ROOT, stdout=log, stderr=subprocess.STDOUT)
 
 
 def read_report(report: Path) -> tuple[Counter[str], dict[str, str]]:

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{binary, model_file, program};
+use crate::{binary, model_file, program, stream_hold};
 
 /// The time limit for a cluster to start or to recover, on a machine that also runs other tests.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
@@ -158,6 +158,7 @@ impl TestCluster {
             .args(UP)
             .arg(data_dir.path())
             .args(options)
+            .env(stream_hold::VARIABLE, stream_hold::folder_in(data_dir.path()))
             .envs(variables.iter().copied())
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)

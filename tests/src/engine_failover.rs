@@ -4,12 +4,13 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use crate::cluster::TestCluster;
 use crate::program::stdout_of;
 use crate::sse::EventStream;
+use crate::stream_hold::HeldStreams;
 
 /// The streams that are in flight together. Each replica needs as many sequences.
 pub const STREAMS: usize = 8;
@@ -17,9 +18,8 @@ pub const STREAMS: usize = 8;
 const EVENTS_BEFORE_FAULT: usize = 6;
 /// The numbers in the prompt of a stream that counts.
 const COUNTED: usize = 20;
-const MAX_KILLS: usize = 5;
 
-/// The way in which the first node leaves.
+/// The way in which a node leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     /// `kill -9`.
@@ -54,22 +54,16 @@ fn numbers(range: std::ops::RangeInclusive<usize>) -> String {
 /// Returns the number that another replica has continued.
 ///
 /// # Errors
-/// When a stream fails or is wrong, no kill hits one, or a drain moves one.
+/// When a stream fails or is wrong, a kill hits none, or a drain moves one.
 pub fn streams_survive(
     cluster: &TestCluster,
     model: &str,
     tokens: usize,
     departure: Departure,
 ) -> Result<usize> {
-    // A kill misses if the node's streams end before the slowest one of the other node has begun.
-    for _ in 0..MAX_KILLS {
-        let continued = continued_streams(cluster, model, tokens, departure)?;
-        ensure!(continued == 0 || departure == Departure::Kill, "a drain has moved {continued} streams");
-        if continued > 0 || departure == Departure::Drain {
-            return Ok(continued);
-        }
-    }
-    bail!("no stream was continued after {MAX_KILLS} kills")
+    let continued = continued_streams(cluster, model, tokens, departure)?;
+    ensure!((continued > 0) == (departure == Departure::Kill), "{departure:?} has moved {continued} streams");
+    Ok(continued)
 }
 
 fn continued_streams(
@@ -79,7 +73,7 @@ fn continued_streams(
     departure: Departure,
 ) -> Result<usize> {
     wait_for_two_replicas(cluster)?;
-    let begun = AtomicUsize::new(0);
+    let (held, begun) = (HeldStreams::after(cluster, 2 * EVENTS_BEFORE_FAULT)?, AtomicUsize::new(0));
     let read = |number: usize| {
         let counts = number % 4 < 2;
         let beginning = if counts { numbers(1..=COUNTED) } else { " Once upon a time".to_owned() };
@@ -101,28 +95,16 @@ fn continued_streams(
         let have_begun =
             |_: &TestCluster| begun.load(Relaxed) == STREAMS || streams.iter().any(|one| one.is_finished());
         cluster.wait_for("all streams", have_begun)?;
+        let node = held.nodes().pop_first().context("a node with streams")?;
         match departure {
-            Departure::Kill => drop(cluster.kill("node-1")?),
-            Departure::Drain => drop(stdout_of(cluster.run(&["node", "drain", "--force", "node-1"])?)?),
+            Departure::Kill => drop(cluster.kill(&node)?),
+            Departure::Drain => drop(stdout_of(cluster.run(&["node", "drain", "--force", &node])?)?),
         }
+        held.release();
         let outcomes =
             streams.into_iter().map(|stream| stream.join().map_err(|_| anyhow!("a reader has panicked"))?);
         outcomes.map(|outcome| outcome.map(usize::from)).sum::<Result<usize>>()
     })
-}
-
-/// Kills the node whose replica has a request.
-///
-/// # Errors
-/// When there is none.
-pub fn kill_busy_node(cluster: &TestCluster) -> Result<()> {
-    let busy = |cluster: &TestCluster| {
-        let status = cluster.status().ok()?;
-        let is_busy = |node: &Value| node["replicas"][0]["active"].as_u64() > Some(0);
-        let busy: Vec<_> = (0..2).filter(|index| is_busy(&status["nodes"][index])).collect();
-        (busy.len() == 1).then(|| format!("node-{}", busy[0] + 1))
-    };
-    cluster.kill(&cluster.wait_for_some("one busy node", busy)?).map(drop)
 }
 
 /// Checks that a chat continues after a kill, and a completion in the middle of its JSON text.
@@ -132,7 +114,8 @@ pub fn kill_busy_node(cluster: &TestCluster) -> Result<()> {
 pub fn chats_survive(cluster: &TestCluster, model: &str) -> Result<()> {
     let read = |path: &str, request: &Value| {
         wait_for_two_replicas(cluster)?;
-        let kill = |events| if events == 12 { kill_busy_node(cluster) } else { Ok(()) };
+        let held = HeldStreams::after(cluster, 24)?;
+        let kill = |events| if events == 12 { held.kill_node() } else { Ok(()) };
         let (text, last) = EventStream::open(cluster, path, request, &[])?.completion(kill)?;
         ensure!(last["other_numerics_from"].is_u64(), "the kill has missed {text:?}");
         anyhow::Ok(text)
@@ -173,11 +156,12 @@ pub fn measure_pauses(cluster: &TestCluster, model: &str, tokens: usize) -> Resu
             sampled(model, "Once upon a time", tokens + 100),
             format!("helixflow-any-numerics: {any_numerics}"),
         );
+        let held = HeldStreams::after(cluster, tokens + 50)?;
         let (mut longest, mut last) = (Duration::ZERO, Instant::now());
         EventStream::open(cluster, "/v1/completions", &request, &[&header])?.completion(|events| {
             longest = if events > tokens { longest.max(last.elapsed()) } else { longest };
             if events == tokens {
-                kill_busy_node(cluster)?;
+                held.kill_node()?;
             }
             last = Instant::now();
             Ok(())

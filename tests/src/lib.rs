@@ -1,5 +1,5 @@
-//! Shared code of the end-to-end tests: the paths of the checkout, the model, the binary and Python; test clusters and
-//! the proxy between their processes; and the measurement of source files.
+//! Shared code of the end-to-end tests: the paths of the checkout, the model, the binary and Python; and test clusters with
+//! the proxy between their processes.
 //!
 //! `make test` installs everything that a test needs beyond the toolchain. If something is missing, the error names the
 //! command that installs it.
@@ -10,8 +10,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 pub mod answers;
-#[cfg(test)]
-mod architecture;
 pub mod bench;
 pub mod cached_answers;
 pub mod cluster;
@@ -26,17 +24,15 @@ pub mod llamacpp;
 pub mod nvml_stub;
 pub mod program;
 pub mod recorded_load;
-pub mod rust_file;
 pub mod scrape;
 pub mod shared_cluster;
 pub mod sse;
 pub mod stand_in_hub;
 pub mod stores;
 pub mod stream;
+pub mod stream_hold;
 pub mod teacher_forced;
-pub mod tidy;
 pub mod tiny_repository;
-pub mod tree;
 pub mod usage;
 
 pub use helixflow_engine_reference::{self as reference, agreement, rows, synthetic};

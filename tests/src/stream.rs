@@ -11,6 +11,7 @@ use helixflow_proto::v1::generate_response::Event;
 use helixflow_proto::v1::{GenerateRequest, Sampling, Usage};
 
 use crate::cluster::TestCluster;
+use crate::stream_hold::HeldStreams;
 
 /// What a client has read.
 #[derive(Debug, Default, PartialEq)]
@@ -117,10 +118,10 @@ pub async fn survives_the_death_of_its_node(
     request: GenerateRequest,
 ) -> Result<()> {
     let (expected, _) = Answer::read(client, request.clone(), |_, _| ()).await?;
-    let mut killed = None;
-    let reading = Answer::read(client, request, |answer, replica| {
-        if killed.is_none() && answer.token_count() == 10 {
-            killed = Some(cluster.kill(&format!("node-{replica}")));
+    let (held, mut killed) = (HeldStreams::after(cluster, 10)?, None);
+    let reading = Answer::read(client, request, |answer, _| {
+        if killed.is_none() && answer.token_count() >= 10 {
+            killed = Some(held.kill_node());
         }
     });
     let (answer, replayed) = reading.await?;

@@ -20,11 +20,10 @@ fn study(replicas: usize, speeds: &[f64], gateways: usize, report_age: f64) -> R
 }
 
 #[test]
+#[ignore = "computes for minutes: make verify-studies"]
 fn routing_is_never_slower_than_two_choices_and_finds_cached_prompts() {
     let fleets = [(&[1.0, 1.0, 0.7, 0.5][..], 4, 1.0), (&[1.0], 1, 0.0), (&[1.0], 4, 5.0)];
-    // `make verify-studies` runs all fleets, and `make test` only the first.
-    let is_full = std::env::var_os("HELIXFLOW_FULL_COUNTS").is_some_and(|value| value == "1");
-    for (speeds, gateways, report_age) in fleets.into_iter().take(if is_full { fleets.len() } else { 1 }) {
+    for (speeds, gateways, report_age) in fleets {
         for workload in study(16, speeds, gateways, report_age).workloads {
             let of = |name| workload.policies.iter().find(|one| one.policy == name).unwrap();
             let p99 = |one: &PolicyTimes| {

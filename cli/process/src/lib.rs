@@ -1,6 +1,6 @@
 //! The global allocator and the tracing subscriber of the binary.
 //!
-//! Every request uses both. They have their own crate because the `release` profile does not optimise the binary's crate,
+//! Every request uses both. They have their own crate because the `release` profile optimises the binary's crate less,
 //! where their generic code would otherwise be compiled.
 
 use std::io::{IsTerminal, stderr};

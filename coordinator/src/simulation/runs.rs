@@ -226,6 +226,7 @@ fn the_same_seed_gives_the_same_run_in_one_process_and_in_two() {
 }
 
 #[test]
+#[ignore = "computes for a minute: make verify-simulation"]
 fn every_planted_bug_is_found() {
     let bugs = Mutex::new(BUGS.into_iter());
     let found = Mutex::new(Vec::new());

@@ -29,6 +29,7 @@
 //! follower_shard     a rank of a group that takes no requests
 //! used_prefixes      the prefixes of requests, which reports tell gateways
 //! stream             runs on the runtime: sends the chunks to the client, enforces the deadline, cancels abandoned requests
+//! stream_hold        lets a test stop streams in the middle of their answers
 //! ```
 
 mod adapter;
@@ -65,6 +66,7 @@ mod sink;
 mod sleepers;
 mod slow_work;
 mod stream;
+mod stream_hold;
 mod template_process;
 mod text;
 mod thread_cache;

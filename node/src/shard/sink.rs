@@ -19,6 +19,7 @@ use tonic::Status;
 
 use super::choice::{Choice, GeneratedToken, PROMPT_TOKENS_PER_CHUNK, response};
 use super::replica_metrics::ReplicaMetrics;
+use super::stream_hold::StreamHold;
 use crate::backend::RequestSink;
 
 /// Maximum unread messages of a client: minutes of one choice, about a megabyte.
@@ -39,6 +40,7 @@ pub(super) struct ChunkSink {
     last_token_at: Vec<Option<Instant>>,
     expected_cached: u32,
     prefill_replica: u64,
+    hold: Option<StreamHold>,
 }
 
 impl ChunkSink {
@@ -58,6 +60,7 @@ impl ChunkSink {
             last_token_at,
             expected_cached: 0,
             prefill_replica: 0,
+            hold: StreamHold::if_ordered(),
         }
     }
 
@@ -110,6 +113,9 @@ impl ChunkSink {
     }
 
     fn send(&mut self, item: StreamItem) -> SinkResponse {
+        if let Some(hold) = self.hold.take_if(StreamHold::is_due) {
+            self.sender = hold.apply(self.sender.clone());
+        }
         match self.sender.try_send(item) {
             Ok(()) => SinkResponse::Continue,
             Err(mpsc::error::TrySendError::Closed(_)) => SinkResponse::Disconnected,

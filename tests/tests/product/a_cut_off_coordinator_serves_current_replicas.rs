@@ -77,6 +77,7 @@ async fn answer(endpoint: &str, max_tokens: u32) -> Result<(u64, u64, usize)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a further fault variant: make verify-faults"]
 async fn a_replaced_replica_answers_nobody() -> Result<()> {
     let cluster = TestCluster::start(&["--nodes", "2", "--threads", "1"])?;
     let proxy = FaultProxy::between(&cluster, |_| ())?;

@@ -136,6 +136,7 @@ fn an_adapter_is_checked_first_loaded_on_demand_and_fails_alone() -> Result<()> 
 }
 
 #[test]
+#[ignore = "a further fault variant: make verify-faults"]
 fn a_hundred_adapters_survive_a_killed_node_and_a_rollout_of_their_base() -> Result<()> {
     let fleet = Fleet::start("--nodes=2")?;
     let base = |rank: u32| json!({ "m": { "model": fleet.model, "engine": "vllm", "replicas": 2, "lora": { "max_rank": rank } } });

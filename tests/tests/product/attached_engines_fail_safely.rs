@@ -17,6 +17,7 @@ use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
 use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::Answer;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -157,12 +158,15 @@ async fn every_answer_is_whole_whatever_its_engine_does() -> Result<()> {
         ensure!(!order.exists(), "no engine had the fault {fault}");
     }
 
-    let (answer, stopped) = tokio::join!(fleet.read(), async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2"))
-    });
-    stopped?;
-    assert_eq!(answer?, expected, "both nodes were stopped, and drained");
+    let (held, mut stopped) = (HeldStreams::after(&fleet.cluster, 10)?, None);
+    let (answer, _) = Answer::read(&fleet.client()?, fleet.request(), |_, _| {
+        stopped
+            .get_or_insert_with(|| fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2")));
+        held.release();
+    })
+    .await?;
+    stopped.context("no node was stopped")??;
+    assert_eq!(answer, expected, "both nodes were stopped, and drained");
     fleet.cluster.wait_for("both replicas", |_| fleet.is_complete())?;
 
     fleet.order("die-while-loading")?;

@@ -231,6 +231,7 @@ async fn check_writes(endpoint: &str, acknowledged: Vec<String>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes two minutes: make verify-regions"]
 async fn a_lost_region_costs_no_acknowledged_write_and_its_clients_go_on() -> Result<()> {
     let losses =
         std::env::var("HELIXFLOW_REGION_LOSSES").ok().and_then(|losses| losses.parse().ok()).unwrap_or(1);

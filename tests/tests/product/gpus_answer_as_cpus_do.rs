@@ -29,6 +29,7 @@ use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
 use helixflow_tests::nvml_stub::nvml_stub;
 use helixflow_tests::program::TestProcess;
 use helixflow_tests::stream::Answer;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::synthetic::{RopeVariant, Synthetic};
 use helixflow_tests::{binary, default_model, full_counts};
 use rustix::process::{Pid, Signal, kill_process};
@@ -279,13 +280,13 @@ async fn a_stream_goes_on_at_a_cpu_when_the_process_of_its_gpu_dies() -> Result<
     };
     let (mut moved, mut on_cpu, mut is_killed) = (None, None, false);
     for _ in 0..100 {
-        let mut began = 0;
+        let (held, mut began) = (HeldStreams::after(&cluster, 10)?, 0);
         let reading = Answer::read(&client, request.clone(), |answer, replica| {
             began = replica;
-            is_killed = is_killed
-                || (replica == on_gpus
-                    && answer.token_count() >= 10
-                    && signal(processes[1], Signal::KILL).is_ok());
+            if answer.token_count() >= 10 {
+                is_killed = is_killed || (replica == on_gpus && signal(processes[1], Signal::KILL).is_ok());
+                held.release();
+            }
         });
         let answer = reading.await?;
         if began == on_gpus { &mut moved } else { &mut on_cpu }.get_or_insert(answer);

@@ -70,6 +70,7 @@ fn ask_until(stop: &AtomicBool, cluster: &TestCluster) -> Result<Vec<(Instant, S
 }
 
 #[test]
+#[ignore = "a further fault variant: make verify-faults"]
 fn a_rollout_under_load_fails_no_request_and_ends_the_old_version() -> Result<()> {
     let cluster = TestCluster::start(&["--coordinators", "3", "--nodes", "2"])?;
     let succeed = |arguments: &[&str]| stdout_of(cluster.run(arguments)?);

@@ -19,6 +19,7 @@ use helixflow_tests::http::post_json;
 use helixflow_tests::program::{check_refusal, stderr_of, stdout_of};
 use helixflow_tests::stand_in_hub::{HubFile, StandInHub, TOKEN};
 use helixflow_tests::stream::Answer;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::tiny_repository::{TINY_LAYERS, safetensors_header, tiny_repository};
 use serde_json::{Value, json};
 
@@ -234,10 +235,11 @@ async fn read_stream(cluster: &TestCluster, kills: bool) -> Result<Answer> {
     let (prompt, sampling) = (Some(Prompt::Text("a b c".to_owned())), Some(sampling));
     let request =
         GenerateRequest { model: REPO.to_owned(), prompt, sampling, seed: Some(7), ..Default::default() };
-    let mut killed = None;
+    let (held, mut killed) = (HeldStreams::after(cluster, 8)?, None);
     let (answer, replayed) = Answer::read(&client(cluster)?, request, |answer, _| {
-        if kills && killed.is_none() && answer.token_count() >= 8 {
-            killed = Some(cluster.kill("node-2"));
+        if answer.token_count() >= 8 {
+            killed = killed.take().or_else(|| kills.then(|| cluster.kill("node-2")));
+            held.release();
         }
     })
     .await?;

@@ -183,6 +183,7 @@ fn kills_a_drain_and_a_rollout_cost_vllm_no_request() -> Result<()> {
 }
 
 #[test]
+#[ignore = "a further fault variant: make verify-faults"]
 fn kills_a_drain_and_a_rollout_cost_sglang_no_request() -> Result<()> {
     check_faults_under_load("sglang")
 }

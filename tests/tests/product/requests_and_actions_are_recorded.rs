@@ -148,6 +148,7 @@ fn operators_see_who_has_used_and_changed_what() -> Result<()> {
 }
 
 #[test]
+#[ignore = "a further fault variant: make verify-records"]
 fn each_request_has_one_record_although_processes_are_killed() -> Result<()> {
     let cluster = start_cluster(&["--nodes", "2"], &[])?;
     let key = stdout_of(cluster.run(&["key", "create", "acme"])?)?;

@@ -12,11 +12,12 @@ use helixflow_client::v1::generate_request::Prompt;
 use helixflow_client::v1::{GenerateRequest, Sampling};
 use helixflow_client::{Client, ClientOptions, Env};
 use helixflow_gguf_reference::byte_model;
-use helixflow_tests::cluster::{TestCluster, new_data_dir};
-use helixflow_tests::engine_failover::{kill_busy_node, wait_for_two_replicas};
+use helixflow_tests::cluster::{TestCluster, is_alive, new_data_dir};
+use helixflow_tests::engine_failover::wait_for_two_replicas;
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::sse::EventStream;
 use helixflow_tests::stream::Answer;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::{http, python, workspace_root};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -117,7 +118,8 @@ fn check_schema(fleet: &Fleet) -> Result<()> {
     fleet.cluster.wait_for("the restarts", |_| fleet.notes("key-") == 4)?;
     wait_for_two_replicas(&fleet.cluster)?;
     let format = json!({ "type": "json_schema", "json_schema": { "schema": schema, "strict": true } });
-    let kill = |events| if events == 15 { kill_busy_node(&fleet.cluster) } else { Ok(()) };
+    let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
+    let kill = |events| if events == 15 { held.kill_node() } else { Ok(()) };
     let (text, last) = fleet.open(&json!({ "response_format": format }), &[])?.completion(kill)?;
     ensure!(
         text.starts_with(r#"{ "port": "Reyk"#)
@@ -146,6 +148,7 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
     fleet.order("hold-7", "")?;
     // Otherwise the text of the other choice would depend on whether it begins before the hold.
     fleet.order("deterministic", "")?;
+    let held = HeldStreams::after(&fleet.cluster, TOKENS)?;
     let mut stream = fleet.open(&json!({ "prompt": "harbour", "n": 2 }), &[])?;
     let (mut texts, mut ends) = ([String::new(), String::new()], Vec::new());
     while let Some(event) = stream.next_event()? {
@@ -154,7 +157,7 @@ fn a_choice_that_has_ended_stays_so_while_the_other_one_continues() -> Result<()
         texts[index].push_str(choice["text"].as_str().unwrap_or_default());
         ends.extend(choice["finish_reason"].is_string().then(|| event["other_numerics_from"].is_u64()));
         if ends == [false] && texts.concat().len() == 14 + 7 && fleet.notes("lost") == 1 {
-            kill_busy_node(&fleet.cluster)?;
+            held.kill_node()?;
         }
     }
     assert_eq!((texts, ends), (["Twelve metres."; 2].map(str::to_owned), vec![false, true]));
@@ -204,16 +207,12 @@ async fn strict_replay_fails_with_a_retryable_error_or_starts_again_if_nothing_w
 #[test]
 fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout() -> Result<()> {
     let fleet = Fleet::start(json!({}))?;
-    let stop_both = |events| {
-        if events == MIDDLE {
-            fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2"))
-        } else {
-            Ok(())
-        }
-    };
+    let stop_both = || fleet.cluster.terminate("node-1").and(fleet.cluster.terminate("node-2"));
     // Twelve seconds at least.
     fleet.order("slow", "")?;
-    let (text, last) = fleet.open(&json!({ "max_tokens": 420 }), &[])?.completion(stop_both)?;
+    let held = HeldStreams::after(&fleet.cluster, 2 * MIDDLE)?;
+    let stop = |events| if events == MIDDLE { stop_both().map(|()| held.release()) } else { Ok(()) };
+    let (text, last) = fleet.open(&json!({ "max_tokens": 420 }), &[])?.completion(stop)?;
     ensure!(text.len() == 420 && last["other_numerics_from"].is_null(), "{last}");
 
     fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 4)?;
@@ -223,9 +222,18 @@ fn a_stream_finishes_on_its_stopping_node_unless_it_outlasts_the_drain_timeout()
         .try_for_each(|node| fleet.cluster.configure(node, "drain_timeout_s = 1"))?;
     fleet.cluster.wait_for("two new engines", |_| fleet.notes("key-") == 6)?;
     wait_for_two_replicas(&fleet.cluster)?;
-    fleet.order("slow", "")?;
-    let (text, last) = fleet.open(&json!({ "max_tokens": 600 }), &[])?.completion(stop_both)?;
-    ensure!(text.len() == 600 && last["other_numerics_from"].is_u64(), "{last}");
+    let held = HeldStreams::after(&fleet.cluster, 2 * MIDDLE)?;
+    let outlast = |events| {
+        if events == MIDDLE {
+            let node = fleet.cluster.process(&held.node()?)?;
+            stop_both()?;
+            fleet.cluster.wait_for("the end of the drain", |_| !is_alive(node.pid))?;
+            held.release();
+        }
+        Ok(())
+    };
+    let (text, last) = fleet.open(&json!({}), &[])?.completion(outlast)?;
+    ensure!(text.len() == TOKENS && last["other_numerics_from"].is_u64(), "{last}");
     Ok(())
 }
 

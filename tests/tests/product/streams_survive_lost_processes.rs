@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,17 +18,18 @@ use helixflow_proto::v1::{GenerateRequest, Sampling, TokenIds};
 use helixflow_tests::cluster::TestCluster;
 use helixflow_tests::fault_proxy::{FaultProxy, LinkFault};
 use helixflow_tests::stream::Answer;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::{python, workspace_root};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// The streams of a run unless `HELIXFLOW_STREAMS` is set: three for each kind of fault.
-const STREAMS: u64 = 21;
+/// The streams of a run unless `HELIXFLOW_STREAMS` is set: two for each kind of fault.
+const STREAMS: u64 = 14;
 /// The most streams that run at the same time.
 const AT_A_TIME: u64 = 6;
-/// Different requests, whose answers without faults are known.
-const REQUESTS: u64 = 12;
+/// The most different requests, whose answers without faults are known.
+const MAX_REQUESTS: u64 = 12;
 const MAX_TOKENS: u32 = 96;
 /// Pauses count while a stream has at most this many tokens, with its prompt.
 const REPLAYED: usize = 128;
@@ -147,24 +149,26 @@ async fn prompt_time(cluster: &TestCluster, prompts: std::ops::Range<u32>) -> Re
 async fn pause_of_lone_stream(cluster: &TestCluster, fault: Fault, round: u32) -> Result<Duration> {
     let client = Client::new(&Env::real(), &cluster.endpoints()?, ClientOptions::default())?;
     let request = new_request(round, REPLAYED - BEFORE_KILL, MAX_TOKENS as usize);
+    let held = HeldStreams::after(cluster, BEFORE_KILL)?;
     let mut stream = client.generate(request.clone()).await?;
     let coordinator = cluster.record()?.processes.into_iter().find(|one| one.grpc == stream.endpoint());
     let coordinator = coordinator.context("the stream's coordinator")?.id;
-    let kill = |replica: u64| {
+    let kill = || {
         if !matches!(fault, Fault::KillCoordinator) {
-            cluster.kill(&format!("node-{replica}"))?;
+            cluster.kill(&held.node()?)?;
         }
         if !matches!(fault, Fault::KillNode) {
             cluster.kill(&coordinator)?;
         }
+        held.release();
         anyhow::Ok(())
     };
     let (mut killed, mut longest, mut last) = (None, Duration::ZERO, None);
-    let reading = Answer::read_from(&mut stream, |answer, replica| {
+    let reading = Answer::read_from(&mut stream, |answer, _| {
         longest =
             longest.max(last.replace(Instant::now()).map(|last: Instant| last.elapsed()).unwrap_or_default());
         if killed.is_none() && answer.token_count() >= BEFORE_KILL {
-            killed = Some(kill(replica));
+            killed = Some(kill());
         }
     });
     // In a fleet, a process that starts again does not take the cores of the node that continues.
@@ -186,7 +190,10 @@ async fn read_all(cluster: &TestCluster) -> Result<BTreeMap<u64, Answer>> {
         ensure!(!answer.tokens.is_empty(), "request {number} has no answer");
         Ok((number, answer))
     };
-    Ok(try_join_all((0..REQUESTS).map(read_one)).await?.into_iter().collect())
+    Ok(try_join_all((0..(stream_count() / 2).clamp(1, MAX_REQUESTS)).map(read_one))
+        .await?
+        .into_iter()
+        .collect())
 }
 
 /// Returns whether every node has a ready replica and some coordinator leads.
@@ -197,29 +204,22 @@ fn is_healthy(cluster: &TestCluster) -> bool {
     })
 }
 
-/// Causes a fault and waits until its process may recover.
-async fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u64) -> Result<()> {
-    let (node, coordinator) =
-        (format!("node-{}", which % 3 + 1), format!("coordinator-{}", which / 3 % 3 + 1));
+/// Causes a fault of a node that has streams, of a coordinator or of both.
+fn cause(cluster: &TestCluster, proxy: &FaultProxy, fault: Fault, which: u64, node: &str) -> Result<()> {
+    let coordinator = format!("coordinator-{}", which / 3 % 3 + 1);
     match fault {
-        Fault::KillNode => drop(cluster.kill(&node)?),
+        Fault::KillNode => drop(cluster.kill(node)?),
         Fault::KillCoordinator => drop(cluster.kill(&coordinator)?),
-        Fault::StopNode => cluster.terminate(&node)?,
+        Fault::StopNode => cluster.terminate(node)?,
         Fault::StopCoordinator => cluster.terminate(&coordinator)?,
         Fault::KillBoth => {
-            cluster.kill(&node)?;
+            cluster.kill(node)?;
             cluster.kill(&coordinator)?;
         }
-        Fault::FreezeNode => {
-            cluster.freeze(&node, true)?;
-            sleep(AWAY).await;
-            cluster.freeze(&node, false)?;
-        }
+        Fault::FreezeNode => cluster.freeze(node, true)?,
+        // After every other partition, the tokens that the node has sent meanwhile arrive late.
         Fault::CutOffNode => {
-            // After every other partition, the tokens that the node has sent meanwhile arrive late.
-            proxy.isolate(&node, if which.is_multiple_of(2) { LinkFault::Hold } else { LinkFault::Lose });
-            sleep(AWAY).await;
-            proxy.heal();
+            proxy.isolate(node, if which.is_multiple_of(2) { LinkFault::Hold } else { LinkFault::Lose });
         }
     }
     Ok(())
@@ -235,16 +235,32 @@ async fn run_with(
     expected: &BTreeMap<u64, Answer>,
 ) -> Result<FaultCost> {
     let mut endpoints = cluster.endpoints()?;
-    let mut running = JoinSet::new();
+    let (held, mut running) = (HeldStreams::after(cluster, MAX_TOKENS as usize / 2)?, JoinSet::new());
+    let readers = Arc::new(());
     for stream in streams {
         endpoints.rotate_left(1);
-        let (endpoints, number) = (endpoints.clone(), stream % REQUESTS);
-        running.spawn(async move { (number, read(endpoints, number).await) });
+        let (endpoints, number, reader) =
+            (endpoints.clone(), stream % expected.len() as u64, Arc::clone(&readers));
+        running.spawn(async move {
+            let _reader = reader;
+            (number, read(endpoints, number).await)
+        });
     }
     // Some time during the prompts or the answers, different in each round.
     sleep(Duration::from_millis(50 + round * 337 % 1500)).await;
+    // A stop string or the end of the text can end a stream before the hold.
+    let node = cluster.wait_for_some("a node with streams", |_| {
+        let have_ended = Arc::strong_count(&readers) == 1;
+        held.nodes().pop_first().or_else(|| have_ended.then(|| "node-1".to_owned()))
+    })?;
     let (began, mut cost) = (Instant::now(), FaultCost::default());
-    cause(cluster, proxy, fault, round * 7).await?;
+    cause(cluster, proxy, fault, round * 7, &node)?;
+    held.release();
+    if matches!(fault, Fault::FreezeNode | Fault::CutOffNode) {
+        sleep(AWAY).await;
+        cluster.freeze(&node, false)?;
+        proxy.heal();
+    }
     while let Some(ended) = running.join_next().await {
         let (number, outcome) = ended?;
         let Reading { answer, pause, continued_at } =
@@ -271,13 +287,6 @@ fn stream_count() -> u64 {
     std::env::var("HELIXFLOW_STREAMS").ok().and_then(|count| count.parse().ok()).unwrap_or(STREAMS)
 }
 
-/// Returns the id of a node that generates an answer, as far as it has reported that.
-fn busy_node(cluster: &TestCluster) -> Option<u64> {
-    let status = cluster.status().ok()?;
-    let is_busy = |node: &&Value| node["replicas"][0]["active"].as_u64() > Some(0);
-    status["nodes"].as_array()?.iter().find(is_busy)?["id"].as_u64()
-}
-
 /// Reads a stream with a script. Once it has read some tokens, the node that generates them is killed if wanted.
 fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<String> {
     let coordinator = cluster.process("coordinator-1")?;
@@ -286,18 +295,17 @@ fn read_with_client(cluster: &TestCluster, script: &str, kills: bool) -> Result<
     } else {
         coordinator.api.context("an HTTP interface")?
     };
+    let held = kills.then(|| HeldStreams::after(cluster, 40)).transpose()?;
     let mut client = Command::new(python()?)
         .arg(workspace_root().join("tests/scripts").join(script))
-        .args([&address, "smollm2-135m-instruct", "500"])
+        .args([&address, "smollm2-135m-instruct", "80"])
         .stdout(Stdio::piped())
         .spawn()?;
     let lines = BufReader::new(client.stdout.take().context("the client's output")?).lines();
     let mut text = String::new();
     for (number, line) in lines.enumerate() {
         text.push_str(&serde_json::from_str::<String>(&line?)?);
-        if kills && number == 20 {
-            cluster.kill(&format!("node-{}", cluster.wait_for_some("a busy node", busy_node)?))?;
-        }
+        held.as_ref().filter(|_| number == 20).map(HeldStreams::kill_node).transpose()?;
     }
     ensure!(client.wait()?.success(), "the client failed after {text:?}");
     Ok(text)

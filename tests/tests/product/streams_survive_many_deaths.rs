@@ -143,6 +143,7 @@ async fn start(nodes: u64) -> Result<Killer> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "keeps all cores busy for a minute: make verify-deaths"]
 async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
     let deaths = std::env::var("HELIXFLOW_DEATHS").ok().and_then(|deaths| deaths.parse().ok());
     let deaths: u64 = deaths.unwrap_or(DEATHS);
@@ -159,7 +160,8 @@ async fn every_stream_survives_the_death_of_its_node() -> Result<()> {
     let mut ticks = interval(LIFE / nodes as u32);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut streams, mut killed, mut moved) = (0, 0, 0);
-    while killed < deaths {
+    // A kill misses a stream that its node has sent already. So the run goes on until enough streams have moved.
+    while killed < deaths || (moved * 2 <= deaths && killed < 4 * deaths) {
         tokio::select! {
             _ = ticks.tick() => {
                 let (killer, permit) = (killer.clone(), limit.clone().acquire_owned().await?);

@@ -19,6 +19,7 @@ use helixflow_tests::cluster::{TestCluster, write_tiny_model};
 use helixflow_tests::engine_failover::{Departure, STREAMS, chats_survive, streams_survive};
 use helixflow_tests::program::stdout_of;
 use helixflow_tests::stream::survives_the_death_of_its_node;
+use helixflow_tests::stream_hold::HeldStreams;
 use helixflow_tests::{default_model, http, workspace_root};
 use helixflow_text::{EncodeOptions, Tokenizer};
 use serde_json::{Value, json};
@@ -185,16 +186,14 @@ async fn story(cluster: &TestCluster, client: &Client, kills: bool) -> Result<(S
         seed: Some(1),
         ..Default::default()
     };
-    let (mut stream, mut text, mut node) = (client.chat(request).await?, String::new(), None);
+    let mut held = kills.then(|| HeldStreams::after(cluster, 20)).transpose()?;
+    let (mut stream, mut text) = (client.chat(request).await?, String::new());
     while let Some(event) = stream.next().await? {
         match event {
-            Event::Start(start) => {
-                ensure!(start.renderer() == ChatRenderer::Engine);
-                node = kills.then(|| format!("node-{}", start.replica));
-            }
+            Event::Start(start) => ensure!(start.renderer() == ChatRenderer::Engine),
             Event::Chunk(chunk) => {
                 text.extend(chunk.deltas.iter().map(ChatDelta::text));
-                node.take_if(|_| chunk.index >= 10).map(|node| cluster.kill(&node)).transpose()?;
+                held.take_if(|_| chunk.index >= 10).map(|held| held.kill_node()).transpose()?;
             }
             Event::ChoiceEnd(_) => {}
             Event::End(end) => return Ok((text, end.usage.unwrap_or_default().replayed_tokens)),

@@ -7,10 +7,11 @@ use helixflow_model::{CoordinatorId, FeatureLevel, ModelSource, ModelSpec, NodeI
 
 use super::{ClusterState, Command, DeploymentChange, Move, MoveReason, TargetVersion, legacy::Frozen};
 
-/// The level of this build. Raise it together with a new command, or with a new field or variant inside a command.
-pub const FEATURE_LEVEL: FeatureLevel = STREAM_FAILOVER;
+/// The level of this build. A new command, or a new field or variant inside a command, needs a level that no release has: 12 follows
+/// the level of 0.1.4.
+pub const FEATURE_LEVEL: FeatureLevel = RELEASE_0_1_4;
 
-/// The level of the previous release. A coordinator does not start beside one below it.
+/// The level of 0.1.3, the oldest release with a rolling upgrade. A coordinator does not start beside one below it.
 pub const PREVIOUS_LEVEL: FeatureLevel = AUTOSCALING;
 
 /// The level of the commands that form a cluster. They are proposed before every coordinator has registered its level.
@@ -33,30 +34,31 @@ const ACCESS_LIMITS: FeatureLevel = FeatureLevel(8);
 pub(super) const FLEET_OPERATIONS: FeatureLevel = FeatureLevel(9);
 /// Deployments can scale with the demand.
 const AUTOSCALING: FeatureLevel = FeatureLevel(10);
+
+/// The level of release 0.1.4, which has all of the following features.
+const RELEASE_0_1_4: FeatureLevel = FeatureLevel(11);
 /// Deployments can choose how their streams fail over, and an erasure takes a tenant out of them.
-const STREAM_FAILOVER: FeatureLevel = FeatureLevel(11);
-/// Rollouts follow scaling, deployments record their starts, and replicas move to make room. The same release has both.
-pub(super) const SCALED_ROLLOUTS: FeatureLevel = STREAM_FAILOVER;
-
-/// Versions have their memory on each GPU. The same release has this too.
-const GPU_SIZING: FeatureLevel = STREAM_FAILOVER;
-/// Versions have parallel sizes, and replicas can be groups. The same release has this too.
-const GROUPS: FeatureLevel = STREAM_FAILOVER;
-/// Profiles have inactive weights, and can require a CPU. The same release has this too.
-const EXPERTS: FeatureLevel = STREAM_FAILOVER;
-/// Deployments can name the parser of Python calls. The same release has this too.
-const PYTHON_CALLS: FeatureLevel = STREAM_FAILOVER;
-
-/// Deployments can let their engines sleep, and name a fallback. The same release has this too.
-const STANDBY: FeatureLevel = STREAM_FAILOVER;
-/// The state has LoRA adapters. The same release has this too.
-const ADAPTERS: FeatureLevel = STREAM_FAILOVER;
-/// Versions have prefill pools. The same release has this too.
-const PREFILL: FeatureLevel = STREAM_FAILOVER;
-/// The state has power budgets. The same release has this too.
-const POWER: FeatureLevel = STREAM_FAILOVER;
-/// The state has files and batches. The same release has this too.
-const BATCHES: FeatureLevel = STREAM_FAILOVER;
+const STREAM_FAILOVER: FeatureLevel = RELEASE_0_1_4;
+/// Rollouts follow scaling, deployments record their starts, and replicas move to make room.
+pub(super) const SCALED_ROLLOUTS: FeatureLevel = RELEASE_0_1_4;
+/// Versions have their memory on each GPU.
+const GPU_SIZING: FeatureLevel = RELEASE_0_1_4;
+/// Versions have parallel sizes, and replicas can be groups.
+const GROUPS: FeatureLevel = RELEASE_0_1_4;
+/// Profiles have inactive weights, and can require a CPU.
+const EXPERTS: FeatureLevel = RELEASE_0_1_4;
+/// Deployments can name the parser of Python calls.
+const PYTHON_CALLS: FeatureLevel = RELEASE_0_1_4;
+/// Deployments can let their engines sleep, and name a fallback.
+const STANDBY: FeatureLevel = RELEASE_0_1_4;
+/// The state has LoRA adapters.
+const ADAPTERS: FeatureLevel = RELEASE_0_1_4;
+/// Versions have prefill pools.
+const PREFILL: FeatureLevel = RELEASE_0_1_4;
+/// The state has power budgets.
+const POWER: FeatureLevel = RELEASE_0_1_4;
+/// The state has files and batches.
+const BATCHES: FeatureLevel = RELEASE_0_1_4;
 
 impl Command {
     /// The level that every coordinator needs before the command may be proposed.

@@ -11,8 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-use crate::program::stdout_of;
-use crate::workspace_root;
+use crate::workspace::{packages_with_features, workspace_root};
 
 /// The permitted dependencies of one crate.
 struct Row {
@@ -83,6 +82,8 @@ const TABLE: &[Row] = &[
     Row { name: "gguf-reference", folder: "tests/gguf-reference", ours: &[], pure: true, only: &["half"] },
     Row { name: "engine-reference", folder: "tests/engine-reference", ours: &["engine", "base"], pure: true, only: &[] },
     Row { name: "fuzz",        folder: "tests/fuzz",         ours: &["engine", "text", "base"], pure: false, only: &[] },
+    Row { name: "tidy",        folder: "tests/tidy",         ours: &[], pure: true, only: &["anyhow", "proc-macro2"] },
+    Row { name: "features",    folder: "tests/features",     ours: &["gateway", "raft"], pure: false, only: &[] },
     Row { name: "nvml-stub",   folder: "tests/nvml-stub",    ours: &[], pure: true, only: &["nvml-wrapper-sys", "serde_json"] },
     Row { name: "raft",        folder: "coordinator/raft",   ours: &["policy", "model", "proto", "env"], pure: false, only: &[] },
     Row { name: "gateway",     folder: "coordinator/gateway", ours: &["policy", "cache", "records", "model", "proto", "env"], pure: false, only: &[] },
@@ -259,16 +260,7 @@ fn every_crate_inherits_the_lints_of_the_workspace() {
 
 /// Returns the libraries in the binary with their features, one in each line.
 fn libraries_of_the_binary(options: &[&str]) -> Result<String> {
-    let mut cargo = std::process::Command::new(env!("CARGO"));
-    cargo.args([
-        "tree",
-        "--frozen",
-        "--package=helixflow",
-        "--edges=normal,build",
-        "--prefix=none",
-        "--format={p} {f}",
-    ]);
-    stdout_of(cargo.args(options).current_dir(workspace_root()).output()?)
+    packages_with_features(&[&["--package=helixflow", "--edges=normal,build"], options].concat())
 }
 
 #[test]

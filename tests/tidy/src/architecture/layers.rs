@@ -5,7 +5,7 @@ use std::path::Path;
 use proc_macro2::{TokenStream, TokenTree};
 
 use crate::tree::text_files;
-use crate::workspace_root;
+use crate::workspace::workspace_root;
 
 /// Source folders with modules that may import only from those before them. The gateway lists all its modules.
 const LAYERS: [(&str, &[&str]); 2] = [

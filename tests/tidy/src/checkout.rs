@@ -1,16 +1,16 @@
 //! The checkout keeps its style: sizes, names, docs, unsafe code, configuration files and scripts.
 //!
-//! The rules and their own tests are in `crate::tidy`.
+//! The rules and their own tests are in `crate::rules`.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::rules::{self, Violation};
 use crate::rust_file::RustFile;
-use crate::tidy::{self, Violation};
 use crate::tree::{TextFile, text_files};
-use crate::workspace_root;
+use crate::workspace::workspace_root;
 
 fn checkout() -> Result<Vec<TextFile>> {
     text_files(workspace_root())
@@ -22,63 +22,44 @@ fn sources(files: &[TextFile]) -> Result<Vec<RustFile>> {
 
 fn assert_none(violations: impl IntoIterator<Item = Violation>) {
     let lines: Vec<String> = violations.into_iter().map(|violation| violation.to_string()).collect();
-    assert!(lines.is_empty(), "{} violations of this rule:\n{}", lines.len(), lines.join("\n"));
+    assert!(lines.is_empty(), "{} violations:\n{}", lines.len(), lines.join("\n"));
 }
 
+/// Each test has a process of its own, and parsing takes seconds. So this one applies all rules that need the parsed files.
 #[test]
-fn every_source_file_opens_with_its_docs() {
-    let sources = sources(&checkout().unwrap()).unwrap();
+fn the_rust_files_keep_every_rule() {
+    let files = checkout().unwrap();
+    let sources = sources(&files).unwrap();
     assert!(sources.len() > 20, "only {} source files found", sources.len());
-    assert_none(sources.iter().flat_map(tidy::opens_with_docs));
-}
-
-#[test]
-fn files_are_short() {
-    assert_none(sources(&checkout().unwrap()).unwrap().iter().flat_map(tidy::is_short));
-}
-
-#[test]
-fn functions_are_short() {
-    let sources = sources(&checkout().unwrap()).unwrap();
-    assert_none(sources.iter().flat_map(tidy::has_short_functions));
-    assert_none(tidy::functions_are_usually_short(&sources));
-}
-
-#[test]
-fn a_public_type_name_has_one_meaning() {
-    assert_none(tidy::public_types_have_one_meaning(&sources(&checkout().unwrap()).unwrap()));
+    let rules_for_one = [
+        rules::opens_with_docs,
+        rules::is_short,
+        rules::has_short_functions,
+        rules::confines_unsafe_code,
+        rules::is_marked_when_generated,
+    ];
+    let violations = rules_for_one.into_iter().flat_map(|rule| sources.iter().flat_map(rule));
+    assert_none(
+        violations
+            .chain(rules::functions_are_usually_short(&sources))
+            .chain(rules::public_types_have_one_meaning(&sources))
+            .chain(rules::configs_are_tested(&files, &sources)),
+    );
 }
 
 #[test]
 fn folders_and_files_have_descriptive_names() {
-    assert_none(checkout().unwrap().iter().flat_map(tidy::has_a_descriptive_name));
+    assert_none(checkout().unwrap().iter().flat_map(rules::has_a_descriptive_name));
 }
 
 #[test]
 fn nothing_is_marked_as_unfinished() {
-    assert_none(checkout().unwrap().iter().flat_map(tidy::is_finished));
-}
-
-#[test]
-fn unsafe_code_is_only_in_the_permitted_files() {
-    assert_none(sources(&checkout().unwrap()).unwrap().iter().flat_map(tidy::confines_unsafe_code));
-}
-
-#[test]
-fn generated_files_are_marked() {
-    assert_none(sources(&checkout().unwrap()).unwrap().iter().flat_map(tidy::is_marked_when_generated));
-}
-
-#[test]
-fn every_cluster_config_is_named_by_a_test() {
-    let files = checkout().unwrap();
-    let sources = sources(&files).unwrap();
-    assert_none(tidy::configs_are_tested(&files, &sources));
+    assert_none(checkout().unwrap().iter().flat_map(rules::is_finished));
 }
 
 #[test]
 fn no_file_contains_a_path_of_one_persons_machine() {
-    assert_none(checkout().unwrap().iter().flat_map(tidy::is_free_of_personal_paths));
+    assert_none(checkout().unwrap().iter().flat_map(rules::is_free_of_personal_paths));
 }
 
 #[test]

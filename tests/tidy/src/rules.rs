@@ -2,9 +2,6 @@
 //!
 //! The tests below show that each rule finds a violation; the module `checkout` applies them to the source tree.
 
-#[cfg(test)]
-mod checkout;
-
 use std::collections::BTreeMap;
 use std::fmt;
 
