@@ -23,18 +23,36 @@ use tempfile::TempDir;
 const MODEL: &str = "smollm2-135m-instruct";
 /// Larger files are models.
 const MAX_SECRET_FILE: u64 = 16 << 20;
-/// The events of tokio's scheduler contain only task ids, and would be half of the logs.
-const LOG: (&str, &str) = ("HELIXFLOW_LOG", "trace,tokio::task=off,runtime=off");
+/// The log filter for the search for secrets. The events of tokio's scheduler contain only task ids, and would be half of the logs.
+const TRACE: &str = "trace,tokio::task=off,runtime=off";
+const USUAL: &str = "info";
+/// Two voters lose their quorum whenever one of them takes longer than a heartbeat to answer. With the default of 80 ms that goes on for
+/// seconds on a busy machine, most of all at `TRACE`, where the Raft thread logs every frame.
+const PATIENT_TIMINGS: [(&str, &str); 3] = [
+    ("HELIXFLOW_CONFIG__TIMINGS__HEARTBEAT_MS", "600"),
+    ("HELIXFLOW_CONFIG__TIMINGS__ELECTION_MIN_MS", "1500"),
+    ("HELIXFLOW_CONFIG__TIMINGS__ELECTION_MAX_MS", "2000"),
+];
 
-/// The machines of a test. All that they log, at the finest level, is in files `*.log`.
+/// The machines of a test. All that they log is in files `*.log`.
 struct Machines {
     folder: TempDir,
+    log_filter: &'static str,
     running: Vec<TestProcess>,
     /// Tokens and keys that were created.
     secrets: RefCell<Vec<String>>,
 }
 
 impl Machines {
+    fn new(log_filter: &'static str) -> Result<Self> {
+        Ok(Self {
+            folder: tempfile::tempdir()?,
+            log_filter,
+            running: Vec::new(),
+            secrets: RefCell::default(),
+        })
+    }
+
     fn path(&self, name: &str) -> String {
         self.folder.path().join(name).to_string_lossy().into_owned()
     }
@@ -47,8 +65,13 @@ impl Machines {
         variables: &[(&str, &str)],
     ) -> Result<std::process::Output> {
         let home = self.path(user);
-        let own =
-            [("HOME", home.as_str()), ("XDG_CONFIG_HOME", ""), ("XDG_STATE_HOME", ""), ("USER", user), LOG];
+        let own = [
+            ("HOME", home.as_str()),
+            ("XDG_CONFIG_HOME", ""),
+            ("XDG_STATE_HOME", ""),
+            ("USER", user),
+            ("HELIXFLOW_LOG", self.log_filter),
+        ];
         let output = run_with(arguments, "", &[&own, variables].concat())?;
         let mut log = File::options().append(true).create(true).open(self.path(&format!("{user}.log")))?;
         log.write_all(&output.stderr)?;
@@ -74,7 +97,10 @@ impl Machines {
             .args([role, "run", "--config"])
             .arg(self.folder.path().join(machine).join(format!("{role}.toml")));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.running.push(TestProcess::start(command.envs([LOG]))?);
+        if role == "coordinator" {
+            command.envs(PATIENT_TIMINGS);
+        }
+        self.running.push(TestProcess::start(command.env("HELIXFLOW_LOG", self.log_filter))?);
         Ok(())
     }
 
@@ -294,8 +320,7 @@ fn private_keys(text: &str) -> Vec<String> {
 
 #[test]
 fn bare_machines_join_with_tokens_and_leave_when_revoked() -> Result<()> {
-    let mut machines =
-        Machines { folder: tempfile::tempdir()?, running: Vec::new(), secrets: RefCell::default() };
+    let mut machines = Machines::new(TRACE)?;
     let (first, used) = form(&mut machines)?;
     a_client_with_a_key_generates_and_no_more(&machines, &first)?;
     an_operator_joins_and_is_revoked(&machines, &first)?;

@@ -107,8 +107,7 @@ fn follow_the_runbook(machines: &mut Machines, first: &str) -> Result<String> {
 
 /// Returns two coordinators and a node with a model, and the address of the first coordinator.
 fn form() -> Result<(Machines, String)> {
-    let mut machines =
-        Machines { folder: tempfile::tempdir()?, running: Vec::new(), secrets: RefCell::default() };
+    let mut machines = Machines::new(USUAL)?;
     let (dir, port) = (machines.path("first"), free_ports()?.to_string());
     machines.run(&[
         "init",

@@ -6,8 +6,7 @@ use super::*;
 
 #[test]
 fn one_command_restores_a_cluster_on_an_empty_machine() -> Result<()> {
-    let mut machines =
-        Machines { folder: tempfile::tempdir()?, running: Vec::new(), secrets: RefCell::default() };
+    let mut machines = Machines::new(USUAL)?;
     let (port, backup) = (free_ports()?.to_string(), machines.path("state.backup"));
     let (address, [first, second]) =
         (format!("127.0.0.1:{port}"), ["first", "second"].map(|name| machines.path(name)));
